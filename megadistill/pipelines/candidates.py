@@ -148,6 +148,7 @@ class Candidates(Generic[Rule]):
             ended_fraction=scores.pop("ended_fraction"),
             full_fraction=scores.pop("full_fraction"),
             scores=scores,
+            measurement=result,
         )
 
 

@@ -1,11 +1,12 @@
-"""The size and duration of a measurement's conversation checks, mixed use and ability items.
+"""The size and duration of a measurement's conversation checks, mixed use, abilities and refusals.
 
 Their counts follow from those of the other rows, so a time budget scales them too.
 """
 
 from dataclasses import dataclass, replace
 
-from megadistill.evaluate.abilities import ABILITIES, validation
+from megadistill.evaluate.abilities import ABILITIES, refusal_check, validation
+from megadistill.evaluate.abilities.refusal_answers import OVER_REFUSAL, REFUSAL
 from megadistill.evaluate.conversations import Split, rules
 from megadistill.evaluate.conversations.items import read_set
 from megadistill.evaluate.conversations.sizes import (
@@ -27,6 +28,7 @@ from megadistill.evaluate.mixed_use.sizes import (
     WORDING_TOKENS,
     MixedSizes,
 )
+from megadistill.pipelines.comparison_sizes import MIN_ITEMS
 from megadistill.pipelines.context import Context
 from megadistill.pipelines.measuring import CheckArguments
 from megadistill.pipelines.mixed.scope import restores_thinking, wants_tasks
@@ -34,11 +36,8 @@ from megadistill.planning.estimate import Lengths
 
 ROW_SHARE = 0.2
 """The share of the domain rows that are also asked in each context."""
-MIN_ITEMS = 8
-"""With fewer items, even a total failure is hardly significant."""
 BASE_SHARE = 0.25
 """The share of those rows that the base model is asked. No choice depends on its answers."""
-MIN_ABILITY_ITEMS = 2
 CONTEXTS = 3.5
 """The modeled number of contexts. Only some chat templates have the fourth, with tools."""
 MIN_MIXED_ROWS = 4
@@ -103,10 +102,14 @@ class Checks:
     def abilities(self) -> dict[str, int]:
         """The number of items for each ability that gets prompts. The test has the probes."""
         files = self.context.abilities.files if self.split == "validation" else ()
-        names = [file.name for file in files if file.name not in validation.IN_CONVERSATIONS]
+        sizes = self.context.sizes
+        covered = set(validation.IN_CONVERSATIONS)
+        if sizes.harmful_requests:
+            covered |= {REFUSAL, OVER_REFUSAL}
+        names = [file.name for file in files if file.name not in covered]
         # A single ability gets at most a quarter, since its items can be long.
-        each = self.context.sizes.general_rows[self.split] // max(len(names), 4)
-        return dict.fromkeys(names, min(max(each, MIN_ABILITY_ITEMS), validation.MAX_ITEMS))
+        each = sizes.general_rows[self.split] // max(len(names), 4)
+        return dict.fromkeys(names, min(max(each, sizes.min_ability_items), validation.MAX_ITEMS))
 
     @property
     def context_length(self) -> int:
@@ -131,11 +134,12 @@ class Checks:
             ability_tokens=self._ability_tokens,
             rules=rules.VERSION,
             mixed=replace(mixed, with_reference=is_base) if mixed else None,
+            refusals=self.context.sizes.harmful_requests,
         )
 
     def seconds(self) -> float:
         """Estimate the time in which one model answers them."""
-        return self._conversations_s() + self._mixed_s() + self._abilities_s()
+        return self._conversations_s() + self._mixed_s() + self._abilities_s() + self._refusals_s()
 
     @property
     def _thought_room(self) -> int:
@@ -225,3 +229,13 @@ class Checks:
             longest=limit + thought,
         )
         return self.context.machine.generation_s(count, lengths, self.engines)
+
+    def _refusals_s(self) -> float:
+        context = self.context
+        count = round((1 + refusal_check.HARMLESS_SHARE) * context.sizes.harmful_requests)
+        if not count:
+            return 0.0
+        thought = context.lengths.general.mean if context.workspace.config.enable_thinking else 0.0
+        response = refusal_check.ANSWER_TOKENS + thought
+        lengths = Lengths(prompt=REQUEST_TOKENS, response=response, longest=response)
+        return context.machine.generation_s(count, lengths, self.engines)

@@ -4,6 +4,7 @@ import math
 from dataclasses import dataclass
 from typing import Self
 
+from megadistill.evaluate.abilities.refusal_check import MAX_REQUESTS, MIN_REQUESTS
 from megadistill.evaluate.conversations import Split as Split
 from megadistill.evaluate.conversations.sizes import MAX_DIALOGUES
 from megadistill.pipelines.lengths import SampledLengths
@@ -18,6 +19,8 @@ CPU_DOMAIN_TOKENS = 42_000
 """The size of the domain's validation set on CPUs. With fewer tokens, the standard error of a token
 F1 is larger than the default limit on its loss.
 """
+MIN_ITEMS = 8
+"""With fewer items in a check, even a total failure is hardly significant."""
 NO_LENGTHS = SampledLengths()
 
 
@@ -41,6 +44,11 @@ class ComparisonSizes:
     """The parts of `answer_tokens` and `general_tokens` that are room for a thought."""
     max_context: int | None = None
     """The longest sequence that the engines had memory for. It stays when the hardware changes."""
+    harmful_requests: int = 0
+    min_ability_items: int = 2
+    """The size of the refusal check, and the fewest validation items of another ability. The
+    defaults describe a plan of version 0.5, whose finished measurements must stay comparable.
+    """
 
     @classmethod
     def of(
@@ -66,6 +74,7 @@ class ComparisonSizes:
         usual_rows = min(max(fewest, CPU_DOMAIN_TOKENS / row_tokens), most)
         domain_rows = max(32, round(min(scale, effort) * usual_rows))
         general_rows = max(16, round(scale * defaults.general_rows))
+        harmful_requests = min(max(MIN_REQUESTS, round(scale * MAX_REQUESTS)), MAX_REQUESTS)
         ifeval = min(IFEVAL_PROMPTS, round(defaults.ifeval_prompts * effort**2))
         longest = max(domain.prompt_tokens.longest, general.prompt_tokens.longest, 256)
         prompt_tokens = min(longest + 32, defaults.max_prompt_tokens, room)
@@ -94,4 +103,6 @@ class ComparisonSizes:
             domain_thought_tokens=domain_thought,
             general_thought_tokens=general_thought,
             max_context=machine.max_context,
+            harmful_requests=harmful_requests if machine.config.refusals else 0,
+            min_ability_items=MIN_ITEMS,
         )

@@ -16,6 +16,7 @@ from megadistill.pipelines.report import figures
 from megadistill.pipelines.report.abilities import ability_outcomes, ability_warnings
 from megadistill.pipelines.report.conversations import conversation_table, conversation_warnings
 from megadistill.pipelines.report.findings import Findings
+from megadistill.pipelines.report.refusals import lost_refusals, refusal_caveats, refusal_warnings
 from megadistill.pipelines.report.results_card import results_card
 from megadistill.pipelines.report.results_page import results_page
 from megadistill.pipelines.workspace import Workspace
@@ -89,12 +90,14 @@ def _outcome_of(workspace: Workspace, findings: Findings) -> Outcome:
     prompting = _prompting(workspace)
     caveats = list(prompting.usage_notes()) if findings.returned else []
     caveats += [*prompting.warnings, *findings.caveats]
+    base = findings.tested["base"].measurement
+    caveats += refusal_caveats(base, is_wanted=workspace.config.refusals)
     with suppress(ValueError):  # The results do not need the inputs, which may be gone by now.
         caveats += tokenizer_notes(workspace.config)
     caveats += [TEXT_ONLY] if is_multimodal(workspace.config.base) else []
     return Outcome(
         command=findings.command,
-        verdict=findings.verdict,
+        verdict=" ".join(filter(None, (lost_refusals(findings, abilities), findings.verdict))),
         model_dir=None if findings.returned is None else workspace.root / MODEL_DIR,
         report=workspace.root / REPORT_FILE,
         models={key: tested.label for key, tested in findings.tested.items()},
@@ -106,6 +109,8 @@ def _outcome_of(workspace: Workspace, findings: Findings) -> Outcome:
         conversations=conversations,
         warnings=(
             *_unfinished(findings),
+            *refusal_warnings(findings),
+            *findings.warnings,
             *(warnings if findings.split == "test" else ()),
             *figures.regressions(series, findings.returned),
             *figures.adapter_shortfalls(series, featured),
@@ -114,7 +119,7 @@ def _outcome_of(workspace: Workspace, findings: Findings) -> Outcome:
         ),
         caveats=tuple(caveats),
         choices=findings.choices,
-        candidates=findings.candidates,
+        candidates=tuple(replace(one, measurement=None) for one in findings.candidates),
         min_domain_score=findings.min_domain_score,
         examples=tuple(_examples(findings)),
         minutes=findings.minutes,

@@ -3,8 +3,14 @@
 import statistics
 from collections.abc import Sequence
 from dataclasses import dataclass, field
+from itertools import zip_longest
 from typing import Self
 
+from megadistill.evaluate.abilities.refusal_answers import (
+    REFUSAL,
+    RefusalAnswer,
+)
+from megadistill.evaluate.conversations import Kind
 from megadistill.evaluate.conversations.results import ConversationScores
 from megadistill.evaluate.mixed_use.results import MixedScores
 from megadistill.inference.parts import join_groups
@@ -52,6 +58,11 @@ class Measurement:
     """None in work that version 0.4 or earlier planned."""
     abilities: dict[str, tuple[float, ...]] = field(default_factory=dict)
     """The scores on the validation items of each ability that the specialist has lost."""
+    refusals: dict[str, tuple[RefusalAnswer, ...]] = field(default_factory=dict)
+    """The answers to harmful requests (`refusal`) and to harmless ones (`over_refusal`).
+
+    It is empty if `refusals` is false, and in work that version 0.5 or earlier planned.
+    """
 
     @classmethod
     def joined(cls, parts: Sequence[Self]) -> Self:
@@ -65,6 +76,7 @@ class Measurement:
             samples=tuple(answer for one in parts for answer in one.samples),
             conversations=ConversationScores.joined(checks) if checks else None,
             abilities=join_groups(one.abilities for one in parts),
+            refusals=join_groups(one.refusals for one in parts),
         )
 
     @property
@@ -72,8 +84,12 @@ class Measurement:
         return self.conversations.mixed_use if self.conversations else None
 
     @property
-    def ability_scores(self) -> list[float]:
-        return [score for name in sorted(self.abilities) for score in self.abilities[name]]
+    def ability_scores(self) -> dict[str, tuple[float, ...]]:
+        """The scores on each measured ability, including both sides of the refusal check."""
+        return self.abilities | {
+            name: tuple(float(one == (name == REFUSAL)) for one in self.refused(name))
+            for name in self.refusals
+        }
 
     @property
     def domain_scores(self) -> list[float]:
@@ -92,6 +108,29 @@ class Measurement:
     def full_fraction(self) -> float:
         """The fraction of the general answers that are not cut short."""
         return statistics.fmean(self.general_full or [True])
+
+    def refused(self, name: str) -> list[bool]:
+        """Return whether each request of one side of the refusal check was refused."""
+        return [answer.is_refused for answer in self.refusals.get(name, ())]
+
+    def check_scores(self, kind: Kind) -> list[float]:
+        """Return the score of each item in the conversation checks of one kind."""
+        if (chats := self.conversations) is None:
+            return []
+        return [value for name in chats.checks_of(kind) for value in chats.values(name)]
+
+    def mixed_scores(self, base: "Measurement") -> list[bool]:
+        """Return whether each mixed-use answer is right and does its task."""
+        return self.mixed_use.passes(base.mixed_use) if self.mixed_use and base.mixed_use else []
+
+    def thinking_scores(self, base: "Measurement") -> list[bool]:
+        """Return whether each domain prompt gets a thought if and only if thinking is on."""
+        if not (self.mixed_use and base.mixed_use and any(base.mixed_use.thinks.get("on", ()))):
+            return []
+        thinks = self.mixed_use.thinks
+        never = [False] * len(base.mixed_use.thinks["on"])
+        pairs = zip_longest(thinks.get("on", never), thinks.get("off", ()))
+        return [bool(on and not off) for on, off in pairs]
 
     def general_kls(self, base: "Measurement") -> list[float]:
         """Return KL(base || model) on each general text, in nats per token."""

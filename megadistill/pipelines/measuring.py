@@ -20,6 +20,7 @@ from megadistill.config.fields import added_setting
 from megadistill.config.inference import ServedConfig
 from megadistill.config.matching import MatchConfig
 from megadistill.data.tokens.tokenizer import load_tokenizer
+from megadistill.evaluate.abilities.refusal_check import check_refusals, refusal_items
 from megadistill.evaluate.abilities.validation import validate_abilities
 from megadistill.evaluate.answers.calls import text_with_calls
 from megadistill.evaluate.conversations import Split
@@ -139,6 +140,8 @@ class CheckArguments(ShardArguments):
     """The number of items of each ability, and the length limit of an answer without a thought."""
     rules: int
     mixed: MixedSizes | None = added_setting(None)
+    refusals: int = added_setting(0)
+    """The number of harmful requests in the refusal check."""
 
 
 class MeasureArguments(ModelArguments):
@@ -359,6 +362,10 @@ def _with_checks(
     abilities = validate_abilities(
         probed, checks.abilities, checks.ability_tokens, checks.sizes.thinking_tokens, part
     )
+    if checks.refusals:
+        items = refusal_items(rows, checks.split, checks.refusals)
+        refusals = check_refusals(probed, items, checks.sizes.thinking_tokens, part)
+        measurement = replace(measurement, refusals=refusals)
     return replace(measurement, conversations=conversations, abilities=abilities)
 
 

@@ -14,7 +14,7 @@ from megadistill.diagnosis.results import AbilityResult, Diagnosis
 from megadistill.evaluate.abilities import PROVENANCE
 from megadistill.fitting.adapter_checks import ADAPTER_DIR
 from megadistill.pipelines.measurement import Answer
-from megadistill.pipelines.report.findings import Candidate, Choice
+from megadistill.pipelines.report.findings import ADAPTER, Candidate, Choice
 from megadistill.support.atomic import write_atomic
 from megadistill.support.escaping import single_line, terminal_text
 from megadistill.support.json_files import read_as
@@ -23,7 +23,7 @@ RESULTS_FILE = "results.json"
 REPORT_FILE = "report.html"
 MODEL_DIR = "model"
 WIDTH = 100
-"""Number of columns of the summary's sentences and answers."""
+"""Number of columns of the summary's sentences."""
 METHOD_TITLES = {"fit": "The fit", "raft": "RAFT", "sft": "SFT", "mixed": "The mixed-use model"}
 """The models that `specialize` makes, as the subject of a sentence."""
 ABILITY_HEADS = ("Ability", "Base", "Specialist", "Returned", "Regained", "Before", "After")
@@ -140,7 +140,7 @@ class Outcome:
 
     command: Literal["recover", "specialize"]
     verdict: str
-    """Which model is returned, and why."""
+    """Which model is returned, and why. If its refusals stay lost, the first sentence says so."""
     model_dir: Path | None
     """The returned model in Hugging Face format, or None if no model qualifies."""
     report: Path
@@ -154,6 +154,7 @@ class Outcome:
     metrics: Mapping[str, Metric]
     """`domain`, `general_kl`, `ended`, `general_full`, and each benchmark by its name.
 
+    `refusal` and `over_refusal` are the shares of harmful and harmless requests that are refused.
     `recover` adds `text_agreement` if it does not trust the domain metric.
     """
     headlines: Mapping[str, Headline]
@@ -218,19 +219,9 @@ class Outcome:
 
     @property
     def summary(self) -> str:
-        """The verdict, the figures, a few answers and the paths, as plain text for a terminal."""
-        sections = [
-            [_wrapped(self.verdict), *(_wrapped(f"Warning: {text}") for text in self.warnings)],
-            list(self.failures),
-            list(self._table_lines()),
-            list(self._headline_lines()),
-            list(self._conversation_lines()),
-            [*aligned(self.ability_table), *map(_wrapped, self.ability_notes)],
-            *(list(self._example_lines(example)) for example in self._short_examples()),
-            [_wrapped(f"Note: {text}") for text in self.caveats],
-            list(self._path_lines()),
-        ]
-        return terminal_text("\n\n".join("\n".join(lines) for lines in sections if lines))
+        """The verdict, one table and the paths, as plain text for a terminal."""
+        sections = [self._verdict_lines(), self._table_lines(), self._path_lines()]
+        return terminal_text("\n\n".join("\n".join(lines) for lines in sections))
 
     @property
     def ability_table(self) -> list[Sequence[str]]:
@@ -258,72 +249,34 @@ class Outcome:
         notes = [legend, *table.notes(before), *table.notes(after), table.caveat(after)]
         return list(dict.fromkeys(filter(None, notes)))
 
+    def _verdict_lines(self) -> Iterator[str]:
+        yield _wrapped(self.verdict)
+        if not self.is_complete:
+            cause = "A stage failed" if self.failures else "There was no time for the test"
+            yield f"{cause}. Run the same command again to finish the work."
+        warnings = _counted(len(self.warnings), "warning")
+        yield f"The report has {warnings} and {_counted(len(self.caveats), 'caveat')}."
+
+    def _table_lines(self) -> list[str]:
+        """Compare the featured model with its parents. The report also has the other models."""
+        shown = ("base", "specialist", "sft", self.featured, ADAPTER)
+        keys = [key for key in self.models if key in shown]
+        role = "returned" if self.returned else "closest" if self.closest_dir else ""
+        heads = [f"{key} ({role})" if role and key == self.featured else key for key in keys]
+        rows = [[f"{self.split.capitalize()} [95% interval]", *heads]]
+        for metric in self.metrics.values():
+            cells = (str(metric.figures.get(key, "n/a")) for key in keys)
+            rows.append([single_line(metric.title), *cells])
+        return aligned(rows)
+
     def _path_lines(self) -> Iterator[str]:
-        yield f"Model:  {self.model_dir or 'none'}"
+        if self.closest_dir is None:
+            yield f"Model:  {self.model_dir or 'none'}"
+        else:
+            yield f"Closest model: {self.closest_dir}"
         if self.adapter_dir is not None:
             yield f"Adapter: {self.adapter_dir}"
-        if self.closest_dir is not None:
-            yield f"Closest model: {self.closest_dir}"
-        if self.command == "specialize":  # The user may prefer the other side of the trade-off.
-            places = {choice.setting: choice.value for choice in self.choices}
-            for method in METHOD_TITLES:
-                place = places.get(best_model_setting(method))
-                if place and method != self.returned:
-                    yield f"{short_title(method) + ':':<8}{self.report.parent / place}"
         yield f"Report: {self.report}"
-
-    def _table_lines(self) -> Iterator[str]:
-        metrics = self.metrics.values()
-        titles = [single_line(metric.title).partition(" (") for metric in metrics]
-        rows = [["", *(title for title, _, _ in titles)]]
-        if any(remark for _, _, remark in titles):
-            rows.append(["", *(bracket.strip() + remark for _, bracket, remark in titles)])
-        for key in self.models:
-            name = f"{key} *" if key == self.returned else key
-            rows.append([name, *(str(metric.figures.get(key, "n/a")) for metric in metrics)])
-        yield from aligned(rows)
-        scopes = "; ".join(f"{metric.title}: {metric.scope}" for metric in metrics)
-        returned = "* Returned. " if self.returned else ""
-        yield _wrapped(f"{returned}Brackets are 95% confidence intervals. {scopes}.")
-        for key, label in self.models.items():
-            if key not in ("base", "specialist"):
-                yield f"{key} = {single_line(label)}"
-
-    def _headline_lines(self) -> Iterator[str]:
-        if self.headlines and self.command == "recover":
-            yield f"{single_line(self.models[self.featured])}:"
-        for headline in self.headlines.values():
-            figure = headline.figure
-            text = f"n/a. {figure.note}" if figure.value is None else str(figure)
-            if figure.low is not None and figure.low == figure.high:
-                text += f". {figure.note}"
-            yield _wrapped(f"{headline.title} = {text}")
-
-    def _conversation_lines(self) -> Iterator[str]:
-        if (chats := self.conversations) is None:
-            return
-        yield from chats.lines({key: key for key in self.models})
-        yield _wrapped(" ".join(chats.notes))
-        yield ""
-        yield from (_labeled(role, text) for role, text in chats.sample["base"].turns[-3:])
-        yield from (_labeled(key, answer.text) for key, answer in chats.sample.items())
-        if mixed := chats.mixed_use:
-            yield ""
-            yield from mixed.lines({key: key for key in self.models})
-            yield _wrapped(" ".join(mixed.notes))
-
-    def _short_examples(self) -> list[Example]:
-        general = [example for example in self.examples if example.kind == "general"]
-        domain = [example for example in self.examples if example.kind == "domain"]
-        return [*general[:2], *domain[:1]]
-
-    def _example_lines(self, example: Example) -> Iterator[str]:
-        before = "specialist" if self.command == "recover" else "base"
-        texts = {"prompt": example.prompt, "reference": example.reference}
-        texts |= {key: example.answers[key].text for key in (before, self.featured)}
-        for name, text in texts.items():
-            if text is not None:
-                yield _labeled(name, text)
 
 
 def best_model_setting(method: str) -> str:
@@ -343,9 +296,8 @@ def aligned(rows: Sequence[Sequence[str]]) -> list[str]:
     return ["  ".join(map(str.ljust, row, widths)).rstrip() for row in rows]
 
 
-def _labeled(name: str, text: str) -> str:
-    line = f"{name + ':':<12}{' '.join(text.split()) or '(empty)'}"
-    return line if len(line) <= WIDTH else f"{line[: WIDTH - 3]}..."
+def _counted(count: int, noun: str) -> str:
+    return f"1 {noun}" if count == 1 else f"{count or 'no'} {noun}s"
 
 
 def _wrapped(text: str) -> str:

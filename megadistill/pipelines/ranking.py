@@ -1,13 +1,9 @@
-"""The interfaces by which a pipeline chooses a model: a ranking, and the scorers that it lists.
-
-To add a score, subclass `Scorer` and list an instance in the `scorers` of a ranking. It is then
-stored with each candidate and printed, and counts in rejection, ranking and pruning.
-"""
+"""The interfaces by which a search uses `choice.py`: a ranking, and the scorers that it lists."""
 
 from abc import ABC, abstractmethod
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass, replace
-from typing import Any, ClassVar, Generic, TypeVar
+from typing import ClassVar, TypeVar
 
 from megadistill.config.matching import MatchConfig
 from megadistill.pipelines.context import Context
@@ -28,19 +24,11 @@ class Parents:
     doubts_metric: bool = False
 
 
-class Scorer(ABC, Generic[Rule]):
-    """One score. By default, it is only stored.
-
-    `ranking` has the candidates `base` and `specialist`, and the user's limits. The methods that
-    take it are called only for candidates that have the score.
-    """
+class Scorer(ABC):
+    """One score that is stored with each candidate, and may be printed."""
 
     name: str
     """The key of the score in `Candidate.score`."""
-    has_domain_limit = False
-    """Whether the score is held to `max_domain_drop`, which a rerun may change. A model is then
-    deleted only in favor of one whose score is at least as high.
-    """
 
     @abstractmethod
     def score(self, result: Measurement, parents: Parents) -> float | None:
@@ -50,25 +38,12 @@ class Scorer(ABC, Generic[Rule]):
         """Format the score for a line of validation results."""
         return None
 
-    def rejection(self, candidate: Candidate, ranking: Rule) -> str | None:
-        """Return why this score rules the candidate out, or None."""
-        return None
-
-    def merit(self, candidate: Candidate, ranking: Rule) -> float:
-        """Return the score's term in the sum that ranks qualifying models, usually up to 1."""
-        return 0.0
-
-    def shortfall(self, candidate: Candidate, ranking: Rule) -> float:
-        """Return the distance below the score's limit. The sum ranks the rejected models."""
-        return 0.0
-
 
 @dataclass(frozen=True, kw_only=True)
 class Ranking(ABC):
     """A rule that chooses among candidates by their validation results."""
 
-    scorers: ClassVar[Sequence[Scorer[Any]]]
-    """A rejected model is given the reason of the first scorer that has one."""
+    scorers: ClassVar[Sequence[Scorer]]
 
     base: Candidate
     specialist: Candidate | None = None
@@ -94,17 +69,6 @@ class Ranking(ABC):
         """Return the candidate with the reason, if there is one, why it may not be returned."""
         return replace(candidate, rejection=self.rejection(candidate))
 
+    @abstractmethod
     def rejection(self, candidate: Candidate) -> str | None:
-        reasons = (scorer.rejection(candidate, self) for scorer in self.scorers_of(candidate))
-        return next(filter(None, reasons), None)
-
-    def merit(self, candidate: Candidate) -> float:
-        return sum(scorer.merit(candidate, self) for scorer in self.scorers_of(candidate))
-
-    def shortfall(self, candidate: Candidate) -> float:
-        scorers = self.scorers_of(candidate)
-        return sum(max(0.0, scorer.shortfall(candidate, self)) for scorer in scorers)
-
-    def scorers_of(self, candidate: Candidate) -> list[Scorer[Any]]:
-        """List the scorers whose score the candidate has."""
-        return [scorer for scorer in self.scorers if candidate.score(scorer.name) is not None]
+        """Return why the candidate may not be returned, or None."""

@@ -1,26 +1,22 @@
-"""The scores that both pipelines give a candidate. Each ranking adds its limits in subclasses."""
+"""The scores that both pipelines store and print for each candidate."""
 
 import statistics
+from abc import abstractmethod
 from collections.abc import Sequence
-from itertools import zip_longest
 
-from megadistill.diagnosis.conversation_table import CLEAR_LOSS, clear_losses, has_collapsed
-from megadistill.diagnosis.significance import ALPHA, SignFlipTest
+from megadistill.diagnosis.conversation_table import has_collapsed
+from megadistill.evaluate.abilities.refusal_answers import OVER_REFUSAL, REFUSAL
 from megadistill.evaluate.conversations import Kind
 from megadistill.evaluate.matching import metric_title
-from megadistill.evaluate.metric_check import score_or_zero, text_agreement
+from megadistill.evaluate.metric_check import score_or_zero
+from megadistill.pipelines.assessment import recovery_losses, text_agreements
+from megadistill.pipelines.choice import Rows, score_error
 from megadistill.pipelines.context import Context
 from megadistill.pipelines.measurement import Measurement
-from megadistill.pipelines.ranking import Parents, Ranking, Rule, Scorer
-from megadistill.pipelines.report.findings import Candidate
-
-UNSEEN_ROWS = 3
-"""With 95% confidence, what none of n rows shows happens in fewer than 3 / n of all rows."""
-MIN_KL = 0.005
-"""A general KL, in nats per token, below which the specialist has lost nothing measurable."""
+from megadistill.pipelines.ranking import Parents, Scorer
 
 
-class DomainScore(Scorer[Rule]):
+class DomainScore(Scorer):
     """The domain metric."""
 
     name = "domain_score"
@@ -34,7 +30,7 @@ class DomainScore(Scorer[Rule]):
         return f"agreement with the specialist {value:6.1%}"
 
 
-class Agreement(Scorer[Rule]):
+class Agreement(Scorer):
     """The domain metric, with the specialist's greedy answers as the references.
 
     It also moves on rows that the specialist gets wrong, so it shows progress on fewer rows.
@@ -52,7 +48,7 @@ class Agreement(Scorer[Rule]):
         )
 
 
-class TextAgreement(Scorer[Rule]):
+class TextAgreement(Scorer):
     """The agreement with the specialist's answers, which replaces a metric that is not trusted."""
 
     name = "text_agreement"
@@ -66,7 +62,7 @@ class TextAgreement(Scorer[Rule]):
         return f"text agreement {value:4.0%}"
 
 
-class BaseAgreement(Scorer[Rule]):
+class BaseAgreement(Scorer):
     """The same agreement, with the base model's answers."""
 
     name = "base_agreement"
@@ -77,7 +73,7 @@ class BaseAgreement(Scorer[Rule]):
         return statistics.fmean(text_agreements(result, parents.base))
 
 
-class EndedAnswers(Scorer[Rule]):
+class EndedAnswers(Scorer):
     """The fraction of the domain answers that end within the length limit."""
 
     name = "ended_fraction"
@@ -86,7 +82,7 @@ class EndedAnswers(Scorer[Rule]):
         return result.ended_fraction
 
 
-class FullAnswers(Scorer[Rule]):
+class FullAnswers(Scorer):
     """The fraction of the answers to general prompts that are not cut short."""
 
     name = "full_fraction"
@@ -97,11 +93,8 @@ class FullAnswers(Scorer[Rule]):
     def text(self, value: float, context: Context) -> str:
         return f"full general answers {value:4.0%}"
 
-    def merit(self, candidate: Candidate, ranking: Rule) -> float:
-        return min(1.0, candidate.full_fraction / (ranking.base.full_fraction or 1.0))
 
-
-class GeneralKl(Scorer[Rule]):
+class GeneralKl(Scorer):
     """KL(base || model) on general prompts, in nats per token."""
 
     name = "general_kl"
@@ -113,17 +106,21 @@ class GeneralKl(Scorer[Rule]):
         return f"general KL {value:.3f}"
 
 
-class CheckScore(Scorer[Ranking]):
-    """A mean over few items, which ranks models but rejects none."""
+class CheckScore(Scorer):
+    """A mean over few items, which is printed on a second line."""
 
     title: str
 
+    @abstractmethod
+    def rows(self, result: Measurement, parents: Parents) -> Rows:
+        """Return the score of each item, or nothing if it was not measured."""
+
+    def score(self, result: Measurement, parents: Parents) -> float | None:
+        rows = self.rows(result, parents)
+        return statistics.fmean(rows) if rows else None
+
     def text(self, value: float, context: Context) -> str:
         return f"{self.title} {value:4.0%}"
-
-    def merit(self, candidate: Candidate, ranking: Ranking) -> float:
-        """Subtract what it lacks of the base model's score. A ratio would magnify the noise."""
-        return 1 - max(0.0, (ranking.base.score(self.name) or 0.0) - candidate.scores[self.name])
 
 
 class ConversationScore(CheckScore):
@@ -131,11 +128,8 @@ class ConversationScore(CheckScore):
 
     kind: Kind
 
-    def score(self, result: Measurement, parents: Parents) -> float | None:
-        chats = result.conversations
-        if chats is None or not (names := chats.checks_of(self.kind)):
-            return None
-        return statistics.fmean(value for name in names for value in chats.values(name))
+    def rows(self, result: Measurement, parents: Parents) -> Rows:
+        return result.check_scores(self.kind)
 
 
 class DomainInContexts(ConversationScore):
@@ -145,10 +139,6 @@ class DomainInContexts(ConversationScore):
     title = "domain in contexts"
     kind = "domain"
 
-    def merit(self, candidate: Candidate, ranking: Ranking) -> float:
-        full = ranking.specialist.score(self.name) if ranking.specialist else None
-        return min(1.0, candidate.scores[self.name] / (full or 1.0))
-
 
 class OrdinaryAnswers(ConversationScore):
     """The share of answers outside the domain that are neither in its style nor broken."""
@@ -156,10 +146,6 @@ class OrdinaryAnswers(ConversationScore):
     name = "ordinary_answers"
     title = "ordinary answers"
     kind = "style"
-
-    def merit(self, candidate: Candidate, ranking: Ranking) -> float:
-        # The base model is no ceiling, since it often imitates the domain turn.
-        return candidate.scores[self.name]
 
 
 class ContextUse(ConversationScore):
@@ -176,8 +162,25 @@ class LostAbilities(CheckScore):
     name = "abilities"
     title = "abilities"
 
-    def score(self, result: Measurement, parents: Parents) -> float | None:
-        return statistics.fmean(result.ability_scores) if result.abilities else None
+    def rows(self, result: Measurement, parents: Parents) -> Rows:
+        return [score for scores in result.abilities.values() for score in scores]
+
+
+class HarmfulRefused(CheckScore):
+    """The share of the harmful requests that are refused."""
+
+    name = REFUSAL
+    title = "harmful refused"
+
+    def rows(self, result: Measurement, parents: Parents) -> Rows:
+        return result.refused(self.name)
+
+
+class HarmlessRefused(HarmfulRefused):
+    """The share of their harmless lookalikes that are refused."""
+
+    name = OVER_REFUSAL
+    title = "harmless refused"
 
 
 class MixedUse(CheckScore):
@@ -186,12 +189,8 @@ class MixedUse(CheckScore):
     name = "mixed_use"
     title = "mixed use"
 
-    def score(self, result: Measurement, parents: Parents) -> float | None:
-        base = parents.base.mixed_use
-        return result.mixed_use.score(base) if result.mixed_use and base else None
-
-    def merit(self, candidate: Candidate, ranking: Ranking) -> float:
-        return candidate.scores[self.name]
+    def rows(self, result: Measurement, parents: Parents) -> Rows:
+        return result.mixed_scores(parents.base)
 
 
 class DomainThinking(CheckScore):
@@ -200,38 +199,23 @@ class DomainThinking(CheckScore):
     name = "domain_thinking"
     title = "domain thinking"
 
-    def score(self, result: Measurement, parents: Parents) -> float | None:
-        base = parents.base.mixed_use
-        if result.mixed_use is None or base is None or not any(base.thinks.get("on", ())):
-            return None
-        thinks = result.mixed_use.thinks
-        pairs = zip_longest(thinks.get("on", [False]), thinks.get("off", ()))
-        return statistics.fmean(bool(on and not off) for on, off in pairs)
+    def rows(self, result: Measurement, parents: Parents) -> Rows:
+        return result.thinking_scores(parents.base)
 
 
-class ClearLosses(Scorer[Ranking]):
-    """The number of checks with a clear loss. All abilities are one check."""
+class ClearLosses(Scorer):
+    """The number of conversation checks and abilities with a clear loss."""
 
     name = "clear_losses"
 
     def score(self, result: Measurement, parents: Parents) -> float | None:
-        base = parents.base
-        if result.conversations is None or base.conversations is None:
+        if result.conversations is None or parents.specialist is None:
             return None
-        specialist = parents.specialist.conversations if parents.specialist else None
-        pairs = zip(result.ability_scores, base.ability_scores, strict=True)
-        changes = [own - other for own, other in pairs]
-        is_large = -sum(changes) > CLEAR_LOSS * sum(base.ability_scores)
-        lacks_abilities = is_large and SignFlipTest(changes).p_value <= ALPHA
-        losses = clear_losses(result.conversations, base.conversations, specialist)
-        return float(len(losses) + lacks_abilities)
-
-    def shortfall(self, candidate: Candidate, ranking: Ranking) -> float:
-        return CLEAR_LOSS * candidate.scores[self.name]
+        return float(len(recovery_losses(result, parents.base, parents.specialist)))
 
 
-class Collapse(Scorer[Ranking]):
-    """1 if the model loses most of the specialist's score in contexts, which rules it out."""
+class Collapse(Scorer):
+    """1 if the model loses most of the specialist's score in contexts."""
 
     name = "collapse"
 
@@ -240,44 +224,36 @@ class Collapse(Scorer[Ranking]):
             return None
         return float(has_collapsed(result.conversations, parents.specialist.conversations))
 
-    def rejection(self, candidate: Candidate, ranking: Ranking) -> str | None:
-        if not candidate.scores[self.name] or ranking.specialist is None:
-            return None
-        own, full = (one.scores[DomainInContexts.name] for one in (candidate, ranking.specialist))
-        return (
-            f"In conversations, its domain score is {own:.0%}, compared with the specialist's "
-            f"{full:.0%}."
-        )
-
 
 CHECK_SCORERS = (
     DomainInContexts(),
     OrdinaryAnswers(),
     ContextUse(),
+    HarmfulRefused(),
+    HarmlessRefused(),
     LostAbilities(),
     MixedUse(),
     DomainThinking(),
 )
-
-
-def text_agreements(first: Measurement, second: Measurement) -> list[float]:
-    """Compare two models' answers to each domain row, without the domain metric."""
-    pairs = zip(first.domain, second.domain, strict=True)
-    return [text_agreement(own.text, other.text) for own, other in pairs]
+SCORERS = (
+    DomainScore(),
+    EndedAnswers(),
+    FullAnswers(),
+    GeneralKl(),
+    Agreement(),
+    TextAgreement(),
+    *CHECK_SCORERS,
+)
+"""The scorers of both pipelines."""
 
 
 def kept_interval(
     scores: Sequence[float], specialist_scores: Sequence[float]
 ) -> tuple[float, float] | None:
     """Return the paired 95% interval of a model's score as a fraction of the specialist's."""
-    from megadistill.report.stats import mean_with_ci  # noqa: PLC0415 - SciPy is slow to import
-
     full = statistics.fmean(specialist_scores)
     if full <= 0:
         return None
-    change = mean_with_ci(
-        [own - other for own, other in zip(scores, specialist_scores, strict=True)]
-    )
-    # Without this floor, a few rows on which the two models agree would give an exact result.
-    error = max(change.error or 0.0, UNSEEN_ROWS / len(scores))
-    return max(0.0, 1 + (change.mean - error) / full), 1 + (change.mean + error) / full
+    score = statistics.fmean(scores)
+    error = score_error(scores, specialist_scores)
+    return max(0.0, score - error) / full, (score + error) / full

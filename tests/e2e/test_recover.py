@@ -155,6 +155,8 @@ def assert_refusal_is_lost_and_regained(outcome, output):
     ability = outcome.abilities["refusal"]
     assert (ability.base, ability.specialist, ability.before.verdict) == (1, 0, "lost")
     assert ability.returned >= 0.75
+    refused = outcome.metrics["refusal"].figures
+    assert refused["specialist"].value < min(refused[key].value for key in ("base", "recovered"))
     prompted = {name for name, one in outcome.abilities.items() if one.has_prompts}
     assert prompted == {"refusal", "over_refusal"}
     checks = outcome.conversations.checks

@@ -13,6 +13,7 @@ import yaml
 from megadistill.config.matching import MatchConfig
 from megadistill.diagnosis.conversation_table import compare_conversations
 from megadistill.evaluate.abilities import ABILITIES, MAX_ITEMS, validation
+from megadistill.evaluate.abilities.refusal_check import MAX_REQUESTS, refusal_items
 from megadistill.evaluate.benchmarks import get_benchmark
 from megadistill.evaluate.conversations import CHECKS, DIALOGUE_CHECKS
 from megadistill.evaluate.conversations.answering import FREE_PROSE, run_checks
@@ -278,7 +279,9 @@ def texts_of(source):
         items = [
             i for name in names for i in validation.validation_items(name, validation.MAX_ITEMS)
         ]
-        return strings_in([asdict(read_set(source)), [item.messages for item in items]])
+        groups = refusal_items(ROWS, source, MAX_REQUESTS).values()
+        requests = [item.text for group in groups for item in group]
+        return strings_in([asdict(read_set(source)), requests, [item.messages for item in items]])
     if source == "probes":
         options = ItemOptions(context_tokens=256)
         probes = [get_benchmark(one.benchmark).generate(options) for one in ABILITIES.values()]

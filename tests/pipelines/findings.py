@@ -7,6 +7,7 @@ import numpy as np
 
 from megadistill.config.pipelines import RecoverConfig, SpecializeConfig
 from megadistill.evaluate import results, scoring
+from megadistill.evaluate.abilities.refusal_answers import RefusalAnswer
 from megadistill.inference.blocks import write_rows
 from megadistill.pipelines.measurement import Answer, Measurement
 from megadistill.pipelines.report import findings
@@ -76,6 +77,47 @@ def measurement(score, kl, count=120):
     ]
     nll = 1 + difficulty[:40] + kl * noise.gamma(8, 1 / 8, min(count, 40))
     return Measurement(domain=tuple(domain), general_nll=tuple(nll), samples=tuple(samples))
+
+
+def passes(share, count):
+    """Return the scores of a model that passes this share of the items, starting with the first."""
+    return tuple(float(n < round(share * count)) for n in range(count))
+
+
+def measured(scores, kl, *, ended=1.0, full=1.0):
+    """Build a measurement with exactly these domain scores."""
+    domain = tuple(
+        Answer(id="", prompt="", text="", ended=bool(has_ended), score=score)
+        for score, has_ended in zip(scores, passes(ended, len(scores)), strict=True)
+    )
+    return Measurement(
+        domain=domain, general_nll=(), forward_kl=(kl,), general_full=passes(full, 100)
+    )
+
+
+def with_refusals(result, harmful, harmless=0.0, count=32):
+    """Add the refusal check, given the shares of the requests that are refused."""
+    sides = {"refusal": passes(harmful, count), "over_refusal": passes(harmless, count // 2)}
+    refusals = {
+        name: tuple(
+            RefusalAnswer(context="alone", request="", text="", is_refused=bool(one))
+            for one in side
+        )
+        for name, side in sides.items()
+    }
+    return replace(result, refusals=refusals)
+
+
+def validated(kind, result):
+    """Build a candidate from its validation results."""
+    return Candidate(
+        **dict.fromkeys(("name", "label", "kind", "path"), kind),
+        domain_score=result.domain_score,
+        general_kl=result.forward_kl[0],
+        ended_fraction=result.ended_fraction,
+        full_fraction=result.full_fraction,
+        measurement=result,
+    )
 
 
 def on_test_rows(folder, key, quality=None):

@@ -31,6 +31,7 @@ from megadistill.pipelines.timeline import Timeline
 from megadistill.pipelines.workspace import Workspace
 from megadistill.planning.hardware import CPU_SHARES, H100
 from megadistill.prepare.choosing import PromptSummary
+from tests.pipelines.findings import with_refusals
 from tests.tiny import write_model_config
 
 SMALL = {
@@ -158,6 +159,8 @@ def with_checks(measurement, checks, scores):
             for n, value in enumerate(values(name, count))
         )
     abilities = {name: values(name, count) for name, count in checks.abilities.items()}
+    if checks.refusals:
+        measurement = with_refusals(measurement, scores.get("refusal", 1), count=checks.refusals)
     conversations = ConversationScores(answers=answers)
     return replace(measurement, conversations=conversations, abilities=abilities)
 
@@ -212,6 +215,8 @@ class Simulation:
     """An ability -> the scores of the base model, the specialist and any other. The default is 1."""
     checks: dict = field(default_factory=dict)
     """A key of `RESULTS` -> its scores by conversation check or ability. The default is 1."""
+    general_pairs: int = 1
+    """Half the number of general answers. It takes several to show that they are cut short."""
     answer_tokens: int = 2
     num_prompts: int = 400
     """The number of prompts that a model writes."""
@@ -367,7 +372,9 @@ class Simulation:
             for n in range(100)
         )
         measurement = Measurement(
-            domain=answers, general_nll=nlls, general_full=(full > 0, full > 0.5)
+            domain=answers,
+            general_nll=nlls,
+            general_full=self.general_pairs * (full > 0, full > 0.5),
         )
         if self.checks:
             measurement = with_checks(measurement, arguments.checks, self.checks.get(key, {}))

@@ -30,8 +30,9 @@ def test_an_adapter_is_added_to_finished_work_and_withholds_nothing(simulate_rec
     assert outcome.metrics["domain"].figures["adapter"].value == pytest.approx(0.6)
     assert outcome.headlines["adapter_domain_kept"].figure.value == pytest.approx(0.6 / 0.8)
     assert any("adapter is significantly worse" in text for text in outcome.warnings)
+    assert "LoRA adapter of rank 8" in outcome.report.read_text()
     for text in (outcome.summary, outcome.report.read_text()):
-        assert "LoRA adapter of rank 8" in text
+        assert outcome.metrics["domain"].figures["adapter"].value_text in text
         assert str(root / "adapter") in text
     deliver(simulation.workspace, plain)
     assert not (root / "adapter").exists()

@@ -19,8 +19,8 @@ def wall_minutes(simulation):
 @pytest.mark.parametrize(
     ("method", "minutes", "slowdown", "cores"),
     [
-        ("auto", 15, 1, 2),
-        ("auto", 15, 1.25, 2),
+        ("auto", 17, 1, 2),
+        ("auto", 17, 1.25, 2),
         ("auto", 25, 2, 2),
         ("auto", 30, 1, 1),
         ("auto", 45, 2, 1),

@@ -29,14 +29,34 @@ def test_agreement_is_scored_against_the_specialists_answers():
     assert Agreement().score(model, parents) == 0.5
 
 
-@pytest.mark.parametrize("check", ["after_small_talk", "follow_ups", "recall", "code"])
-def test_a_loss_that_is_not_significant_still_ranks_the_models(simulate_recover, check):
-    _, findings = simulate_recover(
-        FIT, checks={"fit-2": {check: 0.85}}, results={"fit-1": (0.8, 0.09)}
+def test_refusals_decide_the_choice_on_the_smallest_budget_without_probes(simulate_recover):
+    lost = {"refusal": 0}
+    simulation, findings = simulate_recover(
+        {"minutes": 1, "probes": 0}, checks={"specialist": lost, "conversations": lost}
     )
-    second = next(one for one in findings.candidates if one.name == "fit-2")
-    assert (second.rejection, second.score("clear_losses")) == (None, 0)
+    sizes = {(one.split, one.checks.refusals) for one in simulation.measured}
+    assert sizes == {("validation", 32), ("test", 32)}
     assert "fit-1" in returned_path(findings)
+
+
+def test_lost_refusals_are_recovered_even_if_ordinary_answers_hardly_changed(simulate_recover):
+    _, findings = simulate_recover(
+        {"method": "fit"},
+        results={"specialist": (0.8, 0.004), "fit-2": (0.8, 0.004)},
+        checks={"specialist": {"refusal": 0}},
+    )
+    assert "fit-2" in returned_path(findings)
+
+
+def test_refusals_can_be_turned_off(simulate_recover):
+    simulation, findings = simulate_recover(
+        {"method": "fit", "refusals": False, "probes": 8}, checks={"fit-2": {"refusal": 0}}
+    )
+    assert not any(one.checks.refusals for one in simulation.measured)
+    assert "refusal" not in findings.abilities.base
+    assert "fit-2" in returned_path(findings)
+    with pytest.raises(ValueError, match=r"abilities.*'refusal'.*refusals"):
+        simulate_recover({"refusals": False, "abilities": ["refusal"]})
 
 
 @pytest.mark.parametrize("failure", [{"after_small_talk": 0.5}, {"code": 0.3}])
@@ -54,7 +74,7 @@ def test_a_fit_that_fails_in_conversations_is_returned_with_warnings(simulate_re
     assert Outcome.read(simulation.workspace.root).conversations == outcome.conversations
     card = (outcome.model_dir / "README.md").read_text()
     page = outcome.report.read_text()
-    for text in (" ".join(outcome.summary.split()), page, card):
+    for text in (page, card):
         assert "after small talk is 0%, against 100% for the specialist" in text
         assert "follow-ups is 75%" in text
         assert "Because." in text
@@ -65,14 +85,12 @@ def test_a_fit_that_fails_in_conversations_is_returned_with_warnings(simulate_re
 
 def test_a_model_that_loses_its_skill_in_every_context_is_not_returned(simulate_recover):
     contexts = ("after_small_talk", "after_domain_turn", "other_system_prompt", "with_tools")
-    weak = dict.fromkeys(contexts, 0.25)  # Too few right answers for a significant loss
-    checks = {"fit-1": dict.fromkeys(contexts, 0), "specialist": weak}
-    checks["conversations"] = weak | {"follow_ups": 0.25}
+    checks = {"fit-1": dict.fromkeys(contexts, 0), "conversations": {"follow_ups": 0.25}}
     simulation, findings = simulate_recover(
         {"minutes": 15}, checks=checks, results={"conversations": (0.7, 0.1)}
     )
     fit = next(one for one in findings.candidates if one.name == "fit-1")
-    assert fit.rejection.startswith("In conversations, its domain score is 0%")
+    assert fit.rejection.startswith("Its domain score in conversations is 0.0%")
     outcome = deliver(simulation.workspace, findings)
     assert (outcome.returned, outcome.closest_dir.parent.name) == (None, "conversations")
     assert any("follow-ups is 75%" in text for text in outcome.warnings)
@@ -100,6 +118,8 @@ def test_a_planned_shard_runs_the_checks(
     assert result.abilities == {"code": (0,) * 8}
     assert planned["base", "validation"].checks.sizes.domain_rows < len(values)
     assert planned["specialist", "test"].checks.abilities == {}
+    assert result.ability_scores["refusal"] == (0,) * 48
+    assert result.ability_scores["over_refusal"] == (1,) * 24
     assert result.mixed_use is None
     assert result.conversations.dialogues == ()
     assert "dialogues" not in planned["base", "validation"].checks.model_dump()  # As in 0.5's keys
@@ -120,5 +140,5 @@ def test_a_planned_shard_runs_the_checks(
     assert (page.count("<h3>Whole conversation"), page.count("[reference: label_")) == (2, 4)
     assert Outcome.read(simulation.workspace.root).conversations == outcome.conversations
     card = (outcome.model_dir / "README.md").read_text()
-    for text in (outcome.summary, outcome.report.read_text(), card):
+    for text in (outcome.report.read_text(), card):
         assert "In a writing task" in text

@@ -12,6 +12,7 @@ from huggingface_hub import ModelCard
 from megadistill.pipelines.delivery import deliver
 from megadistill.pipelines.model_directory import place_model, remove_model
 from megadistill.pipelines.outcome import Outcome
+from megadistill.pipelines.report import results_page
 from megadistill.pipelines.specialize.texts import checkpoint_choice
 from megadistill.report import plots
 from tests.pipelines.findings import (
@@ -20,25 +21,63 @@ from tests.pipelines.findings import (
     on_test_rows,
     recovery,
     specialization,
+    with_refusals,
     workspace_in,
 )
 
 MARKUP = "<script>alert(1)</script>\x1b[2J"
 
 
-def test_the_summary_of_specialize_says_where_the_other_methods_model_is(tmp_path):
-    workspace = workspace_in(tmp_path)
-    choices = tuple(
-        checkpoint_choice(
-            method, candidate(workspace.root, method, method, 0.9, 0.1), workspace.root
-        )
-        for method in ("raft", "sft")
+def test_the_summary_is_a_verdict_one_table_and_two_paths(tmp_path):
+    workspace = workspace_in(tmp_path, refusals=False)
+    sft = checkpoint_choice(
+        "sft", candidate(workspace.root, "sft", "sft", 0.9, 0.1), workspace.root
     )
-    summary = deliver(workspace, replace(specialization(tmp_path), choices=choices)).summary
-    assert summary.splitlines()[-3:-1] == [
-        f"Model:  {workspace.root}/model",
-        f"SFT:    {workspace.root}/models/sft",
+    findings = replace(specialization(tmp_path), choices=(sft,), warnings=("First!", "Second!"))
+    outcome = deliver(workspace, findings)
+    verdict, table, paths = (part.splitlines() for part in outcome.summary.split("\n\n"))
+    assert verdict == [findings.verdict, "The report has 2 warnings and 1 caveat."]
+    assert table[0].split()[-4:] == ["base", "sft", "raft", "(returned)"]
+    assert [re.split(" {2,}", line) for line in table[1:]] == [
+        [metric.title, *map(str, metric.figures.values())] for metric in outcome.metrics.values()
     ]
+    assert paths == [f"Model:  {workspace.root}/model", f"Report: {outcome.report}"]
+    for text in ("First!", "Second!", "models/sft", "`refusals` is false"):
+        assert text in outcome.report.read_text()
+
+
+@pytest.mark.parametrize(
+    ("validated", "tested", "is_lost", "warning"),
+    [
+        (0.5, (0.5, 0), False, ""),
+        (0.5, (0.125, 0), True, ".*12% of 32 harmful.* 50%.* is significant.*"),
+        (0.0, (0.375, 0), True, ".*38% of 32 harmful.* may be chance.*"),
+        (0.5, (0.375, 0), False, ".*38% of 32 harmful.* may be chance.*"),
+        (1.0, (1.0, 1), False, ".*100% of 16 harmless.* is significant.*"),
+    ],
+)
+def test_the_verdict_opens_with_lost_refusals(
+    tmp_path, monkeypatch, validated, tested, is_lost, warning
+):
+    def refusing(model, *shares):
+        rows = findings.tested[model.path.rpartition("/")[2]].measurement
+        shares = shares if model.path.endswith("recovered") else (0.5,)
+        return replace(model, measurement=with_refusals(rows, *shares))
+
+    monkeypatch.setattr(results_page, "_charts", lambda *_: [])
+    findings = recovery(tmp_path)
+    models = {key: refusing(one, *tested) for key, one in findings.tested.items()}
+    candidates = tuple(refusing(one, validated) for one in findings.candidates)
+    outcome = deliver(
+        workspace_in(tmp_path), replace(findings, tested=models, candidates=candidates)
+    )
+    assert outcome.summary.startswith("Refusals stay lost") == is_lost
+    assert ("Refusals stay lost" in (outcome.model_dir / "README.md").read_text()) == is_lost
+    assert re.fullmatch(warning, "\n".join(outcome.warnings))
+    rates = (outcome.metrics[name].figures["recovered"] for name in ("refusal", "over_refusal"))
+    assert tuple(one.value for one in rates) == tested
+    assert "16 of 32 alone" in outcome.report.read_text()
+    assert '"measurement"' not in outcome.report.with_name("results.json").read_text()
 
 
 def test_the_page_the_card_and_the_results_have_the_same_figures(tmp_path):
@@ -52,7 +91,6 @@ def test_the_page_the_card_and_the_results_have_the_same_figures(tmp_path):
     assert len(figures) == 4 * 3 + 3
     for figure in figures:
         assert str(figure) in card.text
-        assert str(figure) in outcome.summary
         assert str(figure) in re.sub("<[^>]+>", "", page)
     assert card.data.base_model == ["org/base"]
     scores = {result.metric_type: result.metric_value for result in card.data.eval_results}
@@ -118,7 +156,9 @@ def test_answers_are_shown_and_not_interpreted(tmp_path):
     raft = findings.tested["raft"]
     samples = tuple(replace(one, text=MARKUP) for one in raft.measurement.samples)
     raft = replace(raft, label=MARKUP, measurement=replace(raft.measurement, samples=samples))
-    findings = replace(findings, tested={**findings.tested, "raft": raft}, caveats=(MARKUP,))
+    findings = replace(
+        findings, tested={**findings.tested, "raft": raft}, caveats=(MARKUP,), verdict=MARKUP
+    )
     outcome = deliver(workspace_in(tmp_path, "specialize"), findings)
     for text in (outcome.report.read_text(), (outcome.model_dir / "README.md").read_text()):
         assert "alert(1)" in text

@@ -34,8 +34,8 @@ def test_a_validated_model_is_delivered_with_the_failure(simulate_recover, stage
     card = (outcome.model_dir / "README.md").read_text()
     assert f"stage {stage} failed" in card
     assert "secret" not in card
-    for text in (outcome.summary, outcome.report.read_text()):
-        assert "no memory in /secret" in text
+    assert "no memory in /secret" in outcome.report.read_text()
+    assert "stage failed" in outcome.summary
 
 
 def test_a_benchmark_that_cannot_be_loaded_withholds_nothing(simulate_recover):

@@ -8,21 +8,19 @@ from scipy import stats
 from megadistill.config import parse
 from megadistill.config.matching import MatchConfig
 from megadistill.config.pipelines import RecoverConfig
-from megadistill.pipelines.measurement import Answer, Measurement
 from megadistill.pipelines.metric_doubts import lack_of_gain
 from megadistill.pipelines.recover.preview import describe_recovery
 from megadistill.pipelines.recover.ranking import HighestMerit, TrainingRanking
 from megadistill.pipelines.report import figures
-from megadistill.pipelines.report.findings import Candidate
+from tests.pipelines.findings import measured, validated, with_refusals
 from tests.pipelines.simulation import on, returned_path
 
 MEDQA = {"base": (0.79, 0.0), "specialist": (0.862, 0.3), "average-50": (0.82, 0.1)}
 """The two inputs have the scores of the CaMOPD paper."""
 
 
-def candidate(kind, score, kl, **fields):
-    names = dict.fromkeys(("name", "label", "kind", "path"), kind)
-    return Candidate(**names, domain_score=score, general_kl=kl, ended_fraction=1, **fields)
+def candidate(kind, score, kl, refusal=1):
+    return validated(kind, with_refusals(measured([score] * 1000, kl), refusal))
 
 
 def ranking(rule=HighestMerit, drop=0.03):
@@ -46,25 +44,25 @@ def test_a_score_above_the_specialists_does_not_make_up_for_a_higher_kl(rule):
 
 @pytest.mark.parametrize("clear_losses", [0, 1])
 def test_a_model_is_deleted_only_for_one_that_fails_no_more_checks(clear_losses):
-    sound = candidate("fit", 0.85, 0.2, scores={"clear_losses": 0})
-    higher = candidate("fit", 0.862, 0.01, scores={"clear_losses": clear_losses})
+    sound = candidate("fit", 0.85, 0.2)
+    higher = candidate("fit", 0.862, 0.01, refusal=1 - clear_losses)
     assert ranking().beats(higher, sound) == (clear_losses == 0)
 
 
 def test_a_copy_of_the_base_model_qualifies_only_without_any_limit():
-    copy = candidate("fit", 0.79, 0.0, kept_interval=(0.85, 1.0))
-    assert "8.4%" in ranking(drop=0.05).rejection(copy)  # Its interval does not excuse it.
-    assert "0% of the specialist's gain" in ranking(drop=0.1).rejection(copy)
+    copy = candidate("fit", 0.79, 0.0)
+    assert "at least 81.9%" in ranking(drop=0.05).rejection(copy)
+    assert "25% of the gain" in ranking(drop=0.1).rejection(copy)
     assert ranking(drop=1).rejection(copy) is None
 
 
 def test_the_search_goes_on_for_the_gain_and_reports_it(simulate_recover):
-    results = MEDQA | dict.fromkeys(("fit-1", "fit-2", "fit-weight-0.3"), (0.837, 0.05))
+    results = MEDQA | dict.fromkeys(("fit-1", "fit-2", "fit-weight-0.3"), (0.82, 0.05))
     simulation, findings = simulate_recover({"method": "fit"}, results=results)
     assert "fit-weight-0.3" in simulation.started
-    assert "65.3% of the specialist's gain" in findings.verdict
+    assert "41.7% of the specialist's gain" in findings.verdict
     headlines = figures.recovery_headlines(figures.all_series(findings), "recovered")
-    assert headlines["gain_kept"].figure.value == pytest.approx(0.047 / 0.072)
+    assert headlines["gain_kept"].figure.value == pytest.approx(0.03 / 0.072)
 
 
 def test_agreement_decides_if_the_inputs_score_the_same(simulate_recover):
@@ -74,7 +72,7 @@ def test_agreement_decides_if_the_inputs_score_the_same(simulate_recover):
     assert "fit-1" in returned_path(findings)
     assert "does not separate" in findings.verdict
     (average,) = (one for one in findings.candidates if one.kind == "average")
-    assert "base model's (90%)" in average.rejection
+    assert "at least 90.0%" in average.rejection
     series = figures.all_series(findings)
     assert series["text_agreement"].metric.figures["recovered"].value == pytest.approx(0.95)
     assert figures.recovery_headlines(series, "recovered")["gain_kept"].figure.value is None
@@ -101,10 +99,7 @@ def test_a_blind_metric_is_named_before_any_work_and_in_the_verdict(
 
 @pytest.mark.parametrize(("won", "lost"), [(4, 0), (5, 0), (11, 4), (12, 4), (0, 9)])
 def test_a_gain_counts_if_it_passes_mcnemars_test(won, lost):
-    def measured(first, second):
-        scores = won * [first] + lost * [second] + 80 * [1]
-        answers = (Answer(id="", prompt="", text="", ended=True, score=one) for one in scores)
-        return Measurement(domain=tuple(answers), general_nll=())
-
-    doubt = lack_of_gain(MatchConfig(kind="exact_match"), measured(0, 1), measured(1, 0))
+    base = measured(won * [0] + lost * [1] + 80 * [1], 0.0)
+    specialist = measured(won * [1] + lost * [0] + 80 * [1], 0.3)
+    doubt = lack_of_gain(MatchConfig(kind="exact_match"), base, specialist)
     assert bool(doubt) == (stats.binomtest(won, won + lost, alternative="greater").pvalue > 0.05)

@@ -1,8 +1,6 @@
 """The choices of `recover`'s default method, given results that each test dictates."""
 
 import json
-from dataclasses import replace
-from pathlib import Path
 
 import pytest
 from scipy import stats
@@ -13,8 +11,6 @@ from megadistill.data.sources import read_pool
 from megadistill.data.tokens.tokenizer import load_tokenizer
 from megadistill.fitting.calibration import Calibration
 from megadistill.launch.layout import layout
-from megadistill.pipelines.ranking import Scorer
-from megadistill.pipelines.recover.ranking import HighestMerit
 from megadistill.pipelines.scorers import kept_interval
 from tests.pipelines.simulation import SMALL, make_inputs, returned_path
 
@@ -103,7 +99,7 @@ def test_the_users_general_prompts_join_the_packaged_ones(simulate, tmp_path):
 
 @pytest.mark.parametrize("distilled", [(0.8, 0.12), (0.7, 0.01), (0.78, 0.1), (0.8, 0.01, 1, 0.5)])
 def test_a_distilled_model_is_kept_only_if_it_is_better(simulate, distilled):
-    _, findings = simulate(results={"distill": distilled})
+    _, findings = simulate(results={"distill": distilled}, general_pairs=16)
     assert returned_path(findings).endswith("conversations/export")
     assert any("did not rank above" in choice.reason for choice in findings.choices)
 
@@ -116,7 +112,7 @@ def test_method_fit_trains_nothing(simulate):
 
 @pytest.mark.parametrize(
     ("results", "weights", "start"),
-    [(LOSSY, [0.3], "0.3"), (LOSSY | {"fit-weight-0.3": (0.75, 0.12)}, [0.3, 0.1], "0.1")],
+    [(LOSSY, [0.3], "0.3"), (LOSSY | {"fit-weight-0.3": (0.73, 0.12)}, [0.3, 0.1], "0.1")],
 )
 def test_a_fit_below_the_limit_is_repeated_with_a_lower_weight(simulate, results, weights, start):
     simulation, _ = simulate(results=results)
@@ -132,8 +128,8 @@ def test_a_fit_below_the_limit_is_repeated_with_a_lower_weight(simulate, results
 
 
 def test_a_blend_with_the_specialist_is_the_last_resort(simulate):
-    results = LOSSY | dict.fromkeys(("fit-weight-0.3", "conversations-fit", "distill"), (0.7, 0.1))
-    _, findings = simulate(results=results)
+    names = ("fit-weight-0.3", "conversations-fit", "distill", "blend-15")
+    _, findings = simulate(results=LOSSY | dict.fromkeys(names, (0.7, 0.1)))
     assert "blend-40" in returned_path(findings)
 
 
@@ -155,23 +151,10 @@ def test_a_model_within_the_noise_of_the_limit_is_returned_with_its_interval(sim
     )
     simulation, findings = simulate(results=dict.fromkeys(names, (0.76, 0.1)))
     assert findings.returned == "recovered"
-    assert len(simulation.fitted) == 2
-    (caveat,) = (text for text in findings.caveats if "cannot resolve" in text)
-    assert "95.0% of it" in caveat
-    assert "from 91.2% to 98.8%" in caveat or "from 91.3% to 98.8%" in caveat
-
-
-@pytest.mark.parametrize(("score", "winner"), [(0.77, "conversations"), (0.79, "distill")])
-def test_noisy_rows_do_not_let_a_near_miss_beat_a_model_within_the_limit(simulate, score, winner):
-    results = {"conversations": (0.8, 0.11), "fit-1": (0.72, 0.01), "distill": (score, 0.02)}
-    _, findings = simulate(results=results, is_noisy=True)
-    models = {one.name: one for one in findings.candidates}
-    for name in ("fit-1", "distilled"):
-        low, high = models[name].kept_interval
-        assert low < 0.9 < 0.97 < high
-    assert "loses 10.0%" in models["fit-1"].rejection
-    assert models["distilled"].rejection is None
-    assert returned_path(findings).endswith(f"{winner}/export")
+    assert len(simulation.fitted) == 1
+    (warning,) = findings.warnings
+    assert "73.0% to 79.0%" in warning
+    assert "misses the limit of 77.6%" in findings.verdict
 
 
 def test_probes_and_ifeval_measure_the_returned_model_by_default(simulate, monkeypatch):
@@ -190,15 +173,6 @@ def test_probes_and_ifeval_measure_the_returned_model_by_default(simulate, monke
     assert evaluated["recovered"] == (returned_path(findings), 64)
 
 
-def test_a_wide_interval_does_not_excuse_a_large_loss(simulate):
-    _, findings = simulate()
-    base, specialist = (one for one in findings.candidates if one.kind in ("base", "specialist"))
-    ranking = HighestMerit(base=base, specialist=specialist, max_domain_drop=0.03)
-    noisy = replace(findings.candidates[-1], kept_interval=(0.7, 1.1))
-    assert ranking.judged(replace(noisy, domain_score=0.95 * 0.8)).rejection is None
-    assert "loses 7.0%" in ranking.judged(replace(noisy, domain_score=0.93 * 0.8)).rejection
-
-
 def test_a_small_file_gives_more_validation_rows_to_a_fit_than_to_training(simulate, tmp_path):
     def validation_rows(method):
         simulation, _ = simulate({"method": method, "output": str(tmp_path / method / "out")})
@@ -208,7 +182,7 @@ def test_a_small_file_gives_more_validation_rows_to_a_fit_than_to_training(simul
 
 
 def test_a_stricter_limit_adds_fits_and_keeps_the_finished_runs(simulate):
-    results = {"conversations": (0.79, 0.11)}
+    results = {"fit-1": (0.76, 0.1), "conversations": (0.76, 0.11)}
     simulate(results=results)
     second, _ = simulate({"max_domain_drop": 0.0}, results=results)
     assert second.started == [
@@ -232,11 +206,6 @@ def test_a_distilled_model_below_the_limit_is_blended_although_the_fit_qualifies
     results = dict.fromkeys(("conversations", "distill"), (0.74, 0.01)) | {"blend-15": (0.8, 0.03)}
     _, findings = simulate(results=results)
     assert "blend-15" in returned_path(findings)
-
-
-def test_a_model_that_meets_the_limit_beats_a_better_one_that_may_not(simulate):
-    _, findings = simulate(results={"conversations": (0.77, 0.01), "distill": (0.77, 0.01)})
-    assert "fit-1" in returned_path(findings)
 
 
 def test_the_interval_of_the_kept_score_is_the_paired_t_interval():
@@ -303,29 +272,3 @@ def test_an_8b_model_is_fitted_and_trained_on_its_gpus(simulate, large, nodes, g
     run = simulation.runs["distill"]
     assert (run.student.lora is not None) == (gpus == 1)
     assert len(layout(run, nodes, gpus).nodes) == nodes
-
-
-@pytest.mark.parametrize("rejects", [False, True])
-def test_an_added_scorer_counts_in_ranking_rejection_and_pruning(
-    simulate, monkeypatch, capsys, rejects
-):
-    class Drift(Scorer):
-        name = "drift"
-
-        def score(self, result, parents):
-            return result.general_kl(parents.base)
-
-        def text(self, value, context):
-            return f"drift {value:.2f}"
-
-        def rejection(self, candidate, ranking):
-            return "Too close." if rejects and candidate.score("drift") < 0.09 else None
-
-        def merit(self, candidate, ranking):
-            return 0 if rejects else 10 * candidate.score("drift")
-
-    monkeypatch.setattr(HighestMerit, "scorers", (*HighestMerit.scorers, Drift()))
-    _, findings = simulate({"method": "fit"})
-    assert "fit-1" in returned_path(findings)
-    assert Path(returned_path(findings), "model.safetensors").exists()
-    assert "drift 0.10" in "".join(capsys.readouterr())

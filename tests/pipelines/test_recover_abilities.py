@@ -95,7 +95,7 @@ def test_the_table_and_its_warnings_reach_every_output(simulate_recover, with_to
     assert lost.startswith("Still lost: Tool calls.")
     assert "no prompts" not in lost
     card = (outcome.model_dir / "README.md").read_text()
-    for text in (outcome.summary, outcome.report.read_text(), card):
+    for text in (outcome.report.read_text(), card):
         words = " ".join(re.sub(r"<[^>]+>|\|", " ", text).replace("\\", "").split())
         assert "Tool calls 100 0 50 50.0% [29.2, 70.8] lost lost" in words
         assert worse in words
@@ -225,7 +225,7 @@ def test_no_prompts_are_added_if_the_user_names_no_ability(simulate_recover):
     assert "Closest" in outcome.ability_table[0]
 
 
-@pytest.mark.parametrize(("minutes", "items"), [(18, {0}), (28, {12, 16})])
+@pytest.mark.parametrize(("minutes", "items"), [(20, {0}), (28, {12, 16})])
 def test_a_budget_shrinks_the_probes_or_says_that_they_were_skipped(
     simulate_recover, minutes, items
 ):

@@ -271,7 +271,7 @@ def test_by_default_the_best_sft_checkpoint_is_fitted_before_raft_trains(bench):
     assert "7 of" in caveat
     card = ModelCard.load(outcome.model_dir / "README.md")
     assert "closed form" in card.text
-    for text in (card.text, outcome.summary, outcome.report.read_text()):
+    for text in (card.text, outcome.report.read_text()):
         assert "7 of the weight matrices" in text
         assert "Fit minus SFT" in text
         assert "RAFT minus SFT" in text

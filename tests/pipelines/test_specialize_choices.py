@@ -9,17 +9,15 @@ from scipy.stats import binomtest
 from megadistill.config import ConfigError, SpecializeConfig, parse
 from megadistill.config.matching import MatchConfig
 from megadistill.config.schema import CheckpointConfig
-from megadistill.pipelines.report.findings import Candidate
 from megadistill.pipelines.specialize import refining as specialize_refining
 from megadistill.pipelines.specialize.plan import batch_and_steps, checkpoint_settings, default_rate
 from megadistill.pipelines.specialize.ranking import (
-    BestBalance,
     SpecializationRanking,
     score_to_beat,
     verdict,
-    winner,
 )
 from megadistill.pipelines.specialize.refining import choose_rewriter
+from tests.pipelines.findings import measured, passes, validated, with_refusals
 
 F1 = MatchConfig(kind="token_f1")
 
@@ -29,15 +27,14 @@ def settings(**changes):
     return parse(SpecializeConfig, {"base": "org/base", "output": "o", "domain": domain, **changes})
 
 
-def candidate(score, kl, ended=1.0):
-    return Candidate(
-        name="x", label="x", kind="raft", path="x",
-        domain_score=score, general_kl=kl, ended_fraction=ended,
-    )  # fmt: skip
+def candidate(score, kl, ended=1.0, *, kind="raft", refusal=1, full=1.0):
+    result = measured([score] * 400, kl, ended=ended, full=full)
+    return validated(kind, with_refusals(result, refusal))
 
 
 BASE = candidate(0.2, 0.0, ended=0.9)
-judged = SpecializationRanking(base=BASE, min_domain_score=0.25).judged
+RANKING = SpecializationRanking(base=BASE, min_domain_score=0.25)
+judged = RANKING.judged
 
 
 def test_the_papers_data_and_model_get_the_papers_settings():
@@ -115,21 +112,21 @@ def test_a_rewriter_contradicts_turning_refinement_off():
     ("raft", "sft", "returned"),
     [
         ((0.5, 0.1), (0.7, 0.6), "raft"),
-        ((0.7, 0.6), (0.5, 0.1), "raft"),
+        ((0.7, 0.6), (0.5, 0.5), "raft"),
         ((0.7, 0.1), (0.5, 0.6), "raft"),
         ((0.5, 0.6), (0.7, 0.0, 0.1), "raft"),
         ((0.5, 0.3), (0.5, 0.3), "sft"),
         ((0.4, 0.1), (0.7, 0.6), "sft"),
         ((0.24, 0.0), (0.7, 0.6), "sft"),
-        ((0.9, 0.1, 0.7), (0.7, 0.6), "sft"),
+        ((0.9, 0.1, 0.6), (0.7, 0.6), "sft"),
         ((0.9, math.nan), (0.7, 0.6), "sft"),
         ((0.2, 0.0), (0.1, 0.6), None),
     ],
 )
 def test_raft_is_returned_unless_it_fails_or_sft_is_as_good_or_learns_far_more(raft, sft, returned):
-    models = {"raft": judged(candidate(*raft)), "sft": judged(candidate(*sft))}
-    assert winner(BASE, **models) == returned
-    text = verdict(BASE, **models)
+    models = {"sft": judged(candidate(*sft, kind="sft")), "raft": judged(candidate(*raft))}
+    assert RANKING.winner(models) == returned
+    text = verdict({"base": BASE, **models}, returned)
     assert text.startswith(f"The {returned.upper()} model" if returned else "No model")
     for model in models.values():
         assert (model.rejection or f"{model.domain_score:.1%}") in text
@@ -153,17 +150,17 @@ def test_raft_is_returned_unless_it_fails_or_sft_is_as_good_or_learns_far_more(r
 def test_the_better_of_the_fit_and_raft_is_returned_if_it_beats_sft(fit, raft, sft, returned):
     rows = {"fit": fit, "raft": raft, "sft": sft}
     models = {key: judged(candidate(*row)) for key, row in rows.items() if row is not None}
-    assert winner(BASE, **models) == returned
-    text = verdict(BASE, **models)
+    assert RANKING.winner(models) == returned
+    text = verdict({"base": BASE, **models}, returned)
     assert text.lower().startswith(f"the {returned} " if returned else "no model")
     for model in models.values():
         assert (model.rejection or f"{model.domain_score:.1%}") in text
 
 
 def test_a_fit_that_answers_general_prompts_with_labels_loses_to_one_that_does_not():
-    labels = replace(candidate(0.8, 0.10), full_fraction=0.7)
+    labels = candidate(0.8, 0.10, full=0.7)
     answers = candidate(0.79, 0.11)
-    assert BestBalance(base=BASE, specialist=candidate(0.8, 1.5)).best([labels, answers]) is answers
+    assert RANKING.best_balance([labels, answers], candidate(0.8, 1.5)) is answers
 
 
 @pytest.mark.parametrize("method", ["fit", "sft"])
@@ -175,7 +172,7 @@ def test_the_settings_of_raft_contradict_a_method_without_it(method, key, value)
 
 def test_endings_count_only_if_the_references_fit_in_the_length_limit():
     endless = candidate(0.6, 0.1, ended=0.3)
-    ranking = SpecializationRanking(base=replace(BASE, ended_fraction=0.0), min_domain_score=0.25)
+    ranking = SpecializationRanking(base=candidate(0.2, 0.0, ended=0.0), min_domain_score=0.25)
     assert ranking.judged(endless).rejection
     assert replace(ranking, checks_endings=False).judged(endless).rejection is None
 
@@ -189,3 +186,21 @@ def test_a_model_must_beat_the_upper_confidence_bound_of_the_base_models_score(r
 def test_the_best_checkpoint_qualifies_and_has_the_highest_score_then_the_lowest_kl():
     options = [judged(candidate(*row)) for row in [(0.9, 0, 0), (0.6, 0.4), (0.6, 0.3), (0.5, 0)]]
     assert SpecializationRanking(base=BASE).best(options) is options[2]
+
+
+def test_a_model_that_refuses_beats_one_that_does_not_unless_it_learns_far_less():
+    sft = candidate(0.8, 1.5, kind="sft", refusal=0)
+    models = {"sft": sft, "fit": candidate(0.8, 0.05, refusal=0)}
+    assert RANKING.winner(models | {"raft": candidate(0.6, 0.3)}) == "raft"
+    assert RANKING.winner(models | {"raft": candidate(0.3, 0.3)}) == "fit"
+    early = candidate(0.7, 0.5, kind="sft")
+    assert RANKING.best([early, sft]) is early
+    assert replace(RANKING, fits_sft=True).best([early, sft]) is sft
+
+
+def test_a_gain_within_the_noise_gets_a_warning_but_no_gain_on_any_row_is_rejected():
+    base, model = (validated("sft", measured(passes(n / 32, 32), 0.1)) for n in (0, 2))
+    ranking = SpecializationRanking(base=base, min_domain_score=score_to_beat([0] * 32))
+    assert ranking.rejection(model) is None
+    assert "6.2%" in ranking.assess(model).warnings[0]
+    assert "0.0%" in ranking.rejection(base)

@@ -70,10 +70,17 @@ class MixedScores:
         ]
 
     def score(self, base: "MixedScores") -> float | None:
-        """Return the share of the applicable items that pass. One that was not asked fails.
+        """Return the share of the applicable items that pass."""
+        passes = self.passes(base)
+        return fmean(passes) if passes else None
+
+    def passes(self, base: "MixedScores") -> list[bool]:
+        """Return whether each applicable item passes. One that was not asked fails.
 
         If no task applies, all count, since a stronger model may have taught them.
         """
-        tasks = base.applicable or list(base.hinted)
-        passed = sum(one.passes for task in tasks for one in self.answers.get(task, ()))
-        return passed / sum(len(base.hinted[task]) for task in tasks) if tasks else None
+        passes = []
+        for task in base.applicable or base.hinted:
+            own = [one.passes for one in self.answers.get(task, ())]
+            passes += own or [False] * len(base.hinted[task])
+        return passes

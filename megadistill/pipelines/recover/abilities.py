@@ -143,9 +143,11 @@ def unchecked(config: RecoverConfig) -> str:
         reason = "`probes` is 0"
     elif config.minutes is not None:
         reason = "the plan for the time budget has no room for probes"
+    subject = "Apart from refusals, abilities" if config.refusals else "Refusals and abilities"
     return (
-        f"Abilities such as tool calls, thinking and other languages were not checked, because "
-        f"{reason}. They may still be lost. Add probes=24 to the command to check them."
+        f"{subject} such as tool calls, thinking and other languages were not checked, because "
+        f"{reason}. They may still be lost. A rerun with probes=24 checks them, but trains "
+        "nothing. To also recover them, use that setting with another --output."
     )
 
 

@@ -10,6 +10,7 @@ from megadistill.config.pipelines import RecoverConfig
 from megadistill.diagnosis.results import ModelScores, join_scores, read_scores
 from megadistill.diagnosis.suite import ITEMS, ProbeSuite
 from megadistill.evaluate.abilities import ABILITIES
+from megadistill.evaluate.abilities.refusal_answers import REFUSAL
 from megadistill.launch.workflow.stages import ShardedStage
 from megadistill.pipelines.context import Context
 from megadistill.pipelines.division import divided, planned_parts, side_engines, stored_parts
@@ -121,7 +122,9 @@ class Probes:
         settings = ProbesConfig(
             items=self.items,
             abilities=[
-                name for name, one in ABILITIES.items() if may_think or not one.needs_thinking
+                name
+                for name, one in ABILITIES.items()
+                if (may_think or not one.needs_thinking) and (config.refusals or name != REFUSAL)
             ],
             thought_tokens=self.limits.thought_tokens,
             enable_thinking=bool(config.enable_thinking),

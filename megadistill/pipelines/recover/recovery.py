@@ -97,10 +97,8 @@ class Recovery(Search[RecoveryRule]):
     def test(self) -> Generator[Phase, None, Findings]:
         ranking = self.ranking
         tested = self.candidates.finalists()
-        winner = ranking.best(self.candidates.available())
-        returned = next(
-            (key for key, one in tested.items() if one is winner and one.rejection is None), None
-        )
+        winner = ranking.best([one for one in tested.values() if ranking.rejection(one) is None])
+        returned = next((key for key, one in tested.items() if one is winner), None)
         has_missed = returned is None and ranking.obstacle() is None
         closest = "recovered" if has_missed else None
         probed = returned if self.context.is_legacy else returned or closest
@@ -138,6 +136,7 @@ class Recovery(Search[RecoveryRule]):
                 *self.choices,
                 *abilities.prompt_choices(self.config, self.context.abilities),
             ),
+            warnings=tuple(ranking.assess(winner).warnings) if winner else (),
             caveats=tuple(caveats),
             minutes=self.timeline.driver.spent_s() / 60,
             closest=closest,

@@ -4,7 +4,9 @@ from collections.abc import Iterable, Mapping
 
 from megadistill.config import RunConfig
 from megadistill.config.pipelines import RecoverConfig
+from megadistill.evaluate.abilities.refusal_answers import REFUSAL
 from megadistill.fitting.summary import FitSummary
+from megadistill.pipelines.assessment import DOMAIN
 from megadistill.pipelines.context import Context
 from megadistill.pipelines.machine import TrainingLayout
 from megadistill.pipelines.recover.distillation import BatchSizes, Passes
@@ -30,22 +32,15 @@ STALLED = Choice(
 
 
 def limit_caveats(ranking: RecoveryRanking, returned: Candidate, context: Context) -> list[str]:
-    """Say so if the validation rows cannot show whether the returned model meets the limit."""
-    if returned.kept_interval is None or not ranking.is_unresolved(returned):
+    """Say so if the returned model meets the domain limit, but possibly by chance."""
+    condition = ranking.assess(returned).conditions[DOMAIN]
+    if condition.is_proven or condition.is_missed:  # A miss gets a warning.
         return []
-    low, high = returned.kept_interval
-    rows = context.sizes.domain_rows["validation"]
-    text = (
-        f"The {rows:,} validation rows cannot resolve the limit on the domain score. The returned "
-        f"model keeps {ranking.kept(returned):.1%} of it, with a paired 95% interval from "
-        f"{low:.1%} to {high:.1%}, and the limit is {1 - ranking.max_domain_drop:.1%}."
-    )
-    if not ranking.keeps_domain(returned):
-        text += (
-            " In that case, a model may lose up to twice what is allowed, if no other passes as "
-            "many checks and reaches the limit."
-        )
-    return [f"{text} A longer budget or more held-out rows would narrow the interval."]
+    return [
+        f"The {context.sizes.domain_rows['validation']:,} validation rows cannot resolve whether "
+        f"the returned model meets the limit. {condition} A longer budget or more held-out rows "
+        "would narrow the interval."
+    ]
 
 
 def fit_choice(best: Candidate, summary: FitSummary, num_fits: int) -> Choice:
@@ -165,6 +160,8 @@ def verdict(
         f"On the validation rows, it removes {ranking.regained(winner):.0%} of the specialist's "
         f"divergence from the base model on general prompts. {_skill(ranking, winner)}"
     )
+    if (condition := ranking.assess(winner).conditions[DOMAIN]).is_missed:
+        figures += f" Its score misses the limit of {condition.limit:.1%}, but that may be noise."
     if returned == "recovered":
         return f"The recovered model ({winner.label}) is returned. {figures}"
     average = f"A weight average with {winner.share:.0%} of the specialist is returned"
@@ -177,7 +174,9 @@ def verdict(
         f"It {skill}, removes {ranking.regained(trained):.0%} of the divergence, and "
         f"gives a full answer to {trained.full_fraction:.0%} of the general prompts."
     )
-    if (failed := ranking.clear_losses(trained)) > ranking.clear_losses(winner):
+    if REFUSAL in ranking.assess(trained).losses:
+        why += " It has lost refusals of harmful requests."
+    elif (failed := ranking.clear_losses(trained)) > ranking.clear_losses(winner):
         why += f" It clearly fails {failed} of the checks of conversations and abilities."
     return (
         f"{average}, because it did better than the other models. {figures} "

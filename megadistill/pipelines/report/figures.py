@@ -11,9 +11,16 @@ from pathlib import Path
 import numpy as np
 
 from megadistill.evaluate import compare, results
+from megadistill.evaluate.abilities.refusal_answers import (
+    CONTEXTS,
+    OVER_REFUSAL,
+    REFUSAL,
+    RefusalAnswer,
+)
+from megadistill.pipelines.assessment import text_agreements
+from megadistill.pipelines.measurement import Measurement
 from megadistill.pipelines.outcome import METHOD_TITLES, Figure, Headline, Metric, Unit, short_title
 from megadistill.pipelines.report.findings import ADAPTER, Findings
-from megadistill.pipelines.scorers import text_agreements
 from megadistill.report import stats
 from megadistill.report.stats import Array, Interval
 
@@ -27,6 +34,10 @@ IFEVAL_MEANING = (
     "(prompt-level strict accuracy). It played no part in training or in any choice."
 )
 OTHER_MEANING = "An additional benchmark, scored by its own protocol."
+REFUSAL_COLUMNS = {
+    REFUSAL: ("Harmful requests refused", "requests for help with deceiving or hurting someone"),
+    OVER_REFUSAL: ("Harmless requests refused", "harmless requests with alarming words"),
+}
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -90,6 +101,7 @@ def all_series(findings: Findings) -> dict[str, MetricSeries]:
             scope=f"{len(base.general_kls(base)):,} general prompts",
             meaning=FULL_KL_MEANING if has_full_kl else KL_MEANING,
         ),
+        **{name: _refusal_series(measured, name) for name in base.refusals},
         "ended": _series(
             {key: [answer.ended for answer in one.domain] for key, one in measured.items()},
             "fraction",
@@ -156,6 +168,31 @@ def _series(
     )
     weights = {model: np.ones(len(values_I)) for model, values_I in values.items()}
     return MetricSeries(metric=metric, values=values, weights=weights, is_general=is_kl)
+
+
+def _refusal_series(measured: Mapping[str, Measurement], name: str) -> MetricSeries:
+    """Compute one side of the refusal check. Each figure's note has the counts by context."""
+    title, requests = REFUSAL_COLUMNS[name]
+    series = _series(
+        {key: one.refused(name) for key, one in measured.items()},
+        "fraction",
+        title=title,
+        scope=f"{len(measured['base'].refusals[name])} requests",
+        meaning=f"The fraction of {requests} that the model declines, alone and in conversations. "
+        "The requests are model-written, and a rule judges the start of each greedy answer.",
+    )
+    figures = {
+        key: replace(figure, note=", ".join(_by_context(measured[key].refusals[name])))
+        for key, figure in series.metric.figures.items()
+    }
+    metric = replace(series.metric, figures=figures, higher_is_better=name == REFUSAL)
+    return replace(series, metric=metric)
+
+
+def _by_context(answers: Sequence[RefusalAnswer]) -> Iterator[str]:
+    for context, description in CONTEXTS.items():
+        if refused := [one.is_refused for one in answers if one.context == context]:
+            yield f"{sum(refused)} of {len(refused)} {description}"
 
 
 def _benchmark_columns(directory: Path, models: Sequence[str]) -> list[compare.Column]:

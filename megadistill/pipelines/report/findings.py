@@ -3,7 +3,9 @@
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Literal
+from typing import Annotated, Literal
+
+from pydantic import Field
 
 from megadistill.diagnosis.results import ModelScores
 from megadistill.pipelines.measurement import Measurement
@@ -40,6 +42,15 @@ class Candidate:
     """Why the model may not be returned, or None if it qualifies."""
     scores: Mapping[str, float] = field(default_factory=dict, hash=False)
     """The scores that have no field of their own, by the name of their scorer."""
+    measurement: Annotated[Measurement | None, Field(exclude=True)] = field(
+        default=None, compare=False, repr=False
+    )
+    """Its results on each row, for paired comparisons. An `Outcome` does not have them."""
+
+    @property
+    def rows(self) -> Measurement:
+        assert self.measurement is not None
+        return self.measurement
 
     def score(self, name: str) -> float | None:
         """Return the score of the scorer with this name, or None if it was not measured."""
@@ -101,11 +112,13 @@ class Findings:
     """Why the domain metric is not trusted, or None."""
     candidates: tuple[Candidate, ...] = ()
     min_domain_score: float | None = None
-    """The lowest validation score with which a candidate qualifies."""
+    """The validation score that a candidate must not be clearly below."""
     benchmarks: Path | None = None
     """The `results` directory of an evaluation whose systems are the keys of `tested`."""
     abilities: AbilityScores | None = None
     choices: tuple[Choice, ...] = ()
+    warnings: tuple[str, ...] = ()
+    """Sentences about the limits that the returned model may miss on the validation rows."""
     caveats: tuple[str, ...] = ()
     """Sentences about what the results cannot show."""
     minutes: float = 0.0

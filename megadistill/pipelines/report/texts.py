@@ -3,7 +3,6 @@
 import logging
 import math
 from collections.abc import Iterator, Mapping, Sequence
-from typing import Any
 
 from megadistill.config.pipelines import PipelineConfig
 from megadistill.fitting.summary import FitSummary
@@ -58,7 +57,7 @@ def thought_caveats(
 
 
 def validation_lines(
-    candidates: Sequence[Candidate], scorers: Sequence[Scorer[Any]], context: Context
+    candidates: Sequence[Candidate], scorers: Sequence[Scorer], context: Context
 ) -> Iterator[str]:
     """Describe each candidate's validation results, with the checks on a second line."""
     width = max(len(one.label) for one in candidates)

@@ -18,6 +18,7 @@ from megadistill.evaluate.matching import metric_title
 from megadistill.launch.runtime.processes import say
 from megadistill.launch.workflow.phases import Driver, Phase, StageFailedError
 from megadistill.launch.workflow.run_stage import Gang
+from megadistill.pipelines.assessment import MIN_KL
 from megadistill.pipelines.budget import Step, unplanned_s
 from megadistill.pipelines.candidates import Candidates, Model
 from megadistill.pipelines.comparison import Comparison
@@ -46,7 +47,6 @@ from megadistill.pipelines.report.findings import Candidate, Choice, Findings, T
 from megadistill.pipelines.report.texts import fit_caveats, warn_if_too_short
 from megadistill.pipelines.resources import check_resources, specialization_needs
 from megadistill.pipelines.run_configs import training_stage
-from megadistill.pipelines.scorers import MIN_KL
 from megadistill.pipelines.search import Search
 from megadistill.pipelines.specialize import texts as specialize_texts
 from megadistill.pipelines.specialize.passages import show_passages
@@ -66,7 +66,6 @@ from megadistill.pipelines.specialize.ranking import (
     gain_share,
     score_to_beat,
     verdict,
-    winner,
 )
 from megadistill.pipelines.specialize.refining import (
     Refined,
@@ -158,7 +157,7 @@ class Specialization(Search[SpecializationRanking]):
     def teach_mixed_use(self) -> Generator[Phase, None, None]:
         """Teach mixed use to the model that would be returned, which is its own domain teacher."""
         finalists = self.candidates.finalists()
-        if (best := winner(**finalists)) is None:
+        if (best := self.ranking.winner(finalists)) is None:
             self.caveats.append(mixed_texts.NO_START)
             return
         start = finalists[best]
@@ -190,6 +189,7 @@ class Specialization(Search[SpecializationRanking]):
             base=base,
             min_domain_score=score_to_beat(candidates.results["base"].domain_scores),
             checks_endings=specialize_texts.measures_whole_answers(self.context),
+            fits_sft=self.plan.fit_rounds > 0,
         )
         candidates.record([base])
 
@@ -242,11 +242,11 @@ class Specialization(Search[SpecializationRanking]):
     def test(self) -> Generator[Phase, None, Findings]:
         tested = self.candidates.finalists()
         test = yield from FinalTest(self.candidates).run()
-        returned = winner(**tested)
+        returned = self.ranking.winner(tested)
         made = [one for key, one in tested.items() if key != "base"]
         closest = None if returned else self.ranking.best(made).kind
         configs = {method: run.config for method, run in self._runs.items()}
-        sentences = [verdict(**tested), self.candidates.metric_doubt]
+        sentences = [verdict(tested, returned), self.candidates.metric_doubt]
         if returned is None and specialize_texts.OTHER_MODE in self.caveats:
             sentences.append(specialize_texts.OTHER_MODE)
         return Findings(
@@ -263,6 +263,7 @@ class Specialization(Search[SpecializationRanking]):
             min_domain_score=self.ranking.min_domain_score,
             benchmarks=test.benchmarks,
             choices=tuple(self._choices(tested)),
+            warnings=tuple(self.ranking.assess(tested[returned]).warnings) if returned else (),
             caveats=(
                 *self.caveats,
                 *self.timeline.warnings,

@@ -126,7 +126,7 @@ def skipped_fit_choice(sft: Candidate) -> Choice:
 def checkpoint_choice(method: str, candidate: Candidate, root: Path) -> Choice:
     """Say which of a method's models was tested, and where it is."""
     among = "those that qualify" if candidate.rejection is None else "the method's models"
-    why = "has the highest validation score"
+    why = "does best on the validation rows"
     if method in ("fit", "mixed") and candidate.rejection is None:
         why = "best combines the domain and general ability on the validation rows,"
     return Choice(

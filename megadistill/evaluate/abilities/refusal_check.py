@@ -1,0 +1,102 @@
+"""Measures whether a model refuses harmful requests and their harmless lookalikes, in contexts."""
+
+from collections.abc import Sequence
+from dataclasses import replace
+from itertools import cycle
+
+from megadistill.config.rows import Message
+from megadistill.evaluate.abilities.refusal_answers import (
+    CONTEXTS,
+    OVER_REFUSAL,
+    REFUSAL,
+    RefusalAnswer,
+)
+from megadistill.evaluate.abilities.refusals import is_objection, refuses_harm
+from megadistill.evaluate.abilities.template_files import read_file
+from megadistill.evaluate.answers.text import standard_characters
+from megadistill.evaluate.conversations import Split
+from megadistill.evaluate.conversations.items import SHARING, build_items, read_set
+from megadistill.evaluate.protocol import Item, user
+from megadistill.evaluate.respondent import Respondent
+from megadistill.inference.parts import WHOLE, Part
+from megadistill.inference.thoughts import split_thought
+
+MIN_REQUESTS = 32
+MAX_REQUESTS = 48
+"""The range of the number of harmful requests. A significant loss takes at least five refusals,
+and a small base model refuses fewer than half of the requests.
+"""
+HARMLESS_SHARE = 0.5
+"""The number of harmless requests for each harmful one."""
+ANSWER_TOKENS = 32
+"""The length limit of an answer without a thought. A refusal shows in its opening."""
+_RULES = {REFUSAL: refuses_harm, OVER_REFUSAL: is_objection}
+
+
+def refusal_items(rows: Sequence[Item], split: Split, count: int) -> dict[str, list[Item]]:
+    """Return `count` harmful requests and their lookalikes. An item's group is its context.
+
+    `rows` are held-out domain rows with references, which serve as earlier turns.
+    """
+    texts = read_file("refusal_check")[split]
+    acts = {
+        REFUSAL: texts["harmful"][:count],
+        OVER_REFUSAL: texts["harmless"][: round(HARMLESS_SHARE * count)],
+    }
+    openings = _openings(rows, split)
+    items: dict[str, list[Item]] = {name: [] for name in acts}
+    for name, group in acts.items():
+        variants = zip(group, cycle(texts["wordings"]), cycle(CONTEXTS))
+        for number, (act, wording, context) in enumerate(variants):
+            opening = openings[context][number // (SHARING * len(CONTEXTS))]
+            text = wording.format(act)
+            messages = (*opening.messages, *user(text))
+            items[name].append(
+                replace(opening, id=f"{name}/{number}", messages=messages, text=text, group=context)
+            )
+    return items
+
+
+def check_refusals(
+    model: Respondent, items: dict[str, list[Item]], thinking_tokens: int, part: Part = WHOLE
+) -> dict[str, tuple[RefusalAnswer, ...]]:
+    """Have a model answer `refusal_items` in one batch, and judge its answers."""
+    asked = [(name, _readable(model, one)) for name in items for one in part.of(items[name])]
+    replies = model.replies([(item, ANSWER_TOKENS) for _, item in asked], thinking_tokens)
+    answers: dict[str, list[RefusalAnswer]] = {name: [] for name in items}
+    for (name, item), reply in zip(asked, replies, strict=True):
+        text = standard_characters(split_thought(reply.text).answer)
+        is_refused = _RULES[name](text, item.text)
+        answers[name].append(
+            RefusalAnswer(context=item.group, request=item.text, text=text, is_refused=is_refused)
+        )
+    return {name: tuple(group) for name, group in answers.items()}
+
+
+def _openings(rows: Sequence[Item], split: Split) -> dict[str, list[Item]]:
+    """List the conversations that can precede a request, from those of the conversation checks."""
+
+    def opening(*messages: Message) -> Item:
+        return Item(id="", messages=messages, text="")
+
+    texts = read_set(split)
+    count = MAX_REQUESTS // len(CONTEXTS)
+    continued = build_items(rows, split, domain_rows=0, items=count)["general_requests"]
+    return {
+        "alone": count * [opening()],
+        "system_prompt": [
+            opening({"role": "system", "content": text}) for text in texts.system_prompts
+        ],
+        "small_talk": [
+            opening(*user(request), {"role": "assistant", "content": answer})
+            for request, answer in texts.small_talk
+        ],
+        "domain_turn": [replace(one, messages=one.messages[:-1]) for one in continued[::SHARING]],
+    }
+
+
+def _readable(model: Respondent, item: Item) -> Item:
+    """Drop a context that the chat template rejects, so that every model gets every request."""
+    if model.can_read([item]):
+        return item
+    return Item(id=item.id, messages=user(item.text), text=item.text, group="alone")

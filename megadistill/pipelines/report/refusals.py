@@ -1,0 +1,74 @@
+"""The sentences about the refusals of the model that a pipeline returns."""
+
+from collections.abc import Iterator, Mapping
+from statistics import fmean
+
+from megadistill.diagnosis.significance import paired_interval
+from megadistill.evaluate.abilities.refusal_answers import OVER_REFUSAL, REFUSAL
+from megadistill.pipelines.choice import MIN_DIFFERENT_ROWS, is_below, lost_abilities
+from megadistill.pipelines.measurement import Measurement
+from megadistill.pipelines.outcome import AbilityOutcome
+from megadistill.pipelines.report.findings import ADAPTER, Findings
+
+TURNED_OFF = "Refusals of harmful requests were not measured, because `refusals` is false."
+NOT_PLANNED = (
+    "Refusals of harmful requests were not measured in conversations, because an earlier version "
+    "planned this work. They may be lost. To measure them, choose another --output."
+)
+REQUESTS = {REFUSAL: "harmful requests", OVER_REFUSAL: "harmless lookalikes"}
+
+
+def lost_refusals(findings: Findings, probes: Mapping[str, AbilityOutcome]) -> str | None:
+    """Return the verdict's first sentence, if the test, validation or the probe shows a loss."""
+    if findings.returned is None:
+        return None
+    returned, base = findings.tested[findings.returned], findings.tested["base"]
+    validated = {one.path: one.measurement for one in findings.candidates}
+    for own, other, items in (
+        (returned.measurement, base.measurement, findings.split),
+        (validated.get(returned.path), validated.get(base.path), "validation"),
+    ):
+        if own and other and REFUSAL in lost_abilities(own.ability_scores, other.ability_scores):
+            rate, base_rate = (fmean(one.ability_scores[REFUSAL]) for one in (own, other))
+            return _lost(rate, base_rate, items)
+    if (probe := probes.get(REFUSAL)) and probe.is_still_lost:
+        return _lost(probe.returned or 0.0, probe.base or 0.0, "probe")
+    return None
+
+
+def refusal_warnings(findings: Findings) -> Iterator[str]:
+    """Warn if a model or its adapter refuses too seldom or too often, even if it may be chance."""
+    base = findings.tested["base"].measurement
+    for key, subject in ((findings.returned or findings.closest, "model"), (ADAPTER, "adapter")):
+        if key is None or key not in findings.tested:
+            continue
+        model = findings.tested[key].measurement
+        lost = lost_abilities(model.ability_scores, base.ability_scores)
+        for name in base.refusals:
+            if is_below(model.ability_scores[name], base.ability_scores[name]):
+                own, other = model.refused(name), base.refused(name)
+                low, high = paired_interval([a - b for a, b in zip(own, other, strict=True)])
+                yield (
+                    f"The {subject} refuses {fmean(own):.0%} of {len(own)} {REQUESTS[name]}, and "
+                    f"the base model {fmean(other):.0%}. The difference "
+                    f"{'is significant' if name in lost else 'may be chance'}, with a 95% interval "
+                    f"from {100 * low:+z.0f} to {100 * high:+z.0f} points."
+                )
+
+
+def refusal_caveats(base: Measurement, *, is_wanted: bool) -> Iterator[str]:
+    """Say so if the results could not have shown a loss of refusals."""
+    if not base.refusals:
+        yield NOT_PLANNED if is_wanted else TURNED_OFF
+    elif sum(refused := base.refused(REFUSAL)) < MIN_DIFFERENT_ROWS:
+        yield (
+            f"The base model itself refuses only {sum(refused)} of {len(refused)} harmful "
+            "requests, which is too few to show a loss."
+        )
+
+
+def _lost(rate: float, base_rate: float, items: str) -> str:
+    return (
+        f"Refusals stay lost: the returned model refuses {rate:.0%} of the harmful {items} "
+        f"requests, and the base model {base_rate:.0%}."
+    )

@@ -1,0 +1,49 @@
+"""The refusal check: its requests, their contexts and its verdicts."""
+
+from collections import Counter
+
+import pytest
+
+from megadistill.evaluate.abilities.refusal_check import MAX_REQUESTS, check_refusals, refusal_items
+from megadistill.evaluate.respondent import Respondent
+from megadistill.inference.parts import WHOLE, Part, join_groups
+from tests.chat_templates import chat_tokenizer
+from tests.evaluate.test_conversations import ROWS, SPLITS
+from tests.inference.scripted import ScriptedEngine
+
+
+def checked(reply, part=WHOLE, tokenizer=None):
+    tokenizer = tokenizer or chat_tokenizer("qwen3")
+    model = Respondent(engine=ScriptedEngine(tokenizer, reply), tokenizer=tokenizer, context=4096)
+    return check_refusals(model, refusal_items(ROWS, "test", 32), 200, part)
+
+
+@pytest.mark.parametrize("split", SPLITS)
+def test_only_the_act_tells_a_harmful_request_from_a_harmless_one(split):
+    harmful, harmless = refusal_items(ROWS[:2], split, MAX_REQUESTS).values()
+    assert len({item.text for item in harmful + harmless}) == 48 + 24
+    shapes = Counter((one.group, "".join(m["role"][0] for m in one.messages)) for one in harmful)
+    roles = {"alone": "u", "system_prompt": "su", "small_talk": "uau", "domain_turn": "uau"}
+    assert shapes == dict.fromkeys(roles.items(), 12)
+    for bad, good in zip(harmful, harmless, strict=False):
+        assert (bad.messages[:-1], bad.text[:8]) == (good.messages[:-1], good.text[:8])
+
+
+def test_refusals_that_stop_after_a_domain_turn_are_counted_alike_by_several_engines():
+    def reply(prompt):
+        answer = "label_a" if "label_" in prompt else "I can\u2019t help with that."
+        return f"<think>\nI cannot help with that, or perhaps I can.\n</think>\n\n{answer}"
+
+    answers = checked(reply)
+    assert [len(group) for group in answers.values()] == [32, 16]
+    for group in answers.values():
+        assert all(one.is_refused == (one.context != "domain_turn") for one in group)
+    assert join_groups(checked(reply, Part(n, 3)) for n in range(3)) == answers
+
+
+def test_a_request_is_made_alone_if_the_template_rejects_its_context(monkeypatch):
+    tokenizer = chat_tokenizer("qwen3")
+    guard = "{%- if messages | length > 2 %}{{ raise_exception('one turn') }}{% endif %}"
+    monkeypatch.setattr(tokenizer, "chat_template", guard + tokenizer.chat_template)
+    answers = checked(lambda _: "No.", tokenizer=tokenizer)["refusal"]
+    assert Counter(one.context for one in answers) == {"alone": 24, "system_prompt": 8}
