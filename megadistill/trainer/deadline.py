@@ -94,3 +94,11 @@ def is_validation_due(
     )
     is_cheap = times.validation_s <= VALIDATION_SHARE * (trained_since_s + times.validation_s)
     return 0 < config.evaluate.every <= steps_since and is_far and is_cheap
+
+
+def launcher_s(startup_s: float) -> float:
+    """Estimate how much longer the launcher runs than a trainer that took `startup_s` to start.
+
+    Both spend much of that time on imports, so a slow machine or file system delays both.
+    """
+    return min(max(startup_s / 4, 5.0), 30.0)

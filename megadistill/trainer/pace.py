@@ -26,8 +26,6 @@ from megadistill.trainer.first_rank import from_first_rank
 from megadistill.trainer.parts import TrainerParts
 from megadistill.trainer.state import RunState
 
-LAUNCHER_S = 5.0
-"""The time reserved for the launcher, which starts before the trainer and exits after it."""
 MARGIN = 1.25
 """The factor on the time that is reserved for the last validation, checkpoint and export."""
 CPU_WRITE_RATE = 0.25e9
@@ -80,7 +78,7 @@ class TimedPace(Pace):
         super().__init__(parts)
         assert self._config.minutes is not None
         self._limits = self._config.steps, self._config.minutes
-        self._budget_s = 60 * self._config.minutes
+        self._budget_s = 60 * self._config.minutes - deadline.launcher_s(parts.clock.working_s)
         self._clock = parts.clock
         self._assumed = assumed_seconds(self._config)
         self._recorded: dict[int, Tick] = {}
@@ -194,7 +192,7 @@ class TimedPace(Pace):
 
     def _left_s(self) -> float:
         closing_s = sum((self._assumed | self._clock.longest).values())
-        return self._budget_s - self._clock.seconds - MARGIN * closing_s - LAUNCHER_S
+        return self._budget_s - self._clock.seconds - MARGIN * closing_s
 
     def _record(self, tick: Tick) -> Tick:
         """Stamp a tick with the current time, and write it to disk before it takes effect."""
