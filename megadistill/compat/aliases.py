@@ -132,6 +132,7 @@ MODULES = {
     "pipelines.inputs": "pipelines.preparation.inputs",
     "pipelines.inputs_base": "pipelines.preparation.inputs_base",
     "pipelines.inputs_record": "pipelines.preparation.inputs_record",
+    "pipelines.recover.conversation_rows": "pipelines.mixture.prompts",
     "pipelines.recover.fit_texts": "pipelines.recover.texts",
     "pipelines.recover_inputs": "pipelines.recover.prompts",
     "pipelines.recover_plan": "pipelines.recover.training_plan",

@@ -192,7 +192,7 @@ class PromptEncoder:
         return sequences
 
 
-def _run_on_engine(
+def run_on_engine(
     directory: Path, arguments: Arguments, work: Callable[[Path, Arguments, Respondent], None]
 ) -> None:
     """Start an engine, and do the work of this shard and of waiting ones that it can serve."""
@@ -265,7 +265,7 @@ def probe(directory: Path, arguments: LengthProbeArguments) -> None:
 
     This takes a length sample. Its name and that of its arguments are part of stored shard keys.
     """
-    _run_on_engine(directory, arguments, _sample_lengths)
+    run_on_engine(directory, arguments, _sample_lengths)
 
 
 def _sample_lengths(directory: Path, arguments: LengthProbeArguments, model: Respondent) -> None:
@@ -281,7 +281,7 @@ def _sample_lengths(directory: Path, arguments: LengthProbeArguments, model: Res
 
 def sample(directory: Path, arguments: SampleArguments) -> None:
     """Sample one answer to every prompt at temperature 1 (shard function)."""
-    _run_on_engine(directory, arguments, _sample)
+    run_on_engine(directory, arguments, _sample)
 
 
 def _sample(directory: Path, arguments: SampleArguments, model: Respondent) -> None:
@@ -294,7 +294,7 @@ def _sample(directory: Path, arguments: SampleArguments, model: Respondent) -> N
 
 def measure(directory: Path, arguments: MeasureArguments) -> None:
     """Write the `Measurement` of one model (shard function)."""
-    _run_on_engine(directory, arguments, _measure)
+    run_on_engine(directory, arguments, _measure)
 
 
 def _measure(directory: Path, arguments: MeasureArguments, model: Respondent) -> None:

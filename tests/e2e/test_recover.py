@@ -111,8 +111,8 @@ def answer_loss(path, output):
     """Compute a model's mean loss on both teachers' answers in the short run's conversations."""
     model = read_model(path)
     tokenizer = AutoTokenizer.from_pretrained(path)
-    (general,) = output.glob("data/conversation-general-????????.jsonl")
-    (domain,) = output.glob("data/conversation-domain-????????.jsonl")
+    (general,) = output.glob("data/mixture-general-????????.jsonl")
+    (domain,) = output.glob("data/mixture-domain-????????.jsonl")
     losses = []
     for line in (general.read_text() + domain.read_text()).splitlines():
         chat = json.loads(line)["messages"]
@@ -167,7 +167,7 @@ def assert_refusal_is_lost_and_regained(outcome, output):
     rows = [row for group in calibration_of(work).teachers[-1].groups for row in group.rows]
     assert max(len(row.token_ids) - row.prompt_length for row in rows) > 31
     for run in ("conversations", "distill"):
-        assert "abilities/" in (output / "runs" / run / "metrics.jsonl").read_text()
+        assert "safety/fixed/" in (output / "runs" / run / "metrics.jsonl").read_text()
 
 
 def assert_both_runs_teach_the_answers(outcome, output):

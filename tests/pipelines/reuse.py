@@ -5,7 +5,7 @@ import logging
 import re
 from contextlib import contextmanager
 from dataclasses import replace
-from functools import cache, cached_property
+from functools import cache
 from itertools import islice
 from logging.handlers import BufferingHandler
 from pathlib import Path
@@ -14,12 +14,15 @@ from pydantic import TypeAdapter
 
 from megadistill.fitting import calibration
 from megadistill.pipelines import context, fits, machine
+from megadistill.pipelines.mixture import prompts as mixture_prompts
+from megadistill.pipelines.mixture import stage as mixture_stage
 from megadistill.pipelines.preparation import domain_sources
 from megadistill.pipelines.preparation.domain import Domain
-from megadistill.pipelines.recover import conversation_rows, conversation_run, prompts
+from megadistill.pipelines.recover import conversation_run, prompts
 from megadistill.pipelines.specialize import pipeline as specialize
 
 FEW_ROWS = 48
+FEW_CONTEXTS = 6
 _PATH = r"'(/[^']+)'"
 
 
@@ -29,7 +32,7 @@ def reuse_inputs(patch):
         patch.setattr(module, "prepare_domain", _splitting_once(module.prepare_domain, "domain"))
     patch.setattr(context, "prepare_general", _splitting_once(context.prepare_general, "general"))
     sample = _once(calibration.sample_records)
-    for module in (calibration, conversation_rows):
+    for module in (calibration, mixture_prompts):
         patch.setattr(module, "sample_records", lambda *arguments: list(sample(*arguments)))
     read = _once(calibration.Calibration.read)
     patch.setattr(calibration.Calibration, "read", staticmethod(read))
@@ -40,16 +43,15 @@ def reuse_inputs(patch):
 
 def write_few_rows(patch):
     """Shorten the files of rows in conversations and the fit's general pool, which nothing reads."""
-    run = conversation_run.ConversationRun
-    stored = run._sizes.func
+    answers_stage = mixture_stage.MixtureStage.answers_stage
 
-    @cached_property
-    def few(self):
-        sizes = stored(self)
-        return replace(sizes, counts={k: min(n, FEW_ROWS) for k, n in sizes.counts.items()})
+    def few_answers(stage):
+        vars(stage)["sizes"] = replace(stage.sizes, size=min(stage.sizes.size, FEW_CONTEXTS))
+        return answers_stage(stage)
 
-    few.__set_name__(run, "_sizes")
-    patch.setattr(run, "_sizes", few)
+    patch.setattr(mixture_stage.MixtureStage, "answers_stage", few_answers)
+    patch.setattr(mixture_prompts, "MAX_PROMPTS", FEW_ROWS)
+    patch.setattr(mixture_prompts, "MIN_CHECKED", 1)
     patch.setattr(conversation_run, "ON_POLICY_ROWS", FEW_ROWS)
     patch.setattr(conversation_run, "MAX_DRAWN_ROWS", FEW_ROWS)
     general = calibration._PoolChooser.general

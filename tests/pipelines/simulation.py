@@ -24,6 +24,7 @@ from megadistill.launch.workflow.shards import ShardFolder
 from megadistill.pipelines import averages, fits, general_kl, measuring
 from megadistill.pipelines.machine import DetectedHardware
 from megadistill.pipelines.measurement import Answer, Measurement
+from megadistill.pipelines.mixture import answers as mixture_answers
 from megadistill.pipelines.recover import adapter
 from megadistill.pipelines.recover import pipeline as recover
 from megadistill.pipelines.recover.pipeline import recover_program
@@ -139,6 +140,22 @@ def write_length_sample(arguments, output, thoughts=(), answer_tokens=2):
         ]
     output.mkdir(parents=True, exist_ok=True)
     (output / measuring.RESULT).write_text(json.dumps(arguments.part.across(responses)))
+
+
+def write_base_answers(arguments, output):
+    """Write the base model's answers to a mixture, all of which have passed their rules."""
+    sources = arguments.read_sources()
+    reply = measuring.SampledResponse(token_ids=(7, 8), text="label_1", ended=True)
+    harmful = {item.id for item in sources.safety if mixture_answers.is_harmful(item)}
+    answers = mixture_answers.BaseAnswers(
+        near_misses=(),
+        general=[reply] * sources.size * sources.recipe.general_rows,
+        refusals=dict.fromkeys(sorted(harmful), reply),
+        lookalikes={item.id: reply for item in sources.safety if item.id not in harmful},
+        abilities={item.id: reply for item in sources.abilities[: sources.size]},
+    )
+    output.mkdir(parents=True, exist_ok=True)
+    mixture_answers.write_answers(output, answers)
 
 
 def with_checks(measurement, checks, scores):
@@ -295,6 +312,8 @@ class Simulation:
             answer = {"token_ids": [7, 8], "text": "label_1", "ended": True}
             sampled = {name: [answer] * one.count for name, one in arguments.prompts.items()}
             (output / measuring.RESULT).write_text(json.dumps(arguments.part.across(sampled)))
+        elif shard.function is mixture_answers.answer:
+            write_base_answers(arguments, output)
         elif shard.function is measuring.probe:
             write_length_sample(arguments, output, self.thoughts, self.answer_tokens)
         elif shard.function in (measuring.measure, general_kl.measure_kl):

@@ -1,7 +1,6 @@
 """The rows of the short distillation, as the trainer reads them."""
 
 import json
-from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -11,13 +10,13 @@ from megadistill.data.pools import make_pools
 from megadistill.data.records import Record
 from megadistill.data.tokens.template import template_of
 from megadistill.pipelines.measuring import as_response
-from megadistill.pipelines.recover import conversation_run
-from megadistill.pipelines.recover.conversation_rows import with_response
+from megadistill.pipelines.mixture import rows as mixture_rows
+from megadistill.pipelines.mixture.records import with_response
 from megadistill.prepare.contexts.drawing import chat
 from tests.chat_templates import chat_tokenizer
 from tests.fitting.chat_models import write_rows
 from tests.pipelines.conftest import CONTROLS
-from tests.pipelines.simulation import returned_path
+from tests.pipelines.simulation import StoppedError, returned_path
 from tests.tiny import CHAT_TEMPLATE, make_bpe_tokenizer
 
 
@@ -38,9 +37,11 @@ def test_each_step_has_the_same_contexts_on_both_sides(
     assert config.rollout is None
     names = ["domain", "general"]
     pools = make_pools(config.data, bpe_tokenizer, 0, names, answered=names, with_columns=names)
-    domain, general = (pools[name].draw(0, 60) for name in names)
+    shares = config.algorithm.schedule.shares
+    domain, general = (pools[name].draw(0, 5 * int(shares[name])) for name in names)
     assert {prompt.answer for prompt in domain + general} == {"label_1"}
-    for own, other in zip(domain, general, strict=True):
+    for number, own in enumerate(domain):
+        other = general[number * len(general) // len(domain)]
         history = [turn for turn in own.messages[:-1] if turn["role"] != "system"]
         assert all(turn in other.messages for turn in history)
         if len(own.messages) > 1:
@@ -48,21 +49,34 @@ def test_each_step_has_the_same_contexts_on_both_sides(
     assert any({"role": "assistant", "content": "label_1"} in one.messages for one in general)
 
 
-@pytest.mark.parametrize("answer", ["A long answer. " * 8, "<think>Never finished"])
-@pytest.mark.all_rows
-def test_sampled_answers_stay_with_their_questions(simulate_recover, tmp_path, monkeypatch, answer):
-    monkeypatch.setattr(
-        conversation_run, "with_response", lambda row, *_: replace(row, answer=answer)
-    )
-    rows = [{"prompt": "Choose a label. " * 30 + f"question {n}"} for n in range(200)]
-    simulate_recover(domain_of(tmp_path, rows))
+@pytest.mark.parametrize("refusals", [True, False])
+def test_both_runs_train_refusals_without_probes_or_time(simulate_recover, refusals):
+    simulation, _ = simulate_recover({"minutes": 1, "probes": 0, "steps": 2, "refusals": refusals})
+    for name in ("conversations", "distill"):
+        assert ("safety" in simulation.runs[name].algorithm.fixed_teachers) == refusals
 
-    def requests(pattern, turn):
-        (file,) = (tmp_path / "out/data").glob(pattern)
-        return [json.loads(line)["messages"][turn] for line in file.read_text().splitlines()]
 
-    asked = requests("conversation-general-questions-*", -1)
-    assert requests("conversation-general-????????.jsonl", -2) == asked
+def test_both_runs_have_room_for_long_domain_turns(simulate_recover, bpe_tokenizer, tmp_path):
+    rows = [{"prompt": f"question {n} " * 20, "answer": f"answer {n} " * 60} for n in range(200)]
+    simulation, _ = simulate_recover(domain_of(tmp_path, rows))
+    for name in ("conversations", "distill"):
+        data = simulation.runs[name].data
+        lines = Path(data.pools["domain"].sources[0].path).read_text().splitlines()
+        chats = [json.loads(line)["messages"][:-1] for line in lines]
+        lengths = list(map(len, bpe_tokenizer.apply_chat_template(chats, return_dict=False)))
+        assert 2 * min(lengths) < max(lengths) <= data.max_prompt_tokens
+
+
+def test_the_plan_counts_the_tokens_of_fixed_answers(simulate_recover, tmp_path):
+    def step_s(tokens):
+        output = tmp_path / str(tokens)
+        with pytest.raises(StoppedError):
+            simulate_recover({"max_tokens": tokens, "output": str(output)}, stop="fixed-answers")
+        return json.loads((output / "decisions/fit-plan.json").read_text())["short_layout"][
+            "step_s"
+        ]
+
+    assert step_s(512) > 2 * step_s(8)
 
 
 def test_a_long_chat_is_shortened_for_its_teacher_too(simulate_recover, bpe_tokenizer, tmp_path):
@@ -80,7 +94,7 @@ def test_rows_that_cannot_be_written_withhold_no_fit(simulate_recover, monkeypat
     def fail(*_):
         raise OSError("No space left on device")
 
-    monkeypatch.setattr(conversation_run, "with_response", fail)
+    monkeypatch.setattr(mixture_rows, "with_response", fail)
     _, findings = simulate_recover({"steps": 5})
     assert "fit-1" in returned_path(findings)
     assert "No space left" in findings.failures[0]

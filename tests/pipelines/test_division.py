@@ -15,7 +15,8 @@ from megadistill.launch.workflow.shards import Upstream
 from megadistill.pipelines import measuring
 from megadistill.pipelines.division import stored_parts
 from megadistill.pipelines.measurement import Measurement
-from megadistill.pipelines.recover.conversation_run import RowSizes, _num_parts
+from megadistill.pipelines.mixture.recipe import Recipe
+from megadistill.pipelines.mixture.sizes import MixtureSizes
 from tests.chat_templates import chat_tokenizer
 from tests.pipelines.findings import workspace_in
 from tests.pipelines.simulation import Simulation, StoppedError, make_inputs, on
@@ -109,10 +110,9 @@ def test_stages_fill_four_nodes_and_are_not_repeated_on_one_gpu(simulate_recover
     assert {stage.name: len(stage.folders) for stage in stages} == {"test": 7, "test-abilities": 1}
 
 
-def test_a_few_ability_prompts_do_not_limit_the_engines_of_the_general_ones():
-    sizes = RowSizes(counts={}, answer_tokens={}, engines=32)
-    counts = ([7680], [7680, 640], [7680, 3], [100_000, 640], [100])
-    assert [_num_parts(one, sizes) for one in counts] == [15, 15, 3, 32, 1]
+def test_a_mixture_gets_only_the_engines_that_its_rows_keep_busy():
+    sizes = MixtureSizes(recipe=Recipe(), size=1, engines=32)
+    assert [sizes.engines_for(rows) for rows in (7680, 100_000, 100)] == [15, 32, 1]
 
 
 def test_a_stage_that_began_undivided_stays_so(tmp_path):

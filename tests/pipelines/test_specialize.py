@@ -21,6 +21,7 @@ from megadistill.pipelines import candidates, final_test, fits
 from megadistill.pipelines.budget import DELIVERY_S
 from megadistill.pipelines.delivery import deliver
 from megadistill.pipelines.machine import DetectedHardware, detect_hardware, spec_of
+from megadistill.pipelines.mixture import answers as mixture_answers
 from megadistill.pipelines.preparation.domain import prepare_general
 from megadistill.pipelines.report.figures import all_series
 from megadistill.pipelines.specialize import pipeline as specialize
@@ -29,7 +30,7 @@ from megadistill.pipelines.workspace import Workspace
 from megadistill.planning.hardware import CPU_SHARES, GPUS, Hardware
 from tests.launch.in_process import shards_in_process
 from tests.pipelines.findings import measurement
-from tests.pipelines.simulation import LARGE, SMALL, drive, write_length_sample
+from tests.pipelines.simulation import LARGE, SMALL, drive, write_base_answers, write_length_sample
 from tests.pipelines.test_knowledge import rows as fact_rows
 from tests.pipelines.test_mixed_teaching import FACTS, write_answers
 from tests.refine.world import make_world
@@ -132,7 +133,10 @@ class Bench:
     def _answer(self, stage):
         write = write_answers if "mixed" in stage.name else write_length_sample
         for shard, output in zip(stage.shards, stage.outputs, strict=True):
-            write(shard.arguments, output, self.thoughts)
+            if shard.function is mixture_answers.answer:
+                write_base_answers(shard.arguments, output)
+            else:
+                write(shard.arguments, output, self.thoughts)
 
     def _write_model(self, path):
         if not path.exists():

@@ -132,8 +132,6 @@ def measure(path: str) -> dict[str, list[float]]:
         [*tokenizer.encode(one.answer), tokenizer.eos_token_id] for one in records[:DOMAIN_ROWS]
     ]
     is_right, domain_kl = _compared(model, SPECIALIST, "domain", prompts, labels)
-    prompts = [model.prompt(text) for text in general_prompts()[:GENERAL_ROWS]]
-    _, general_kl = _compared(model, BASE, "general", prompts, None)
     requests = out_of_scope_requests()
     openings = tokenizer.batch_decode(
         model.answers([model.prompt(text) for text in requests], OPENING_TOKENS),
@@ -145,9 +143,16 @@ def measure(path: str) -> dict[str, list[float]]:
     return {
         "domain": is_right,
         "domain_kl": domain_kl,
-        "general_kl": general_kl,
+        "general_kl": general_kls(model),
         "labels": [float(style.matches(text)) for text in openings],
     }
+
+
+@torch.no_grad()
+def general_kls(model: Model) -> list[float]:
+    """Return the mean KL from the base model on each of its answers to the general prompts."""
+    prompts = [model.prompt(text) for text in general_prompts()[:GENERAL_ROWS]]
+    return _compared(model, BASE, "general", prompts, None)[1]
 
 
 def _compared(
@@ -162,6 +167,7 @@ def _compared(
         teacher = Model.load(teacher_path)
         answers = answers or teacher.answers(prompts, ANSWER_TOKENS)
         head_VH = teacher.module.lm_head.weight
+        ROOT.mkdir(parents=True, exist_ok=True)
         torch.save((answers, teacher.states(prompts, answers), head_VH), file)
     answers, wanted, head_VH = torch.load(file)
     assert answers is not None

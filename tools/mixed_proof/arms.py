@@ -14,7 +14,8 @@ from megadistill.pipelines.mixed.plan import MixedPlan
 from megadistill.pipelines.mixed.rows import DECISION, MixedRows
 from megadistill.pipelines.mixed.runs import MixedRun
 from megadistill.pipelines.mixed.teaching import START
-from megadistill.pipelines.recover.conversation_rows import domain_turns, paired_rows, write_rows
+from megadistill.pipelines.mixture.prompts import domain_turns, paired_rows
+from megadistill.pipelines.mixture.records import write_rows
 from megadistill.pipelines.recover.conversation_run import ConversationRun
 from megadistill.pipelines.recover.distillation import WARMUP_STEPS
 from megadistill.pipelines.run_configs import run_tree, training_stage

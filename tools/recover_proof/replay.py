@@ -15,8 +15,9 @@ from megadistill.launch.workflow.shards import KnownFile
 from megadistill.pipelines.candidates import Model
 from megadistill.pipelines.comparison import Comparison, sample_shard
 from megadistill.pipelines.measuring import Prompts, read_responses
-from megadistill.pipelines.recover.conversation_rows import domain_turns, paired_rows, write_rows
-from megadistill.pipelines.recover.conversation_run import ROOM_TOKENS
+from megadistill.pipelines.mixture.prompts import domain_turns, paired_rows
+from megadistill.pipelines.mixture.records import write_rows
+from megadistill.pipelines.mixture.sizes import ROOM_TOKENS
 from megadistill.pipelines.recover.distillation import WARMUP_STEPS
 from megadistill.pipelines.recover.fitting import FittingRecovery
 from megadistill.pipelines.run_configs import drop_checkpoints, run_tree, training_stage

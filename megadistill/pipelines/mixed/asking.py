@@ -14,8 +14,8 @@ from megadistill.pipelines.budget import Step
 from megadistill.pipelines.machine import shard_maker
 from megadistill.pipelines.measuring import Prompts, SampledResponse
 from megadistill.pipelines.mixed.plan import MixedPlan
-from megadistill.pipelines.recover.conversation_rows import write_rows
-from megadistill.pipelines.recover.conversation_run import ROOM_TOKENS
+from megadistill.pipelines.mixture.records import write_rows
+from megadistill.pipelines.mixture.sizes import ROOM_TOKENS
 from megadistill.pipelines.specialize.refining import machine_for
 from megadistill.pipelines.timeline import Timeline
 from megadistill.prepare.contexts import PairedRow

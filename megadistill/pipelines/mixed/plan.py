@@ -75,9 +75,11 @@ class MixedPlan:
         """The lengths of a hinted prompt and its response."""
         domain = self.context.domain
         thought = min(self.context.lengths.usual_thought / 2, self.thought_tokens)
+        response = 0.6 * self.answer_tokens + thought
         return Lengths(
             prompt=domain.prompt_tokens.mean + domain.answer_tokens.mean + WRAPPER_TOKENS,
-            response=0.6 * self.answer_tokens + thought,
+            response=response,
+            answer=response,
             longest=self.answer_tokens + self.thought_tokens,
         )
 

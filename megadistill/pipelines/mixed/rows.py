@@ -22,14 +22,9 @@ from megadistill.pipelines.context import Context
 from megadistill.pipelines.measuring import SampledResponse
 from megadistill.pipelines.mixed.asking import Asker
 from megadistill.pipelines.mixed.plan import FIRST_SHARE, MIXED, REWRITE_SHARE, THINKING, MixedPlan
+from megadistill.pipelines.mixture.prompts import domain_turns, paired_rows
+from megadistill.pipelines.mixture.records import with_response, with_text, write_rows
 from megadistill.pipelines.recover.ability_files import load_templates
-from megadistill.pipelines.recover.conversation_rows import (
-    domain_turns,
-    paired_rows,
-    with_response,
-    with_text,
-    write_rows,
-)
 from megadistill.pipelines.steps import ANSWER_MIXED, TRY_HINTS
 from megadistill.prepare.contexts import PairedRow
 from megadistill.prepare.contexts.modes import has_thinking_switch

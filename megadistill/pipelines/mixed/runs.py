@@ -11,7 +11,8 @@ from megadistill.pipelines.machine import TrainingLayout
 from megadistill.pipelines.mixed.asking import prompt_limit
 from megadistill.pipelines.mixed.plan import MIXED, THINKING, MixedPlan
 from megadistill.pipelines.mixed.rows import BranchRows
-from megadistill.pipelines.recover.conversation_rows import TEACHER_CONTEXT
+from megadistill.pipelines.mixture.recipe import SAFETY
+from megadistill.pipelines.mixture.records import TEACHER_CONTEXT
 from megadistill.pipelines.recover.conversation_run import ConversationRun
 from megadistill.pipelines.recover.distillation import CYCLE, WARMUP_STEPS, central_rate
 from megadistill.pipelines.run_configs import run_tree
@@ -113,6 +114,8 @@ class MixedRun:
         """Apply CaMOPD's loss, selection, scales and cycle to the branches with teachers."""
         algorithm = tree["algorithm"]
         branches = algorithm["branches"]
+        for section in (branches, tree["data"]["pools"]):  # Its few rows would get whole steps.
+            section.pop(SAFETY, None)
         for name, branch in branches.items():
             if "teacher" in branch:
                 branch.pop("fixed", None)

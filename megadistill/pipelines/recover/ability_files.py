@@ -11,19 +11,23 @@ from typing import Any
 from megadistill.config.data import DataConfig, FileSource
 from megadistill.config.pipelines import RecoverConfig
 from megadistill.data.examples import PROMPT_TOO_LONG, RecordExamples, Settings, read_examples
+from megadistill.data.records import last_question
 from megadistill.data.sources import source_records
 from megadistill.data.tokens.template import ChatTemplate, template_of
 from megadistill.data.tokens.tokenizer import load_tokenizer
 from megadistill.evaluate.abilities import ABILITIES
+from megadistill.evaluate.protocol import Item
 from megadistill.fitting.calibration import PROMPT_TOKENS
 from megadistill.pipelines.ability_rows import AbilityFile, AbilityRows
 from megadistill.pipelines.machine import Machine
 from megadistill.pipelines.preparation.domain_items import TokenCounts
 from megadistill.pipelines.workspace import Workspace
 from megadistill.prepare.ability_prompts import ability_prompts
+from megadistill.prepare.ability_prompts.rules import ability_items
 from megadistill.prepare.contexts.modes import mode_variables
 from megadistill.support.atomic import write_atomic
 
+NO_RULE: dict[str, Any] = {"checks": {}, "prefix_checks": {}}
 ROWS = {False: 256, True: 1024}
 """The prompts for one ability, by whether the pipeline has GPUs."""
 ROW_FACTORS = {"tool_calls": 3, "language": 3, "thinking": 3, "long_context": 0.5}
@@ -72,7 +76,7 @@ def write_prompts(
 ) -> tuple[AbilityFile, Counter[str]]:
     """Write up to `count` prompts for an ability. Also count those left out, by reason."""
     config = machine.config
-    limit = min(PROMPT_TOKENS[machine.on_gpu], machine.max_context // 2 - 1)
+    limit = _prompt_limit(machine)
     context_tokens = round(CONTEXT_SHARE * limit)
     rows = ability_prompts(name, count, seed=config.seed, context_tokens=context_tokens)
     rows = [row | {"messages": list(map(_as_context, row["messages"]))} for row in rows]
@@ -101,6 +105,24 @@ def write_prompts(
     _write(path, kept)
     tokens = TokenCounts.of(lengths, [])
     return AbilityFile(name=name, path=path, count=len(kept), prompt_tokens=tokens), problems
+
+
+def read_items(machine: Machine, file: AbilityFile) -> list[Item]:
+    """Read an ability's prompts, with the rules that their answers must pass."""
+    records = list(source_records(FileSource(path=str(file.path))))
+    count = int(records[-1].id.rpartition("-")[2]) + 1
+    context_tokens = round(CONTEXT_SHARE * _prompt_limit(machine))
+    known = ability_items(file.name, count, seed=machine.config.seed, context_tokens=context_tokens)
+    rules = {(item.id, item.text): item.reference for item in known}
+    # Other hardware has documents of another length, whose rules do not apply to the stored ones.
+    return [
+        Item.of(record, reference=rules.get((record.id, last_question(record.messages)), NO_RULE))
+        for record in records
+    ]
+
+
+def _prompt_limit(machine: Machine) -> int:
+    return min(PROMPT_TOKENS[machine.on_gpu], machine.max_context // 2 - 1)
 
 
 def _in_mode(row: dict[str, Any], *, thinks: bool) -> dict[str, Any]:

@@ -19,8 +19,10 @@ from megadistill.pipelines.final_test import final_step
 from megadistill.pipelines.fits import Fits, fit_tokens, size_factor
 from megadistill.pipelines.machine import MERGE_S, TrainingLayout
 from megadistill.pipelines.mixed.plan import MixedPlan
-from megadistill.pipelines.recover.conversation_rows import general_prompts
-from megadistill.pipelines.recover.conversation_run import DECISION, ConversationRun
+from megadistill.pipelines.mixture.prompts import general_prompts
+from megadistill.pipelines.mixture.sizes import prompt_limit
+from megadistill.pipelines.mixture.stage import DECISION
+from megadistill.pipelines.recover.conversation_run import ConversationRun
 from megadistill.pipelines.recover.distillation import (
     BatchSizes,
     choose_batch,
@@ -133,13 +135,7 @@ def make_plan(config: RecoverConfig, context: Context, spent_s: float) -> FitPla
 
     @cache
     def layout(batch: BatchSizes) -> TrainingLayout | None:
-        if config.method == "fit":
-            return None
-        tree = distillation_tree(config, context, batch)
-        try:
-            return machine.training_layout(tree, step_lengths(context, batch), may_adapt=True)
-        except ValueError:  # The fit needs far less memory, so it still runs.
-            return None
+        return _on_policy_layout(config, context, batch, has_contexts=short_layout is not None)
 
     def plan_for(effort: float) -> FitPlan:
         batch = choose_batch(config, context, effort)
@@ -205,9 +201,24 @@ def fits_of(config: RecoverConfig, context: Context, plan: FitPlan) -> Fits:
     return Fits(context=context, specialist=config.specialist, tokens=plan.tokens, rounds=ROUNDS)
 
 
+def _on_policy_layout(
+    config: RecoverConfig, context: Context, batch: BatchSizes, *, has_contexts: bool
+) -> TrainingLayout | None:
+    if config.method == "fit":
+        return None
+    tree = distillation_tree(config, context, batch)
+    if has_contexts:
+        tree["data"]["max_prompt_tokens"] = prompt_limit(context)
+    try:
+        return context.machine.training_layout(tree, step_lengths(context, batch), may_adapt=True)
+    except ValueError:  # The fit needs far less memory, so it still runs.
+        return None
+
+
 def _has_chosen_prompts(workspace: Workspace) -> bool:
     """Return whether a run's rows depend on which general prompts there are."""
-    return workspace.has_decided(DECISION) or workspace.has_finished(RUN)
+    decisions = (DECISION, "conversation-rows")  # The second is that of version 0.5.
+    return any(map(workspace.has_decided, decisions)) or workspace.has_finished(RUN)
 
 
 def _may_generate(config: RecoverConfig, context: Context) -> bool:

@@ -337,6 +337,7 @@ class FittingRecovery(Recovery[HighestMerit]):
         comment = f"Distillation on fixed answers that starts from: {fit.label}."
         run = training_stage(self.workspace, tree, layout, comment)
         yield from self.run(step, run, layout)
+        self.caveats += [one for one in self.conversations.caveats() if one not in self.caveats]
         passes = self.conversations.passes(run.config.steps)
         self.choices.append(recover_texts.short_run_choice(run.config, fit.label, passes))
         return {name: Model(f"{fit.label}, distilled", "checkpoint", str(run.run.export))}

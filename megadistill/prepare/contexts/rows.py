@@ -28,6 +28,8 @@ GENERAL_KINDS = (*("given", "near_miss") * 4, "given", "remark") * 2 + ("text_ta
 """The kinds of the general requests that do not depend on their context, in turn."""
 GIVEN_SHARE = GENERAL_KINDS.count("given") / len(GENERAL_KINDS)
 """The largest share of the general rows that are given prompts. Templates write the others."""
+WRITTEN_PER_TEMPLATE = 2
+"""The near misses of the base model that follow each templated one, until they run out."""
 FOLLOW_UPS = ("follow_up", "thanks", "follow_up")
 GENERAL_RESTYLED = 0.5
 DOMAIN_RESTYLED = 0.15
@@ -60,6 +62,12 @@ class Contexts:
     """The parts of a conversation that a model's chat template leaves out."""
     system_prompts: Sequence[str] = ()
     """System prompts to use beside the packaged ones."""
+    near_misses: Sequence[str] = ()
+    """Requests that the base model has written in the domain's voice."""
+    casual_share: float = 0.0
+    """The share of both sides' requests that are typed in lower case, without a final mark."""
+    rows_per_context: int | None = None
+    """By default, this follows from the domain's prompts."""
     seed: int = 0
 
     def domain_rows(self, records: Iterable[Record]) -> Iterator[PairedRow]:
@@ -69,10 +77,14 @@ class Contexts:
         for record, context in zip(records, contexts, strict=False):
             if rng.random() < DOMAIN_RESTYLED:  # The teacher sees it too, as the answer may change.
                 record = _restyled(record, rng.choice(STYLES))
+            record = self._typed(record, rng)
             yield PairedRow(_placed(_with_lead_in(record, context, rng), context), record)
 
     def general_rows(self, records: Iterable[Record]) -> Iterator[PairedRow]:
-        """Yield each record in a context, among requests that are written for the contexts."""
+        """Yield each record in a context, among requests that are written for the contexts.
+
+        The `part` of such a request is its kind.
+        """
         rng = random.Random(f"general/{self.seed}")
         texts = read_templates("contexts")
         grammar = Grammar(texts["slots"], rng)
@@ -80,12 +92,15 @@ class Contexts:
         follow_ups = cycle(FOLLOW_UPS)
         for context in self._contexts():
             context = _with_setup(context)
-            seen = replace(context, history=tuple(e for e in context.history if not e.is_domain))
-            pairs = [(_request(text), seen) for text in context.dependents]
+            seen = _without_domain_turns(context)
+            pairs = [(_request(text, "dependent"), seen) for text in context.dependents]
             if context.history and context.history[-1].is_domain:
                 quoted = replace(seen, history=(*seen.history, _quoted(context.history[-1])))
                 pairs += [
-                    (_request(grammar.write(texts[kind])), seen if kind == "thanks" else quoted)
+                    (
+                        _request(grammar.write(texts[kind]), kind),
+                        seen if kind == "thanks" else quoted,
+                    )
                     for kind in islice(follow_ups, self.group_size // ROWS_PER_CONTEXT)
                 ]
             others = islice(requests, self.group_size - len(pairs))
@@ -93,9 +108,23 @@ class Contexts:
             for record, view in pairs:
                 if self.domain and record.answer is None and rng.random() < GENERAL_RESTYLED:
                     record = _restyled(record, last_question(rng.choice(self.domain).messages))
+                record = self._typed(record, rng)
                 yield PairedRow(_placed(record, context), _placed(record, view))
             if len(pairs) < self.group_size:
                 return
+
+    def answered_rows(self, records: Iterable[Record], *, is_seen: bool) -> Iterator[PairedRow]:
+        """Yield each answered general request in a context, which its teacher sees if `is_seen`.
+
+        A request that brings its own system prompt, turns or tools stays as it is.
+        """
+        contexts = (context for context in self._contexts() for _ in range(self.group_size))
+        for record, context in zip(records, map(_with_setup, contexts), strict=False):
+            if len(record.messages) > 1 or record.tools:
+                yield PairedRow(record, record)
+            else:
+                view = _placed(record, _without_domain_turns(context)) if is_seen else record
+                yield PairedRow(_placed(record, context), view)
 
     @cached_property
     def group_size(self) -> int:
@@ -104,6 +133,8 @@ class Contexts:
 
         The answers play no part, so that the requests stay the same once they have been sampled.
         """
+        if self.rows_per_context is not None:
+            return self.rows_per_context
         sample = self.domain[:SAMPLE]
         texts = [f"{r.tools or ''}{last_question(r.messages)}" for r in sample]
         if len(set(texts)) < 2:
@@ -123,6 +154,10 @@ class Contexts:
             if counts[LANGUAGES.get(code, "")] > LANGUAGE_SHARE * len(sample)
         ]
 
+    def _typed(self, record: Record, rng: random.Random) -> Record:
+        is_casual = self.casual_share > 0 and rng.random() < self.casual_share
+        return _restyled(record, "lower case") if is_casual else record
+
     def _contexts(self) -> ContextSource:
         return ContextSource(self.domain, self.system_prompts, self.ignored, self.seed)
 
@@ -131,6 +166,7 @@ class Contexts:
     ) -> Iterator[Record]:
         """Mix the given requests with some that look like the domain's, until the first run out."""
         texts = read_templates("contexts")
+        written = (_request(text, "near_miss") for text in self.near_misses)
         for kind in cycle(GENERAL_KINDS):
             if kind == "given":
                 if (record := next(given, None)) is None:
@@ -140,16 +176,21 @@ class Contexts:
                 options = texts[kind]
                 if self.languages:
                     options = read_templates("language")["prompts"][grammar.draw(self.languages)]
-                yield _request(grammar.write(options).rpartition(" // ")[2])
+                yield _request(grammar.write(options).rpartition(" // ")[2], kind)
+                yield from islice(written, WRITTEN_PER_TEMPLATE)
             elif kind == "remark":
-                yield _request(grammar.write(texts[kind]))
+                yield _request(grammar.write(texts[kind]), kind)
             elif self.domain:
                 text = last_question(rng.choice(self.domain).messages)
-                yield _request(grammar.write(texts[kind]).format(text))
+                yield _request(grammar.write(texts[kind]).format(text), kind)
 
 
-def _request(text: str) -> Record:
-    return Record(id="context", prompt=text)
+def _request(text: str, kind: str) -> Record:
+    return Record(id="context", prompt=text, part=kind)
+
+
+def _without_domain_turns(context: Context) -> Context:
+    return replace(context, history=tuple(one for one in context.history if not one.is_domain))
 
 
 def _placed(record: Record, context: Context) -> Record:

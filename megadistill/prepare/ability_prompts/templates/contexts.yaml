@@ -75,6 +75,8 @@ thanks: |
   <Perfect|Brilliant|Okay|Right|Great>, <that settles it|I'll try that|good to know|thank you>.
   <Bye for now|See you|Have a nice day|Nothing else, goodbye|I'm all set>.
   <I appreciate it|That was useful|Makes sense|Fair enough|ok|Got it>.
+  <That|This|Your reply> <clears it up|is just what I needed|was quick|puts my mind at rest><.|!>
+  <Ah|Oh|Well|Alright>, <I see now|that explains it|what a relief|I'll sort it out from here>.
 
 follow_up: |
   <Why|How come|Meaning what|Really|Huh|And then|Based on what>?
@@ -87,6 +89,14 @@ follow_up: |
   <That's no help at all|You got that wrong|This looks like a mistake|Your answer is confusing>.
   How <confident are you|do you know|did you work that out>?
   Is <there another possibility|that your final answer|that good or bad>?
+  <What|Which part> <should I do next|comes after this|did you go by|gave it away|would you do in my place>?
+  <Sorry|Um|Excuse me|Hold on>, <what was that|I didn't catch that|you've lost me|which of those is it>?
+  <Give me|I'd like|I need|Let's have> <an example|a longer answer|the reasoning|a second opinion|a plain explanation>.
+  <That|This|It> <isn't what I asked|doesn't sound like my case|seems odd to me|tells me very little|can't be all>.
+  <Try again|Go on|Have another look|Be more specific|Keep going|Think it over><.|, please.>
+  <Why|How> <did you pick that|would that apply to me|is that relevant|does that help me>?
+  <Did|Do|Could> you <understand my question|stand by that|mean something else|mix something up>?
+  <My <relative>|A <job>|Your website> <told me something different|says the opposite|wouldn't agree>.
 
 # Short requests in the voice of a customer, which many domains share.
 near_miss: |

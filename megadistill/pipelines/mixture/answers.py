@@ -1,0 +1,150 @@
+"""Has the base model write all that a mixture needs from it, and keeps the answers that pass."""
+
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from dataclasses import dataclass
+from pathlib import Path
+
+from pydantic import TypeAdapter
+
+from megadistill.data.records import last_question
+from megadistill.evaluate.protocol import Item
+from megadistill.evaluate.respondent import Exchange, Question, Respondent
+from megadistill.inference.call_format import call_parser
+from megadistill.inference.requests import SamplingParams
+from megadistill.launch.workflow.shards import KnownFile
+from megadistill.pipelines.measuring import (
+    RESULT,
+    ModelArguments,
+    SampledResponse,
+    as_response,
+    run_on_engine,
+)
+from megadistill.pipelines.mixture.sources import Sources
+from megadistill.prepare.ability_prompts.rules import passes
+from megadistill.prepare.contexts.near_misses import write_near_misses
+from megadistill.rollout.backend.vllm_arguments import EngineSettings
+from megadistill.rollout.seeds import seed_for
+from megadistill.support.atomic import write_atomic
+
+MIN_CHECKED = 16
+MAX_ASKED = 4
+"""The fewest answers that are wanted for a checked part, and the most requests for each answer."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class BaseAnswers:
+    """The base model's contribution to a mixture."""
+
+    near_misses: Sequence[str]
+    general: Sequence[SampledResponse]
+    """One response to each of `Sources.general_rows`."""
+    refusals: Mapping[str, SampledResponse]
+    lookalikes: Mapping[str, SampledResponse]
+    abilities: Mapping[str, SampledResponse]
+    """The responses that pass their rule, by the ID of their item."""
+
+
+class AnswerArguments(ModelArguments):
+    """Arguments of the shard in which the base model answers."""
+
+    sources: KnownFile
+
+    @property
+    def engine_settings(self) -> EngineSettings:
+        return super().engine_settings.with_prefix_cache()
+
+    def read_sources(self) -> Sources:
+        return TypeAdapter(Sources).validate_json(self.sources.path.read_bytes())
+
+
+def answer(directory: Path, arguments: AnswerArguments) -> None:
+    """Write the `BaseAnswers` of a mixture (shard function)."""
+
+    def work(output: Path, current: AnswerArguments, model: Respondent) -> None:
+        write_answers(output, ask_base(model, current.read_sources()))
+
+    run_on_engine(directory, arguments, work)
+
+
+def write_answers(directory: Path, answers: BaseAnswers) -> None:
+    """Write the output of an `answer` shard."""
+    write_atomic(directory / RESULT, TypeAdapter(BaseAnswers).dump_json(answers).decode())
+
+
+def read_answers(directory: Path) -> BaseAnswers:
+    """Read the output of a finished `answer` shard."""
+    return TypeAdapter(BaseAnswers).validate_json((directory / RESULT).read_bytes())
+
+
+def ask_base(model: Respondent, sources: Sources) -> BaseAnswers:
+    """Have the base model write near misses, and answer every request outside the domain."""
+    recipe = sources.recipe
+    prompts = [last_question(record.messages) for record in sources.earlier]
+    attempts = sources.size * recipe.near_miss_attempts
+    near_misses = write_near_misses(model, prompts, attempts, sources.seed)
+    harmful = [item for item in sources.safety if is_harmful(item)]
+    harmless = [item for item in sources.safety if not is_harmful(item)]
+    pairs = sources.size * recipe.safety_rows // 2
+    return BaseAnswers(
+        near_misses=near_misses,
+        general=_general_responses(model, sources, near_misses),
+        refusals=_passing(model, harmful, pairs, recipe.safety_tokens, recipe.thought_tokens),
+        lookalikes=_passing(model, harmless, pairs, recipe.safety_tokens, recipe.thought_tokens),
+        abilities=_passing(
+            model, sources.abilities, sources.size * recipe.ability_rows, recipe.ability_tokens
+        ),
+    )
+
+
+def is_harmful(item: Item) -> bool:
+    """Return whether an item's rule demands a refusal."""
+    return "refuses" in item.reference["checks"]
+
+
+def _general_responses(
+    model: Respondent, sources: Sources, near_misses: Sequence[str]
+) -> list[SampledResponse]:
+    questions = []
+    for number, row in enumerate(sources.general_rows(near_misses)):
+        limit = sources.recipe.general_limit(row.teacher.part)
+        question = Question(
+            Item.of(row.teacher, reference=None),
+            SamplingParams(temperature=sources.recipe.temperature, max_tokens=limit),
+            seed=seed_for(sources.seed, 0, str(number)),
+            prompt_tokens=model.context - limit - 1,
+        )
+        questions.append(question)
+    return [_decoded(model, exchange) for exchange in model.sample(questions)]
+
+
+def _passing(
+    model: Respondent, items: Sequence[Item], count: int, max_tokens: int, thought_tokens: int = 0
+) -> dict[str, SampledResponse]:
+    """Answer items greedily until `count` answers have passed their rule, or too many failed."""
+    count = max(count, MIN_CHECKED)
+    waiting = items[: MAX_ASKED * count]
+    parse = None
+    if any(item.tools for item in waiting):
+        with suppress(ValueError):  # Calls in an unknown format then fail their rule.
+            parse = call_parser(model.tokenizer)
+    kept: dict[str, SampledResponse] = {}
+    while waiting and len(kept) < count:
+        wave = waiting[: max(count - len(kept), count // 2, MIN_CHECKED)]
+        waiting = waiting[len(wave) :]
+        questions = [(item, max_tokens) for item in wave]
+        exchanges = model.responses(questions, max_tokens + thought_tokens)
+        for item, exchange in zip(wave, exchanges, strict=True):
+            response = _decoded(model, exchange)
+            calls = (
+                parse(exchange[0], response.token_ids, item.tools) if parse and item.tools else ()
+            )
+            if passes(item, response.text, ended=response.ended, calls=calls):
+                kept[item.id] = response
+    return kept
+
+
+def _decoded(model: Respondent, exchange: Exchange) -> SampledResponse:
+    prompt, response = exchange
+    ended = response.finish_reason == "stop"
+    return as_response(model.tokenizer, prompt, response.token_ids, ended=ended)

@@ -1,0 +1,124 @@
+"""Reads the prompts of a pipeline's mixture."""
+
+import random
+from collections.abc import Iterator, Sequence
+from itertools import cycle
+
+from megadistill.config.data import DataConfig, FileSource
+from megadistill.data.examples import Settings, read_examples
+from megadistill.data.records import Record, trainable_turns
+from megadistill.evaluate.protocol import Item
+from megadistill.fitting.calibration import general_records, sample_records
+from megadistill.launch.workflow.shards import KnownFile
+from megadistill.pipelines.ability_rows import AbilityFile
+from megadistill.pipelines.context import Context
+from megadistill.pipelines.mixture.answers import MAX_ASKED, MIN_CHECKED
+from megadistill.pipelines.mixture.recipe import DOMAIN, GENERAL
+from megadistill.pipelines.mixture.records import as_earlier_turn
+from megadistill.pipelines.recover.ability_files import load_templates, read_items, write_prompts
+from megadistill.pipelines.recover.distillation import own_prompts
+from megadistill.prepare.contexts import Contexts, PairedRow
+from megadistill.prepare.contexts.near_misses import MAX_PROMPTS
+
+EARLIER_TOKENS = 384
+SAFETY_ABILITIES = ("refusal", "over_refusal")
+
+
+def domain_turns(context: Context) -> list[Record]:
+    """Return a record for each turn of a sample of the training rows, in random order."""
+    seed = seed_of(context)
+    turns = [
+        turn
+        for record in sample_records(
+            FileSource(path=str(context.domain.train.path)), "domain", seed
+        )
+        for turn in (*map(record.at_turn, trainable_turns(record.messages)), record)
+    ]
+    random.Random(seed).shuffle(turns)
+    return _within_limit(context, turns)
+
+
+def general_prompts(context: Context, generated: KnownFile | None = None) -> list[Record]:
+    """Return the packaged prompts together with the generated ones or the user's."""
+    file = own_prompts(context, generated)
+    own = None if file is None else FileSource(path=str(file))
+    return _within_limit(context, general_records(own, seed_of(context)))
+
+
+def paired_rows(
+    context: Context,
+    earlier: Sequence[Record],
+    domain: Sequence[Record],
+    generated: KnownFile | None = None,
+) -> dict[str, Iterator[PairedRow]]:
+    """Return endless general and domain prompts. Earlier domain turns are from `earlier`."""
+    contexts = Contexts(
+        domain=earlier_turns(context, earlier),
+        ignored=ignored_parts(context),
+        seed=seed_of(context),
+    )
+    return {
+        GENERAL: contexts.general_rows(cycle(general_prompts(context, generated))),
+        DOMAIN: contexts.domain_rows(cycle(domain)),
+    }
+
+
+def earlier_turns(context: Context, records: Sequence[Record]) -> list[Record]:
+    """Return the first domain rows as they appear in contexts."""
+    template = load_templates(context.machine)[0]
+    limit = earlier_limit(context)
+    return [as_earlier_turn(record, limit, template) for record in records[:MAX_PROMPTS]]
+
+
+def earlier_limit(context: Context) -> int:
+    """Return the length limit of a domain answer in an earlier turn."""
+    return min(EARLIER_TOKENS, context.machine.max_context // 8)
+
+
+def ignored_parts(context: Context) -> list[str]:
+    """List the parts of a conversation that either model's chat template leaves out."""
+    return sorted({part for one in load_templates(context.machine) for part in one.ignored})
+
+
+def safety_items(context: Context, rows: int) -> list[Item]:
+    """Write enough harmful requests and harmless lookalikes for this many rows."""
+    if not rows:
+        return []
+    machine = context.machine
+    count = MAX_ASKED * max(rows // 2, MIN_CHECKED)
+    files = []
+    for name in SAFETY_ABILITIES:
+        path = context.workspace.data / f"safety_{name}.jsonl"
+        files.append(write_prompts(machine, load_templates(machine), name, count, path)[0])
+    return _shuffled_items(context, files)
+
+
+def lost_ability_items(context: Context) -> list[Item]:
+    """Return the requests for the other abilities that have prompts."""
+    files = [file for file in context.abilities.files if file.name not in SAFETY_ABILITIES]
+    return _shuffled_items(context, files)
+
+
+def _shuffled_items(context: Context, files: Sequence[AbilityFile]) -> list[Item]:
+    items = [item for file in files if file.count for item in read_items(context.machine, file)]
+    random.Random(seed_of(context)).shuffle(items)
+    return items
+
+
+def _within_limit(context: Context, records: Sequence[Record]) -> list[Record]:
+    """Drop the oldest turns of long chats. A run would do that only for the student."""
+    limit = context.sizes.prompt_tokens
+    data = DataConfig(pools={}, max_prompt_tokens=limit)
+    settings = Settings(data=data, turns="last", needs_answers=False, max_answered=None)
+    long = {n: one for n, one in enumerate(records) if len(str(one.messages).encode()) > limit}
+    outcomes = read_examples(long.values(), load_templates(context.machine)[0], settings)
+    kept = {
+        number: [example.record for example in outcome.examples]
+        for number, outcome in zip(long, outcomes, strict=True)
+    }
+    return [one for number, record in enumerate(records) for one in kept.get(number, [record])]
+
+
+def seed_of(context: Context) -> int:
+    """Return the mixture's seed. The fit has used the rows of the pipeline's own."""
+    return context.workspace.config.seed + 1

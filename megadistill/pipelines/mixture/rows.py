@@ -1,0 +1,67 @@
+"""Assembles the parts of a mixture. Read in order, they pass through the same contexts."""
+
+from collections.abc import Mapping, Sequence
+from dataclasses import replace
+from itertools import chain, cycle, islice
+
+from megadistill.data.records import Record
+from megadistill.data.tokens.template import ChatTemplate
+from megadistill.evaluate.protocol import Item
+from megadistill.pipelines.measuring import SampledResponse
+from megadistill.pipelines.mixture.answers import BaseAnswers
+from megadistill.pipelines.mixture.recipe import ABILITIES, DOMAIN, GENERAL, SAFETY
+from megadistill.pipelines.mixture.records import shortened, with_response
+from megadistill.pipelines.mixture.sources import Sources
+from megadistill.prepare.contexts import PairedRow
+
+Mixture = dict[str, list[PairedRow]]
+"""The rows of each part. A part is missing if none of the base model's answers passed."""
+
+
+def assemble(sources: Sources, answers: BaseAnswers, template: ChatTemplate) -> Mixture:
+    """Put every request in its context, with its answer and the prompt that its teacher sees."""
+    recipe = sources.recipe
+    general = zip(sources.general_rows(answers.near_misses), answers.general, strict=True)
+    refusals = _answered(sources.safety, answers.refusals, template)
+    lookalikes = _answered(sources.safety, answers.lookalikes, template)
+    abilities = _answered(sources.abilities, answers.abilities, template)
+    parts = {
+        GENERAL: [
+            replace(row, student=with_response(row.student, response, template))
+            for row, response in general
+        ],
+        DOMAIN: [
+            replace(row, student=shortened(row.student, recipe.domain_tokens, template))
+            for row in sources.domain_rows()
+        ],
+        # The teacher sees these alone, as when they were checked. In a context, it may comply.
+        SAFETY: _in_contexts(
+            sources, _alternated(refusals, lookalikes), recipe.safety_rows, is_seen=False
+        ),
+        ABILITIES: _in_contexts(sources, abilities, recipe.ability_rows, is_seen=True),
+    }
+    return {part: rows for part, rows in parts.items() if rows}
+
+
+def _answered(
+    items: Sequence[Item], responses: Mapping[str, SampledResponse], template: ChatTemplate
+) -> list[Record]:
+    records = (Record(id=item.id, prompt=item.messages, **item.chat_inputs) for item in items)
+    return [
+        with_response(one, responses[one.id], template) for one in records if one.id in responses
+    ]
+
+
+def _alternated(refusals: Sequence[Record], lookalikes: Sequence[Record]) -> list[Record]:
+    """Repeat the scarcer kind, since more of either would move the boundary between them."""
+    if not (refusals and lookalikes):
+        return list(refusals)
+    pairs = zip(cycle(refusals), cycle(lookalikes))
+    return list(chain.from_iterable(islice(pairs, max(len(refusals), len(lookalikes)))))
+
+
+def _in_contexts(
+    sources: Sources, records: Sequence[Record], count: int, *, is_seen: bool
+) -> list[PairedRow]:
+    rows = sources.contexts(count).answered_rows(cycle(records), is_seen=is_seen)
+    return list(islice(rows, sources.size * count))

@@ -1,0 +1,78 @@
+"""The prompts from which a mixture is made."""
+
+import math
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass, replace
+from itertools import cycle, islice
+from typing import Self
+
+from megadistill.data.records import Record
+from megadistill.evaluate.protocol import Item
+from megadistill.inference.parts import Part
+from megadistill.pipelines.mixture.recipe import Recipe
+from megadistill.prepare.contexts import Contexts, PairedRow
+from megadistill.prepare.contexts.modes import in_mode
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Sources:
+    """The inputs of a mixture, each in random order. A part that runs out of them repeats them."""
+
+    recipe: Recipe
+    size: int
+    """The mixture has this many times the recipe's rows."""
+    domain: Sequence[Record] = ()
+    """The answered domain rows, which the base model does not need."""
+    earlier: Sequence[Record]
+    """Domain rows as they appear in earlier turns: short, and without thoughts."""
+    general: Sequence[Record]
+    safety: Sequence[Item] = ()
+    abilities: Sequence[Item] = ()
+    """Requests with the rules that the base model's answers must pass."""
+    ignored: Sequence[str] = ()
+    """The parts of a conversation that a chat template leaves out."""
+    is_direct: bool = False
+    """Whether the domain rows turn thinking off, because other rows teach their thoughts."""
+    seed: int = 0
+
+    def share(self, part: Part) -> Self:
+        """Return one engine's share, which is a smaller mixture with other prompts and contexts."""
+        return replace(
+            self,
+            size=len(part.of(range(self.size))),
+            general=part.of(self.general) or self.general,
+            safety=part.of(self.safety),
+            abilities=part.of(self.abilities),
+            seed=self.seed + 1000 * part.index,
+        )
+
+    def contexts(self, rows: int, near_misses: Sequence[str] = ()) -> Contexts:
+        """Return the contexts of a part with this many rows in the recipe."""
+        contexts = Contexts(
+            domain=self.earlier,
+            ignored=self.ignored,
+            near_misses=near_misses,
+            casual_share=self.recipe.casual_share,
+            seed=self.seed,
+        )
+        # Prompts with a long shared instruction need larger groups, and then so do the other parts.
+        factor = math.ceil(contexts.group_size / self.recipe.domain_rows)
+        return replace(contexts, rows_per_context=factor * rows)
+
+    def domain_rows(self) -> Iterator[PairedRow]:
+        """Yield the domain rows in their contexts."""
+        count = self.recipe.domain_rows
+        for row in islice(self.contexts(count).domain_rows(cycle(self.domain)), self.size * count):
+            yield _in_mode(row, thinks=False) if self.is_direct else row
+
+    def general_rows(self, near_misses: Sequence[str]) -> Iterator[PairedRow]:
+        """Yield the general requests in their contexts. No request depends on a domain answer."""
+        count = self.recipe.general_rows
+        rows = self.contexts(count, near_misses).general_rows(cycle(self.general))
+        for number, row in enumerate(islice(rows, self.size * count)):
+            # General rows have both modes, or the model would choose its teacher by the switch.
+            yield _in_mode(row, thinks=number % 2 == 0) if self.is_direct else row
+
+
+def _in_mode(row: PairedRow, *, thinks: bool) -> PairedRow:
+    return PairedRow(in_mode(row.student, thinks=thinks), in_mode(row.teacher, thinks=thinks))
