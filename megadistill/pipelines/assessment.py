@@ -9,7 +9,14 @@ from statistics import fmean
 
 from megadistill.diagnosis.conversation_table import COLLAPSE, clear_losses
 from megadistill.evaluate.metric_check import text_agreement
-from megadistill.pipelines.choice import Assessment, Condition, Merit, Rows, lost_abilities
+from megadistill.pipelines.choice import (
+    MIN_DIFFERENT_ROWS,
+    Assessment,
+    Condition,
+    Merit,
+    Rows,
+    lost_abilities,
+)
 from megadistill.pipelines.measurement import Measurement
 
 DOMAIN = "domain"
@@ -165,7 +172,7 @@ def _regains_ability(model: Measurement, base: Measurement, specialist: Measurem
     """Return whether half of a loss is back. A test of that would let noise withhold the model."""
     for name in base.ability_scores:
         own, high, low = (sum(one.ability_scores[name]) for one in (model, base, specialist))
-        if low < high and own >= (low + high) / 2:
+        if high - low >= MIN_DIFFERENT_ROWS and own >= (low + high) / 2:
             return True
     return False
 

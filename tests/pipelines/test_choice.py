@@ -158,6 +158,11 @@ def test_a_regained_ability_qualifies_a_model_whose_kl_is_no_worse(
     assert assessed(model, able(BASE), specialist).failed == ([] if qualifies else ["general_kl"])
 
 
+def test_one_regained_item_does_not_qualify_a_model():
+    specialist = able(SPECIALIST, refusal=11 / 12)
+    assert "general_kl" in assessed(able(SPECIALIST), able(BASE), specialist).failed
+
+
 def test_the_closest_miss_does_not_trade_the_domain_for_a_few_full_answers():
     models = {
         "diverged": measured(passes(0.8, 200), math.nan),

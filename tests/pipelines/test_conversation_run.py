@@ -71,7 +71,7 @@ def test_the_plan_counts_the_tokens_of_fixed_answers(simulate_recover, tmp_path)
     def step_s(tokens):
         output = tmp_path / str(tokens)
         with pytest.raises(StoppedError):
-            simulate_recover({"max_tokens": tokens, "output": str(output)}, stop="fixed-answers")
+            simulate_recover({"max_tokens": tokens, "output": str(output)}, stop="mixture")
         return json.loads((output / "decisions/fit-plan.json").read_text())["short_layout"][
             "step_s"
         ]

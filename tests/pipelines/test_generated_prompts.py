@@ -63,7 +63,7 @@ def test_the_packaged_prompts_are_used_if_none_can_be_generated(
 
 def test_the_fit_is_validated_before_prompts_are_written(simulate_recover):
     simulation, _ = simulate_recover(on(1, 1))
-    order = ["measure", "general_prompts-choose", "fixed-answers", "conversations"]
+    order = ["measure", "general_prompts-choose", "mixture", "conversations"]
     order += ["validate-conversations", "distill"]
     assert [name for name in simulation.started if name in order] == order
 
@@ -74,7 +74,7 @@ def test_no_prompts_are_written_if_nothing_was_lost(simulate_recover):
     assert not [name for name in simulation.started if name.startswith("general_prompts")]
 
 
-@pytest.mark.parametrize("stage", ["fixed-answers", "conversations", "validate-conversations"])
+@pytest.mark.parametrize("stage", ["mixture", "conversations", "validate-conversations"])
 def test_the_validated_fit_is_returned_if_its_distillation_fails(simulate_recover, stage):
     _, findings = simulate_recover(on(1, 1), failing=[stage], results={"fit-1": (0.8, 0.05)})
     assert "fit-1" in returned_path(findings)

@@ -410,7 +410,7 @@ def test_larger_gpus_repeat_no_measurement_that_a_small_one_limited(
         "general_prompts-sample",
         "general_prompts-score",
         "general_prompts-choose",
-        "fixed-answers",
+        "mixture",
         "conversations-fit-2",
         "validate-conversations-fit-2",
         "test",

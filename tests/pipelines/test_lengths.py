@@ -160,7 +160,7 @@ def test_a_response_is_divided_into_the_tokens_of_its_thought_and_its_answer(
         assert not is_full(cut, base_tokens=1)
 
 
-@pytest.mark.parametrize(("stop", "has_results"), [("fixed-answers", False), ("answers", True)])
+@pytest.mark.parametrize(("stop", "has_results"), [("mixture", False), ("answers", True)])
 def test_the_sampled_lengths_alone_do_not_fix_the_settings(
     simulate_recover, tmp_path, stop, has_results
 ):

@@ -129,7 +129,7 @@ def test_every_ability_arrives_whole_in_the_fit_and_in_training(
 
     run = simulation.runs["distill"]
     assert set(pool_prompts(run, tokenizer, "abilities")) == set().union(*prompts.values())
-    assert max(map(len, prompts["long_context"])) > plain.runs["distill"].data.max_prompt_tokens
+    assert run.data.max_prompt_tokens > plain.runs["distill"].data.max_prompt_tokens
     assert run.algorithm.branches["abilities"].teacher == "general"
     shares = run.algorithm.schedule.shares
     assert (shares["general"], shares["abilities"]) == (6, 6)
@@ -154,7 +154,7 @@ def test_added_prompts_weigh_like_general_ones_and_take_no_weight_from_the_domai
     shares = algorithm.schedule.shares
     assert (algorithm.normalise, shares["general"], shares["abilities"]) == ("sequence", 6, 1)
     scales = {name: branch.scale for name, branch in algorithm.branches.items()}
-    assert scales == {"general": 6 / 7, "abilities": 1 / 7, "domain": 2}
+    assert scales == {"general": 6 / 7, "abilities": 1 / 7, "domain": 2, "safety": 0.25}
 
 
 def test_a_hybrid_model_gets_prompts_in_the_mode_of_the_probes_too(simulate_recover, tmp_path):

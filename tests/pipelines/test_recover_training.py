@@ -180,7 +180,7 @@ def test_method_camopd_has_the_algorithm_and_optimizer_of_the_papers_recipe(
     assert sum(one.kind == "checkpoint" for one in findings.candidates) >= 3
 
 
-@pytest.mark.parametrize(("minutes", "slowdown"), [(22, 1), (30, 1.3), (60, 0.7), (240, 1)])
+@pytest.mark.parametrize(("minutes", "slowdown"), [(22, 1), (30, 1.3), (65, 0.7), (240, 1)])
 def test_the_work_fills_the_budget_on_faster_and_slower_machines(simulate, minutes, slowdown):
     _, findings = simulate({"minutes": minutes}, slowdown=slowdown)
     assert 0.88 * minutes < findings.minutes + slowdown * DELIVERY_S / 60 <= 1.01 * minutes

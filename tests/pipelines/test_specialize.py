@@ -120,7 +120,7 @@ class Bench:
             elif stage.name.startswith("refine"):
                 with shards_in_process([]):
                     stage.run_here()
-            elif stage.name in ("lengths", "fixed-answers", "mixed-hints", "mixed-answers"):
+            elif stage.name in ("lengths", "mixture", "mixed-hints", "mixed-answers"):
                 self._answer(stage)
             elif stage.shards[0].function is fits.fit_round:
                 self._fit(stage)
@@ -351,14 +351,14 @@ def test_adapters_are_trained_and_fitted_if_nothing_else_fits_in_memory(bench):
 def test_most_of_a_budget_goes_to_sft_and_its_fit(bench):
     bench.use_shape(SMALL)
     bench.write_rows(LONG_ROWS)
-    findings = bench.run(minutes=50)
+    findings = bench.run(minutes=55)
     seconds = bench.plan()["seconds"]
-    assert 35 * 60 < sum(seconds.values()) <= 50 * 60
+    assert 39 * 60 < sum(seconds.values()) <= 55 * 60
     assert seconds["train sft"] > seconds["train raft"]
     sft, raft = bench.config("sft"), bench.config("raft")
-    assert raft.steps * bench.plan()["fits"]["raft"]["step_s"] <= 0.15 * 50 * 60
+    assert raft.steps * bench.plan()["fits"]["raft"]["step_s"] <= 0.15 * 55 * 60
     assert any(f"is {raft.steps} for RAFT and {sft.steps}" in text for text in findings.caveats)
-    bench.run(minutes=50, method="fit", output=str(bench.folder / "alone"))
+    bench.run(minutes=55, method="fit", output=str(bench.folder / "alone"))
     assert bench.plan()["steps"] > sft.steps
 
 
@@ -528,7 +528,7 @@ def test_mixed_use_is_taught_to_the_model_that_would_be_returned(bench, recover_
     bench.quality["mixed"] = (0.8, 0.01)
     findings = bench.run(method="fit", mixed_use={"prompts": 144, "steps": 3})
     run = bench.config("mixed-fixed")
-    assert list(run.algorithm.branches) == ["general", "domain", "mixed"]
+    assert list(run.algorithm.branches) == ["general", "domain", "safety", "mixed"]
     assert run.student.path == run.teachers["domain"].path == findings.tested["fit"].path
     assert findings.returned == "mixed"
     assert "mixed-use model is returned" in deliver(bench.workspace, findings).summary

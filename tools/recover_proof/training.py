@@ -3,6 +3,7 @@
 import os
 import shutil
 from collections.abc import Generator, Sequence
+from dataclasses import replace
 from pathlib import Path
 
 from pydantic import TypeAdapter
@@ -11,6 +12,7 @@ from megadistill.config import parse
 from megadistill.config.pipelines import RecoverConfig
 from megadistill.launch.workflow.phases import Driver, Phase
 from megadistill.pipelines.general_kl import ESTIMATORS
+from megadistill.pipelines.measurement import Measurement
 from megadistill.pipelines.recover.fitting import FittingRecovery
 from megadistill.pipelines.recover.pipeline import read_inputs
 from megadistill.pipelines.recover.ranking import HighestMerit
@@ -22,6 +24,9 @@ from tools.recover_proof.replay import train_with_replay
 
 CANDIDATES = TypeAdapter(list[Candidate])
 CANDIDATES_FILE = "candidates.json"
+MEASUREMENTS = TypeAdapter(list[Measurement])
+MEASUREMENTS_FILE = "measurements.json"
+"""Each candidate's results by row, which the ranking needs."""
 CPU_FILE = "cpu_seconds.txt"
 """The CPU time of each call that worked on a run, one per line."""
 SHARED_STAGES = ("answers", "measure")
@@ -31,7 +36,8 @@ SHARED_STAGES = ("answers", "measure")
 def train(domain: Domain, name: str, alternatives: Sequence[str] = ()) -> None:
     """Run or resume a recovery up to its own test, and then train with `alternatives`."""
     root = domain.root / name
-    if (root / CANDIDATES_FILE).exists() and not alternatives:
+    is_done = (root / CANDIDATES_FILE).exists() and (root / MEASUREMENTS_FILE).exists()
+    if is_done and not alternatives:
         return
     tree = {
         "base": BASE,
@@ -53,6 +59,7 @@ def train(domain: Domain, name: str, alternatives: Sequence[str] = ()) -> None:
             with (root / CPU_FILE).open("a", encoding="utf-8") as stream:
                 print(round(_cpu_s() - before_s), file=stream)
     assert found is not None
+    (root / MEASUREMENTS_FILE).write_bytes(MEASUREMENTS.dump_json([one.rows for one in found]))
     (root / CANDIDATES_FILE).write_bytes(CANDIDATES.dump_json(found, indent=1))
 
 
@@ -78,7 +85,9 @@ def model_of(domain: Domain, system: str) -> str:
 
 def candidates(domain: Domain, name: str) -> list[Candidate]:
     """Return the validation results of a finished run."""
-    return CANDIDATES.validate_json((domain.root / name / CANDIDATES_FILE).read_bytes())
+    found = CANDIDATES.validate_json((domain.root / name / CANDIDATES_FILE).read_bytes())
+    rows = MEASUREMENTS.validate_json((domain.root / name / MEASUREMENTS_FILE).read_bytes())
+    return [replace(one, measurement=own) for one, own in zip(found, rows, strict=True)]
 
 
 def cpu_minutes(domain: Domain, name: str) -> float:

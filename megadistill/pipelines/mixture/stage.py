@@ -12,7 +12,9 @@ from typing import Any
 from pydantic import TypeAdapter
 
 from megadistill.compat.format_5_rows import written_rows
+from megadistill.config.data import FileSource
 from megadistill.data.records import Record
+from megadistill.data.sources import source_records
 from megadistill.inference.model_argument import ModelArgument
 from megadistill.inference.parts import Part
 from megadistill.launch.workflow.shards import KnownFile, Shard
@@ -24,7 +26,12 @@ from megadistill.pipelines.measuring import Prompts, read_responses, sample
 from megadistill.pipelines.mixture import prompts
 from megadistill.pipelines.mixture.answers import AnswerArguments, answer, read_answers
 from megadistill.pipelines.mixture.recipe import ABILITIES, DOMAIN, GENERAL, SAFETY
-from megadistill.pipelines.mixture.records import UNKNOWN, with_response, write_rows
+from megadistill.pipelines.mixture.records import (
+    TEACHER_CONTEXT,
+    UNKNOWN,
+    with_response,
+    write_rows,
+)
 from megadistill.pipelines.mixture.rows import Mixture, assemble
 from megadistill.pipelines.mixture.sizes import MixtureSizes, prompt_limit, row_lengths
 from megadistill.pipelines.mixture.sources import Sources
@@ -64,7 +71,10 @@ class MixtureStage:
     def sizes(self) -> MixtureSizes:
         """The planned sizes, until `answers_stage` stores them."""
         stored = self.context.workspace.decision(DECISION, MixtureSizes)
-        return stored or MixtureSizes.planned(self.context, self.max_steps)
+        sizes = stored or MixtureSizes.planned(self.context, self.max_steps)
+        if ABILITIES in self._released_files and not sizes.recipe.ability_rows:
+            return replace(sizes, recipe=replace(sizes.recipe, ability_rows=1))  # It has refusals.
+        return sizes
 
     @cached_property
     def domain(self) -> list[Record]:
@@ -75,7 +85,7 @@ class MixtureStage:
         """Create the stage in which the parents write what the rows lack."""
         workspace = self.context.workspace
         workspace.decided(DECISION, MixtureSizes, lambda: self.sizes)
-        name = "direct-answers" if self.is_direct else "fixed-answers"
+        name = "direct-mixture" if self.is_direct else "mixture"
         return workspace.stage(name, self._shards, concurrency=self.context.machine.workers)
 
     def answers_s(self) -> float:
@@ -138,6 +148,9 @@ class MixtureStage:
 
     def _answered(self) -> list[Record]:
         """Return the domain rows with their references, or with the specialist's answers."""
+        if self._released_files and self._samples_domain:
+            path = str(self._released_files[DOMAIN])
+            return list(source_records(FileSource(path=path, ignore=(TEACHER_CONTEXT["name"],))))
         if not (shards := [shard for shard, _ in self._outputs(sample)]):
             return self._used_domain
         responses = read_responses(self.answers_stage().upstream(shards))[DOMAIN]

@@ -239,7 +239,7 @@ class TrainingRecovery(Recovery[TrainingRanking]):
             step_s = (self._pace or slowdown) * (
                 plan.repair_layout if repairs else plan.layout
             ).step_s
-            steps = min(stepping_s / step_s, MAX_STRETCH * steps)
+            steps = min(round(stepping_s / step_s, 6), MAX_STRETCH * steps)  # 5.9999999 is 6
         return TrainingRound(whole_steps(self.config, steps), repairs)
 
     def _note_pace(self, run: Gang, layout: TrainingLayout) -> None:

@@ -249,6 +249,8 @@ class Specialization(Search[SpecializationRanking]):
         sentences = [verdict(tested, returned), self.candidates.metric_doubt]
         if returned is None and specialize_texts.OTHER_MODE in self.caveats:
             sentences.append(specialize_texts.OTHER_MODE)
+        sft = None if returned == "sft" else tested.get("sft")
+        warnings = self.ranking.assess(tested[returned], sft).warnings if returned else []
         return Findings(
             command="specialize",
             tested={
@@ -263,7 +265,7 @@ class Specialization(Search[SpecializationRanking]):
             min_domain_score=self.ranking.min_domain_score,
             benchmarks=test.benchmarks,
             choices=tuple(self._choices(tested)),
-            warnings=tuple(self.ranking.assess(tested[returned]).warnings) if returned else (),
+            warnings=tuple(warnings),
             caveats=(
                 *self.caveats,
                 *self.timeline.warnings,
