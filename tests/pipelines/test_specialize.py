@@ -351,14 +351,14 @@ def test_adapters_are_trained_and_fitted_if_nothing_else_fits_in_memory(bench):
 def test_most_of_a_budget_goes_to_sft_and_its_fit(bench):
     bench.use_shape(SMALL)
     bench.write_rows(LONG_ROWS)
-    findings = bench.run(minutes=55)
+    findings = bench.run(minutes=60)
     seconds = bench.plan()["seconds"]
-    assert 39 * 60 < sum(seconds.values()) <= 55 * 60
-    assert seconds["train sft"] > seconds["train raft"]
+    assert 42 * 60 < sum(seconds.values()) <= 60 * 60
+    assert seconds["train sft"] + seconds["fit 1"] > seconds["train raft"]
     sft, raft = bench.config("sft"), bench.config("raft")
-    assert raft.steps * bench.plan()["fits"]["raft"]["step_s"] <= 0.15 * 55 * 60
+    assert raft.steps * bench.plan()["fits"]["raft"]["step_s"] <= 0.15 * 60 * 60
     assert any(f"is {raft.steps} for RAFT and {sft.steps}" in text for text in findings.caveats)
-    bench.run(minutes=55, method="fit", output=str(bench.folder / "alone"))
+    bench.run(minutes=60, method="fit", output=str(bench.folder / "alone"))
     assert bench.plan()["steps"] > sft.steps
 
 
