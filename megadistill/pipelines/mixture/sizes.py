@@ -60,7 +60,7 @@ def contexts_per_step(context: Context) -> int:
 def prompt_limit(context: Context) -> int:
     """Return the length limit of a prompt together with its context."""
     domain = context.domain
-    exchange = domain.prompt_tokens.p95 - domain.prefix_tokens
+    exchange: float = domain.prompt_tokens.p95 - domain.prefix_tokens
     exchange += min(max(domain.answer_tokens.p95, context.response_tokens), earlier_limit(context))
     request = max(context.sizes.prompt_tokens, context.abilities.longest)
     wanted = request + ROOM_TOKENS + math.ceil(MAX_DOMAIN_TURNS * exchange)
