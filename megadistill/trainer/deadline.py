@@ -26,7 +26,7 @@ class Times:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Plan:
-    """What follows a step."""
+    """The work that follows a step."""
 
     step: int
     """The number of steps taken."""

@@ -106,7 +106,7 @@ class TimedPace(Pace):
         """Return the progress that decides the algorithm's phase at `step`.
 
         It lags, because the phase must be settled at the weight sync before the step's rollouts
-        begin. For steps beyond that, the latest progress stands in.
+        begin. For steps beyond that, the latest progress is used.
         """
         rollout = self._config.rollout
         settled = max(step - 1 - (rollout.max_staleness if rollout else 0), 0)

@@ -10,7 +10,7 @@ Checks = Mapping[str, Any]
 
 @dataclass(frozen=True, slots=True)
 class Rule:
-    """What an answer must do, besides not looping, copying the prompt or refusing."""
+    """The checks of an answer, besides those for loops, copies of the prompt and refusals."""
 
     checks: Checks = field(default_factory=dict)
     prefix_checks: Checks = field(default_factory=dict)
