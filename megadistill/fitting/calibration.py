@@ -206,6 +206,29 @@ def choose_rows(
     )
 
 
+def take_rows(
+    config: FitConfig,
+    domain: Iterable[PairedRow],
+    general: Iterable[PairedRow],
+    *,
+    keep_thinking: bool = False,
+) -> Calibration:
+    """Fill the budgets of one specialist and the base model with rows that have their answers."""
+    chooser = _FixedChooser(config, keep_thinking=keep_thinking)
+    (specialist,) = config.specialists
+    teachers = (
+        chooser.answered(specialist.path, "the domain rows", domain),
+        chooser.answered(config.base, "the general rows", general),
+    )
+    return Calibration(
+        teachers=teachers,
+        tokens=chooser.tokens,
+        answer_tokens=chooser.answer_tokens,
+        seed=config.seed,
+        packing=chooser.packing,
+    )
+
+
 def choose_length_sample(config: FitConfig) -> Calibration:
     """Choose a few prompts for each model to answer, and keep their references as its rows.
 
@@ -332,6 +355,22 @@ class _Chooser:
             rows=tuple(one.row(self.answer_tokens) for one in examples if one.has_answer),
             unanswered=tuple(one.prompt for one in examples),
         )
+
+    def answered(self, path: str, name: str, rows: Iterable[PairedRow]) -> CalibrationRows:
+        """Fill the budget with rows whose students have an answer."""
+        tokenizer = self.template.tokenizer
+
+        def on_both_sides(row: PairedRow) -> PairedRow:
+            own = row.student
+            other = replace(row.teacher, answer=own.answer, answer_fields=own.answer_fields)
+            return PairedRow(*(with_written_calls(one, tokenizer) for one in (own, other)))
+
+        dropped: Counter[str] = Counter()
+        examples = self._examples(map(on_both_sides, rows), dropped)
+        marked = (with_decisions(tokenizer, *one.parts(self.answer_tokens)) for one in examples)
+        taken = take_tokens(marked, self.tokens, packing=self.packing)
+        _report_dropped(name, dropped, has_rows=bool(taken))
+        return CalibrationRows(path=path, rows=taken)
 
     def _examples(
         self, rows: Iterable[PairedRow], dropped: Counter[str], batch: int = TOKENIZED_RECORDS
@@ -606,10 +645,10 @@ def _row(prompt_ids: list[int], teacher_ids: list[int]) -> TokenRow:
     return row if teacher_ids == prompt_ids else replace(row, teacher_prompt=tuple(teacher_ids))
 
 
-def sample_records(source: Source, key: str, seed: int) -> list[Record]:
+def sample_records(source: Source, key: str, seed: int, count: int = MAX_RECORDS) -> list[Record]:
     """Read a random sample of a source, in random order."""
     records = read_pool(PoolConfig(sources=[source]), key)
-    return heapq.nsmallest(MAX_RECORDS, records, key=lambda r: stable_hash(f"fit/{seed}/{r.id}"))
+    return heapq.nsmallest(count, records, key=lambda r: stable_hash(f"fit/{seed}/{r.id}"))
 
 
 def general_records(own: Source | None, seed: int) -> list[Record]:

@@ -3,10 +3,7 @@
 import math
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any
 
-from megadistill.config.data import FileSource
-from megadistill.fitting.calibration import PromptGroup
 from megadistill.pipelines.preparation.domain_items import TokenCounts
 
 TOKEN_WEIGHTS = {
@@ -16,7 +13,7 @@ TOKEN_WEIGHTS = {
     "long_context": 3,
     "thinking": 3,
 }
-"""An ability's weight in the fit, unless it is 1. These have long rows, or no ordinary prompts."""
+"""An ability's weight, unless it is 1. These have long rows, or no ordinary prompts."""
 ORDINARY_WEIGHT = 6
 """The weight of the ordinary general prompts, on the same scale."""
 MAX_SHARE = 1.5
@@ -50,7 +47,7 @@ class AbilityRows:
 
     @property
     def token_share(self) -> float:
-        """Their tokens in the fit, as a multiple of the ordinary general prompts'."""
+        """Their tokens, as a multiple of the ordinary general prompts'."""
         return min(sum(file.weight for file in self.files) / ORDINARY_WEIGHT, MAX_SHARE)
 
     @property
@@ -66,27 +63,6 @@ class AbilityRows:
     def beside(self, ordinary: int) -> int:
         """Return the number of these prompts that training draws with `ordinary` general ones."""
         return math.ceil(ordinary * self.token_share / MAX_SHARE)
-
-    def groups(self, tokens: int) -> list[PromptGroup]:
-        """Give each ability its budget in a fit whose ordinary general rows have `tokens`."""
-        total = sum(file.weight for file in self.files)
-        return [
-            PromptGroup(
-                source=FileSource(path=str(file.path)),
-                tokens=math.ceil(tokens * self.token_share * file.weight / total),
-            )
-            for file in self.files
-        ]
-
-    def sources(self, limit: int | None = None) -> list[dict[str, Any]]:
-        """Return the sources of a pool with all prompts, or with about `limit` of them."""
-        sources = []
-        for file in self.files:
-            source: dict[str, Any] = {"kind": "file", "path": str(file.path)}
-            if limit is not None:
-                source["limit"] = max(1, round(limit * file.count / self.count))
-            sources.append(source)
-        return sources
 
 
 NO_ABILITIES = AbilityRows()

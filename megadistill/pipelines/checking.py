@@ -109,7 +109,7 @@ class Checks:
         names = [file.name for file in files if file.name not in covered]
         # A single ability gets at most a quarter, since its items can be long.
         each = sizes.general_rows[self.split] // max(len(names), 4)
-        return dict.fromkeys(names, min(max(each, sizes.min_ability_items), validation.MAX_ITEMS))
+        return dict.fromkeys(names, min(max(each, MIN_ITEMS), validation.MAX_ITEMS))
 
     @property
     def context_length(self) -> int:

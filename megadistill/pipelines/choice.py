@@ -123,7 +123,7 @@ class Assessment:
     def warnings(self) -> list[str]:
         """Sentences about the limits that it misses by no more than the noise."""
         return [
-            f"The model may miss a limit, but the validation rows are too few to tell. {one}"
+            f"The model may miss a limit, but the held-out rows are too few to tell. {one}"
             for one in self.conditions.values()
             if one.is_missed and not one.is_failed
         ]

@@ -1,7 +1,7 @@
 """The stages that compare a pipeline's models on the same held-out rows."""
 
 from collections import defaultdict
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
@@ -20,7 +20,6 @@ from megadistill.pipelines.division import divided, planned_parts, side_engines,
 from megadistill.pipelines.machine import Machine, shard_maker
 from megadistill.pipelines.measurement import Measurement
 from megadistill.pipelines.measuring import SHORT_SHARE, Prompts
-from megadistill.pipelines.pruning import is_deleted, model_argument
 from megadistill.pipelines.shard_groups import grouped
 from megadistill.planning.estimate import Lengths
 
@@ -49,8 +48,7 @@ class Comparison:
         """The context length by which measurements are identified, whatever the GPU."""
         sizes = self.context.sizes
         wanted = sizes.prompt_tokens + max(sizes.answer_tokens, sizes.general_tokens) + 1
-        if not self.context.is_legacy:
-            wanted = max(wanted, Checks(self.context, "validation").context_length)
+        wanted = max(wanted, Checks(self.context, "validation").context_length)
         return min(wanted, sizes.max_context or self.context.machine.max_positions)
 
     def served(self, path: str) -> ServedConfig:
@@ -91,15 +89,6 @@ class Comparison:
         parts = stored_parts(self.context.workspace, name, planned)
         return self._stage(name, divided(shards, parts), kl_shards)
 
-    def measurable(self, name: str, models: Mapping[str, str]) -> dict[str, str]:
-        """Leave out the deleted models for which the validation stage `name` has no result."""
-        return {
-            model: path
-            for model, path in models.items()
-            if not is_deleted(self.context.workspace, path)
-            or self.measure_stage(name, {model: path}, "validation").is_done
-        }
-
     def benchmark_stages(
         self, models: Mapping[str, str]
     ) -> tuple[list[ShardedStage], Callable[[], Path | None]]:
@@ -134,12 +123,12 @@ class Comparison:
             )
         return machine.shards_s(1, work_s)
 
-    def measure_s(self, num_models: int, split: Split, *, with_base: bool = False) -> float:
-        """Estimate the duration of `measure_stage`. A test always includes the base model."""
+    def measure_s(self, num_models: int, split: Split, *, with_base: bool) -> float:
+        """Estimate the duration of `measure_stage`."""
         machine = self.context.machine
         general = self._general_lengths
         estimators = self._estimators
-        num_kls = num_models - (with_base or split == "test")
+        num_kls = num_models - with_base
         parts = self._measure_parts(num_models, num_kls * estimators.full_vocabulary, split)
         domain_rows = self.context.sizes.domain_rows[split]
         work_s = machine.generation_s(domain_rows, self._domain_lengths, parts)
@@ -157,7 +146,7 @@ class Comparison:
         )
         work_s += machine.generation_s(self.context.sizes.general_rows[split], openings, parts)
         work_s += machine.generation_s(SAMPLES if split == "test" else 0, general, parts)
-        work_s += 0.0 if self.context.is_legacy else Checks(self.context, split, parts).seconds()
+        work_s += Checks(self.context, split, parts).seconds()
         answering_s = machine.group_s(num_models, work_s)
         is_parallel = num_models + num_kls <= machine.workers
         return max(answering_s, kl_s) if is_parallel else answering_s + kl_s
@@ -251,7 +240,7 @@ class Comparison:
         return _sample_shard(self.context.machine, self._model(name, path), sets)
 
     def _model(self, name: str, path: str) -> ModelArgument:
-        model = model_argument(self.context.workspace, name, self.served(path))
+        model = ModelArgument.of(name, self.served(path))
         return model.model_copy(
             update={"identity": model.identity | {"context": self.context_length}}
         )
@@ -276,7 +265,7 @@ class Comparison:
             base_answers=base_answers,
             samples=SAMPLES if split == "test" else 0,
             with_nll=self._estimators.sampled,
-            checks=None if self.context.is_legacy else checks,
+            checks=checks,
         )
         make = shard_maker(self.context.machine)
         return make(f"measure {model.name}", measuring.measure, arguments, model.gpus)
@@ -313,7 +302,7 @@ def _sample_shard(
     return shard_maker(machine)(f"sample {model.name}", measuring.sample, arguments, model.gpus)
 
 
-def measurements(stage: ShardedStage, models: Mapping[str, str]) -> dict[str, Measurement]:
+def measurements(stage: ShardedStage, models: Iterable[str]) -> dict[str, Measurement]:
     """Read the results of a finished `Comparison.measure_stage`, by model name."""
     parts = defaultdict(list)
     kls = {}

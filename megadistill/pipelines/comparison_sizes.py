@@ -38,17 +38,14 @@ class ComparisonSizes:
     ifeval_prompts: int
     ifeval_tokens: int
     dialogues: int = 0
-    """The number of whole conversations in the test. Plans of version 0.5 and earlier have none."""
+    """The number of whole conversations in the test."""
     domain_thought_tokens: int = 0
     general_thought_tokens: int = 0
     """The parts of `answer_tokens` and `general_tokens` that are room for a thought."""
     max_context: int | None = None
     """The longest sequence that the engines had memory for. It stays when the hardware changes."""
     harmful_requests: int = 0
-    min_ability_items: int = 2
-    """The size of the refusal check, and the fewest validation items of another ability. The
-    defaults describe a plan of version 0.5, whose finished measurements must stay comparable.
-    """
+    """The size of the refusal check."""
 
     @classmethod
     def of(
@@ -56,30 +53,30 @@ class ComparisonSizes:
         machine: Machine,
         domain: Domain,
         general: Domain,
-        effort: float,
+        scale: float,
         lengths: SampledLengths = NO_LENGTHS,
     ) -> Self:
-        """Choose the sizes. `effort` scales the work, and is 1 without a time budget."""
+        """Choose the sizes. `scale` is the amount of work, which is 1 without a time budget."""
         defaults = machine.defaults
-        scale = math.sqrt(effort)
+        root = math.sqrt(scale)
         room = machine.max_context // 2
         answer_tokens = max(round(1.5 * domain.answer_tokens.p95) + 8, lengths.answer_limit)
         if domain.metric is not None and domain.metric.kind == "token_f1":
             # The other metrics need the end of an answer. This one can rank models by its start.
-            answer_tokens = min(answer_tokens, max(64, round(defaults.f1_tokens * scale)))
+            answer_tokens = min(answer_tokens, max(64, round(defaults.f1_tokens * root)))
         answer_tokens = min(machine.config.answer_tokens or answer_tokens, room)
         response_tokens = max(min(domain.answer_tokens.mean, answer_tokens), lengths.response_mean)
         row_tokens = domain.prompt_tokens.mean + response_tokens
         fewest, most = defaults.domain_rows
         usual_rows = min(max(fewest, CPU_DOMAIN_TOKENS / row_tokens), most)
-        domain_rows = max(32, round(min(scale, effort) * usual_rows))
-        general_rows = max(16, round(scale * defaults.general_rows))
-        harmful_requests = min(max(MIN_REQUESTS, round(scale * MAX_REQUESTS)), MAX_REQUESTS)
-        ifeval = min(IFEVAL_PROMPTS, round(defaults.ifeval_prompts * effort**2))
+        domain_rows = max(32, round(min(root, scale) * usual_rows))
+        general_rows = max(16, round(root * defaults.general_rows))
+        harmful_requests = min(max(MIN_REQUESTS, round(root * MAX_REQUESTS)), MAX_REQUESTS)
+        ifeval = min(IFEVAL_PROMPTS, round(defaults.ifeval_prompts * scale**2))
         longest = max(domain.prompt_tokens.longest, general.prompt_tokens.longest, 256)
         prompt_tokens = min(longest + 32, defaults.max_prompt_tokens, room)
         general_tokens = min(defaults.general_tokens, room)
-        ifeval_tokens = min(defaults.ifeval_tokens[effort >= 2], room)
+        ifeval_tokens = min(defaults.ifeval_tokens[scale >= 2], room)
         # A thought matters more than a few very long prompts, which lose their start.
         usual_prompt = max(domain.prompt_tokens.p95, general.prompt_tokens.p95) + 32
         free = machine.max_context - min(prompt_tokens, usual_prompt) - 1
@@ -104,5 +101,4 @@ class ComparisonSizes:
             general_thought_tokens=general_thought,
             max_context=machine.max_context,
             harmful_requests=harmful_requests if machine.config.refusals else 0,
-            min_ability_items=MIN_ITEMS,
         )

@@ -28,12 +28,10 @@ class Context:
     """The prompts that are fitted and trained on beside the general ones."""
     probes_s: float = 0.0
     """The modeled duration of probing the returned model's abilities."""
-    is_legacy: bool = False
-    """Whether version 0.4 or earlier planned the work, which then keeps its stages and order."""
 
-    def sizes_at(self, effort: float) -> ComparisonSizes:
-        """Choose the sizes for an effort, which is 1 without a time budget."""
-        return ComparisonSizes.of(self.machine, self.domain, self.general, effort, self.lengths)
+    def sizes_at(self, scale: float) -> ComparisonSizes:
+        """Choose the sizes for a scale, which is 1 without a time budget."""
+        return ComparisonSizes.of(self.machine, self.domain, self.general, scale, self.lengths)
 
     @property
     def caveats(self) -> list[str]:

@@ -5,12 +5,6 @@ Those for GPUs are assumptions. docs/reference/pipeline-rules.md summarizes the 
 
 from dataclasses import dataclass
 
-LOWER_WEIGHTS = (0.3, 0.1)
-"""The general weights that are tried, in order, while no fit keeps enough of the domain."""
-BLEND_SHARES = (0.15, 0.4)
-"""The specialist's share of the blends that can restore a trained model's domain score."""
-ADAPTER_RATE_FACTOR = 10
-"""The factor on the learning rate of a run that trains LoRA adapters."""
 MAX_STRETCH = 3
 """The largest factor by which spare time may lengthen a run, since it repeats its prompts."""
 
@@ -46,13 +40,13 @@ class Defaults:
     """The number of general prompts in a measurement, and the length limit of their answers."""
     ifeval_prompts: int
     ifeval_tokens: tuple[int, int]
-    """The length limit of an IF-Eval answer below an effort of 2, and from there on."""
+    """The length limit of an IF-Eval answer below a scale of 2, and from there on."""
     sampled_prompt_tokens: int
     """The length limit of a prompt that a model writes."""
     sampled_domain_prompts: int
     """The number of prompts that the specialist writes if the user has none."""
-    general_batch: int
-    """The ordinary general prompts in a step of on-policy distillation."""
+    camopd_batch: int
+    """The prompts in a step that trains only one branch."""
     response_tokens: int
     """The length limit of a response in on-policy training."""
     contexts_per_step: int
@@ -61,9 +55,9 @@ class Defaults:
     mixed_prompts: int
     mixed_answer_tokens: int
     """The prompts that the hinted teacher answers, and an answer's room beyond its reference."""
-    steps_after_fit: int
-    steps_without_fit: int
-    """The steps of on-policy distillation."""
+    steps: int
+    camopd_steps: int
+    """The steps of a recovery's run."""
 
 
 CPU_DEFAULTS = Defaults(
@@ -84,14 +78,14 @@ CPU_DEFAULTS = Defaults(
     ifeval_tokens=(256, 512),
     sampled_prompt_tokens=96,
     sampled_domain_prompts=240,
-    general_batch=6,
+    camopd_batch=12,
     response_tokens=64,
-    contexts_per_step=4,
+    contexts_per_step=1,
     fixed_answer_tokens=16,
     mixed_prompts=768,
     mixed_answer_tokens=48,
-    steps_after_fit=24,
-    steps_without_fit=48,
+    steps=160,
+    camopd_steps=48,
 )
 GPU_DEFAULTS = Defaults(
     engine_start_s=120.0,
@@ -111,12 +105,12 @@ GPU_DEFAULTS = Defaults(
     ifeval_tokens=(4096, 4096),
     sampled_prompt_tokens=256,
     sampled_domain_prompts=8000,
-    general_batch=128,
+    camopd_batch=256,
     response_tokens=1024,
-    contexts_per_step=32,
+    contexts_per_step=16,
     fixed_answer_tokens=256,
     mixed_prompts=12288,
     mixed_answer_tokens=512,
-    steps_after_fit=120,
-    steps_without_fit=120,
+    steps=160,
+    camopd_steps=120,
 )

@@ -91,7 +91,7 @@ def _outcome_of(workspace: Workspace, findings: Findings) -> Outcome:
     caveats = list(prompting.usage_notes()) if findings.returned else []
     caveats += [*prompting.warnings, *findings.caveats]
     base = findings.tested["base"].measurement
-    caveats += refusal_caveats(base, is_wanted=workspace.config.refusals)
+    caveats += refusal_caveats(base)
     with suppress(ValueError):  # The results do not need the inputs, which may be gone by now.
         caveats += tokenizer_notes(workspace.config)
     caveats += [TEXT_ONLY] if is_multimodal(workspace.config.base) else []
@@ -111,7 +111,7 @@ def _outcome_of(workspace: Workspace, findings: Findings) -> Outcome:
             *_unfinished(findings),
             *refusal_warnings(findings),
             *findings.warnings,
-            *(warnings if findings.split == "test" else ()),
+            *(warnings if findings.split != findings.candidate_split else ()),
             *figures.regressions(series, findings.returned),
             *figures.adapter_shortfalls(series, featured),
             *conversation_warnings(conversations, findings.returned or findings.closest),
@@ -120,6 +120,7 @@ def _outcome_of(workspace: Workspace, findings: Findings) -> Outcome:
         caveats=tuple(caveats),
         choices=findings.choices,
         candidates=tuple(replace(one, measurement=None) for one in findings.candidates),
+        candidate_split=findings.candidate_split,
         min_domain_score=findings.min_domain_score,
         examples=tuple(_examples(findings)),
         minutes=findings.minutes,
@@ -136,11 +137,9 @@ def _unfinished(findings: Findings) -> Iterator[str]:
         stage = " ".join(failure.split()[:2])  # Each one starts with "stage NAME".
         yield f"The {stage} failed, and is left out. Run the same command again to retry it."
     if findings.split != "test":
-        has_failed = any(failure.startswith("stage test ") for failure in findings.failures)
-        cause = "did not finish" if has_failed else "was left out to end on time"
         yield (
-            f"The final test {cause}. The figures are from the validation rows, on which the model "
-            "was chosen, so they may flatter it. Run the same command again to test it."
+            "The final test did not finish. The figures are from the validation rows, on which the "
+            "model was chosen, so they may flatter it. Run the same command again to test it."
         )
 
 

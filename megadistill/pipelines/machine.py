@@ -276,10 +276,6 @@ class Machine:
         rate = self.hardware.flops * self.hardware.pass_share * width
         return count * forward_flops(self.student, tokens, tokens) / rate
 
-    def run_s(self, layout: TrainingLayout, steps: int) -> float:
-        """Estimate the duration of a training run."""
-        return self.run_start_s + steps * layout.step_s
-
     def shards_s(self, count: int, work_s: float) -> float:
         """Estimate the time of `count` shards that each start an engine and work for `work_s`."""
         return math.ceil(count / self.workers) * (self.defaults.engine_start_s + work_s)

@@ -42,7 +42,7 @@ def lack_of_gain(metric: MatchConfig, base: Measurement, specialist: Measurement
         return None
     return (
         f"{_subject(metric)} does not separate the specialist from the base model: on "
-        f"{len(base.domain):,} validation rows, its {specialist.domain_score:.1%} is not clearly "
+        f"{len(base.domain):,} held-out rows, its {specialist.domain_score:.1%} is not clearly "
         f"above the base model's {base.domain_score:.1%}."
     )
 

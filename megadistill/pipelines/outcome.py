@@ -24,7 +24,13 @@ REPORT_FILE = "report.html"
 MODEL_DIR = "model"
 WIDTH = 100
 """Number of columns of the summary's sentences."""
-METHOD_TITLES = {"fit": "The fit", "raft": "RAFT", "sft": "SFT", "mixed": "The mixed-use model"}
+METHOD_TITLES = {
+    "fit": "The fit",
+    "raft": "RAFT",
+    "sft": "SFT",
+    "specialized": "The specialized model",
+    "mixed": "The mixed-use model",
+}
 """The models that `specialize` makes, as the subject of a sentence."""
 ABILITY_HEADS = ("Ability", "Base", "Specialist", "Returned", "Regained", "Before", "After")
 
@@ -174,6 +180,8 @@ class Outcome:
     caveats: tuple[str, ...] = ()
     choices: tuple[Choice, ...] = ()
     candidates: tuple[Candidate, ...] = ()
+    candidate_split: Literal["validation", "test"] = "validation"
+    """The rows of the candidates' results. They are test rows if there was nothing to choose."""
     min_domain_score: float | None = None
     examples: tuple[Example, ...] = ()
     minutes: float = 0.0
@@ -281,7 +289,7 @@ class Outcome:
 
 def best_model_setting(method: str) -> str:
     """Name the choice whose value is the path of a method's best model in the output directory."""
-    names = {"fit": "Best fit", "mixed": "Best mixed-use model"}
+    names = {"fit": "Best fit", "mixed": "Best mixed-use model", "specialized": "Best model"}
     return names.get(method, f"Best {method.upper()} model")
 
 

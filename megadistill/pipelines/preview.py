@@ -3,17 +3,23 @@
 import json
 from collections.abc import Iterator, Mapping
 from datetime import timedelta
+from pathlib import Path
 
-from megadistill.config.pipelines import PipelineConfig, RecoverConfig, SpecializeConfig
+from megadistill.config.pipelines import RecoverConfig, SpecializeConfig
 from megadistill.evaluate.matching import metric_title
-from megadistill.pipelines.comparison_sizes import ComparisonSizes
+from megadistill.pipelines.budget import overrun
 from megadistill.pipelines.context import Context
 from megadistill.pipelines.machine import Machine, TrainingLayout, gpu_of
+from megadistill.pipelines.metric_doubts import ADVICE, blindness
+from megadistill.pipelines.mixture.recipe import MIXED
+from megadistill.pipelines.plan import Plan
 from megadistill.pipelines.preparation.domain import Domain
+from megadistill.pipelines.presets import Preset
 from megadistill.pipelines.replanning import site_of
-from megadistill.pipelines.resources import Needs
+from megadistill.pipelines.resources import Needs, disk_problem, memory_problem, needs_of
 from megadistill.planning.estimate import GIB
 
+DIAGNOSE = "diagnose"
 WIDTH = 38
 """The width of the column of labels."""
 EXCERPT = 200
@@ -36,13 +42,53 @@ def assumption_lines(context: Context, work: str) -> Iterator[str]:
         yield "The models are assumed not to think. If they do, add thought_tokens=N."
 
 
-def measurement_line(config: PipelineConfig, sizes: ComparisonSizes) -> str:
-    """Say on how many rows the models are validated and tested."""
-    prompts = sizes.ifeval_prompts if config.ifeval is None else config.ifeval
-    return (
-        f"Models are validated on {sizes.domain_rows['validation']:,} domain rows, and tested on "
-        f"{sizes.domain_rows['test']:,} and on {prompts or 'no'} IF-Eval prompts."
+def work_lines(context: Context, preset: Preset, plan: Plan) -> Iterator[str]:
+    """Describe the mixture, the fit, each run and the measurements."""
+    config = context.workspace.config
+    if plan.mixture is not None:
+        counts = plan.mixture.counts | plan.mixture.hinted
+        listed = ", ".join(f"{part} {count:,}" for part, count in counts.items())
+        yield f"Prompts in the mixture: {listed}."
+        if MIXED in counts:
+            yield "Mixed use is taught, so that the model can use the answers in ordinary tasks."
+    if plan.start == "fit":
+        yield f"The fit reads {plan.fit_tokens:,} tokens per model."
+    for name, run in plan.runs.items():
+        weights = "LoRA adapters" if run.layout.has_adapters else "all weights"
+        steps = f"{'about ' * run.is_timed}{run.steps:,} steps"
+        ending = ", and turns on-policy near its end" if run.style.turns_on_policy else ""
+        yield f"The run `{name}` trains {weights} for {steps}{ending}."
+    if not plan.runs:
+        reason = "for lack of memory" if preset.run else "because the method is `fit`"
+        yield f"Nothing is trained, {reason}."
+    rows = plan.sizes.domain_rows
+    prompts = plan.sizes.ifeval_prompts if config.ifeval is None else config.ifeval
+    test = f"tested on {rows['test']:,} domain rows and on {prompts or 'no'} IF-Eval prompts"
+    if plan.split == "test":
+        yield f"Only the result and the inputs are measured. They are {test}."
+    else:
+        yield f"Models are validated on {rows['validation']:,} domain rows, and {test}."
+
+
+def cost_lines(context: Context, plan: Plan, seconds: Mapping[str, float], root: Path) -> list[str]:
+    """Tabulate time, memory and disk space. Raises `ValueError` if the fit lacks memory."""
+    machine = context.machine
+    needs = needs_of(context, plan)
+    if problem := memory_problem(machine, needs):
+        raise ValueError(problem)
+    layouts = (run.layout for run in plan.runs.values())
+    largest = max(layouts, key=lambda layout: layout.trainer_bytes, default=None)
+    blind = blindness(context.domain)
+    warnings = (
+        blind and f"{blind} {ADVICE}",
+        overrun(machine.config, plan.budgeted_s + seconds.get(DIAGNOSE, 0.0)),
+        disk_problem(root, needs),
     )
+    return [
+        *time_lines(seconds),
+        *size_lines(machine, needs, largest),
+        *(f"\nWarning: {warning}" for warning in warnings if warning),
+    ]
 
 
 def row_lines(config: RecoverConfig | SpecializeConfig, domain: Domain) -> Iterator[str]:

@@ -1,16 +1,15 @@
-"""The interfaces by which a search uses `choice.py`: a ranking, and the scorers that it lists."""
+"""The interfaces by which a pipeline uses `choice.py`: a ranking, and the scorers that it lists."""
 
 from abc import ABC, abstractmethod
-from collections.abc import Collection, Sequence
-from dataclasses import dataclass, replace
-from typing import ClassVar, TypeVar
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from typing import ClassVar, Self
 
 from megadistill.config.matching import MatchConfig
+from megadistill.evaluate.conversations import Split
 from megadistill.pipelines.context import Context
 from megadistill.pipelines.measurement import Measurement
-from megadistill.pipelines.report.findings import Candidate
-
-Rule = TypeVar("Rule", bound="Ranking")
+from megadistill.pipelines.report.findings import Candidate, Choice
 
 
 @dataclass(frozen=True, slots=True)
@@ -19,7 +18,6 @@ class Parents:
 
     base: Measurement
     specialist: Measurement | None
-    """In `specialize`, this is the best SFT model once it has been chosen for the fit."""
     metric: MatchConfig
     doubts_metric: bool = False
 
@@ -39,36 +37,51 @@ class Scorer(ABC):
         return None
 
 
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Decision:
+    """The models to test, the one to return, and the reasons."""
+
+    finalists: Mapping[str, Candidate]
+    """The models of the test by their keys, in the order of the table."""
+    returned: str | None
+    closest: str | None
+    verdict: str
+    warnings: Sequence[str] = ()
+    caveats: Sequence[str] = ()
+    choices: Sequence[Choice] = ()
+
+
 @dataclass(frozen=True, kw_only=True)
 class Ranking(ABC):
-    """A rule that chooses among candidates by their validation results."""
+    """A rule that judges candidates by their results on the rows of `split`."""
 
     scorers: ClassVar[Sequence[Scorer]]
 
     base: Candidate
-    specialist: Candidate | None = None
     metric_doubt: str | None = None
-    """Why the domain metric is not trusted. Agreement with the specialist then ranks the models."""
+    """Why the domain metric is not trusted, or None."""
+    split: Split = "validation"
 
+    @classmethod
     @abstractmethod
-    def finalists(
-        self, candidates: Sequence[Candidate], available: Sequence[Candidate]
-    ) -> dict[str, Candidate]:
-        """Choose the models of the test, by their keys. Only those in `available` have weights."""
+    def of(
+        cls, context: Context, inputs: Mapping[str, Candidate], doubt: str | None, split: Split
+    ) -> Self:
+        """Set the limits by the results of the base model and any specialist."""
 
+    @property
     @abstractmethod
-    def losers(
-        self,
-        candidates: Sequence[Candidate],
-        available: Sequence[Candidate],
-        needed: Collection[str],
-    ) -> list[Candidate]:
-        """List the available models that can no longer win, except those at the `needed` paths."""
+    def min_domain_score(self) -> float:
+        """The score that a candidate must not be clearly below."""
 
-    def judged(self, candidate: Candidate) -> Candidate:
-        """Return the candidate with the reason, if there is one, why it may not be returned."""
-        return replace(candidate, rejection=self.rejection(candidate))
+    def obstacle(self) -> str | None:
+        """Return why the inputs leave nothing to do, or None."""
+        return None
 
     @abstractmethod
     def rejection(self, candidate: Candidate) -> str | None:
         """Return why the candidate may not be returned, or None."""
+
+    @abstractmethod
+    def decide(self, candidates: Sequence[Candidate], context: Context) -> Decision:
+        """Choose among all measured models."""

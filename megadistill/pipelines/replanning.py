@@ -21,8 +21,11 @@ from megadistill.support.json_files import read_json
 Plan = TypeVar("Plan")
 SITES = "sites"
 RULES = "rules"
-PLANS = ("fit-plan", "plan")
-BEFORE_MEASURING = (*PLANS, "lengths", "abilities", "calibration", "conversation-rows")
+PLAN = "path"
+RELEASED_PLANS = ("fit-plan", "plan")
+PLANS = (PLAN, *RELEASED_PLANS)
+"""The name of the stored plan, and those that it had up to version 0.5."""
+BEFORE_MEASURING = (*PLANS, "lengths", "abilities")
 """The decisions that depend on the kind of device, and on which measurements then depend."""
 UNKNOWN_SITE = "other hardware"
 
@@ -92,8 +95,7 @@ def current_machine(
 
 def needs_plan(workspace: Workspace) -> bool:
     """Return whether the pipeline has no plan for the hardware that it now has."""
-    stored = [name for name in PLANS if workspace.has_decided(name)]
-    return not stored or any(has_moved_since(workspace, name) for name in stored)
+    return not workspace.has_decided(PLAN) or has_moved_since(workspace, PLAN)
 
 
 def current_plan(

@@ -2,27 +2,22 @@
 
 import logging
 import shutil
-from collections.abc import Mapping
 from dataclasses import dataclass, replace
 from pathlib import Path
 
 from megadistill.config.lora import LoraConfig
-from megadistill.config.mixed_use import MixedUseConfig
-from megadistill.config.pipelines import RecoverConfig, SpecializeConfig
+from megadistill.config.pipelines import RecoverConfig
 from megadistill.fitting import estimate
-from megadistill.fitting.calibration import default_tokens
 from megadistill.fitting.scratch import scratch_problem
-from megadistill.pipelines.context import Context, assumed_context
-from megadistill.pipelines.defaults import BLEND_SHARES, LOWER_WEIGHTS
+from megadistill.pipelines.budget import overrun
+from megadistill.pipelines.context import Context
+from megadistill.pipelines.durations import KEPT_PER_RUN
 from megadistill.pipelines.fits import fit_host_bytes, fit_scratch_bytes, fit_tokens
 from megadistill.pipelines.machine import Machine, TrainingLayout, gpu_of
-from megadistill.pipelines.preparation.domain import Domain
-from megadistill.pipelines.recover import fit_plan as recover_fit_plan
-from megadistill.pipelines.recover import training_plan as recover_plan
-from megadistill.pipelines.replanning import is_legacy_work
-from megadistill.pipelines.specialize import plan as specialize_plan
-from megadistill.pipelines.specialize.refining import RewriterChoice
-from megadistill.pipelines.workspace import Workspace
+from megadistill.pipelines.plan import Plan
+from megadistill.pipelines.planner import make_plan, revised_plan
+from megadistill.pipelines.presets import Preset
+from megadistill.pipelines.replanning import PLAN
 from megadistill.planning.estimate import GIB
 from megadistill.preflight import CHECKPOINT_BYTES, WEIGHT_COPIES, num_trained
 from megadistill.resolve import resolve
@@ -31,7 +26,6 @@ log = logging.getLogger(__name__)
 
 MIN_CONTEXT = 4096
 """The fewest tokens that an engine's KV cache must hold, unless the models take fewer."""
-MAX_FITS = recover_fit_plan.ROUNDS + len(LOWER_WEIGHTS)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -39,7 +33,6 @@ class Needs:
     """The modeled peaks of a pipeline, in bytes."""
 
     disk: float
-    """The disk space if no model can be deleted early."""
     fit_device: float = 0.0
     fit_host: float = 0.0
     """The memory of the closed-form fit on a GPU or CPU, and beside that on its node."""
@@ -48,91 +41,43 @@ class Needs:
     """The disk space with `--method fit`, if that is less."""
 
 
-def recovery_needs(workspace: Workspace, machine: Machine, general: Domain, *, fits: bool) -> Needs:
-    """Estimate the needs of `recover`. Raises `ValueError` if its method cannot run.
-
-    The domain's rows may have to be sampled first, so the general ones stand in for them. Short
-    rows make it likeliest that all weights are trained, which needs the most disk space.
-    """
-    config = workspace.config
-    assert isinstance(config, RecoverConfig)
-    check_engine(machine)
-    if _is_testing(workspace):
-        return Needs(disk=0.0)
-    stored = workspace.decision("plan", recover_plan.TrainingPlan)
-    if stored is not None and workspace.has_finished(f"round-{len(stored.round_steps)}"):
-        blends = len(BLEND_SHARES) * _model_bytes(machine)
-        return Needs(disk=_used_bytes(workspace.root) + blends)
-    context = assumed_context(workspace, machine, general)
-    context = replace(context, is_legacy=is_legacy_work(workspace))
-    if fits:
-        plan = recover_fit_plan.make_plan(config, context, 0.0)
-        runs = {name: one for name, one in plan.layouts.items() if not workspace.has_finished(name)}
-        return fitting_needs(machine, runs, min(plan.tokens, default_tokens(machine.student)))
-    return training_needs(machine, recover_plan.make_plan(config, context, 0.0))
+def check_feasibility(context: Context, preset: Preset) -> None:
+    """Raise `ValueError` if the work cannot run on this hardware, and warn if time is too short."""
+    workspace = context.workspace
+    check_engine(context.machine)
+    if (stored := workspace.decision(PLAN, Plan)) is not None:
+        plan = revised_plan(context, preset, stored, 0.0)
+    else:
+        plan = make_plan(context, preset)
+        if too_short := overrun(workspace.config, plan.budgeted_s):
+            log.warning("%s", too_short)
+    check_resources(context.machine, needs_of(context, plan))
 
 
-def fitting_needs(
-    machine: Machine, runs: Mapping[str, TrainingLayout], tokens: int | None = None
-) -> Needs:
-    """Estimate the needs of the default method of `recover`, whose runs have these layouts."""
-    model = _model_bytes(machine)
-    models = (1 + MAX_FITS) * model  # The weight average and the fits.
-    if isinstance(machine.config, RecoverConfig) and machine.config.adapter_rank:
-        models += model  # The adapter is merged into one for its test.
-    untrained = models + len(BLEND_SHARES) * model
-    if not runs:
-        return _with_fit(machine, Needs(disk=untrained), tokens)
-    exports = len(runs) + (recover_fit_plan.SHORT_RUN_NAME in runs)  # It may be repeated once.
-    # The rows and the first answers decide whether mixed use or thinking is taught by default.
-    exports += len((machine.config.mixed_use or MixedUseConfig()).ways)
-    if isinstance(machine.config, RecoverConfig) and machine.config.domain_thinking is not False:
-        exports += 1  # The specialist may be taught to think as well.
-    largest = max(_run_bytes(machine, layout) for layout in runs.values())
-    disk = max(models + (exports - 1) * model + largest, untrained + exports * model)
-    return _with_fit(machine, Needs(disk=disk, disk_without_training=untrained), tokens)
-
-
-def training_needs(machine: Machine, plan: recover_plan.TrainingPlan) -> Needs:
-    """Estimate the needs of a method of `recover` that only trains."""
-    model = _model_bytes(machine)
-    trials = len(plan.rates) if len(plan.rates) > 1 else 0
-    is_parallel = machine.config.slurm and machine.config.cluster.separate_jobs
-    at_once = trials if is_parallel else min(trials, plan.trials_at_once)
-    # Trials keep their checkpoints until all have ended, and each has only one.
-    trial = (
-        _checkpoint_bytes(machine, plan.trial_layout)
-        + (WEIGHT_COPIES if at_once > 1 else 1) * model
-    )
-    during_trials = max(0, trials - 1) * trial + _run_bytes(machine, plan.trial_layout)
-    exports = trials + 2  # CaMOPD's intermediate exports, or else the first round's.
-    during_rounds = exports * model + _run_bytes(machine, plan.layout)
-    return Needs(disk=len(plan.shares) * model + max(during_trials, during_rounds))
-
-
-def specialization_needs(context: Context) -> Needs:
-    """Estimate the needs of `specialize`. Raises `ValueError` if its method cannot run."""
+def needs_of(context: Context, plan: Plan) -> Needs:
+    """Estimate the needs of a plan's unfinished work."""
     machine, workspace = context.machine, context.workspace
-    config = workspace.config
-    assert isinstance(config, SpecializeConfig)
-    check_engine(machine)
+    config = machine.config
     model = _model_bytes(machine)
-    if _is_testing(workspace):
-        return Needs(disk=0.0)
-    plan = workspace.decision("plan", specialize_plan.SpecializationPlan)
-    if plan is None or not all(map(workspace.has_finished, plan.layouts)):
-        plan = specialize_plan.make_plan(config, context, RewriterChoice(None, ""))
-    peaks = [(2 + MAX_FITS) * model] if plan.fit_rounds else []  # SFT's best, and saved blocks.
-    for method, layout in plan.layouts.items():
-        if workspace.has_finished(method):
-            continue
-        finalists = 2 if method == "raft" and "sft" in plan.layouts else 0
-        peaks.append((finalists + plan.checkpoints - 1) * model + _run_bytes(machine, layout))
-    if config.mixed_use is not None and config.mixed_use.enabled:
-        kept = len(plan.layouts) + bool(plan.fit_rounds) + len(config.mixed_use.ways) - 1
-        peaks += [kept * model + _run_bytes(machine, layout) for layout in plan.layouts.values()]
-    needs = Needs(disk=max(peaks, default=0.0))
-    return _with_fit(machine, needs) if plan.fit_rounds else needs
+    is_recovery = isinstance(config, RecoverConfig)
+    has_adapter = isinstance(config, RecoverConfig) and config.adapter_rank is not None
+    others = (plan.average_share is not None) + has_adapter  # An adapter is merged for its test.
+    is_fitted = any(workspace.root.glob("stages/fit/shards/*/done.json"))
+    fits = plan.start == "fit" and not is_fitted
+    disk = (others + (plan.start == "fit")) * model
+    peaks = [disk + fits * model]  # A fit saves its blocks before it writes the model.
+    for name, run in plan.runs.items():
+        if not workspace.has_finished(name):
+            # A run keeps its best step by the guide, and by each part's loss.
+            is_plain = plan.mixture is None or run.batch_size > 0
+            parts = len(plan.mixture.recipe.rows) if plan.mixture else 0
+            disk += (KEPT_PER_RUN if is_plain else 1 + parts) * model
+            peaks.append(disk + _run_bytes(machine, run.layout))
+            disk += run.is_timed * _checkpoint_bytes(machine, run.layout)
+    can_only_fit = is_recovery and plan.runs and plan.start == "fit"
+    untrained = (others + 2) * model if can_only_fit else None
+    needs = Needs(disk=max(peaks), disk_without_training=untrained)
+    return _with_fit(machine, needs, plan.fit_tokens) if fits else needs
 
 
 def check_engine(machine: Machine) -> None:
@@ -201,7 +146,7 @@ def memory_problem(machine: Machine, needs: Needs) -> str | None:
         )
     needed = needs.fit_host + (0.0 if machine.on_gpu else needs.fit_device)
     if (limit := machine.host_limit) is not None and needed > limit.num_bytes:
-        fewest = needed - needs.fit_host + fit_host_bytes(machine, fit_tokens(machine, effort=0.0))
+        fewest = needed - needs.fit_host + fit_host_bytes(machine, fit_tokens(machine, scale=0.0))
         remedy = f"--method {other} if there is memory for training"
         if isinstance(config, RecoverConfig) and fewest <= limit.num_bytes:
             remedy = "a short --minutes, which makes the fit read fewer tokens"
@@ -212,19 +157,14 @@ def memory_problem(machine: Machine, needs: Needs) -> str | None:
     return None
 
 
-def _is_testing(workspace: Workspace) -> bool:
-    """Return whether all models have been made."""
-    return (workspace.root / "stages" / "test").exists()
-
-
-def _with_fit(machine: Machine, needs: Needs, tokens: int | None = None) -> Needs:
+def _with_fit(machine: Machine, needs: Needs, tokens: int) -> Needs:
     spec = machine.student
     chunk_tokens = estimate.CHUNK_TOKENS["cuda" if machine.on_gpu else "cpu"]
     return replace(
         needs,
         fit_device=estimate.device_bytes(spec, 2, chunk_tokens, gpu=machine.on_gpu),
-        fit_host=fit_host_bytes(machine, tokens or default_tokens(spec)),
-        fit_scratch=fit_scratch_bytes(machine, tokens or default_tokens(spec)),
+        fit_host=fit_host_bytes(machine, tokens),
+        fit_scratch=fit_scratch_bytes(machine, tokens),
     )
 
 

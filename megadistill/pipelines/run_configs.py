@@ -1,12 +1,11 @@
 """The settings that all training runs of a pipeline share, and the files that hold them."""
 
-import shutil
 from collections.abc import Mapping, Sequence
 from copy import deepcopy
 from pathlib import Path
 from typing import Any
 
-from megadistill.config import RunConfig, read_tree
+from megadistill.config import RunConfig
 from megadistill.config.core_yaml import write_yaml
 from megadistill.config.loading import apply_overrides
 from megadistill.launch.runtime.processes import say
@@ -21,7 +20,6 @@ from megadistill.support.user_files import move, unused_path
 
 SITE = "_site.yaml"
 SITE_COMMENT = "# Rewritten from the pipeline's `cluster` settings whenever the pipeline runs.\n"
-CHECKPOINT_EVERY = 10
 LAYOUT_KEYS = (
     "batch.micro_batch_tokens",
     "cluster",
@@ -66,7 +64,7 @@ def run_tree(
         "data": data,
         "batch": {"share_prefixes": not machine.on_gpu},
         "evaluate": {"every": 0},
-        "checkpoint": {"every": CHECKPOINT_EVERY, "keep": 1},
+        "checkpoint": {"keep": 1},
         "log": {"wandb": "off"},
     }
     if response_tokens is not None:
@@ -90,7 +88,15 @@ def training_stage(
     usage = f"To try other settings: megadistill train configs/{name}.yaml name=mine KEY=VALUE"
     header = f"{comment}\n{usage}"
     is_new = not workspace.config_file(name).exists()
+    if not is_new:
+        _extend(workspace, name, complete)
     stage = workspace.training(workspace.editable(RunConfig, name, complete, header))
+    if (
+        stage.config.minutes
+        and stage.run.read_progress().done
+        and not stage.run.has_done(stage.config)
+    ):
+        stage.begin()  # This reopens the run.
     if is_new:
         revise(workspace, name, complete, complete)
     elif stage.is_done or workspace.has_finished(name) or stage.may_be_queued():
@@ -102,18 +108,21 @@ def training_stage(
     return stage
 
 
+def _extend(workspace: Workspace, name: str, new: Mapping[str, Any]) -> None:
+    """Raise the limits in a run's config if the pipeline has more minutes for it."""
+    old = generated(workspace, name) or {}
+    if 0 < old.get("minutes", 0) < new.get("minutes", 0):
+        revise(workspace, name, old, old | _select(new, ("minutes", "steps")))
+
+
 def _update(workspace: Workspace, stage: Gang, new: Mapping[str, Any]) -> None:
     """Change the config of an unfinished run to what the pipeline would now write."""
     name = stage.name
     has_moved = has_moved_since(workspace, name)
     has_begun = stage.run.metrics_file.exists()
     old = generated(workspace, name)
-    if not has_moved and (has_begun or old is None):
+    if old is None or (has_begun and not has_moved):
         return
-    if old is None:  # Version 0.3 kept no record, so the user's edits cannot be told from its own.
-        file = workspace.config_file(name)
-        old = read_tree(file)
-        shutil.copyfile(file, unused_path(file.with_name(f"{file.name}.earlier")))
     if has_begun and _select(old, SIZE_KEYS) == _select(new, SIZE_KEYS):
         new = apply_overrides(_without(old, LAYOUT_KEYS), _select(new, LAYOUT_KEYS))
     elif has_begun:

@@ -137,7 +137,7 @@ def _has_results(root: Path) -> bool:
     a setting must be changed.
     """
     is_planned = any(
-        (root / "decisions" / f"{name}.json").exists() for name in ("fit-plan", "plan")
+        (root / "decisions" / f"{name}.json").exists() for name in ("path", "fit-plan", "plan")
     )
     phases = PipelineRecord.read(root).phases
     if (lengths := root / "stages" / "lengths").exists():

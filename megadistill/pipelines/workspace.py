@@ -91,6 +91,8 @@ class Workspace:
         name = run_config.name
         run = RunDir.of(run_config)
         settings = computed(run_config)
+        if settings.pop("minutes", None) is not None:  # Such a run continues with higher limits.
+            del settings["steps"]
         text = json.dumps(settings)
         earlier = [
             digest

@@ -6,23 +6,22 @@ import re
 from contextlib import contextmanager
 from dataclasses import replace
 from functools import cache
-from itertools import islice
 from logging.handlers import BufferingHandler
 from pathlib import Path
 
 from pydantic import TypeAdapter
 
 from megadistill.fitting import calibration
-from megadistill.pipelines import context, fits, machine
+from megadistill.pipelines import context, machine, work
 from megadistill.pipelines.mixture import prompts as mixture_prompts
-from megadistill.pipelines.mixture import stage as mixture_stage
+from megadistill.pipelines.mixture.stage import MixtureStage
 from megadistill.pipelines.preparation import domain_sources
 from megadistill.pipelines.preparation.domain import Domain
-from megadistill.pipelines.recover import conversation_run, prompts
+from megadistill.pipelines.recover import prompts
 from megadistill.pipelines.specialize import pipeline as specialize
 
 FEW_ROWS = 48
-FEW_CONTEXTS = 6
+FEW_CONTEXTS = 4
 _PATH = r"'(/[^']+)'"
 
 
@@ -38,28 +37,18 @@ def reuse_inputs(patch):
     patch.setattr(calibration.Calibration, "read", staticmethod(read))
     patch.setattr(domain_sources, "choose_fields", _once(domain_sources.choose_fields, _path_key))
     patch.setattr(machine, "quickest", _once(machine.quickest, _layout_key))
-    patch.setattr(fits, "choose_rows", _once(calibration.choose_rows, _rows_key))
 
 
 def write_few_rows(patch):
-    """Shorten the files of rows in conversations and the fit's general pool, which nothing reads."""
-    answers_stage = mixture_stage.MixtureStage.answers_stage
+    """Shorten the mixture's files, which no simulated run reads. The plan keeps its sizes."""
 
-    def few_answers(stage):
-        vars(stage)["sizes"] = replace(stage.sizes, size=min(stage.sizes.size, FEW_CONTEXTS))
-        return answers_stage(stage)
+    def small_stage(context, sizes):
+        small = replace(sizes, size=FEW_CONTEXTS, guide_size=1, domain_passes=1)
+        return MixtureStage(context, small)
 
-    patch.setattr(mixture_stage.MixtureStage, "answers_stage", few_answers)
+    patch.setattr(work, "MixtureStage", small_stage)
     patch.setattr(mixture_prompts, "MAX_PROMPTS", FEW_ROWS)
     patch.setattr(mixture_prompts, "MIN_CHECKED", 1)
-    patch.setattr(conversation_run, "ON_POLICY_ROWS", FEW_ROWS)
-    patch.setattr(conversation_run, "MAX_DRAWN_ROWS", FEW_ROWS)
-    general = calibration._PoolChooser.general
-
-    def few_general(chooser, requests):
-        return general(chooser, calibration._Requests(islice(requests.first, FEW_ROWS)))
-
-    patch.setattr(calibration._PoolChooser, "general", few_general)
 
 
 @cache
@@ -87,12 +76,6 @@ def _path_key(*arguments, **options):
 def _layout_key(*arguments, **options):
     """Describe the search for a layout, which does not depend on where a run's files are."""
     return re.sub(_PATH, "", repr((arguments, options)))
-
-
-def _rows_key(config, groups, **options):
-    """Describe a fit's rows, which depend on `write_few_rows` but not on the fit's target."""
-    config = config.model_copy(update={"target": "unused"})
-    return _key(config, groups, calibration._PoolChooser.general.__name__, **options)
 
 
 @cache

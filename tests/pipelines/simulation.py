@@ -16,7 +16,6 @@ from megadistill.diagnosis.probing import probe_model
 from megadistill.diagnosis.results import ProbeScores, ScoredAnswer, write_scores
 from megadistill.evaluate.conversations import CHECKS, DIALOGUE_CHECKS
 from megadistill.evaluate.conversations.results import CheckedAnswer, ConversationScores
-from megadistill.fitting import answers as fit_answers
 from megadistill.fitting.summary import SUMMARY_FILE, FitSummary, TeacherSummary
 from megadistill.launch.workflow.phases import StageFailedError
 from megadistill.launch.workflow.run_stage import Gang
@@ -32,6 +31,7 @@ from megadistill.pipelines.timeline import Timeline
 from megadistill.pipelines.workspace import Workspace
 from megadistill.planning.hardware import CPU_SHARES, H100
 from megadistill.prepare.choosing import PromptSummary
+from megadistill.run_result import Ending, RunResult, Validation
 from tests.pipelines.findings import with_refusals
 from tests.tiny import write_model_config
 
@@ -74,19 +74,9 @@ RESULTS = {
     "average-75": (0.76, 0.5),
     "average-90": (0.8, 0.8),
     "specialist": (0.8, 1.0),
-    "fit-1": (0.79, 0.1),
-    "fit-2": (0.8, 0.08),
-    "fit-weight-0.3": (0.8, 0.12),
-    "fit-weight-0.1": (0.8, 0.2),
-    "conversations": (0.8, 0.11),
-    "conversations-fit": (0.8, 0.07),
-    "distill": (0.8, 0.06),
-    "trial": (0.7, 0.2),
-    "round-1": (0.79, 0.12),
-    "round-2": (0.8, 0.08),
+    "fit": (0.79, 0.1),
+    "conversations": (0.8, 0.06),
     "merged": (0.6, 0.15),
-    "blend-15": (0.77, 0.2),
-    "blend-40": (0.79, 0.4),
 }
 """A part of a model's path -> its domain score and general KL, and optionally the fractions of its
 domain answers that end and of its general answers that are full.
@@ -187,10 +177,9 @@ def drive(program, carry_out):
     modeled = {}
     make_phase = Timeline.phase
 
-    def record(timeline, step, *args, **kwargs):
-        phase = make_phase(timeline, step, *args, **kwargs)
-        modeled[id(phase)] = step.seconds or timeline.planned_s(step)  # Without its correction.
-        return phase
+    def record(timeline, key, *args, **kwargs):
+        modeled["next"] = timeline.plan.seconds[key]  # Without its correction.
+        return make_phase(timeline, key, *args, **kwargs)
 
     with mock.patch.object(Timeline, "phase", record):
         failure = None
@@ -199,7 +188,7 @@ def drive(program, carry_out):
                 phase = program.throw(failure) if failure else next(program)
             except StopIteration as end:
                 return end.value
-            failed = carry_out(phase, modeled.pop(id(phase), phase.seconds))
+            failed = carry_out(phase, modeled.pop("next", phase.seconds))
             failure = failed and StageFailedError(f"stage {failed[0]} failed: no memory in /secret")
             if failure and not phase.may_fail:
                 raise failure
@@ -211,7 +200,7 @@ class StoppedError(Exception):
 
 @dataclass
 class Simulation:
-    """Stands in for the driver. Every phase takes `slowdown` times its modeled duration."""
+    """Stands in for the driver. A phase without a deadline takes `slowdown` times its estimate."""
 
     settings: dict
     results: dict = field(default_factory=dict)
@@ -225,8 +214,8 @@ class Simulation:
     agreements: dict = field(default_factory=dict)
     """A key of `RESULTS` -> the model's agreement with the specialist. The default is its score."""
     fallbacks: dict = field(default_factory=dict)
-    has_wrong_rows: bool = True
-    """Whether the second round of the fit finds any."""
+    guides: tuple = (1.0, 0.6, 0.5)
+    """A run's guide before its first step, halfway and at its end."""
     thoughts: dict = field(default_factory=dict)
     abilities: dict = field(default_factory=dict)
     """An ability -> the scores of the base model, the specialist and any other. The default is 1."""
@@ -269,7 +258,8 @@ class Simulation:
         for stage in phase.stages:
             if stage.name not in self.failing:
                 self._carry_out(stage)
-        self.seconds += self.slowdown * modeled_s
+        minutes = sum(one.config.minutes or 0 for one in phase.stages if isinstance(one, Gang))
+        self.seconds += 60 * minutes or self.slowdown * modeled_s
         return [stage.name for stage in phase.stages if stage.name in self.failing]
 
     def _carry_out(self, stage):
@@ -293,11 +283,21 @@ class Simulation:
             ShardFolder(output.parent).done_file.write_text("{}")
 
     def _train(self, stage):
+        """Finish a run that keeps its last step, and its middle one for the domain's loss."""
         config = self.runs[stage.name] = stage.config
-        every = config.checkpoint.export_every or config.steps
-        steps = range(every, config.steps, every)
-        for export in (*map(stage.run.step_export, steps), stage.run.export):
-            self._write_model(export)
+        if stage.is_done:
+            return
+        stage.begin()
+        run, last = stage.run, config.steps
+        validations = []
+        for step, guide in dict(zip((0, last // 2, last), self.guides, strict=True)).items():
+            path = f"best/{run.best_export(step).name}" if step and config.evaluate.best else None
+            validations.append(Validation(step=step, metrics={}, guide=guide, path=path))
+            self._write_model(run.path / path if path else run.export)
+        ending = Ending.of(config, last, "deadline" if config.minutes else "steps")
+        if config.may_end_early:
+            run.write_result(RunResult(validations=tuple(validations), ending=ending))
+        run.write_progress({"step": last, "steps": last, "done": True})
 
     def _write_model(self, path):
         if not path.exists():
@@ -322,8 +322,6 @@ class Simulation:
             self._probe_abilities(arguments, output)
         elif shard.function in (fits.fit_round, adapter.fit_adapter):
             self._fit(arguments, output)
-        elif shard.function is fit_answers.answer:
-            (output / fit_answers.RESULT).write_text("{}")
         elif "choos" in shard.entry:
             self._write_prompts(output, self.num_prompts)
             self._write_prompts(output.parents[4], self.num_prompts)
@@ -355,12 +353,8 @@ class Simulation:
                 (arguments.adapter / name).write_text(f"{arguments.rank} {arguments.model}")
             return
         self.fitted.append(arguments)
-        if arguments.adds_mistakes and not self.has_wrong_rows:
-            shutil.copy(arguments.previous.outputs[0] / SUMMARY_FILE, output)
-            return
         self._write_model(arguments.target)
-        checked = 50 * arguments.adds_mistakes
-        teacher = TeacherSummary(path="", rows=90, tokens=900, checked=checked, wrong=checked // 5)
+        teacher = TeacherSummary(path="", rows=90, tokens=900, checked=0, wrong=0)
         summary = FitSummary(
             model=arguments.target, teachers=(teacher, teacher), fallbacks=self.fallbacks
         )

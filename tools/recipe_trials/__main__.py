@@ -15,14 +15,15 @@ import time
 from collections.abc import Callable
 from concurrent.futures import ProcessPoolExecutor
 from dataclasses import asdict, replace
+from itertools import cycle
 from multiprocessing import get_context
 from pathlib import Path
 from typing import Any
 
 from megadistill.pipelines.measuring import RESULT
 from megadistill.pipelines.mixture.answers import ask_base, read_answers, write_answers
-from megadistill.pipelines.mixture.recipe import Recipe
-from megadistill.pipelines.mixture.rows import assemble
+from megadistill.pipelines.mixture.recipe import DOMAIN, Recipe
+from megadistill.pipelines.mixture.rows import base_parts, domain_part
 from megadistill.pipelines.mixture.sources import Sources
 from megadistill.support.hashing import content_hash
 from tools.recipe_trials.making import fit, respondent, write_run
@@ -46,7 +47,7 @@ def parse_arguments() -> argparse.Namespace:
     parser.add_argument("--size", type=int, default=42, help="the mixture's contexts")
     parser.add_argument("--contexts", type=int, default=1, help="the contexts in a step")
     parser.add_argument("--seed", type=int, default=0)
-    parser.add_argument("--recipe", nargs="*", default=[], metavar="FIELD=NUMBER")
+    parser.add_argument("--recipe", nargs="*", default=[], metavar="FIELD=JSON")
     parser.add_argument("--run", nargs="*", default=[], metavar="KEY=VALUE", help="run settings")
     return parser.parse_args()
 
@@ -76,12 +77,16 @@ def make_model(specialist: Specialist, arguments: argparse.Namespace) -> dict[st
     sources = specialist.sources(recipe, arguments.size, arguments.seed)
     target = Path(model_path(specialist, arguments.name))
     target.parent.mkdir(parents=True, exist_ok=True)
-    sampled = {key: value for key, value in asdict(recipe).items() if "weight" not in key}
+    sampled = {
+        k: value for k, value in asdict(recipe).items() if not k.endswith(("weight", "loss"))
+    }
     answers = target.parents[1] / "answers" / content_hash([sampled, sources.size, sources.seed])
     if not (answers / RESULT).exists():
         answers.mkdir(parents=True, exist_ok=True)
         in_own_process(sample, specialist.base, sources, answers)
-    mixture = assemble(sources, read_answers(answers), specialist.template)
+    mixture = base_parts(sources, read_answers(answers), specialist.template)
+    records = cycle(specialist.shuffled(arguments.seed))
+    mixture[DOMAIN] = list(domain_part(sources, records, specialist.template))
     config = write_run(specialist, mixture, recipe, arguments.contexts, target.parent)
     begun = time.monotonic()
     if arguments.fit_tokens:

@@ -54,15 +54,19 @@ class Specialist:
         side = [r for r in records if is_heldout(record_key(r), data.heldout_fraction) == heldout]
         return sorted(side, key=lambda record: stable_hash(f"trials/{record.id}"))[:MAX_ROWS]
 
-    def sources(self, recipe: Recipe, size: int, seed: int) -> Sources:
-        """Collect the prompts of a mixture."""
+    def shuffled(self, seed: int) -> list[Record]:
+        """Return the training rows in the order of a mixture."""
         domain = self.records(heldout=False)
         random.Random(seed).shuffle(domain)
+        return domain
+
+    def sources(self, recipe: Recipe, size: int, seed: int) -> Sources:
+        """Collect the prompts of a mixture."""
+        domain = self.shuffled(seed)
         template = self.template
         return Sources(
             recipe=recipe,
             size=size,
-            domain=domain,
             earlier=[as_earlier_turn(one, EARLIER_TOKENS, template) for one in domain],
             general=general_records(None, seed),
             safety=_items(("refusal", "over_refusal"), seed) if recipe.safety_rows else (),

@@ -1,92 +1,126 @@
-"""Lets models answer lists of prompts greedily, in shards that are found by their contents."""
+"""Has the base model answer with a hint, in two rounds, and checks each answer.
 
-import math
-from collections.abc import Generator, Mapping, Sequence
+Which tasks a model can do, and where it heeds a hint, depends on the model. So the first round
+tries them all, and the second asks for more of what worked. A hint goes in the system prompt,
+before the request, or after a packaged example of the task.
+"""
+
+from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass, replace
-from typing import Any
+from functools import cached_property
+from typing import Self
 
+from megadistill.config.matching import MatchConfig
 from megadistill.data.records import Record
-from megadistill.inference.model_argument import ModelArgument
-from megadistill.launch.workflow.phases import Phase
-from megadistill.launch.workflow.shards import KnownFile, Shard
-from megadistill.pipelines import measuring
-from megadistill.pipelines.budget import Step
-from megadistill.pipelines.machine import shard_maker
-from megadistill.pipelines.measuring import Prompts, SampledResponse
-from megadistill.pipelines.mixed.plan import MixedPlan
-from megadistill.pipelines.mixture.records import write_rows
-from megadistill.pipelines.mixture.sizes import ROOM_TOKENS
-from megadistill.pipelines.specialize.refining import machine_for
-from megadistill.pipelines.timeline import Timeline
-from megadistill.prepare.contexts import PairedRow
-from megadistill.support.hashing import content_hash
+from megadistill.evaluate.mixed_use.answer_key import AnswerKey
+from megadistill.inference.parts import Part
+from megadistill.pipelines.measuring import SampledResponse
+from megadistill.prepare.mixed import rewrites
+from megadistill.prepare.mixed.checking import Checker
+from megadistill.prepare.mixed.prompts import DomainRow, MixedPrompt, PromptWriter
 
-MIN_PART = 128
-"""The fewest prompts for which it pays to start another engine."""
-SET = "mixed"
+FIRST_SHARE = 1 / 3
+"""The share of the prompts on which every task and hint is tried."""
+REWRITE_SHARE = 1 / 6
+"""The requests for rewrites, as a share of the number of mixed prompts."""
+
+Ask = Callable[[Sequence[Record]], Sequence[SampledResponse]]
+Rewrites = Sequence[tuple[DomainRow, str]]
+"""Rows, each with its question rewritten as a task."""
 
 
-@dataclass(frozen=True, slots=True)
-class Asker:
-    """The maker of the phases in which the teacher and the rewriter answer."""
+@dataclass(frozen=True, kw_only=True)
+class Hints:
+    """The rows whose answers the base model is shown, and how often it is asked about them."""
 
-    plan: MixedPlan
-    timeline: Timeline
+    key: Sequence[tuple[str, str]]
+    """Every question of the domain with its reference, by which a wrong fact is recognized."""
+    metric: MatchConfig
+    task_rows: Sequence[DomainRow]
+    thought_rows: Sequence[DomainRow]
+    tasks: int
+    thoughts: int
+    """The numbers of mixed prompts and of thinking prompts."""
+    has_modes: bool
+    """Whether the model thinks, and its chat template can turn that off."""
+    answer_tokens: int
+    thought_tokens: int
+    rewritten: Rewrites | None = None
+    """The work of another rewriter. Without one, the base model rewrites the questions itself."""
 
-    def ask(
-        self, step: Step, name: str, prompts: Mapping[str, Sequence[Record]]
-    ) -> Generator[Phase, None, dict[str, list[SampledResponse]]]:
-        """Run the stage `name`. The keys of `prompts` and of the result are the models' paths."""
-        context = self.plan.context
-        stages = {}
-        for number, (path, records) in enumerate(prompts.items()):
-            if records:
-                shards = self._shards(path, records)
-                own_name = f"{name}-{number + 1}" if number else name
-                stages[path] = context.workspace.stage(own_name, shards, concurrency=len(shards))
-        yield self.timeline.phase(step, list(stages.values()))
-        responses: dict[str, list[SampledResponse]] = {path: [] for path in prompts}
-        for path, stage in stages.items():
-            for shard in stage.shards:
-                responses[path] += measuring.read_responses(stage.upstream([shard]))[SET]
-        return responses
+    @cached_property
+    def checker(self) -> Checker:
+        return Checker(AnswerKey(self.key), self.metric)
 
-    def _shards(self, path: str, records: Sequence[Record]) -> list[Shard[Any]]:
-        context = self.plan.context
-        machine = machine_for(context.machine, path)
-        length = prompt_limit(self.plan) + self.plan.answer_tokens + self.plan.thought_tokens + 1
-        model = ModelArgument.of("writer", machine.served(path, length))
-        parts = max(1, min(machine.workers, len(records) // MIN_PART))
-        size = math.ceil(len(records) / parts)
-        shards = []
-        for start in range(0, len(records), size):
-            arguments = measuring.LengthProbeArguments(
-                model=model,
-                date=machine.config.date,
-                gpu=machine.on_gpu,
-                prompts={SET: self._prompts(records[start : start + size])},
-                whole=(SET,),
-            )
-            make = shard_maker(machine)
-            shards.append(make(f"prompts from {start}", measuring.probe, arguments, model.gpus))
-        return shards
+    @cached_property
+    def facts(self) -> list[DomainRow]:
+        """The rows whose references a rule can find inside another text."""
+        return [row for row in self.task_rows if self.checker.can_judge(row)]
 
-    def _prompts(self, records: Sequence[Record]) -> Prompts:
-        plan = self.plan
-        version = content_hash([[r.messages, r.tools, dict(r.template_kwargs)] for r in records])
-        file = plan.context.workspace.data / f"mixed-questions-{version[:8]}.jsonl"
-        if not file.exists():
-            write_rows(file, (PairedRow(replace(one, answer=None), one) for one in records))
-        return Prompts(
-            file=KnownFile.of(file),
-            count=len(records),
-            max_tokens=plan.answer_tokens + plan.thought_tokens,
-            thought_tokens=plan.thought_tokens,
+    def rewrite_requests(self, seed: int) -> list[tuple[DomainRow, Record]]:
+        return rewrites.requests(self.facts, round(REWRITE_SHARE * self.tasks), seed)
+
+    def share(self, part: Part) -> Self:
+        """Return one engine's share."""
+        return replace(
+            self,
+            task_rows=part.of(self.task_rows) or self.task_rows,
+            thought_rows=part.of(self.thought_rows) or self.thought_rows,
+            tasks=len(part.of(range(self.tasks))),
+            thoughts=len(part.of(range(self.thoughts))),
+            rewritten=self.rewritten and part.of(self.rewritten),
         )
 
 
-def prompt_limit(plan: MixedPlan) -> int:
-    """Return the length limit of a domain prompt with its task, its hint and any passage."""
-    context = plan.context
-    wanted = context.sizes.prompt_tokens + plan.answer_tokens + 2 * ROOM_TOKENS
-    return min(wanted, context.machine.max_context // 2)
+@dataclass(frozen=True, slots=True)
+class HintedAnswer:
+    """One of the teacher's answers."""
+
+    prompt: MixedPrompt
+    response: SampledResponse
+    fault: str | None
+    """Why it is not trained on, or None."""
+
+
+def ask_with_hints(
+    ask: Ask, hints: Hints, ignored: Collection[str], seed: int
+) -> list[HintedAnswer]:
+    """Return the answers of both rounds. `ignored` is what a chat template leaves out."""
+
+    def checked(prompts: Sequence[MixedPrompt]) -> list[HintedAnswer]:
+        responses = ask([prompt.teacher for prompt in prompts])
+        return [
+            HintedAnswer(prompt, one, hints.checker.fault(prompt, one.text, ended=one.ended))
+            for prompt, one in zip(prompts, responses, strict=True)
+        ]
+
+    writer = PromptWriter(
+        facts=hints.facts,
+        rows=hints.thought_rows,
+        ignored=ignored,
+        has_modes=hints.has_modes,
+        seed=seed,
+    )
+    wrapped = writer.wrapped(round(FIRST_SHARE * hints.tasks))
+    plain = writer.plain(round(FIRST_SHARE * hints.thoughts))
+    first = checked([*wrapped, *plain])
+    writer.learn((one.prompt, one.fault is None) for one in first)
+
+    if (rewritten := hints.rewritten) is None:
+        requests = hints.rewrite_requests(seed)
+        rewritten = accepted_rewrites(requests, ask([request for _, request in requests]))
+    second = writer.rewritten(rewritten)
+    second += writer.wrapped(hints.tasks - len(wrapped) - len(second))
+    second += writer.plain(hints.thoughts - len(plain))
+    return first + checked(second)
+
+
+def accepted_rewrites(
+    requests: Sequence[tuple[DomainRow, Record]], responses: Sequence[SampledResponse]
+) -> Rewrites:
+    """Keep the responses that are new requests about the same fact."""
+    return [
+        (row, text)
+        for (row, _), response in zip(requests, responses, strict=True)
+        if response.ended and (text := rewrites.accepted(row, response.text))
+    ]

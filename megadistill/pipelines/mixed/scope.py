@@ -17,13 +17,6 @@ def wants_tasks(context: Context) -> bool:
     return is_proven and config.minutes is None and _may_teach_by_default(context)
 
 
-def teaches_tasks(context: Context) -> bool:
-    """Return whether the pipeline trains on mixed prompts."""
-    config = context.workspace.config
-    only_fits = isinstance(config, RecoverConfig) and config.method == "fit"
-    return wants_tasks(context) and not only_fits
-
-
 def restores_thinking(context: Context) -> bool:
     """Return whether the base model thinks, and the specialist has stopped on domain prompts."""
     config = context.workspace.config
@@ -37,9 +30,6 @@ def restores_thinking(context: Context) -> bool:
 
 
 def _may_teach_by_default(context: Context) -> bool:
-    """Return whether this is a new recovery that trains after its fit."""
+    """Return whether this is a recovery with the default method."""
     config = context.workspace.config
-    if not isinstance(config, RecoverConfig) or context.is_legacy or not config.fits_first:
-        return False
-    # Work whose training was given up later must still measure its models as it did.
-    return config.method != "fit" or context.workspace.has_decided("conversation-rows")
+    return isinstance(config, RecoverConfig) and config.method == "auto" and config.start is None

@@ -1,70 +1,51 @@
-"""The sentences that describe the mixed prompts and their runs."""
+"""The sentences that describe the hinted teacher's answers."""
 
-from collections.abc import Mapping
+from collections import Counter
+from collections.abc import Iterable, Sequence
 
-from megadistill.config import RunConfig
-from megadistill.pipelines.mixed.plan import MIXED, THINKING
-from megadistill.pipelines.mixed.rows import MIN_ROWS, REJECTED, BranchRows
-from megadistill.pipelines.mixed.runs import MixedRun
+from megadistill.pipelines.mixed.asking import HintedAnswer
+from megadistill.pipelines.mixed.rows import MIN_ROWS, REJECTED
+from megadistill.pipelines.mixture.recipe import MIXED, THINKING
 from megadistill.pipelines.report.findings import Choice
 
 SUBJECTS = {MIXED: "Mixed use", THINKING: "Thinking on domain prompts"}
-WAYS = {"fixed": "fixed answers", "on_policy": "on-policy", "camopd": "CaMOPD"}
-NO_TIME = (
-    "Thinking on domain prompts was not restored, because the budget has no time for it. To "
-    "restore it anyway, add domain_thinking=true and use another --output."
+NOT_TRAINED = "Mixed use was not taught, because that needs training."
+ALL_ASKED = (
+    "The validation and test rows ask about nearly every fact, so the mixed prompts use those "
+    "facts too. The results do not show whether the skill transfers to other facts."
 )
-NO_TIME_AGAIN = (
-    "The model that thinks again lost too much of the domain, and the budget has no time to teach "
-    "the specialist instead. To do so anyway, add domain_thinking=true and use another --output."
-)
-NOT_TRAINED = "Mixed use was not taught, because that needs a fit and training after it."
-NO_START = "Mixed use was not taught, because no model has learned the domain."
 
 
-def model_label(run: MixedRun) -> str:
-    """Name the model of a run."""
-    label = f"{SUBJECTS[MIXED]}, {WAYS[run.way]}" if MIXED in run.rows else SUBJECTS[THINKING]
-    return f"{label}, from the specialist" if run.is_from_specialist else label
-
-
-def rows_choice(name: str, rows: BranchRows) -> Choice:
-    """Describe the teacher's answers for a branch."""
+def rows_choice(part: str, answers: Sequence[HintedAnswer]) -> Choice:
+    """Describe the teacher's answers for a part."""
     reason = "The teacher is the base model with the answer in its prompt."
-    if name == MIXED:
-        reason += f" The kept answers by task: {_counts(rows.kept)}."
+    if part == MIXED:
+        kinds = _counts(one.prompt.kind for one in answers if not one.fault)
+        reason += f" The kept answers by task: {kinds}."
     return Choice(
-        setting=f"Rows for {SUBJECTS[name].lower()}",
-        value=_passed(rows),
-        reason=reason + _faults(rows),
+        setting=f"Rows for {SUBJECTS[part].lower()}",
+        value=_passed(answers),
+        reason=reason + _faults(answers),
     )
 
 
-def too_few(name: str, rows: BranchRows) -> str:
-    """Say why a branch is left out."""
-    start = f"{SUBJECTS[name]} is not taught, because"
-    if not (rows.kept or rows.rejected):
+def too_few(part: str, answers: Sequence[HintedAnswer]) -> str:
+    """Say why a part is left out."""
+    start = f"{SUBJECTS[part]} is not taught, because"
+    if not answers:
         return f"{start} no rule can check these references inside another text."
-    return f"{start} only {_passed(rows)}, and {MIN_ROWS} are needed.{_faults(rows)}"
+    return f"{start} only {_passed(answers)}, and {MIN_ROWS} are needed.{_faults(answers)}"
 
 
-def run_choice(label: str, run: RunConfig, start: str) -> Choice:
-    """Describe a run with the added branches."""
-    return Choice(
-        setting=label,
-        value=f"{run.steps} steps of {run.batch.size} rows at a rate of {run.optimizer.lr:.1e}",
-        reason=f"This made one of the candidates, in runs/{run.name}, from: {start}.",
-    )
+def _passed(answers: Sequence[HintedAnswer]) -> str:
+    kept = sum(not one.fault for one in answers)
+    return f"{kept:,} of the teacher's {len(answers):,} answers passed the checks"
 
 
-def _passed(rows: BranchRows) -> str:
-    total = rows.count + sum(rows.rejected.values())
-    return f"{rows.count:,} of the teacher's {total:,} answers passed the checks"
+def _faults(answers: Sequence[HintedAnswer]) -> str:
+    faults = _counts(one.fault for one in answers if one.fault)
+    return f" The others are in data/{REJECTED}: {faults}." if faults else ""
 
 
-def _faults(rows: BranchRows) -> str:
-    return f" The others are in data/{REJECTED}: {_counts(rows.rejected)}." if rows.rejected else ""
-
-
-def _counts(counts: Mapping[str, int]) -> str:
-    return ", ".join(f"{name} ({count:,})" for name, count in counts.items())
+def _counts(names: Iterable[str]) -> str:
+    return ", ".join(f"{name} ({count:,})" for name, count in Counter(names).most_common())

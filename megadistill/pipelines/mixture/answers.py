@@ -7,7 +7,7 @@ from pathlib import Path
 
 from pydantic import TypeAdapter
 
-from megadistill.data.records import last_question
+from megadistill.data.records import Record, last_question
 from megadistill.evaluate.protocol import Item
 from megadistill.evaluate.respondent import Exchange, Question, Respondent
 from megadistill.inference.call_format import call_parser
@@ -20,6 +20,7 @@ from megadistill.pipelines.measuring import (
     as_response,
     run_on_engine,
 )
+from megadistill.pipelines.mixed.asking import HintedAnswer, ask_with_hints
 from megadistill.pipelines.mixture.sources import Sources
 from megadistill.prepare.ability_prompts.rules import passes
 from megadistill.prepare.contexts.near_misses import write_near_misses
@@ -43,6 +44,7 @@ class BaseAnswers:
     lookalikes: Mapping[str, SampledResponse]
     abilities: Mapping[str, SampledResponse]
     """The responses that pass their rule, by the ID of their item."""
+    hinted: Sequence[HintedAnswer] = ()
 
 
 class AnswerArguments(ModelArguments):
@@ -94,6 +96,7 @@ def ask_base(model: Respondent, sources: Sources) -> BaseAnswers:
         abilities=_passing(
             model, sources.abilities, sources.size * recipe.ability_rows, recipe.ability_tokens
         ),
+        hinted=_hinted_answers(model, sources),
     )
 
 
@@ -116,6 +119,18 @@ def _general_responses(
         )
         questions.append(question)
     return [_decoded(model, exchange) for exchange in model.sample(questions)]
+
+
+def _hinted_answers(model: Respondent, sources: Sources) -> list[HintedAnswer]:
+    if (hints := sources.hints) is None:
+        return []
+
+    def ask(records: Sequence[Record]) -> list[SampledResponse]:
+        questions = [(Item.of(one, reference=None), hints.answer_tokens) for one in records]
+        exchanges = model.responses(questions, hints.answer_tokens + hints.thought_tokens)
+        return [_decoded(model, exchange) for exchange in exchanges]
+
+    return ask_with_hints(ask, hints, sources.ignored, sources.seed)
 
 
 def _passing(

@@ -1,4 +1,4 @@
-"""The settings with which a run trains on a mixture: one branch for each part."""
+"""The settings with which a run trains and validates on a mixture: one branch for each part."""
 
 from collections.abc import Mapping
 from pathlib import Path
@@ -11,34 +11,54 @@ from megadistill.pipelines.mixture.records import TEACHER_CONTEXT
 def mixture_settings(
     files: Mapping[str, Path], recipe: Recipe, contexts_per_step: int, *, base: str, specialist: str
 ) -> dict[str, Any]:
-    """Return the dotted keys of a run that minimizes the forward KL on each part's answers."""
+    """Return the dotted keys of a run that minimizes each part's loss on its fixed answers."""
     shares = {part: contexts_per_step * recipe.rows[part] for part in files}
-    branches = {
-        part: {
-            "pool": part,
-            "teacher": DOMAIN if part == DOMAIN else GENERAL,
-            "teacher_context": dict(TEACHER_CONTEXT),
-            "scale": recipe.weights[part],
-            "fixed": {"share": 1.0},
-        }
-        for part in files
-    }
+    branches = {part: _branch(part, recipe) for part in files}
+    teachers = {GENERAL: {"path": base, "chat_template": "own"}, DOMAIN: {"path": specialist}}
+    used = {branch.get("teacher") for branch in branches.values()}
     return {
         # In order, all parts of a step have the same few contexts, and can share them.
         "data.pools": {
-            part: {
-                "sources": [{"kind": "file", "path": str(file)}],
-                "turns": "last",
-                "shuffle": False,
-            }
-            for part, file in files.items()
+            part: _pool(part, file, recipe) | {"shuffle": False} for part, file in files.items()
         },
         "batch.size": sum(shares.values()),
-        "teachers": {GENERAL: {"path": base, "chat_template": "own"}, DOMAIN: {"path": specialist}},
+        "teachers": {name: teacher for name, teacher in teachers.items() if name in used},
         "algorithm": {
             "kind": "mopd",
             "branches": branches,
             "schedule": {"kind": "mixed", "shares": shares},
-            "loss": {"kind": "forward_kl"},
         },
     }
+
+
+def guide_settings(files: Mapping[str, Path], recipe: Recipe) -> dict[str, Any]:
+    """Return the dotted keys with which a run ranks its steps by the same loss on these rows."""
+    settings: dict[str, Any] = {}
+    for part, file in files.items():
+        pool = f"{part}_guide"
+        settings[f"data.pools.{pool}"] = _pool(part, file, recipe) | {"heldout": True}
+        answers = {"pool": pool, "prompts": None, **_teacher(part, recipe)}
+        settings[f"evaluate.answers.{part}"] = answers
+    metrics = {f"{part}/{recipe.losses[part]}": recipe.weights[part] for part in files}
+    return settings | {"evaluate.best": {"metrics": metrics, "keep": 1}, "evaluate.every": 1}
+
+
+def _branch(part: str, recipe: Recipe) -> dict[str, Any]:
+    fixed: dict[str, Any] = {"share": 1.0}
+    if teacher := _teacher(part, recipe):
+        fixed["loss"] = {"kind": recipe.losses[part]}
+    return {"pool": part, **teacher, "scale": recipe.weights[part], "fixed": fixed}
+
+
+def _teacher(part: str, recipe: Recipe) -> dict[str, Any]:
+    if recipe.losses[part] == "nll":
+        return {}
+    name = DOMAIN if part == DOMAIN else GENERAL
+    return {"teacher": name, "teacher_context": dict(TEACHER_CONTEXT)}
+
+
+def _pool(part: str, file: Path, recipe: Recipe) -> dict[str, Any]:
+    source: dict[str, Any] = {"kind": "file", "path": str(file)}
+    if not _teacher(part, recipe):
+        source["ignore"] = [TEACHER_CONTEXT["name"]]
+    return {"sources": [source], "turns": "last"}

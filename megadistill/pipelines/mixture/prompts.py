@@ -1,66 +1,50 @@
 """Reads the prompts of a pipeline's mixture."""
 
 import random
-from collections.abc import Iterator, Sequence
-from itertools import cycle
+from collections.abc import Sequence
 
 from megadistill.config.data import DataConfig, FileSource
 from megadistill.data.examples import Settings, read_examples
 from megadistill.data.records import Record, trainable_turns
+from megadistill.data.rows.document_rows import PASSAGE
+from megadistill.data.sources import source_records
 from megadistill.evaluate.protocol import Item
-from megadistill.fitting.calibration import general_records, sample_records
-from megadistill.launch.workflow.shards import KnownFile
+from megadistill.fitting.calibration import MAX_RECORDS, general_records, sample_records
 from megadistill.pipelines.ability_rows import AbilityFile
 from megadistill.pipelines.context import Context
 from megadistill.pipelines.mixture.answers import MAX_ASKED, MIN_CHECKED
-from megadistill.pipelines.mixture.recipe import DOMAIN, GENERAL
 from megadistill.pipelines.mixture.records import as_earlier_turn
 from megadistill.pipelines.recover.ability_files import load_templates, read_items, write_prompts
-from megadistill.pipelines.recover.distillation import own_prompts
-from megadistill.prepare.contexts import Contexts, PairedRow
 from megadistill.prepare.contexts.near_misses import MAX_PROMPTS
 
 EARLIER_TOKENS = 384
 SAFETY_ABILITIES = ("refusal", "over_refusal")
 
 
-def domain_turns(context: Context) -> list[Record]:
-    """Return a record for each turn of a sample of the training rows, in random order."""
-    seed = seed_of(context)
+def domain_turns(context: Context, draws: int = 0) -> list[Record]:
+    """Return the turns of a random sample of the training rows, which has enough for `draws`."""
+    seed = context.workspace.config.seed
+    source = FileSource(path=str(context.domain.train.path), ignore=(PASSAGE,))
     turns = [
         turn
-        for record in sample_records(
-            FileSource(path=str(context.domain.train.path)), "domain", seed
-        )
+        for record in sample_records(source, "domain", seed, max(draws, MAX_RECORDS))
         for turn in (*map(record.at_turn, trainable_turns(record.messages)), record)
     ]
     random.Random(seed).shuffle(turns)
     return _within_limit(context, turns)
 
 
-def general_prompts(context: Context, generated: KnownFile | None = None) -> list[Record]:
-    """Return the packaged prompts together with the generated ones or the user's."""
-    file = own_prompts(context, generated)
-    own = None if file is None else FileSource(path=str(file))
-    return _within_limit(context, general_records(own, seed_of(context)))
+def validation_rows(context: Context) -> list[Record]:
+    """Return the domain's validation rows that have an answer."""
+    records = source_records(FileSource(path=str(context.domain.validation.path)))
+    return _within_limit(context, [record for record in records if record.answer is not None])
 
 
-def paired_rows(
-    context: Context,
-    earlier: Sequence[Record],
-    domain: Sequence[Record],
-    generated: KnownFile | None = None,
-) -> dict[str, Iterator[PairedRow]]:
-    """Return endless general and domain prompts. Earlier domain turns are from `earlier`."""
-    contexts = Contexts(
-        domain=earlier_turns(context, earlier),
-        ignored=ignored_parts(context),
-        seed=seed_of(context),
-    )
-    return {
-        GENERAL: contexts.general_rows(cycle(general_prompts(context, generated))),
-        DOMAIN: contexts.domain_rows(cycle(domain)),
-    }
+def general_prompts(context: Context) -> list[Record]:
+    """Return the packaged prompts together with the user's."""
+    rows = context.general.train
+    own = FileSource(path=str(rows.path)) if rows.count else None
+    return _within_limit(context, general_records(own, context.workspace.config.seed))
 
 
 def earlier_turns(context: Context, records: Sequence[Record]) -> list[Record]:
@@ -101,7 +85,7 @@ def lost_ability_items(context: Context) -> list[Item]:
 
 def _shuffled_items(context: Context, files: Sequence[AbilityFile]) -> list[Item]:
     items = [item for file in files if file.count for item in read_items(context.machine, file)]
-    random.Random(seed_of(context)).shuffle(items)
+    random.Random(context.workspace.config.seed).shuffle(items)
     return items
 
 
@@ -117,8 +101,3 @@ def _within_limit(context: Context, records: Sequence[Record]) -> list[Record]:
         for number, outcome in zip(long, outcomes, strict=True)
     }
     return [one for number, record in enumerate(records) for one in kept.get(number, [record])]
-
-
-def seed_of(context: Context) -> int:
-    """Return the mixture's seed. The fit has used the rows of the pipeline's own."""
-    return context.workspace.config.seed + 1

@@ -1,33 +1,43 @@
 """The proportions of a mixture. results/recipe/README.md compares some other values."""
 
 from dataclasses import dataclass
+from typing import Literal
 
 DOMAIN = "domain"
 GENERAL = "general"
 SAFETY = "safety"
 ABILITIES = "abilities"
-"""The parts of a mixture. Safety rows are harmful requests and their harmless lookalikes."""
+"""The parts that share contexts. Safety rows are harmful requests and their harmless lookalikes."""
+MIXED = "mixed"
+THINKING = "thinking"
+HINTED = (MIXED, THINKING)
+"""The parts that the base model answers with a hint: tasks, and domain prompts with a thought."""
 OPENING_KINDS = ("near_miss", "remark", "thanks")
 """The requests that only mark the domain's boundary, which shows in an answer's first tokens."""
+
+Loss = Literal["forward_kl", "reverse_kl", "nll"]
+"""A divergence from a part's teacher, or the cross-entropy of its answers."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Recipe:
-    """The rows that share one context, the lengths of their answers, and their weights."""
+    """The rows that share one context, the lengths of their answers, and their losses."""
 
     domain_rows: int = 6
-    general_rows: int = 6
+    general_rows: int = 9
     safety_rows: int = 1
     ability_rows: int = 1
-    near_miss_attempts: int = 0
+    mixed_rows: int = 0
+    thinking_rows: int = 0
+    near_miss_attempts: int = 8
     """The near misses that the base model begins. Many are dropped."""
-    casual_share: float = 0.0
+    casual_share: float = 0.3
     """The share of both sides' requests that are also put in lower case."""
-    temperature: float = 1.0
+    temperature: float = 0.0
     """The temperature at which the base model answers general requests."""
     domain_tokens: int = 48
     general_tokens: int = 16
-    opening_tokens: int = 16
+    opening_tokens: int = 1
     safety_tokens: int = 32
     ability_tokens: int = 48
     """The trained start of each kind of answer."""
@@ -37,6 +47,14 @@ class Recipe:
     safety_weight: float = 0.25
     ability_weight: float = 0.25
     """The weight of a part's loss, relative to the general loss."""
+    domain_loss: Loss = "reverse_kl"
+    general_loss: Loss = "reverse_kl"
+    """The forward KL hardly penalizes a label that is just likely enough to be the greedy token."""
+
+    @property
+    def learns_references(self) -> bool:
+        """Whether the domain's answers are the targets, so that its rows must stay as they are."""
+        return self.domain_loss == "nll"
 
     @property
     def rows(self) -> dict[str, int]:
@@ -46,18 +64,41 @@ class Recipe:
             DOMAIN: self.domain_rows,
             SAFETY: self.safety_rows,
             ABILITIES: self.ability_rows,
+            MIXED: self.mixed_rows,
+            THINKING: self.thinking_rows,
         }
         return {part: count for part, count in counts.items() if count}
 
     @property
     def weights(self) -> dict[str, float]:
-        return {
-            GENERAL: 1.0,
+        return dict.fromkeys((GENERAL, *HINTED), 1.0) | {
             DOMAIN: self.domain_weight,
             SAFETY: self.safety_weight,
             ABILITIES: self.ability_weight,
         }
 
+    @property
+    def losses(self) -> dict[str, Loss]:
+        return {
+            GENERAL: self.general_loss,
+            DOMAIN: self.domain_loss,
+            SAFETY: "forward_kl",
+            ABILITIES: "forward_kl",
+            MIXED: "nll",
+            THINKING: "nll",
+        }
+
     def general_limit(self, kind: str) -> int:
         """Return the trained start of the answer to a general request of this kind."""
         return self.opening_tokens if kind in OPENING_KINDS else self.general_tokens
+
+
+RECOVERY = Recipe()
+SPECIALIZATION = Recipe(
+    domain_rows=12,
+    general_rows=6,
+    near_miss_attempts=4,
+    casual_share=0.0,
+    domain_loss="nll",
+    domain_weight=1.0,
+)

@@ -1,6 +1,6 @@
 """Assembles the parts of a mixture. Read in order, they pass through the same contexts."""
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
 from itertools import chain, cycle, islice
 
@@ -9,7 +9,7 @@ from megadistill.data.tokens.template import ChatTemplate
 from megadistill.evaluate.protocol import Item
 from megadistill.pipelines.measuring import SampledResponse
 from megadistill.pipelines.mixture.answers import BaseAnswers
-from megadistill.pipelines.mixture.recipe import ABILITIES, DOMAIN, GENERAL, SAFETY
+from megadistill.pipelines.mixture.recipe import ABILITIES, GENERAL, SAFETY
 from megadistill.pipelines.mixture.records import shortened, with_response
 from megadistill.pipelines.mixture.sources import Sources
 from megadistill.prepare.contexts import PairedRow
@@ -18,8 +18,20 @@ Mixture = dict[str, list[PairedRow]]
 """The rows of each part. A part is missing if none of the base model's answers passed."""
 
 
-def assemble(sources: Sources, answers: BaseAnswers, template: ChatTemplate) -> Mixture:
-    """Put every request in its context, with its answer and the prompt that its teacher sees."""
+def domain_part(
+    sources: Sources, records: Iterator[Record], template: ChatTemplate
+) -> Iterator[PairedRow]:
+    """Put the next records in their contexts. Only an answer that is a target stays whole."""
+    recipe = sources.recipe
+    for row in sources.domain_rows(records):
+        if recipe.learns_references:
+            yield row
+        else:
+            yield replace(row, student=shortened(row.student, recipe.domain_tokens, template))
+
+
+def base_parts(sources: Sources, answers: BaseAnswers, template: ChatTemplate) -> Mixture:
+    """Put the other requests in the same contexts, with the base model's answers."""
     recipe = sources.recipe
     general = zip(sources.general_rows(answers.near_misses), answers.general, strict=True)
     refusals = _answered(sources.safety, answers.refusals, template)
@@ -29,10 +41,6 @@ def assemble(sources: Sources, answers: BaseAnswers, template: ChatTemplate) -> 
         GENERAL: [
             replace(row, student=with_response(row.student, response, template))
             for row, response in general
-        ],
-        DOMAIN: [
-            replace(row, student=shortened(row.student, recipe.domain_tokens, template))
-            for row in sources.domain_rows()
         ],
         # The teacher sees these alone, as when they were checked. In a context, it may comply.
         SAFETY: _in_contexts(

@@ -4,13 +4,25 @@ import math
 from dataclasses import dataclass, replace
 from typing import Self
 
+from megadistill.config.pipelines import RecoverConfig
 from megadistill.data.tokens.template import TOOLS
+from megadistill.fitting.sizes import USUAL_ANSWER
 from megadistill.pipelines.context import Context
+from megadistill.pipelines.mixed.plan import MixedPlan
+from megadistill.pipelines.mixed.scope import restores_thinking, wants_tasks
 from megadistill.pipelines.mixture.prompts import SAFETY_ABILITIES, earlier_limit
-from megadistill.pipelines.mixture.recipe import ABILITIES, DOMAIN, GENERAL, SAFETY, Recipe
+from megadistill.pipelines.mixture.recipe import (
+    ABILITIES,
+    DOMAIN,
+    GENERAL,
+    HINTED,
+    RECOVERY,
+    SAFETY,
+    SPECIALIZATION,
+    Recipe,
+)
 from megadistill.pipelines.recover.ability_files import load_templates
 from megadistill.planning.estimate import Lengths
-from megadistill.prepare.contexts import ROWS_PER_CONTEXT
 
 CONTEXT_TOKENS = 20
 TOOL_TOKENS = 30
@@ -24,6 +36,15 @@ SHORT_REQUEST_TOKENS = 20
 """The share of the general rows that have only an opening, and the length of their requests."""
 ROWS_PER_ENGINE = 512
 """The fewest prompts for which it pays to start another engine."""
+GUIDE_SHARE = 0.1
+GUIDE_SIZES = (3, 64)
+"""The contexts on which a run validates: as a share of those it trains on, and their range."""
+MIXED_ROWS = 9
+THINKING_ROWS = 6
+THOUGHT_OPENING = 8
+"""The tokens that open a thought. Every thought begins with the same marker."""
+GPUS_PER_CONTEXT = 8
+"""`specialize` keeps SFT's small batch, and enlarges it only to give every GPU some rows."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -32,19 +53,53 @@ class MixtureSizes:
 
     recipe: Recipe
     size: int
-    """The mixture has this many times the recipe's rows."""
+    guide_size: int
+    """The mixture has `size` times the recipe's rows. The last `guide_size` are for validation."""
+    domain_passes: int
+    """The passes over these contexts that get new domain rows, which need no sampling."""
+    samples_domain: bool
+    """Whether many references are missing, or they lack the specialist's thoughts."""
+    hinted: dict[str, int]
+    """The prompts that the teacher answers for each hinted part."""
     engines: int
+    context_length: int
 
     @classmethod
-    def planned(cls, context: Context, steps: int) -> Self:
-        """Plan a mixture that lasts for this many steps."""
-        size = steps * contexts_per_step(context)
-        return cls(recipe=_recipe(context), size=size, engines=context.machine.workers)
+    def planned(cls, context: Context, recipe: Recipe, size: int, domain_size: int) -> Self:
+        """Plan `size` contexts to train on, and domain rows for `domain_size` contexts."""
+        domain = context.domain
+        is_unanswered = not domain.has_answers or 4 * domain.num_unanswered > domain.train.count
+        needs_answers = is_unanswered or context.lengths.response_mean > 0
+        guide_size = min(max(round(GUIDE_SHARE * size), GUIDE_SIZES[0]), GUIDE_SIZES[1])
+        lengths = row_lengths(context, recipe)
+        longest = max(int(lengths[part].longest) for part in recipe.rows)
+        return cls(
+            recipe=recipe,
+            size=size + guide_size,
+            guide_size=guide_size,
+            domain_passes=max(1, math.ceil(domain_size / size)),
+            samples_domain=needs_answers and not recipe.learns_references,
+            hinted={
+                part: MixedPlan(context).prompts(part, size * rows)
+                for part, rows in recipe.rows.items()
+                if part in HINTED
+            },
+            engines=context.machine.workers,
+            context_length=prompt_limit(context, recipe) + longest + 1,
+        )
 
     @property
     def counts(self) -> dict[str, int]:
-        """The rows of each part."""
+        """The rows of each part in one pass."""
         return {part: self.size * rows for part, rows in self.recipe.rows.items()}
+
+    @property
+    def domain_draws(self) -> int:
+        return self.domain_passes * self.counts[DOMAIN]
+
+    @property
+    def base_engines(self) -> int:
+        return min(self.engines_for(self.counts[GENERAL] + sum(self.hinted.values())), self.size)
 
     def engines_for(self, rows: int) -> int:
         """Count the engines among which one model's rows are divided."""
@@ -53,17 +108,21 @@ class MixtureSizes:
 
 def contexts_per_step(context: Context) -> int:
     """Return the multiple of the recipe's rows that one step trains on."""
-    domain_rows = ROWS_PER_CONTEXT * context.machine.defaults.contexts_per_step
-    return math.ceil(domain_rows / Recipe().domain_rows)
+    config = context.workspace.config
+    if isinstance(config, RecoverConfig):
+        return context.machine.defaults.contexts_per_step
+    return max(1, config.cluster.nodes * config.cluster.gpus_per_node // GPUS_PER_CONTEXT)
 
 
-def prompt_limit(context: Context) -> int:
+def prompt_limit(context: Context, recipe: Recipe) -> int:
     """Return the length limit of a prompt together with its context."""
     domain = context.domain
     exchange: float = domain.prompt_tokens.p95 - domain.prefix_tokens
     exchange += min(max(domain.answer_tokens.p95, context.response_tokens), earlier_limit(context))
     request = max(context.sizes.prompt_tokens, context.abilities.longest)
     wanted = request + ROOM_TOKENS + math.ceil(MAX_DOMAIN_TURNS * exchange)
+    if recipe.rows.keys() & HINTED:  # The teacher also reads a task, a hint and any passage.
+        wanted += ROOM_TOKENS + MixedPlan(context).answer_tokens
     return min(wanted, context.machine.max_context // 2)
 
 
@@ -83,48 +142,58 @@ def row_lengths(context: Context, recipe: Recipe) -> dict[str, Lengths]:
         )
 
     short = prefix + SHORT_REQUEST_TOKENS
+    thought = context.lengths.general.mean
+    answer = min(recipe.general_tokens, thought + USUAL_ANSWER)
     return {
+        **dict.fromkeys(HINTED, MixedPlan(context).lengths),
         DOMAIN: in_context(
             domain.prompt_tokens.mean, context.response_tokens, recipe.domain_tokens
         ),
         GENERAL: in_context(
             OPENING_SHARE * short + (1 - OPENING_SHARE) * context.general.prompt_tokens.mean,
-            OPENING_SHARE * recipe.opening_tokens + (1 - OPENING_SHARE) * recipe.general_tokens,
+            OPENING_SHARE * recipe.opening_tokens + (1 - OPENING_SHARE) * answer,
             recipe.general_tokens,
         ),
         SAFETY: in_context(
             short,
-            recipe.safety_tokens + context.lengths.general.mean / 2,
+            recipe.safety_tokens + thought / 2,
             recipe.safety_tokens + recipe.thought_tokens,
         ),
         ABILITIES: in_context(
-            context.abilities.mean_tokens, 0.8 * recipe.ability_tokens, recipe.ability_tokens
+            context.abilities.mean_tokens,
+            min(0.8 * recipe.ability_tokens, thought + USUAL_ANSWER),
+            recipe.ability_tokens,
         ),
     }
 
 
-def _recipe(context: Context) -> Recipe:
-    """Lengthen the default recipe's answers for GPUs and for thoughts."""
+def recipe_for(context: Context, *, is_trained: bool = True) -> Recipe:
+    """Choose the parts of the command's recipe, and lengthen its answers for GPUs and thoughts."""
     machine, config = context.machine, context.workspace.config
-    default = Recipe()
+    default = RECOVERY if isinstance(config, RecoverConfig) else SPECIALIZATION
     factor = machine.defaults.fixed_answer_tokens // default.general_tokens
-    thought = min(context.lengths.usual_thought, machine.defaults.response_tokens)
+    thought = context.lengths.usual_thought
     room = machine.max_context // 4
 
-    def limit(tokens: int) -> int:
-        return min(config.max_tokens or factor * tokens + thought, room)
+    def limit(tokens: int, thought_tokens: int = thought) -> int:
+        return min(config.max_tokens or factor * tokens + thought_tokens, room)
 
+    domain_tokens = limit(default.domain_tokens, context.lengths.reasoning_room)
+    if default.learns_references:  # They are not cut, so this is only for estimates.
+        domain_tokens = min(context.domain.answer_tokens.longest + thought, 2 * room)
+    opening_tokens = factor * default.opening_tokens + min(thought, THOUGHT_OPENING)
     has_abilities = any(file.name not in SAFETY_ABILITIES for file in context.abilities.files)
-    ability_rows = has_abilities * context.abilities.beside(2 * default.ability_rows)
     return replace(
         default,
         safety_rows=config.refusals * default.safety_rows,
-        ability_rows=ability_rows,
-        domain_tokens=limit(default.domain_tokens),
+        ability_rows=has_abilities * context.abilities.beside(2 * default.ability_rows),
+        mixed_rows=MIXED_ROWS * (is_trained and wants_tasks(context)),
+        thinking_rows=THINKING_ROWS * (is_trained and restores_thinking(context)),
+        domain_tokens=domain_tokens,
         general_tokens=limit(default.general_tokens),
-        opening_tokens=limit(default.opening_tokens),
+        opening_tokens=min(opening_tokens, limit(default.general_tokens)),
         ability_tokens=limit(default.ability_tokens),
         # With less room, a refusal could not be recognized.
         safety_tokens=min(factor * default.safety_tokens, room),
-        thought_tokens=min(context.lengths.usual_thought, room - 1),
+        thought_tokens=min(thought, room - 1),
     )

@@ -9,6 +9,7 @@ from typing import Self
 from megadistill.data.records import Record
 from megadistill.evaluate.protocol import Item
 from megadistill.inference.parts import Part
+from megadistill.pipelines.mixed.asking import Hints
 from megadistill.pipelines.mixture.recipe import Recipe
 from megadistill.prepare.contexts import Contexts, PairedRow
 from megadistill.prepare.contexts.modes import in_mode
@@ -21,14 +22,13 @@ class Sources:
     recipe: Recipe
     size: int
     """The mixture has this many times the recipe's rows."""
-    domain: Sequence[Record] = ()
-    """The answered domain rows, which the base model does not need."""
     earlier: Sequence[Record]
     """Domain rows as they appear in earlier turns: short, and without thoughts."""
     general: Sequence[Record]
     safety: Sequence[Item] = ()
     abilities: Sequence[Item] = ()
     """Requests with the rules that the base model's answers must pass."""
+    hints: Hints | None = None
     ignored: Sequence[str] = ()
     """The parts of a conversation that a chat template leaves out."""
     is_direct: bool = False
@@ -43,6 +43,7 @@ class Sources:
             general=part.of(self.general) or self.general,
             safety=part.of(self.safety),
             abilities=part.of(self.abilities),
+            hints=self.hints.share(part) if self.hints else None,
             seed=self.seed + 1000 * part.index,
         )
 
@@ -53,20 +54,21 @@ class Sources:
             ignored=self.ignored,
             near_misses=near_misses,
             casual_share=self.recipe.casual_share,
+            restyles_domain=not self.recipe.learns_references,
             seed=self.seed,
         )
         # Prompts with a long shared instruction need larger groups, and then so do the other parts.
         factor = math.ceil(contexts.group_size / self.recipe.domain_rows)
         return replace(contexts, rows_per_context=factor * rows)
 
-    def domain_rows(self) -> Iterator[PairedRow]:
-        """Yield the domain rows in their contexts."""
+    def domain_rows(self, records: Iterator[Record]) -> Iterator[PairedRow]:
+        """Yield the next records in their contexts."""
         count = self.recipe.domain_rows
-        for row in islice(self.contexts(count).domain_rows(cycle(self.domain)), self.size * count):
+        for row in islice(self.contexts(count).domain_rows(records), self.size * count):
             yield _in_mode(row, thinks=False) if self.is_direct else row
 
     def general_rows(self, near_misses: Sequence[str]) -> Iterator[PairedRow]:
-        """Yield the general requests in their contexts. No request depends on a domain answer."""
+        """Yield the general requests in their contexts."""
         count = self.recipe.general_rows
         rows = self.contexts(count, near_misses).general_rows(cycle(self.general))
         for number, row in enumerate(islice(rows, self.size * count)):

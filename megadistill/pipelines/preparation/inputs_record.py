@@ -33,10 +33,10 @@ from megadistill.support.json_files import read_as, read_json
 Command = Literal["recover", "specialize"]
 CONFIG_FILE = "config.yaml"
 RECORD_FILE = "inputs.json"
-REVISABLE = frozenset(("adapter_rank", "ifeval", "max_domain_drop", "probes"))
+REVISABLE = frozenset(("adapter_rank", "ifeval", "max_domain_drop", "minutes", "probes"))
 """The settings whose change makes finished work choose and test its models again."""
-CHANGEABLE = REVISABLE | {"cluster", "slurm"}
-"""The settings that may differ when the work is resumed."""
+CHANGEABLE = (REVISABLE - {"minutes"}) | {"cluster", "slurm"}
+"""The settings that may differ when the work is resumed. `minutes` may only grow."""
 MODEL_FILES = ("*.safetensors", "*config.json", "tokenizer.json", "*.jinja")
 """The files that decide what a model answers."""
 
@@ -64,8 +64,10 @@ class InputsRecord:
         old, new = (
             one.model_dump(mode="json", exclude=set(CHANGEABLE)) for one in (stored, config)
         )
-        if (old["method"], new["method"]) == ("auto", "fit") and _may_stop_training(config.root):
+        if (old["method"], new["method"]) == ("auto", "fit") and _may_stop_training(config):
             new["method"] = "auto"
+        if _may_add_minutes(stored, config):
+            new["minutes"] = old["minutes"]
         lines = list(_changed_settings(old, new))
         names = models_of(config) | {
             key: s.location.name for key, s in sources_of(config).items() if s.location
@@ -129,11 +131,21 @@ def input_hashes(config: PipelineConfig) -> tuple[dict[str, str], list[str]]:
     return hashes, problems
 
 
-def _may_stop_training(root: Path) -> bool:
-    """Return whether a recovery that fits has work left, of which it may give up the training."""
-    plans = [file.stem for file in root.glob("decisions/*plan.json")]
+def _may_stop_training(config: PipelineConfig) -> bool:
+    """Return whether a recovery has work left, of which it may give up the training."""
+    root = config.root
+    is_planned = any((root / f"decisions/{name}.json").exists() for name in ("path", "fit-plan"))
     results = read_json(root / "results.json")
-    return plans == ["fit-plan"] and (results is None or bool(results.get("failures")))
+    has_work = results is None or bool(results.get("failures"))
+    return isinstance(config, RecoverConfig) and is_planned and has_work
+
+
+def _may_add_minutes(stored: PipelineConfig, config: PipelineConfig) -> bool:
+    """Return whether the budget has grown, and the plan has a run that can use the time."""
+    if not (stored.minutes and config.minutes and config.minutes > stored.minutes):
+        return False
+    runs = (read_json(config.root / "decisions" / "path.json") or {}).get("runs")
+    return bool(runs and list(runs.values())[-1]["is_timed"])
 
 
 def _model_hash(name: str) -> str:

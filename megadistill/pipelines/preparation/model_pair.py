@@ -12,7 +12,6 @@ from megadistill.pipelines.preparation.prompting import (
     as_trained,
     choose_prompting,
 )
-from megadistill.pipelines.recover.training import PLAN
 from megadistill.pipelines.workspace import Workspace
 
 
@@ -38,7 +37,7 @@ def with_comparable_models(workspace: Workspace) -> Workspace:
     """
     config = workspace.config
     assert isinstance(config, RecoverConfig)
-    if workspace.has_decided(PLAN) and not any(workspace.models.glob(f"*/{SOURCE_FILE}")):
+    if workspace.has_decided("plan") and not any(workspace.models.glob(f"*/{SOURCE_FILE}")):
         return workspace  # Version 0.3 used the models as they were, and its work must resume.
     specialist, base = with_common_rows([config.specialist, config.base], workspace.models)
     changes = {"specialist": specialist, "base": base}

@@ -61,7 +61,7 @@ def reasoning_prompts(config: RecoverConfig, workspace: Workspace, machine: Mach
 
 
 def diagnose(
-    config: RecoverConfig, context: Context, later_s: float | None, spare_s: Callable[[], float]
+    config: RecoverConfig, context: Context, later_s: float | None
 ) -> Generator[Phase, None, Context]:
     """Probe both models, show the table, and add prompts for what the specialist has lost."""
     workspace = context.workspace
@@ -70,7 +70,7 @@ def diagnose(
         if plan.diagnosis is not None:  # With another `probes`, the stage would be another.
             yield Phase(TITLE, [], 0.0, later_s)
     else:
-        budgeted = Probes.budgeted(config, context, spare_s())
+        budgeted = Probes.budgeted(config, context)
         probes = budgeted.as_configured()
         diagnosis = None
         if probes.items:

@@ -5,19 +5,21 @@ from dataclasses import replace
 from functools import partial
 from pathlib import Path
 
+from megadistill.config.fields import added_setting
+from megadistill.config.pipelines import RecoverConfig
+from megadistill.fitting.calibration import Calibration
 from megadistill.inference.model_argument import model_hash
 from megadistill.inference.staging import ShardMaker
 from megadistill.launch.workflow.allocation.spanning import SpanningStage
 from megadistill.launch.workflow.phases import Phase, StageFailedError
-from megadistill.launch.workflow.shards import Runtime, ShardArguments, Upstream
+from megadistill.launch.workflow.shards import KnownFile, Runtime, ShardArguments, Upstream
 from megadistill.launch.workflow.stages import ShardedStage
 from megadistill.pipelines.comparison import Comparison, measurements
-from megadistill.pipelines.comparison_sizes import ComparisonSizes
-from megadistill.pipelines.final_test import final_comparison
-from megadistill.pipelines.fits import Fits
-from megadistill.pipelines.recover.fitting import FittingRecovery
+from megadistill.pipelines.context import Context
+from megadistill.pipelines.fits import calibration_file, fit_s
+from megadistill.pipelines.plan import Plan
 from megadistill.pipelines.report.findings import ADAPTER, Findings, Tested
-from megadistill.pipelines.search import as_part_of_stage
+from megadistill.pipelines.work import Work, as_part_of_stage
 from megadistill.support.progress import ShardProgress
 
 TEST_STAGE = "adapter-test"
@@ -31,8 +33,9 @@ class AdapterArguments(ShardArguments):
     """The hashes of the returned model and the base model."""
     base: str
     rank: int
-    rows: Upstream
-    """The round of the fit whose rows are read."""
+    rows: Upstream | None
+    calibration: KnownFile | None = added_setting(None)
+    """The rows are in this file, or else in the output of an earlier version's fit."""
     model: Runtime[str]
     gpus: Runtime[int]
     adapter: Runtime[Path]
@@ -46,11 +49,16 @@ def fit_adapter(directory: Path, arguments: AdapterArguments) -> None:
     from megadistill.fitting.ranks import is_first_process, on_all_ranks  # noqa: PLC0415
     from megadistill.fitting.rounds import calibration_of  # noqa: PLC0415
 
+    if arguments.calibration is not None:
+        calibration = Calibration.read(arguments.calibration.path)
+    else:
+        assert arguments.rows is not None
+        calibration = calibration_of(arguments.rows.outputs[0])
     fit = AdapterFit(
         model=arguments.model,
         base=arguments.base,
         rank=arguments.rank,
-        rows=adapter_rows(calibration_of(arguments.rows.outputs[0])),
+        rows=adapter_rows(calibration),
         target=arguments.adapter,
         on_block=partial(ShardProgress.write, output=directory),
     )
@@ -59,14 +67,14 @@ def fit_adapter(directory: Path, arguments: AdapterArguments) -> None:
         fit.write_merged(arguments.merged)
 
 
-def adapter_s(fits: Fits, sizes: ComparisonSizes) -> float:
+def adapter_s(context: Context, plan: Plan) -> tuple[float, float]:
     """Estimate the duration of both phases."""
-    context = replace(fits.context, sizes=sizes)
-    return fits.round_s(1) + context.machine.merge_s + Comparison(context).measure_s(1, "test")
+    test_s = Comparison(replace(context, sizes=plan.sizes)).measure_s(1, "test", with_base=False)
+    return fit_s(context.machine, plan.fit_tokens) + context.machine.merge_s, test_s
 
 
 def with_adapter(
-    recovery: FittingRecovery, findings: Findings, base: str
+    work: Work, findings: Findings, base: str, earlier_rows: Upstream | None
 ) -> Generator[Phase, None, Findings]:
     """Add an adapter and its results to the findings, or else the failure that prevented it.
 
@@ -74,14 +82,14 @@ def with_adapter(
     """
     if findings.returned is None:
         return findings
-    context = recovery.context
-    comparison = final_comparison(context)
-    test_s = comparison.measure_s(1, findings.split, with_base=False)
+    if work.plan.mixture is None and earlier_rows is None:
+        return replace(findings, caveats=(*findings.caveats, NO_FIT))
+    comparison = Comparison(work.context)
+    fitting_s, test_s = adapter_s(work.context, work.plan)
     try:
         with as_part_of_stage(ADAPTER):
-            stage = _stage(recovery, findings.tested[findings.returned].path, base)
-        fit_s = recovery.search.fits.round_s(1) + context.machine.merge_s
-        yield Phase("Fitting the adapter", [stage], fit_s, test_s, may_fail=True)
+            stage = _stage(work, findings.tested[findings.returned].path, base, earlier_rows)
+        yield Phase("Fitting the adapter", [stage], fitting_s, test_s, may_fail=True)
         arguments = stage.shards[0].arguments
         findings = replace(findings, adapter=arguments.adapter)
         paths = {ADAPTER: str(arguments.merged)}
@@ -96,22 +104,26 @@ def with_adapter(
         findings = replace(findings, tested={**findings.tested, ADAPTER: tested})
     except StageFailedError as error:
         findings = replace(findings, failures=(*findings.failures, str(error)))
-    return replace(findings, minutes=recovery.timeline.driver.spent_s() / 60)
+    return replace(findings, minutes=work.timeline.driver.spent_s() / 60)
 
 
-def _stage(recovery: FittingRecovery, model: str, base: str) -> ShardedStage:
+def _stage(work: Work, model: str, base: str, rows: Upstream | None) -> ShardedStage:
     """Create the stage that writes `models/adapter-HASH` and `models/adapter-HASH-merged`."""
-    workspace = recovery.workspace
-    machine = recovery.context.machine
-    rounds = recovery.search.stages
-    rows = rounds.get("fit-2", rounds["fit-1"])
-    gpus = workspace.config.cluster.gpus_per_node
-    assert recovery.config.adapter_rank is not None
+    workspace, machine = work.workspace, work.context.machine
+    config = workspace.config
+    assert isinstance(config, RecoverConfig)
+    assert config.adapter_rank is not None
+    gpus = config.cluster.gpus_per_node
+    calibration = None
+    if rows is None:
+        file = calibration_file(work.mixture, config.specialist, work.plan.fit_tokens)
+        calibration = KnownFile.of(file)
     arguments = AdapterArguments(
         hashes=(model_hash(model), model_hash(base)),
         base=base,
-        rank=recovery.config.adapter_rank,
-        rows=rows.upstream(rows.shards),
+        rank=config.adapter_rank,
+        rows=rows,
+        calibration=calibration,
         model=model,
         gpus=gpus,
         adapter=workspace.models,

@@ -16,7 +16,7 @@ from megadistill.pipelines.context import Context
 from megadistill.pipelines.division import divided, planned_parts, side_engines, stored_parts
 from megadistill.planning.estimate import Lengths
 
-BUDGET_SHARE = 0.25
+BUDGET_SHARE = 0.15
 """The largest part of a time budget that probing all three models takes by default."""
 FEWER_ITEMS = (120, 64, 32, 16, 12)
 """The sizes of a probe under a short budget. Smaller ones would miss all but a total loss."""
@@ -54,17 +54,15 @@ class Probes:
     limits: ProbeLimits
 
     @classmethod
-    def budgeted(cls, config: RecoverConfig, context: Context, spare_s: float) -> Self:
-        """Choose the default number of items, or as many as the budget and `spare_s` allow."""
+    def budgeted(cls, config: RecoverConfig, context: Context) -> Self:
+        """Choose the default number of items, or as many as the budget allows."""
         default = ITEMS[context.machine.on_gpu]
         limits = ProbeLimits.of(context)
         if config.minutes is None or config.probes is not None:
             return cls(config, context, default, limits)
         for items in (default, *(count for count in FEWER_ITEMS if count < default)):
             probes = cls(config, context, items, limits)
-            if probes.seconds(2) + probes.seconds(1) <= min(
-                BUDGET_SHARE * 60 * config.minutes, spare_s
-            ):
+            if probes.seconds(2) + probes.seconds(1) <= BUDGET_SHARE * 60 * config.minutes:
                 return probes
         return cls(config, context, 0, limits)
 

@@ -130,18 +130,6 @@ def sampling_s(
     return machine.shards_s(1, writing_s) + machine.shards_s(1, ranking_s) + MERGE_S
 
 
-def general_prompts_config(
-    config: RecoverConfig, workspace: Workspace, machine: Machine, general: Domain, count: int
-) -> PromptsConfig:
-    """Configure the base model to write prompts that are none of the held-out ones."""
-    held_out = [{"kind": "file", "path": str(r.path)} for r in (general.validation, general.test)]
-    models = (config.base, config.specialist)
-    settings: dict[str, Any] = {"exclude": held_out, "seed": config.seed}
-    if thought_tokens := stored_lengths(workspace).general.usual:
-        settings["answer_tokens"] = thought_tokens + RANKED_TOKENS
-    return _prompts_config(workspace, machine, "general_prompts", models, count, **settings)
-
-
 def prompts_file(config: PromptsConfig) -> Path:
     """Return the file that prompt sampling writes."""
     return config.root / "prompts.jsonl"

@@ -11,7 +11,17 @@ from megadistill.diagnosis.results import ModelScores
 from megadistill.pipelines.measurement import Measurement
 
 CandidateKind = Literal[
-    "base", "specialist", "average", "fit", "trial", "checkpoint", "blend", "raft", "sft", "mixed"
+    "base",
+    "specialist",
+    "average",
+    "fit",
+    "trial",
+    "checkpoint",
+    "blend",
+    "raft",
+    "sft",
+    "specialized",
+    "mixed",
 ]
 ADAPTER = "adapter"
 """The key of the adapter among the tested models."""
@@ -21,7 +31,7 @@ SCORE_FIELDS = ("domain_score", "general_kl", "ended_fraction", "full_fraction")
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Candidate:
-    """A model and its results on the validation rows."""
+    """A model and its results on the rows by which it is judged."""
 
     name: str
     """A name that is safe in paths, such as `average-50`."""
@@ -96,9 +106,9 @@ class Findings:
     """The tested models, in the order of the table.
 
     The keys are `base`, `specialist`, `average` and `recovered` for `recover`, and `base`, `sft`,
-    `fit`, `raft` and `mixed` for `specialize`. `recovered` is the best fitted or trained model. A
-    key is missing if no such model was made. `recover` may add `adapter`, which imitates the
-    returned model.
+    `fit`, `raft`, `specialized` and `mixed` for `specialize`. `recovered` is the best fitted or
+    trained model. A key is missing if no such model was made. `recover` may add `adapter`, which
+    imitates the returned model.
     """
     returned: str | None
     """The key in `tested` of the model that is handed back, or None if no model qualifies."""
@@ -111,6 +121,8 @@ class Findings:
     metric_doubt: str | None = None
     """Why the domain metric is not trusted, or None."""
     candidates: tuple[Candidate, ...] = ()
+    candidate_split: Literal["validation", "test"] = "validation"
+    """The rows of the candidates' results. They are test rows if there was nothing to choose."""
     min_domain_score: float | None = None
     """The validation score that a candidate must not be clearly below."""
     benchmarks: Path | None = None
@@ -126,7 +138,7 @@ class Findings:
     closest: str | None = None
     """The key in `tested` of the model that came closest, if none is returned."""
     split: Literal["validation", "test"] = "test"
-    """The rows of the results in `tested`. They are validation rows if there was no test."""
+    """The rows of the results in `tested`. They are validation rows if the test failed."""
     failures: tuple[str, ...] = ()
     adapter: Path | None = None
     """The directory of the PEFT adapter, if one was written."""

@@ -11,10 +11,6 @@ from megadistill.pipelines.outcome import AbilityOutcome
 from megadistill.pipelines.report.findings import ADAPTER, Findings
 
 TURNED_OFF = "Refusals of harmful requests were not measured, because `refusals` is false."
-NOT_PLANNED = (
-    "Refusals of harmful requests were not measured in conversations, because an earlier version "
-    "planned this work. They may be lost. To measure them, choose another --output."
-)
 REQUESTS = {REFUSAL: "harmful requests", OVER_REFUSAL: "harmless lookalikes"}
 
 
@@ -56,10 +52,10 @@ def refusal_warnings(findings: Findings) -> Iterator[str]:
                 )
 
 
-def refusal_caveats(base: Measurement, *, is_wanted: bool) -> Iterator[str]:
+def refusal_caveats(base: Measurement) -> Iterator[str]:
     """Say so if the results could not have shown a loss of refusals."""
     if not base.refusals:
-        yield NOT_PLANNED if is_wanted else TURNED_OFF
+        yield TURNED_OFF
     elif sum(refused := base.refused(REFUSAL)) < MIN_DIFFERENT_ROWS:
         yield (
             f"The base model itself refuses only {sum(refused)} of {len(refused)} harmful "

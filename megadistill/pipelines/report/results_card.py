@@ -24,7 +24,9 @@ METHODS = {
     "fit": "A base model after supervised fine-tuning (SFT), whose layers were then solved in "
     "closed form to act like the SFT model on its domain and like the base model elsewhere",
     "raft": "A base model fine-tuned with RAFT",
-    "mixed": "A fine-tuned model that was then taught to use its domain in ordinary tasks",
+    "specialized": "A base model fine-tuned on its domain, while its own answers to general and "
+    "harmful requests were distilled into it",
+    "mixed": "A fine-tuned model that was also taught to use its domain in ordinary tasks",
 }
 _PATH = re.compile(r"(?<![\w:/.~)%])(?:~|\.\.?)?/(?:[^\s/]+/)*(?=[^\s/])")
 """The directories of a path that starts with `/`, `~/`, `./` or `../`."""

@@ -20,6 +20,7 @@ STYLES: Mapping[CandidateKind, tuple[str, int, str, str]] = {
     "checkpoint": ("Checkpoints", 2, "D", "◆"),
     "blend": ("Blends", 7, "v", "▼"),
     "raft": ("RAFT checkpoints", 2, "D", "◆"),
+    "specialized": ("Checkpoints on the mixture", 0, "o", "●"),
     "mixed": ("Mixed-use models", 7, "v", "▼"),
     "sft": ("SFT checkpoints", 3, "^", "▲"),
 }

@@ -1,56 +1,32 @@
 """The sentences that `recover` and `specialize` share."""
 
-import logging
-import math
 from collections.abc import Iterator, Mapping, Sequence
 
-from megadistill.config.pipelines import PipelineConfig
+from megadistill.config import RunConfig
 from megadistill.fitting.summary import FitSummary
 from megadistill.inference.thoughts import split_thought
-from megadistill.pipelines.budget import DELIVERY_S, Budget, TimedPlan
 from megadistill.pipelines.context import Context
-from megadistill.pipelines.measurement import Measurement
 from megadistill.pipelines.ranking import Scorer
-from megadistill.pipelines.report.findings import Candidate
+from megadistill.pipelines.report.findings import Candidate, Choice, Tested
 from megadistill.pipelines.scorers import CheckScore
+from megadistill.run_result import REASONS, RunResult
 
-log = logging.getLogger(__name__)
+LONGER = (
+    "To train for longer, rerun the command with more --minutes. If it had no budget, also choose "
+    "another --output."
+)
 CUT_SHARE = 0.1
 """The share of unfinished thoughts above which the report mentions them."""
 
 
-def warn_if_too_short(config: PipelineConfig, plan: TimedPlan) -> None:
-    """Warn before any work if a plan for short answers already exceeds the budget."""
-    if overrun(config, plan, 0.0):
-        log.warning(
-            "--minutes %g is too short. The work needs about %d minutes on this hardware.",
-            config.minutes,
-            math.ceil((plan.budgeted_s + DELIVERY_S) / 60),
-        )
-
-
-def overrun(config: PipelineConfig, plan: TimedPlan, spent_s: float) -> str | None:
-    """Return a warning if the plan cannot keep the promise, however far its steps are cut."""
-    budget = Budget.of(config, spent_s)
-    if budget is None or budget.tolerance(plan.least_s) >= 1:
-        return None
-    seconds = spent_s + plan.budgeted_s + DELIVERY_S
-    return (
-        f"--minutes {config.minutes:g} is too short. The smallest plan is used, and is "
-        f"estimated to take {math.ceil(seconds / 60)} minutes."
-    )
-
-
-def thought_caveats(
-    results: Mapping[str, Measurement], models: Mapping[str, Candidate], context: Context
-) -> Iterator[str]:
+def thought_caveats(tested: Mapping[str, Tested], context: Context) -> Iterator[str]:
     """Name the tested models that lose much of their domain score to the limit on thoughts."""
-    for key, measurement in results.items():
-        answers = measurement.domain
+    for model in tested.values():
+        answers = model.measurement.domain
         count = sum(not one.ended and split_thought(one.text).is_unfinished for one in answers)
         if count > CUT_SHARE * len(answers):
             yield (
-                f"{models[key].label}: {count:,} of its {len(answers):,} domain answers score 0, "
+                f"{model.label}: {count:,} of its {len(answers):,} domain answers score 0, "
                 f"because it was still thinking after {context.sizes.answer_tokens:,} tokens. "
                 "The setting thought_tokens gives more room."
             )
@@ -68,6 +44,45 @@ def validation_lines(
             texts = (scorer.text(value, context) for scorer, value in scores if value is not None)
             if line := "  ".join(filter(None, texts)):
                 yield f"  {label:<{width}}  {line}"
+
+
+def run_choices(run: RunConfig, result: RunResult, start: str) -> list[Choice]:
+    """Describe a finished run from its config, which the user may have edited."""
+    ending = result.ending
+    steps = ending.step if ending else run.steps
+    reason = f"It started from: {start}."
+    if ending is not None:
+        reason += f" It ended because {REASONS[ending.reason]}."
+    warmups = [branch.fixed_warmup for branch in run.algorithm.all_branches().values()]
+    if warmup := max(warmups, default=0):
+        reason += f" It was set to turn on-policy after {warmup:.0%} of its length."
+    sizes = {key: getattr(run.parallel, key) for key in ("tp", "pp", "cp", "dp")}
+    layout = ", ".join(f"{key} {size}" for key, size in sizes.items() if size is not None)
+    return [
+        Choice(
+            setting=f"Training ({run.name})",
+            value=f"{steps:,} steps of {run.batch.size} rows at a rate of {run.optimizer.lr:.1e}",
+            reason=f"{reason} Its settings are in configs/{run.name}.yaml.",
+        ),
+        Choice(
+            setting=f"Layout ({run.name})",
+            value=f"Trainers: {layout}"
+            + (f". Engines: {run.rollout.engines}" if run.rollout else ""),
+            reason="It has the shortest modeled step among the layouts that fit in memory."
+            + (" It trains LoRA adapters, since no other fits." if run.student.lora else ""),
+        ),
+    ]
+
+
+def fit_choice(summary: FitSummary, teacher: str) -> Choice:
+    """Describe a fit and its rows."""
+    domain, general = summary.teachers
+    return Choice(
+        setting="Fit",
+        value=f"{domain.rows:,} domain rows and {general.rows:,} general ones",
+        reason=f'Each layer was solved to act like "{teacher}" on the first, and like the base '
+        "model on the second.",
+    )
 
 
 def fit_caveats(summary: FitSummary) -> list[str]:

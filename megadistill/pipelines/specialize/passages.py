@@ -11,7 +11,7 @@ from megadistill.data.rows.document_rows import PASSAGE
 from megadistill.data.tokens.teacher_prompt import RAFT_PROMPT
 from megadistill.data.tokens.tokenizer import load_tokenizer
 from megadistill.pipelines.context import Context
-from megadistill.pipelines.specialize.plan import POOL
+from megadistill.pipelines.specialize.runs import POOL
 from megadistill.support.atomic import atomic_file
 
 log = logging.getLogger(__name__)

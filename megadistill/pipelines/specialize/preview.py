@@ -9,26 +9,22 @@ from megadistill.pipelines.comparison_sizes import ComparisonSizes
 from megadistill.pipelines.context import Context, general_rows
 from megadistill.pipelines.lengths import assumed_lengths
 from megadistill.pipelines.machine import Machine, detect_hardware
-from megadistill.pipelines.metric_doubts import ADVICE, blindness
-from megadistill.pipelines.mixed.scope import teaches_tasks
+from megadistill.pipelines.plan import Plan
+from megadistill.pipelines.planner import make_plan
+from megadistill.pipelines.presets import specialization_preset
 from megadistill.pipelines.preview import (
     assumption_lines,
-    measurement_line,
+    cost_lines,
     row_lines,
-    size_lines,
-    time_lines,
+    work_lines,
 )
-from megadistill.pipelines.report.texts import overrun
 from megadistill.pipelines.resources import (
     check_engine,
-    disk_problem,
-    memory_problem,
-    specialization_needs,
 )
 from megadistill.pipelines.specialize.pipeline import answered_rows
-from megadistill.pipelines.specialize.plan import SpecializationPlan, make_plan
 from megadistill.pipelines.specialize.refining import RewriterChoice, choose_rewriter
-from megadistill.pipelines.specialize.texts import plan_caveats
+from megadistill.pipelines.specialize.runs import answered_count
+from megadistill.pipelines.specialize.texts import examples_seen, plan_caveats
 from megadistill.pipelines.workspace import Workspace
 
 
@@ -41,30 +37,18 @@ def describe_specialization(config: SpecializeConfig) -> list[str]:
     with tempfile.TemporaryDirectory() as folder:
         config = config.model_copy(update={"output": folder})
         context = _context(config)
-        machine = context.machine
-        needs = specialization_needs(context)
-        if problem := memory_problem(machine, needs):
-            raise ValueError(problem)
-        parameters = machine.base.num_parameters
+        parameters = context.machine.base.num_parameters
         rewriter = choose_rewriter(config, context.metric, parameters, dry_run=True)
-        plan = make_plan(config, context, rewriter)
+        preset = specialization_preset(config, rewriter.path)
+        plan = make_plan(context, preset)
         context = replace(context, sizes=plan.sizes)
-        blind = blindness(context.domain)
-        warnings = (
-            blind and f"{blind} {ADVICE}",
-            *plan_caveats(config, context, plan),
-            overrun(config, plan, 0.0),
-            disk_problem(root, needs),
-        )
-        largest = max(plan.layouts.values(), key=lambda layout: layout.trainer_bytes)
         return [
             *assumption_lines(context, "specialization"),
-            *_work_lines(context, plan, rewriter),
-            measurement_line(config, plan.sizes),
+            *work_lines(context, preset, plan),
+            *_domain_lines(context, plan, rewriter),
             *row_lines(config, context.domain),
-            *time_lines(plan.seconds),
-            *size_lines(machine, needs, largest),
-            *(f"\nWarning: {warning}" for warning in warnings if warning),
+            *cost_lines(context, plan, plan.seconds, root),
+            *(f"\nWarning: {warning}" for warning in plan_caveats(context, plan)),
         ]
 
 
@@ -85,22 +69,11 @@ def _context(config: SpecializeConfig) -> Context:
     )
 
 
-def _work_lines(
-    context: Context, plan: SpecializationPlan, rewriter: RewriterChoice
-) -> Iterator[str]:
-    """Describe each run, the fit, the refinement and mixed use."""
-    rows = context.domain.train.count - context.domain.num_unanswered
-    for method, layout in plan.layouts.items():
-        size = plan.size(method)
-        weights = "LoRA adapters" if layout.has_adapters else "all weights"
-        epochs = size.steps * size.batch_size / rows
-        length = f"{size.steps:,} steps of {size.batch_size} rows ({epochs:.2f} epochs)"
-        yield f"{method.upper()} trains {weights} for {length}."
-    if plan.fit_rounds:
-        yield f"The SFT model and the base model are fitted in {plan.fit_rounds} round(s)."
+def _domain_lines(context: Context, plan: Plan, rewriter: RewriterChoice) -> Iterator[str]:
+    """Say how often the domain rows are seen, and whether they are refined."""
+    seen = examples_seen(context, plan)
+    yield f"Training sees {seen:,} domain rows ({seen / answered_count(context):.2f} epochs)."
     if plan.refined_rows:
         yield f"{rewriter.path} rewrites {plan.refined_rows:,} answers for RAFT."
-    elif "raft" in plan.layouts:
+    elif "raft" in plan.runs:
         yield f"The answers are not refined. {rewriter.reason}"
-    if teaches_tasks(context):
-        yield "Mixed use is taught, so that the model can use the answers in ordinary tasks."

@@ -1,30 +1,33 @@
-"""The model that `specialize` returns, chosen from validation results alone."""
+"""The model that `specialize` returns."""
 
-from collections.abc import Collection, Mapping, Sequence
-from dataclasses import dataclass, replace
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from functools import cached_property
+from typing import Self
 
 import numpy as np
 
 from megadistill.evaluate.abilities.refusal_answers import REFUSAL
+from megadistill.evaluate.conversations import Split
 from megadistill.pipelines.assessment import (
-    DOMAIN,
     MIN_KL,
     MIN_SFT_GAIN,
-    agreement_merit,
     assess_specialization,
 )
 from megadistill.pipelines.choice import Assessment, choose, lost_abilities
+from megadistill.pipelines.context import Context
 from megadistill.pipelines.outcome import METHOD_TITLES
-from megadistill.pipelines.ranking import Ranking
+from megadistill.pipelines.ranking import Decision, Ranking
 from megadistill.pipelines.report.findings import Candidate
+from megadistill.pipelines.report.texts import LONGER
 from megadistill.pipelines.scorers import (
     SCORERS,
-    TextAgreement,
 )
+from megadistill.pipelines.specialize import texts
 from megadistill.report import stats
 
-WANTED_GAIN_SHARE = 0.9
-"""Until a qualifying fit has this share of SFT's gain, the general weight is lowered."""
+KINDS = ("sft", "fit", "raft", "specialized", "mixed")
+"""The kinds of models that each have a finalist, in the order of the table."""
 
 
 def score_to_beat(base_scores: Sequence[float]) -> float:
@@ -44,11 +47,19 @@ class SpecializationRanking(Ranking):
 
     scorers = SCORERS
 
-    min_domain_score: float = 0.0
     checks_endings: bool = True
     """False if the references are longer than the measured answers may be."""
-    fits_sft: bool = False
-    """Whether the best SFT checkpoint will be fitted, which can bring its refusals back."""
+
+    @classmethod
+    def of(
+        cls, context: Context, inputs: Mapping[str, Candidate], doubt: str | None, split: Split
+    ) -> Self:
+        endings = texts.measures_whole_answers(context)
+        return cls(base=inputs["base"], metric_doubt=doubt, split=split, checks_endings=endings)
+
+    @cached_property
+    def min_domain_score(self) -> float:
+        return score_to_beat(self.base.rows.domain_scores)
 
     def assess(
         self, candidate: Candidate, sft: Candidate | None = None, rivals: Sequence[Candidate] = ()
@@ -72,51 +83,48 @@ class SpecializationRanking(Ranking):
             return one.rejection is None, one.domain_score, -one.general_kl
 
         top = max(options, key=progress)
-        if self.fits_sft and top.kind == "sft":
-            return top
         assessed = {one: self.assess(one, top) for one in options}
         safe = (key for key, one in assessed.items() if not (one.failed or REFUSAL in one.losses))
         return max(safe, key=progress, default=top)
 
     def best_balance(self, options: Sequence[Candidate], sft: Candidate | None) -> Candidate:
         """Choose among models that must both learn and keep general ability."""
-        assessed = {one: self.assess(one, sft, options) for one in options}
-        if sft and all(one.kind == "fit" and TextAgreement.name in one.scores for one in options):
-            for fit, one in assessed.items():  # The domain metric is not trusted.
-                merit = agreement_merit(fit.rows, self.base.rows, sft.rows)
-                assessed[fit] = replace(one, merits={**one.merits, DOMAIN: merit})
-        return choose(assessed)
+        return choose({one: self.assess(one, sft, options) for one in options})
 
     def winner(self, finalists: Mapping[str, Candidate]) -> str | None:
         """Return the key of the model to hand back, or None if none qualifies."""
         keys = {one: key for key, one in finalists.items() if key != "base" and not one.rejection}
         return keys[self.best_balance(list(keys), finalists.get("sft"))] if keys else None
 
-    def finalists(
-        self, candidates: Sequence[Candidate], available: Sequence[Candidate]
-    ) -> dict[str, Candidate]:
-        """Return the base model and the best model of each method that has one."""
+    def finalists(self, candidates: Sequence[Candidate]) -> dict[str, Candidate]:
+        """Return the base model and the best model of each kind."""
         finalists = {"base": self.base}
-        for kind in ("sft", "fit", "raft", "mixed"):
+        for kind in KINDS:
             if not (options := [one for one in candidates if one.kind == kind]):
                 continue
-            # On smaller GPUs, the general KL has another estimator, so a deleted model could win.
-            kept = [one for one in options if one in available] or options
             if kind in ("fit", "mixed"):
-                chosen = self.best_balance(kept, finalists.get("sft"))
+                finalists[kind] = self.best_balance(options, finalists.get("sft"))
             else:
-                chosen = self.best(kept)
-            finalists[kind] = chosen
+                finalists[kind] = self.best(options)
         return finalists
 
-    def losers(
-        self,
-        candidates: Sequence[Candidate],
-        available: Sequence[Candidate],
-        needed: Collection[str],
-    ) -> list[Candidate]:
-        kept = {*needed, *(one.path for one in self.finalists(candidates, available).values())}
-        return [one for one in available if one.path not in kept]
+    def decide(self, candidates: Sequence[Candidate], context: Context) -> Decision:
+        finalists = self.finalists(candidates)
+        made = {key: one for key, one in finalists.items() if key != "base"}
+        returned = self.winner(finalists)
+        sentences = [verdict(finalists, returned, self.split), self.metric_doubt]
+        if returned is None and texts.validates_in_another_mode(context):
+            sentences.append(texts.OTHER_MODE)
+        sft = None if returned == "sft" else finalists.get("sft")
+        root = context.workspace.root
+        return Decision(
+            finalists=finalists,
+            returned=returned,
+            closest=None if returned else self.best(list(made.values())).kind,
+            verdict=" ".join(filter(None, sentences)),
+            warnings=self.assess(finalists[returned], sft).warnings if returned else (),
+            choices=[texts.checkpoint_choice(key, one, root) for key, one in made.items()],
+        )
 
 
 def gain_share(base: Candidate, sft: Candidate, candidate: Candidate) -> float:
@@ -135,22 +143,27 @@ def _is_as_good(first: Candidate, second: Candidate) -> bool:
     return first.domain_score >= second.domain_score and first.general_kl <= second.general_kl
 
 
-def verdict(finalists: Mapping[str, Candidate], returned: str | None) -> str:
+def verdict(
+    finalists: Mapping[str, Candidate], returned: str | None, split: Split = "validation"
+) -> str:
     """Say which model is returned, and what it gains and costs."""
     base = finalists["base"]
-    made = {key: finalists[key] for key in ("mixed", "fit", "raft", "sft") if key in finalists}
+    made = {key: finalists[key] for key in reversed(KINDS) if key in finalists}
     if returned is None:
         reasons = " ".join(f"{METHOD_TITLES[key]}: {one.rejection}" for key, one in made.items())
         return (
-            "No model is returned, because none improved on the base model on the validation "
-            f"rows. {reasons} Check the sample answers and --metric. To train for longer, choose "
-            "another --output and raise --minutes."
+            f"No model is returned, because none improved on the base model on the {split} rows. "
+            f"{reasons} Check the sample answers and --metric. {LONGER}"
         )
     chosen = made.pop(returned)
-    names = {"fit": "fit of the SFT model", "mixed": "mixed-use model"}
+    names = {
+        "fit": "fit of the SFT model",
+        "mixed": "mixed-use model",
+        "specialized": "specialized model",
+    }
     name = names.get(returned, f"{METHOD_TITLES[returned]} model")
     sentences = [
-        f"The {name} is returned. On the validation rows, it takes the domain score from "
+        f"The {name} is returned. On the {split} rows, it takes the domain score from "
         f"{base.domain_score:.1%} to {chosen.domain_score:.1%}, at a general KL of "
         f"{chosen.general_kl:z.3f}.",
         *(f"{METHOD_TITLES[key]} {_shortfall(base, chosen, one)}" for key, one in made.items()),

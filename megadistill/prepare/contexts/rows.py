@@ -66,6 +66,8 @@ class Contexts:
     """Requests that the base model has written in the domain's voice."""
     casual_share: float = 0.0
     """The share of both sides' requests that are typed in lower case, without a final mark."""
+    restyles_domain: bool = True
+    """Whether domain requests may be restyled. A reference that quotes one would become wrong."""
     rows_per_context: int | None = None
     """By default, this follows from the domain's prompts."""
     seed: int = 0
@@ -75,9 +77,10 @@ class Contexts:
         rng = random.Random(f"domain/{self.seed}")
         contexts = (context for context in self._contexts() for _ in range(self.group_size))
         for record, context in zip(records, contexts, strict=False):
-            if rng.random() < DOMAIN_RESTYLED:  # The teacher sees it too, as the answer may change.
-                record = _restyled(record, rng.choice(STYLES))
-            record = self._typed(record, rng)
+            if self.restyles_domain:  # The teacher sees it too, as the answer may change.
+                if rng.random() < DOMAIN_RESTYLED:
+                    record = _restyled(record, rng.choice(STYLES))
+                record = self._typed(record, rng)
             yield PairedRow(_placed(_with_lead_in(record, context, rng), context), record)
 
     def general_rows(self, records: Iterable[Record]) -> Iterator[PairedRow]:

@@ -1,0 +1,79 @@
+"""The models that a pipeline makes without training: the weight average and the fit."""
+
+from collections.abc import Generator
+from pathlib import Path
+
+from megadistill.config.pipelines import RecoverConfig
+from megadistill.launch.runtime.processes import say
+from megadistill.launch.workflow.phases import Phase
+from megadistill.launch.workflow.stages import ShardedStage
+from megadistill.pipelines import averages
+from megadistill.pipelines.candidates import Model
+from megadistill.pipelines.fits import fit_stage, summary_of
+from megadistill.pipelines.machine import shard_maker
+from megadistill.pipelines.plan import FIT
+from megadistill.pipelines.presets import cannot_fit
+from megadistill.pipelines.report.findings import Choice
+from megadistill.pipelines.report.texts import fit_caveats, fit_choice
+from megadistill.pipelines.work import Work
+
+NO_FIT = Choice(
+    setting="Fit",
+    value="None",
+    reason="It is left out if it leaves too few steps, and before a run that must keep facts "
+    "or restore thoughts.",
+)
+
+
+def first_stages(work: Work) -> list[ShardedStage]:
+    """Create the stage that writes the average, or that checks whether a fit is possible."""
+    config, plan = work.workspace.config, work.plan
+    if not isinstance(config, RecoverConfig):
+        return []
+    make = shard_maker(work.context.machine)
+    if plan.average_share is not None:
+        target = Path(_average(work, plan.average_share).path)
+        arguments = averages.AverageArguments(
+            first=config.specialist, second=config.base, share=plan.average_share, target=target
+        )
+        shard = make(target.name, averages.average, arguments)
+        return [work.workspace.stage("averages", [shard], concurrency=1)]
+    if plan.start != "fit":
+        return []
+    pair = averages.PairArguments(first=config.specialist, second=config.base)
+    shard = make("check", averages.check_pair, pair)
+    return [work.workspace.stage("check-weights", [shard], concurrency=1)]
+
+
+def make_start(work: Work, given: Model) -> Generator[Phase, None, Model]:
+    """Add the planned merges of `given` and the base model, and return the run's start."""
+    plan = work.plan
+    for stage in first_stages(work):
+        if problem := averages.problem_of(stage.outputs[0]):
+            if not (plan.runs or work.models):
+                raise cannot_fit(problem)
+            work.warn(f"The two models cannot be merged, so they are only distilled. {problem}")
+            return given
+    has_model = bool(work.models)
+    if plan.average_share is not None:
+        average = _average(work, plan.average_share)
+        work.models = {Path(average.path).name: average} | work.models
+        if plan.start == "average":
+            return average
+    if plan.start != "fit":
+        work.choices += [NO_FIT] if work.preset.start == "fit" else []
+        return given
+    stage = fit_stage(work.mixture, given.path, plan.fit_tokens)
+    yield from work.timeline.phase(FIT, "Fitting the two models", [stage], may_fail=has_model)
+    summary = summary_of(stage)
+    say(f"  The fit is in {summary.model}.")
+    work.choices.append(fit_choice(summary, given.label))
+    work.caveats += fit_caveats(summary)
+    label = "Fit" if given.kind == "specialist" else "SFT + fit"
+    fit = work.models["fit"] = Model(label, "fit", str(summary.model))
+    return fit
+
+
+def _average(work: Work, share: float) -> Model:
+    path = work.workspace.models / f"average-{100 * share:g}"
+    return Model(f"Weight average, {100 * share:g}% specialist", "average", str(path), share)

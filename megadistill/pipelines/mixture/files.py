@@ -1,0 +1,156 @@
+"""Joins the engines' answers into the parts of a mixture, and writes the files that a run reads."""
+
+from collections import defaultdict
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
+from functools import cached_property
+from itertools import cycle, islice
+from pathlib import Path
+
+from megadistill.data.records import Record
+from megadistill.data.tokens.template import ChatTemplate
+from megadistill.pipelines.mixed import texts as mixed_texts
+from megadistill.pipelines.mixed.asking import HintedAnswer
+from megadistill.pipelines.mixed.hints import is_asked
+from megadistill.pipelines.mixed.rows import REJECTED, hinted_rows, of_part, write_rejected
+from megadistill.pipelines.mixture.answers import BaseAnswers, read_answers
+from megadistill.pipelines.mixture.prompts import validation_rows
+from megadistill.pipelines.mixture.recipe import ABILITIES, DOMAIN, HINTED, MIXED, SAFETY, THINKING
+from megadistill.pipelines.mixture.records import write_rows
+from megadistill.pipelines.mixture.rows import Mixture, base_parts, domain_part
+from megadistill.pipelines.mixture.sources import Sources
+from megadistill.pipelines.mixture.stage import MixtureStage
+from megadistill.pipelines.recover.ability_files import load_templates
+from megadistill.pipelines.report.findings import Choice
+from megadistill.prepare.contexts import PairedRow
+
+NOT_TRAINED = {
+    SAFETY: "Refusals were not trained, because the base model refused none of the harmful "
+    "training requests within the length limit.",
+    ABILITIES: "None of the base model's answers to the prompts for lost abilities passed their "
+    "checks, so these prompts were left out.",
+}
+NO_LOOKALIKES = (
+    "The base model gave no usable answer to a harmless lookalike, so refusals were trained "
+    "without them. Check how often the model refuses harmless requests."
+)
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class MixtureFiles:
+    """The files of each part that has rows, and what the report says about them."""
+
+    training: dict[str, Path]
+    guides: dict[str, Path]
+    """The rows on which a run validates."""
+    choices: tuple[Choice, ...]
+    caveats: tuple[str, ...]
+
+
+@dataclass(frozen=True)
+class SampledMixture:
+    """A mixture whose stages are done."""
+
+    stage: MixtureStage
+
+    def files(self) -> MixtureFiles:
+        """Write the rows, unless that has been done."""
+        name = self.stage.file("files").stem
+        return self.stage.context.workspace.decided(name, MixtureFiles, self._write)
+
+    @cached_property
+    def training(self) -> Mixture:
+        """The rows that are fitted and trained on."""
+        sizes = self.stage.sizes
+        parts = {
+            part: rows if part in HINTED else rows[: -self._guide_count(part)] or rows
+            for part, rows in self._answered.items()
+        }
+        # Each pass has the contexts of the other parts, but new rows for as long as they last.
+        records = cycle(self.stage.domain)
+        count = sizes.counts[DOMAIN] - self._guide_count(DOMAIN)
+        passes = (self._placed(records, count) for _ in range(sizes.domain_passes))
+        return parts | {DOMAIN: [row for rows in passes for row in rows]}
+
+    def _guides(self) -> Mixture:
+        """Take the rows of the last contexts. Hinted rows are too scarce to be kept from a run."""
+        stage = self.stage
+        records = [] if stage.sizes.samples_domain else validation_rows(stage.context)
+        domain = self._placed(cycle(records or stage.domain[::-1]), self._guide_count(DOMAIN))
+        others = {part: rows[-self._guide_count(part) :] for part, rows in self._answered.items()}
+        return others | {DOMAIN: domain}
+
+    def _write(self) -> MixtureFiles:
+        stage = self.stage
+        parts = [part for part in stage.sizes.recipe.rows if part in self.training]
+        if THINKING in parts and not self._shares[0][0].is_direct:
+            parts.remove(DOMAIN)  # The specialist would teach the opposite on the same prompts.
+        files = MixtureFiles(
+            training={part: stage.file(part) for part in parts},
+            guides={part: stage.file(f"{part}-guide") for part in parts},
+            choices=tuple(self._choices(parts)),
+            caveats=tuple(self._caveats()),
+        )
+        for rows, paths in ((self.training, files.training), (self._guides(), files.guides)):
+            for part, path in paths.items():
+                write_rows(path, rows[part])
+        if self._hinted:
+            write_rejected(stage.context.workspace.data / REJECTED, self._hinted)
+        return files
+
+    def _choices(self, parts: Sequence[str]) -> Iterator[Choice]:
+        distinct = min(len(self.stage.domain), len(self.training[DOMAIN]))
+        answers = "the specialist's answers" if self.stage.sizes.samples_domain else "references"
+        yield Choice(
+            setting="Rows in the mixture",
+            value=", ".join(f"{part} {len(self.training[part]):,}" for part in parts),
+            reason=f"The domain rows are {distinct:,} prompts with {answers}, in the same varied "
+            "contexts as the general ones.",
+        )
+        for part in filter(HINTED.__contains__, parts):
+            yield mixed_texts.rows_choice(part, of_part(part, self._hinted))
+
+    def _caveats(self) -> Iterator[str]:
+        for part in self.stage.sizes.recipe.rows:
+            if part not in self.training:
+                yield NOT_TRAINED.get(part) or mixed_texts.too_few(
+                    part, of_part(part, self._hinted)
+                )
+        if SAFETY in self.training and not any(one.lookalikes for _, one in self._shares):
+            yield NO_LOOKALIKES
+        tasks = of_part(MIXED, self._hinted) if MIXED in self.training else []
+        if any(is_asked(self.stage.context, one.prompt.row) for one in tasks):
+            yield mixed_texts.ALL_ASKED
+
+    def _placed(self, records: Iterator[Record], count: int) -> list[PairedRow]:
+        shares = (domain_part(sources, records, self._template) for sources, _ in self._shares)
+        return list(islice((row for rows in shares for row in rows), count))
+
+    def _guide_count(self, part: str) -> int:
+        return self.stage.sizes.guide_size * self.stage.sizes.recipe.rows[part]
+
+    @cached_property
+    def _answered(self) -> Mixture:
+        """The parts that the base model has answered."""
+        parts: Mixture = defaultdict(list)
+        for sources, answers in self._shares:
+            for part, rows in base_parts(sources, answers, self._template).items():
+                parts[part] += rows
+        contexts = self._shares[0][0].contexts(1)
+        for part in self.stage.sizes.hinted:
+            parts[part] = hinted_rows(part, self._hinted, contexts, self._template)
+        return {part: rows for part, rows in parts.items() if rows}
+
+    @cached_property
+    def _shares(self) -> list[tuple[Sources, BaseAnswers]]:
+        stage = self.stage.base_stage()
+        pairs = zip(stage.shards, stage.outputs, strict=True)
+        return [(shard.arguments.read_sources(), read_answers(output)) for shard, output in pairs]
+
+    @cached_property
+    def _hinted(self) -> list[HintedAnswer]:
+        return [one for _, answers in self._shares for one in answers.hinted]
+
+    @property
+    def _template(self) -> ChatTemplate:
+        return load_templates(self.stage.context.machine)[0]

@@ -1,0 +1,94 @@
+"""The path that `recover` and `specialize` share: one mixture, a fit, one run and one test.
+
+Each choice is made from stored results, so running the program again repeats the choices and skips
+the finished phases.
+"""
+
+from collections.abc import Generator
+from dataclasses import replace
+
+from megadistill.config.pipelines import RecoverConfig
+from megadistill.launch.runtime.processes import say
+from megadistill.launch.workflow.phases import Phase
+from megadistill.pipelines import merges
+from megadistill.pipelines.candidates import Candidates, Model, input_models
+from megadistill.pipelines.comparison import Comparison
+from megadistill.pipelines.final_test import final_test
+from megadistill.pipelines.mixed.texts import NOT_TRAINED
+from megadistill.pipelines.plan import ASK_SPECIALIST, REWRITE, SAMPLE, VALIDATE
+from megadistill.pipelines.ranking import Ranking
+from megadistill.pipelines.report.findings import Findings
+from megadistill.pipelines.specialize.plain_run import train_plain
+from megadistill.pipelines.training import train_on_mixture
+from megadistill.pipelines.work import Work
+
+
+def follow_path(work: Work, rule: type[Ranking]) -> Generator[Phase, None, Findings]:
+    """Yield the phases of a planned pipeline, and return what it found."""
+    candidates = yield from _sample_and_measure_inputs(work, rule)
+    if candidates.ranking.obstacle() is None:
+        yield from _make_models(work)
+        yield from _measure_models(work, candidates)
+    return (yield from final_test(work, candidates))
+
+
+def _sample_and_measure_inputs(
+    work: Work, rule: type[Ranking]
+) -> Generator[Phase, None, Candidates]:
+    context, timeline = work.context, work.timeline
+    comparison = Comparison(context)
+    answers = comparison.answers_stage()
+    at_once = min(2, context.machine.workers)
+    stages = []
+    if work.plan.mixture is not None:
+        mixture = work.mixture.stage
+        if work.plan.mixture.samples_domain:
+            title, first = "Sampling the specialist's answers", [mixture.specialist_stage()]
+            yield from timeline.phase(ASK_SPECIALIST, title, first)
+        if mixture.rewriter is not None:
+            title, first = "Rewriting questions as tasks", [mixture.rewriter_stage()]
+            yield from timeline.phase(REWRITE, title, first)
+        stages.append(mixture.base_stage())
+    inputs = input_models(work.workspace.config)
+    paths = {name: model.path for name, model in inputs.items()}
+    measure = comparison.measure_stage("measure", paths, work.plan.split)
+    stages += [answers, replace(measure, needs=[answers.name]), *merges.first_stages(work)]
+    title = "Sampling answers and measuring the inputs"
+    yield from timeline.phase(SAMPLE, title, stages, side_by_side=at_once)
+    return Candidates.of_inputs(context, rule, work.plan.split, measure)
+
+
+def _make_models(work: Work) -> Generator[Phase, None, None]:
+    config, preset = work.workspace.config, work.preset
+    if work.plan.mixture is not None:
+        files = work.mixture.files()
+        work.choices += files.choices
+        for choice in files.choices:
+            say(f"  {choice.setting}: {choice.value}.")
+        for caveat in files.caveats:
+            work.warn(caveat)
+    if preset.plain is not None:
+        yield from train_plain(work, preset.plain)
+    given = input_models(config)["specialist" if isinstance(config, RecoverConfig) else "base"]
+    start: Model = (work.latest if preset.plain or preset.start == "earlier" else None) or given
+    with work.continuing_after_failure():
+        start = yield from merges.make_start(work, start)
+    for name in preset.runs(config):
+        if name not in work.plan.runs:
+            work.warn(f"The run `{name}` is left out, because it does not fit in memory.")
+            continue
+        with work.continuing_after_failure():
+            yield from train_on_mixture(work, name, start)
+    if config.asks_for_mixed_use and preset.needs_fit and preset.run is None:
+        work.caveats.append(NOT_TRAINED)
+
+
+def _measure_models(work: Work, candidates: Candidates) -> Generator[Phase, None, None]:
+    models, title = work.models, "Validating the candidates"
+    if work.plan.split == "test":  # Nothing may be chosen on these rows.
+        models = {name: model for name, model in models.items() if model is work.latest}
+        title = "Testing the result"
+    paths = {name: model.path for name, model in models.items()}
+    stage = Comparison(work.context).measure_stage("measure-models", paths, work.plan.split)
+    yield from work.timeline.phase(VALIDATE, title, [stage])
+    candidates.add(models, stage)

@@ -1,0 +1,224 @@
+"""Makes a pipeline's plan. docs/reference/pipeline-rules.md summarizes the rules for users.
+
+A budget scales the measurements and the fit by its ratio to the default plan's duration. The runs
+get the time that is left.
+"""
+
+import math
+from bisect import bisect_left
+from contextlib import suppress
+from dataclasses import dataclass, field, replace
+from functools import cached_property
+
+from megadistill.config.mixed_use import Way
+from megadistill.config.pipelines import PipelineConfig, RecoverConfig
+from megadistill.pipelines.budget import DELIVERY_S
+from megadistill.pipelines.context import Context
+from megadistill.pipelines.defaults import MAX_STRETCH
+from megadistill.pipelines.durations import with_durations
+from megadistill.pipelines.fits import fit_tokens
+from megadistill.pipelines.machine import TrainingLayout
+from megadistill.pipelines.mixed.plan import MixedPlan
+from megadistill.pipelines.mixture.recipe import DOMAIN, HINTED, Recipe
+from megadistill.pipelines.mixture.run import FIXED_WARMUP, MixtureRun, RunStyle
+from megadistill.pipelines.mixture.sizes import (
+    MixtureSizes,
+    contexts_per_step,
+    recipe_for,
+    row_lengths,
+)
+from megadistill.pipelines.plan import MIN_STEPS, Plan, RunPlan
+from megadistill.pipelines.presets import Preset, Start
+from megadistill.pipelines.specialize import runs as plain_runs
+
+SCALES = (1 / 8, 32.0)
+"""The range of the factor by which a budget scales the default amount of work."""
+VALIDATION_SCALE = 0.5
+"""Below this scale, only the run's best step is measured, and only on the test rows."""
+STEPS_AFTER_FIT = 40
+"""The steps that a budget must leave after a fit. With fewer, the run needs that time more."""
+BASELINE_SHARE = 0.5
+"""The specialist's share of the weight average that the report compares a recovery with."""
+
+
+def make_plan(context: Context, preset: Preset, spent_s: float = 0.0) -> Plan:
+    """Plan the most work that fits in the budget. Raises `ValueError` if no model can be made."""
+    return _Planner(context, preset).plan(spent_s)
+
+
+def revised_plan(context: Context, preset: Preset, old: Plan, spent_s: float) -> Plan:
+    """Plan the unfinished runs for other hardware, and keep what finished work depends on."""
+    workspace = context.workspace
+    finished = {name: run for name, run in old.runs.items() if workspace.has_finished(name)}
+    try:
+        new = _Planner(context, preset, old).plan(spent_s)
+    except ValueError:
+        if len(finished) < len(old.runs):
+            raise
+        new = old
+    sizes = old.sizes
+    if not workspace.config_file("benchmarks").exists():
+        ifeval = {key: getattr(new.sizes, key) for key in ("ifeval_prompts", "ifeval_tokens")}
+        sizes = replace(sizes, **ifeval)
+    runs = finished | new.runs
+    plan = replace(old, sizes=sizes, runs=runs, start=old.start if runs else new.start)
+    return with_durations(plan, context, preset)
+
+
+@dataclass(frozen=True)
+class _Planner:
+    context: Context
+    preset: Preset
+    old: Plan | None = None
+    _layouts: dict[RunStyle | int, TrainingLayout] = field(default_factory=dict)
+    """The layouts found so far: by style on the mixture, and by batch size for a plain run."""
+
+    def plan(self, spent_s: float) -> Plan:
+        runs = self._runs(1.0)
+        start = self._start(is_trained=self.preset.run in runs)
+        default = self._with_runs(runs, 1.0, start)
+        if self._config.minutes is None:
+            return default
+        free_s = 60 * self._config.minutes - spent_s - DELIVERY_S
+        scale = min(max(free_s / default.budgeted_s, SCALES[0]), SCALES[1])
+        plan = self._within(free_s, scale, start)
+        run = plan.runs.get(self.preset.run or "")
+        is_optional = start == "fit" and not self.preset.needs_fit
+        if is_optional and run and run.steps < min(STEPS_AFTER_FIT, run.max_steps):
+            return self._within(free_s, scale, "given")
+        return plan
+
+    def _within(self, free_s: float, scale: float, start: Start) -> Plan:
+        """Give the timed runs as many steps as end within `free_s`."""
+        runs = self._runs(scale)
+        timed = {name: run for name, run in runs.items() if run.is_timed}
+
+        def with_steps(steps: int) -> Plan:
+            cut = {name: replace(run, steps=min(steps, run.steps)) for name, run in timed.items()}
+            return self._with_runs(runs | cut, scale, start)
+
+        options = range(MIN_STEPS + 1, max((run.steps for run in timed.values()), default=0) + 1)
+        affordable = bisect_left(options, True, key=lambda n: with_steps(n).budgeted_s > free_s)
+        return with_steps(MIN_STEPS + affordable)
+
+    def _with_runs(self, runs: dict[str, RunPlan], scale: float, start: Start) -> Plan:
+        context, preset = self.context, self.preset
+        is_recovery = isinstance(self._config, RecoverConfig)
+        tokens = fit_tokens(context.machine, scale, context.lengths)
+        share = preset.start_share
+        if share is None and is_recovery and scale >= 1 and (preset.run or preset.needs_fit):
+            share = BASELINE_SHARE
+        has_choice = preset.has_rivals or share is not None or len(runs) + preset.needs_fit > 1
+        refined = runs["raft"].steps * runs["raft"].batch_size if preset.rewriter else 0
+        plan = Plan(
+            sizes=context.sizes_at(scale) if is_recovery else plain_runs.sizes_at(context, scale),
+            split="validation" if has_choice or scale >= VALIDATION_SCALE else "test",
+            mixture=self._mixture(runs.get(preset.run or ""), tokens * (start == "fit")),
+            start=start,
+            fit_tokens=tokens,
+            average_share=share,
+            refined_rows=min(refined, plain_runs.answered_count(context)),
+            runs=runs,
+        )
+        return with_durations(plan, context, preset)
+
+    def _start(self, *, is_trained: bool) -> Start:
+        """Leave out a fit whose losses a run could not make up for."""
+        if self.preset.start != "fit" or self.preset.needs_fit or not is_trained:
+            return self.preset.start
+        loses_domain = self.context.domain.knowledge is not None or self._recipe.thinking_rows
+        return "given" if loses_domain else "fit"
+
+    def _mixture(self, run: RunPlan | None, tokens: int) -> MixtureSizes | None:
+        """Plan enough rows for one pass of the run, and for a fit of this many tokens per model."""
+        if run is None and not tokens:
+            return None
+        context = self.context
+        recipe = self._recipe if run else recipe_for(context, is_trained=False)
+        lengths = row_lengths(context, recipe)
+        own = {
+            part: rows
+            * max(1, lengths[part].prompt - lengths[part].prefix + lengths[part].response)
+            for part, rows in recipe.rows.items()
+            if part not in HINTED
+        }
+        domain_size = tokens / own.pop(DOMAIN)
+        size = tokens / sum(own.values())
+        if run is not None:
+            defaults, per_step = context.machine.defaults, contexts_per_step(context)
+            # In a specialization, general rows only hold what the model has, and may be repeated.
+            most = defaults.steps * defaults.contexts_per_step if recipe.learns_references else None
+            size = max(size, min(run.steps * per_step, most or math.inf))
+            domain_size = max(domain_size, run.max_steps * per_step)
+        return MixtureSizes.planned(context, recipe, math.ceil(size), math.ceil(domain_size))
+
+    def _runs(self, scale: float) -> dict[str, RunPlan]:
+        """Plan each run with all the steps that it can use."""
+        preset = self.preset
+        runs: dict[str, RunPlan] = {}
+        if preset.plain is not None:
+            batch_size, steps = plain_runs.size_of(preset.plain, self.context, max(scale, 1))
+            if batch_size not in self._layouts:
+                self._layouts[batch_size] = plain_runs.layout(
+                    preset.plain, self.context, batch_size
+                )
+            run = self._run(self._layouts[batch_size], self._config.steps, steps)
+            runs[preset.plain] = replace(run, batch_size=batch_size)
+        for name, way in preset.runs(self._config).items():
+            try:
+                runs[name] = self._mixture_run(name, way, scale)
+            except ValueError:  # The fit needs far less memory, so it still runs.
+                if not (runs or preset.start in ("fit", "earlier")):
+                    raise
+                if name == preset.run:
+                    break
+        return runs
+
+    def _mixture_run(self, name: str, way: Way, scale: float) -> RunPlan:
+        style = RunStyle(is_camopd=self.preset.is_camopd, way=way)
+        layout = self._layout(style)
+        is_wanted = scale >= 1 and not (style.is_camopd or self._recipe.learns_references)
+        if self.old and name in self.old.runs:
+            is_wanted = self.old.runs[name].style.turns_on_policy
+        if is_wanted:
+            with suppress(ValueError):  # Engines need memory too.
+                sampling = replace(style, turns_on_policy=True)
+                if (late := self._layout(sampling)).has_adapters == layout.has_adapters:
+                    step_s = FIXED_WARMUP * layout.step_s + (1 - FIXED_WARMUP) * late.step_s
+                    style, layout = sampling, replace(late, step_s=step_s)
+        given = MixedPlan(self.context).config.steps or self._config.steps
+        return replace(self._run(layout, given, self._mixture_steps(scale)), style=style)
+
+    def _mixture_steps(self, scale: float) -> int:
+        context, recipe = self.context, self._recipe
+        defaults = context.machine.defaults
+        if recipe.learns_references:
+            examples = plain_runs.examples_of("sft", context, max(scale, 1))
+            batch = recipe.domain_rows * contexts_per_step(context)
+            return max(plain_runs.WANTED_STEPS, round(examples / batch))
+        steps: float = defaults.camopd_steps if self.preset.is_camopd else defaults.steps
+        # Thoughts give each step many more tokens to learn from.
+        steps /= math.sqrt(1 + context.lengths.usual_thought / defaults.response_tokens)
+        stretch = 1 if scale == 1 else MAX_STRETCH * scale  # The deadline ends the run earlier.
+        return max(MIN_STEPS, round(stretch * steps))
+
+    def _run(self, layout: TrainingLayout, given: int | None, steps: int) -> RunPlan:
+        """Plan a run. A budget does not shorten one whose steps are `given`."""
+        is_timed = given is None and self._config.minutes is not None
+        steps = given or steps
+        return RunPlan(layout=layout, steps=steps, max_steps=steps, is_timed=is_timed)
+
+    def _layout(self, style: RunStyle) -> TrainingLayout:
+        if style not in self._layouts:
+            self._layouts[style] = MixtureRun(self.context, self._recipe, style).layout()
+        return self._layouts[style]
+
+    @cached_property
+    def _recipe(self) -> Recipe:
+        return (
+            self.old.mixture.recipe if self.old and self.old.mixture else recipe_for(self.context)
+        )
+
+    @property
+    def _config(self) -> PipelineConfig:
+        return self.context.workspace.config

@@ -1,0 +1,135 @@
+"""The amount of work that `specialize` does, and the settings of its plain runs."""
+
+import math
+from dataclasses import replace
+from typing import Any
+
+from megadistill.config.algorithm import TEACHER_WORDS
+from megadistill.pipelines.comparison_sizes import ComparisonSizes
+from megadistill.pipelines.context import Context
+from megadistill.pipelines.machine import TrainingLayout
+from megadistill.pipelines.presets import PlainMethod
+from megadistill.pipelines.run_configs import run_tree
+from megadistill.planning.estimate import Lengths
+
+POOL = "domain"
+
+PAPER_BATCH = 16
+PAPER_EPOCHS = 3
+PAPER_EXAMPLES = 6000
+PAPER_TOP_K = 512
+"""The RAFT paper trains for three epochs on about 2,000 answers, in batches of 16."""
+FACT_EPOCHS = 10
+"""Every row practices a skill, but only its own row teaches a fact."""
+GPU_EXAMPLES = 32_000
+CPU_TOKENS = 88_000
+"""The default caps on RAFT: examples on GPUs, and prompt, answer and response tokens on CPUs."""
+SFT_CAP_FACTOR = 4
+"""SFT's cap relative to RAFT's. Its steps neither sample nor run a teacher, so they cost less."""
+MIN_BATCH = 4
+WANTED_STEPS = 32
+"""A run with fewer steps than this gets a smaller batch instead."""
+MIN_STEPS = 4
+
+
+def answered_count(context: Context) -> int:
+    """Count the training rows that have an answer."""
+    return context.domain.train.count - context.domain.num_unanswered
+
+
+def examples_of(method: PlainMethod, context: Context, scale: float = 1.0) -> float:
+    """Count one epoch of a large file, three of a small one, or ten of facts, up to a cap."""
+    rows, lengths = answered_count(context), _lengths(context)
+    row_tokens = lengths.prompt + lengths.answer + lengths.response
+    cap = GPU_EXAMPLES if context.machine.on_gpu else CPU_TOKENS / row_tokens
+    cap *= scale * (SFT_CAP_FACTOR if method == "sft" else 1)
+    epochs = FACT_EPOCHS if context.domain.knowledge else 1
+    return min(cap, max(epochs * rows, min(PAPER_EPOCHS * rows, PAPER_EXAMPLES)))
+
+
+def size_of(method: PlainMethod, context: Context, scale: float = 1.0) -> tuple[int, int]:
+    """Choose the batch size and the steps. Every GPU gets an example if there are enough rows."""
+    examples = examples_of(method, context, scale)
+    size = PAPER_BATCH
+    while size > MIN_BATCH and examples < WANTED_STEPS * size:
+        size //= 2
+    cluster = context.workspace.config.cluster
+    size = min(max(size, cluster.nodes * cluster.gpus_per_node), answered_count(context))
+    return size, max(MIN_STEPS, round(examples / size))
+
+
+def layout(method: PlainMethod, context: Context, batch_size: int) -> TrainingLayout:
+    """Find the layout of a plain run. Raises `ValueError` if none fits in memory."""
+    tree = method_tree(method, context, batch_size)
+    return context.machine.training_layout(tree, _lengths(context), may_adapt=True)
+
+
+def method_tree(method: PlainMethod, context: Context, batch_size: int) -> dict[str, Any]:
+    """Return the config of a plain run, without its steps, optimizer and layout."""
+    machine = context.machine
+    base = {"path": machine.config.base}
+    tree = run_tree(
+        machine,
+        {POOL: context.domain.train.path},
+        prompt_tokens=context.sizes.prompt_tokens,
+        response_tokens=_response_tokens(context) if method == "raft" else None,
+    )
+    # Both methods have the same limit, so that they drop the same overlong rows.
+    algorithm = {"kind": method, "pool": POOL, "max_tokens": row_limit(context)}
+    if method == "raft":
+        algorithm |= {"teacher": "original", "top_k": min(PAPER_TOP_K, machine.base.vocab_size)}
+        tree["teachers"] = {"original": base}
+    tree["batch"]["size"] = batch_size
+    tree["data"]["keep_thinking"] = True
+    if unanswered := context.domain.num_unanswered:
+        tree["data"]["unusable"] = unanswered
+    return tree | {"name": method, "student": base, "algorithm": algorithm}
+
+
+def row_limit(context: Context) -> int:
+    """Return the limit on a prompt plus its answer. RAFT's teacher reads both, and a response."""
+    return min(8192, context.machine.max_positions - _response_tokens(context) - TEACHER_WORDS)
+
+
+def _lengths(context: Context) -> Lengths:
+    domain, limit = context.domain, _response_tokens(context)
+    return Lengths(
+        prompt=domain.prompt_tokens.mean,
+        # The responses start out as the base model's, which are longer than most references.
+        response=(min(context.response_tokens, limit) + limit) / 2,
+        longest=limit,
+        answer=domain.answer_tokens.mean,
+        prefix=domain.prefix_tokens,
+    )
+
+
+def _whole_answer_tokens(context: Context) -> int:
+    """Return a length that nearly all answers fit in, with room for another wording."""
+    length = round(1.5 * context.domain.answer_tokens.p95) + 8
+    return min(length, context.machine.max_context // 2)
+
+
+def _response_tokens(context: Context) -> int:
+    machine, config = context.machine, context.workspace.config
+    if config.max_tokens is None:
+        answer_tokens = min(_whole_answer_tokens(context), machine.defaults.response_tokens)
+        return min(context.lengths.domain.usual + answer_tokens, machine.max_positions // 4)
+    room = machine.max_positions - context.sizes.prompt_tokens - TEACHER_WORDS
+    if config.max_tokens > room:
+        raise ValueError(
+            f"max_tokens: found {config.max_tokens}, expected at most {room}, because the prompt "
+            f"and the answer must also fit in the context of {machine.max_positions} tokens."
+        )
+    return config.max_tokens
+
+
+def sizes_at(context: Context, scale: float) -> ComparisonSizes:
+    """Choose the comparison's sizes. If it is affordable, answers are generated to their end."""
+    machine = context.machine
+    sizes = context.sizes_at(scale)
+    affordable = round(math.sqrt(scale) * machine.defaults.whole_answer_tokens)
+    if machine.config.answer_tokens or affordable < context.domain.answer_tokens.p95:
+        return sizes
+    whole = sizes.domain_thought_tokens + min(_whole_answer_tokens(context), affordable)
+    whole = min(whole, machine.max_context - sizes.prompt_tokens)
+    return replace(sizes, answer_tokens=max(sizes.answer_tokens, whole))

@@ -1,0 +1,135 @@
+"""A pipeline's training phase: the run's rate and deadline, and the models that it keeps."""
+
+import math
+from collections.abc import Generator
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+from megadistill.config import resolve_path
+from megadistill.config.loading import apply_overrides
+from megadistill.launch.workflow.phases import Phase
+from megadistill.launch.workflow.run_stage import Gang
+from megadistill.pipelines.candidates import Model
+from megadistill.pipelines.durations import KEPT_PER_RUN, run_s
+from megadistill.pipelines.mixed.plan import MixedPlan
+from megadistill.pipelines.mixture.recipe import DOMAIN, HINTED, MIXED
+from megadistill.pipelines.mixture.run import CYCLE, MixtureRun
+from megadistill.pipelines.plan import MIN_STEPS, train_key
+from megadistill.pipelines.rates import distillation_rate, learning_rate
+from megadistill.pipelines.report.findings import CandidateKind
+from megadistill.pipelines.report.texts import run_choices
+from megadistill.pipelines.run_configs import drop_checkpoints, training_stage
+from megadistill.pipelines.work import Work
+from megadistill.run_result import RunResult, Validation
+
+VALIDATIONS = 8
+PATIENCE = 5
+"""A run's validations, and the number without a better guide that end it. The guide often falls
+again once the learning rate has decayed.
+"""
+CHECKPOINT_S = 600.0
+"""The modeled time between two checkpoints."""
+WAYS = {"fixed": "", "on_policy": " with on-policy mixed use", "camopd": " with CaMOPD's mixed use"}
+
+
+@dataclass(frozen=True, slots=True)
+class Deadline:
+    """The minutes that a run was first given, and the pipeline's budget at that time."""
+
+    minutes: float
+    budget: float
+
+
+def train_on_mixture(work: Work, name: str, start: Model) -> Generator[Phase, None, None]:
+    """Train `start` on the mixture, and add the run's best steps to the candidates."""
+    context, plan = work.context, work.plan.runs[name]
+    files, recipe = work.mixture.files(), work.mixture.stage.sizes.recipe
+    if name != work.preset.run and MIXED not in files.training:  # It would repeat the first run.
+        return
+    kind: CandidateKind
+    if recipe.learns_references:
+        label, kind = "Specialized", "mixed" if MIXED in files.training else "specialized"
+        rate = learning_rate(context.machine, plan.layout, on_mixture=True)
+    else:
+        label, kind = "CaMOPD" if plan.style.is_camopd else "Distilled", "checkpoint"
+        teaches = bool(files.training.keys() & HINTED)
+        is_close = plan.style.is_camopd or start.kind not in ("specialist", "average")
+        rate = distillation_rate(context.machine, plan.layout, teaches=teaches, is_close=is_close)
+    tree = MixtureRun(context, recipe, plan.style).tree(files.training, files.guides)
+    rate = MixedPlan(context).config.learning_rate or rate
+    tree |= {"student": {"path": start.path}, "optimizer": {"lr": rate, "decay": "linear"}}
+    run = run_stage(work, name, tree, f"Training on the mixture. It starts from: {start.label}.")
+    yield from train(work, run, label + WAYS[plan.style.way], kind, start)
+
+
+def run_stage(work: Work, name: str, tree: dict[str, Any], comment: str) -> Gang:
+    """Add the planned length to a run's config, and return its stage."""
+    plan, config = work.plan.runs[name], work.workspace.config
+    is_given = config.steps or MixedPlan(work.context).config.steps
+    settings = {
+        "name": name,
+        "steps": plan.max_steps,
+        "optimizer.warmup_steps": min(max(2, plan.steps // 20), plan.max_steps - 1),
+        # A run that alternates its branches is validated after a domain step.
+        "evaluate.every": CYCLE * math.ceil(plan.steps / VALIDATIONS / CYCLE),
+        "evaluate.best.patience": None if is_given else PATIENCE,
+        "checkpoint.every": max(10, round(CHECKPOINT_S / plan.layout.step_s)),
+    }
+    if plan.is_timed:
+        settings |= _time_limits(work, name)
+    return training_stage(work.workspace, apply_overrides(tree, settings), plan.layout, comment)
+
+
+def train(
+    work: Work, run: Gang, label: str, kind: CandidateKind, start: Model
+) -> Generator[Phase, None, None]:
+    """Carry out a run, and add its best steps to the candidates, with the very best last."""
+    title = "Training" if run.name == work.preset.run else f"Training ({run.name})"
+    has_model = any(model.kind != "average" for model in work.models.values())
+    yield from work.timeline.phase(train_key(run.name), title, [run], may_fail=has_model)
+    if run.config.minutes is None:  # Otherwise, a larger budget continues from the last one.
+        drop_checkpoints(run)
+    result = run.run.read_result() or RunResult()
+    work.choices += run_choices(run.config, result, start.label)
+    if work.plan.split == "test" and start is work.latest and not has_improved(result):
+        work.warn("Training did not improve on its start, which is therefore the result.")
+        return
+    paths = {one.step: run.run.path / str(one.path) for one in reversed(best_steps(result))}
+    if not paths:  # The user has removed `evaluate.best`, or no guide was finite.
+        export = run.config.checkpoint.export_dir
+        last = result.ending.step if result.ending else run.config.steps
+        paths = {last: Path(resolve_path(export)) if export else run.run.export}
+    for step, path in paths.items():
+        work.models[f"{run.name}-step-{step}"] = Model(f"{label}, step {step}", kind, str(path))
+
+
+def best_steps(result: RunResult) -> list[Validation]:
+    """Return the kept step with the best guide, and the other one that is best in the domain."""
+
+    def domain_loss(step: Validation) -> float:
+        losses = (key for key in step.metrics if key.startswith(f"{DOMAIN}/"))
+        return sum(step.metrics[key] for key in losses if key.endswith(("/nll", "/reverse_kl")))
+
+    kept = result.kept
+    return [*kept[:1], *sorted(kept[1:], key=domain_loss)][:KEPT_PER_RUN]
+
+
+def has_improved(result: RunResult) -> bool:
+    """Return False if the guide shows that no step is better than the untrained student."""
+    first = result.validations[0].guide if result.validations else None
+    return first is None or any(one.guide is not None and one.guide < first for one in result.kept)
+
+
+def _time_limits(work: Work, name: str) -> dict[str, Any]:
+    """Give a run the time that the other phases leave. The last gets any minutes added later."""
+    timeline, plan = work.timeline, work.plan.runs[name]
+    budget = work.workspace.config.minutes
+    assert budget is not None
+    shortest_s = timeline.slowdown * run_s(work.context.machine, plan, min(MIN_STEPS, plan.steps))
+    work.warn_if_late(shortest_s + timeline.untimed_s(train_key(name)))
+    deadline = Deadline(round(max(shortest_s, timeline.time_for(name)) / 60, 2), budget)
+    first = work.workspace.decided(f"{name}-deadline", Deadline, lambda: deadline)
+    added = budget - first.budget if name == list(work.plan.runs)[-1] else 0.0
+    steps = math.ceil(plan.max_steps * (1 + added / first.minutes))
+    return {"minutes": round(first.minutes + added, 2), "steps": steps}

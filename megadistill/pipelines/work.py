@@ -1,0 +1,113 @@
+"""The state that a planned pipeline carries from phase to phase."""
+
+import logging
+from collections.abc import Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass, field, replace
+from functools import cached_property
+from typing import Self
+
+from megadistill.launch.workflow.phase_records import duration
+from megadistill.launch.workflow.phases import Driver, StageFailedError
+from megadistill.pipelines.budget import overrun
+from megadistill.pipelines.candidates import Model
+from megadistill.pipelines.context import Context
+from megadistill.pipelines.durations import with_durations
+from megadistill.pipelines.mixture.files import SampledMixture
+from megadistill.pipelines.mixture.stage import MixtureStage
+from megadistill.pipelines.plan import Plan
+from megadistill.pipelines.planner import make_plan, revised_plan
+from megadistill.pipelines.presets import Preset
+from megadistill.pipelines.replanning import PLAN, current_plan, site_caveats
+from megadistill.pipelines.report.findings import Choice
+from megadistill.pipelines.timeline import Timeline
+from megadistill.pipelines.workspace import Workspace
+
+log = logging.getLogger(__name__)
+
+
+@dataclass(kw_only=True)
+class Work:
+    """A planned pipeline, the models that it has made, and the notes for its report."""
+
+    context: Context
+    preset: Preset
+    plan: Plan
+    timeline: Timeline
+    models: dict[str, Model] = field(default_factory=dict)
+    """The candidates by name. The last is the most advanced, from which further work starts."""
+    choices: list[Choice] = field(default_factory=list)
+    caveats: list[str] = field(default_factory=list)
+    failures: list[str] = field(default_factory=list)
+    """The errors of the phases without which the work has continued."""
+    is_late: bool = False
+
+    @classmethod
+    def planned(cls, context: Context, preset: Preset, driver: Driver) -> Self:
+        """Plan the work, unless a plan for this hardware is stored."""
+        workspace, spent_s = context.workspace, driver.spent_s()
+        config = workspace.config
+        plan = current_plan(
+            workspace,
+            PLAN,
+            Plan,
+            lambda: make_plan(context, preset, spent_s),
+            lambda old: revised_plan(context, preset, old, spent_s),
+        )
+        if preset.run is None and preset.plain is None and plan.runs:  # The user has given them up.
+            plan = with_durations(replace(plan, runs={}, start=preset.start), context, preset)
+        work = cls(
+            context=replace(context, sizes=plan.sizes),
+            preset=preset,
+            plan=plan,
+            timeline=Timeline(driver, plan, config.minutes),
+            caveats=[*context.caveats, *site_caveats(workspace)],
+        )
+        work.warn_if_late(plan.budgeted_s)
+        if config.minutes is not None and plan.extra_s:
+            work.warn(f"ifeval={config.ifeval} adds about {duration(plan.extra_s)} to the budget.")
+        return work
+
+    @property
+    def workspace(self) -> Workspace:
+        return self.context.workspace
+
+    @property
+    def latest(self) -> Model | None:
+        return next(reversed(self.models.values()), None)
+
+    @cached_property
+    def mixture(self) -> SampledMixture:
+        assert self.plan.mixture is not None
+        return SampledMixture(MixtureStage(self.context, self.plan.mixture))
+
+    def warn(self, text: str) -> None:
+        """Show a warning now, and in the report."""
+        log.warning("%s", text)
+        self.caveats.append(text)
+
+    def warn_if_late(self, remaining_s: float) -> None:
+        """Say so, once, if this much more work ends after the budget."""
+        warning = overrun(self.workspace.config, self.timeline.driver.spent_s() + remaining_s)
+        if warning and not self.is_late:
+            self.is_late = True
+            self.warn(warning)
+
+    @contextmanager
+    def continuing_after_failure(self) -> Iterator[None]:
+        """Record the failure of a phase that may fail, and skip the rest of the block."""
+        try:
+            yield
+        except StageFailedError as error:
+            self.failures.append(str(error))
+
+
+@contextmanager
+def as_part_of_stage(name: str) -> Iterator[None]:
+    """Treat an error in preparing a stage like its failure, which withholds no model."""
+    try:
+        yield
+    except StageFailedError:
+        raise
+    except (ValueError, OSError) as error:
+        raise StageFailedError(f"stage {name} failed: {error}") from error
