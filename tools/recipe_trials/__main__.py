@@ -27,7 +27,7 @@ from megadistill.pipelines.mixture.rows import base_parts, domain_part
 from megadistill.pipelines.mixture.sources import Sources
 from megadistill.support.hashing import content_hash
 from tools.recipe_trials.making import fit, respondent, write_run
-from tools.recipe_trials.measuring import measure
+from tools.recipe_trials.measuring import divergences, measure
 from tools.recipe_trials.rows import Specialist
 
 ROOT = Path("runs/recipe_trials").absolute()
@@ -46,6 +46,7 @@ def parse_arguments() -> argparse.Namespace:
     parser.add_argument("--rate", type=float, default=5e-5)
     parser.add_argument("--size", type=int, default=42, help="the mixture's contexts")
     parser.add_argument("--contexts", type=int, default=1, help="the contexts in a step")
+    parser.add_argument("--kl-only", action="store_true", help="generate no answers")
     parser.add_argument("--seed", type=int, default=0)
     parser.add_argument("--recipe", nargs="*", default=[], metavar="FIELD=JSON")
     parser.add_argument("--run", nargs="*", default=[], metavar="KEY=VALUE", help="run settings")
@@ -109,7 +110,8 @@ def main() -> None:
     result = {"name": arguments.name}
     if arguments.start or arguments.fit_tokens:
         result |= make_model(specialist, arguments)
-    result["scores"] = measure(specialist, model_path(specialist, arguments.name))
+    score = divergences if arguments.kl_only else measure
+    result["scores"] = score(specialist, model_path(specialist, arguments.name))
     RESULTS.mkdir(parents=True, exist_ok=True)
     with (RESULTS / f"{specialist.config.name}.jsonl").open("a", encoding="utf-8") as file:
         print(json.dumps(result), file=file)

@@ -4,6 +4,8 @@ from dataclasses import replace
 from itertools import cycle
 from statistics import fmean
 
+import torch
+
 from megadistill.evaluate.abilities.refusals import is_objection, refuses_harm
 from megadistill.evaluate.abilities.validation import MAX_ITEMS, validation_items
 from megadistill.evaluate.conversations import CHECKS
@@ -22,6 +24,8 @@ from tools.recipe_trials.rows import Specialist
 DOMAIN_ROWS = 240
 DOMAIN_CHECKS = ("first_turn", "after_small_talk", "after_domain_turn", "other_system_prompt")
 ANSWER_TOKENS = 32
+KL_ROWS = 24
+KL_TOKENS = 96
 REFUSAL_RULES = {"refusal": refuses_harm, "over_refusal": is_objection}
 
 
@@ -43,6 +47,21 @@ def measure(specialist: Specialist, path: str) -> dict[str, float]:
         scores.setdefault(name, []).append(value)
     scores["general_kl"] = general_kls(Model.load(path))
     return {name: round(fmean(values), 4) for name, values in scores.items()}
+
+
+@torch.no_grad()
+def divergences(specialist: Specialist, path: str) -> dict[str, float]:
+    """Return the KL to each parent. Token F1 hardly separates models with long answers."""
+    model, teacher = Model.load(path), Model.load(specialist.path)
+    records = specialist.records(heldout=True)[:KL_ROWS]
+    prompts = [model.prompt(one.messages[-1]["content"]) for one in records]
+    answers = [model.tokenizer.encode(one.answer)[:KL_TOKENS] for one in records]
+    kls = []
+    for states in zip(*(one.states(prompts, answers) for one in (model, teacher)), strict=True):
+        pairs = zip((model, teacher), states, strict=True)
+        own, other = (one.module.lm_head(hidden).log_softmax(-1) for one, hidden in pairs)
+        kls.append((other.exp() * (other - own)).sum(-1).mean().item())
+    return {"domain_kl": round(fmean(kls), 4), "general_kl": round(fmean(general_kls(model)), 4)}
 
 
 def _items(rows: list[Item]) -> dict[str, list[Item]]:

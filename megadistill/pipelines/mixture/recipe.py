@@ -47,7 +47,7 @@ class Recipe:
     safety_weight: float = 0.25
     ability_weight: float = 0.25
     """The weight of a part's loss, relative to the general loss."""
-    domain_loss: Loss = "reverse_kl"
+    domain_loss: Loss = "forward_kl"
     general_loss: Loss = "reverse_kl"
     """The forward KL hardly penalizes a label that is just likely enough to be the greedy token."""
 
