@@ -1,13 +1,30 @@
 """A pipeline's time budget."""
 
 import math
+from dataclasses import dataclass
 
 from megadistill.config.pipelines import PipelineConfig
+from megadistill.pipelines.workspace import Workspace
 
 DELIVERY_S = 20.0
 """The time outside all phases: to start Python, and to write the model and the report."""
 GRACE = 1.1
 """The multiple of the budget beyond which the work counts as late."""
+
+
+@dataclass(frozen=True, slots=True)
+class PlannedBudget:
+    """The budget for which the work was planned. A rerun may have a larger one."""
+
+    minutes: float
+
+
+def planned_minutes(workspace: Workspace) -> float:
+    """Return the budget that the work had at the first call."""
+    minutes = workspace.config.minutes
+    assert minutes is not None
+    first = workspace.decided("planned-budget", PlannedBudget, lambda: PlannedBudget(minutes))
+    return first.minutes
 
 
 def unplanned_s(config: PipelineConfig) -> float | None:

@@ -80,6 +80,8 @@ def _outcome_of(workspace: Workspace, findings: Findings) -> Outcome:
         headlines = figures.recovery_headlines(series, featured)
         kept = headlines.get("domain_kept")
         warnings = figures.shortfalls(findings, series["domain"].metric, kept)
+        if findings.candidate_split == "test":  # `findings.warnings` is about the same rows.
+            warnings = iter(())
         headlines |= figures.adapter_headlines(series, featured)
     else:
         headlines = figures.difference_headlines(series)
@@ -111,7 +113,7 @@ def _outcome_of(workspace: Workspace, findings: Findings) -> Outcome:
             *_unfinished(findings),
             *refusal_warnings(findings),
             *findings.warnings,
-            *(warnings if findings.split != findings.candidate_split else ()),
+            *(warnings if findings.split == "test" else ()),
             *figures.regressions(series, findings.returned),
             *figures.adapter_shortfalls(series, featured),
             *conversation_warnings(conversations, findings.returned or findings.closest),

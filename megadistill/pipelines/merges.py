@@ -14,15 +14,8 @@ from megadistill.pipelines.machine import shard_maker
 from megadistill.pipelines.plan import FIT
 from megadistill.pipelines.presets import cannot_fit
 from megadistill.pipelines.report.findings import Choice
-from megadistill.pipelines.report.texts import fit_caveats, fit_choice
+from megadistill.pipelines.report.texts import NOT_MERGED, fit_caveats, fit_choice
 from megadistill.pipelines.work import Work
-
-NO_FIT = Choice(
-    setting="Fit",
-    value="None",
-    reason="It is left out if it leaves too few steps, and before a run that must keep facts "
-    "or restore thoughts.",
-)
 
 
 def first_stages(work: Work) -> list[ShardedStage]:
@@ -51,8 +44,8 @@ def make_start(work: Work, given: Model) -> Generator[Phase, None, Model]:
     for stage in first_stages(work):
         if problem := averages.problem_of(stage.outputs[0]):
             if not (plan.runs or work.models):
-                raise cannot_fit(problem)
-            work.warn(f"The two models cannot be merged, so they are only distilled. {problem}")
+                raise cannot_fit(problem) if work.preset.needs_fit else _no_model(problem)
+            work.warn(f"{NOT_MERGED} {problem}")
             return given
     has_model = bool(work.models)
     if plan.average_share is not None:
@@ -61,7 +54,7 @@ def make_start(work: Work, given: Model) -> Generator[Phase, None, Model]:
         if plan.start == "average":
             return average
     if plan.start != "fit":
-        work.choices += [NO_FIT] if work.preset.start == "fit" else []
+        work.choices += [_no_fit(work)] if work.preset.start == "fit" else []
         return given
     stage = fit_stage(work.mixture, given.path, plan.fit_tokens)
     yield from work.timeline.phase(FIT, "Fitting the two models", [stage], may_fail=has_model)
@@ -72,6 +65,22 @@ def make_start(work: Work, given: Model) -> Generator[Phase, None, Model]:
     label = "Fit" if given.kind == "specialist" else "SFT + fit"
     fit = work.models["fit"] = Model(label, "fit", str(summary.model))
     return fit
+
+
+def _no_fit(work: Work) -> Choice:
+    reason = "It would have left too little of the budget for training."
+    if work.context.domain.knowledge is not None:
+        reason = "The rows are facts, which a fit tends to lose."
+    elif work.mixture.stage.sizes.recipe.thinking_rows:
+        reason = "Training restores thoughts better if it starts from the specialist."
+    return Choice(setting="Fit", value="None", reason=reason)
+
+
+def _no_model(problem: str) -> ValueError:
+    return ValueError(
+        f"Training does not fit in memory, and the two models cannot be fitted. {problem} Check "
+        "--base, or run the command again on hardware with more memory."
+    )
 
 
 def _average(work: Work, share: float) -> Model:

@@ -139,7 +139,7 @@ class AbilityOutcome:
         ]
 
 
-@with_config(ConfigDict(ser_json_inf_nan="strings"))  # A trial that diverged has no finite KL.
+@with_config(ConfigDict(ser_json_inf_nan="strings"))  # A run that diverged has no finite KL.
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Outcome:
     """The model that `recover` or `specialize` returned, and its results on the test rows."""
@@ -295,7 +295,7 @@ def best_model_setting(method: str) -> str:
 
 def short_title(method: str) -> str:
     """Name a model of `specialize` in a heading."""
-    return method.title() if method in ("fit", "mixed") else method.upper()
+    return method.upper() if method in ("sft", "raft") else method.title()
 
 
 def aligned(rows: Sequence[Sequence[str]]) -> list[str]:

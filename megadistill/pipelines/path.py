@@ -9,7 +9,7 @@ from dataclasses import replace
 
 from megadistill.config.pipelines import RecoverConfig
 from megadistill.launch.runtime.processes import say
-from megadistill.launch.workflow.phases import Phase
+from megadistill.launch.workflow.phases import RESUME, Phase, StageFailedError
 from megadistill.pipelines import merges
 from megadistill.pipelines.candidates import Candidates, Model, input_models
 from megadistill.pipelines.comparison import Comparison
@@ -71,16 +71,19 @@ def _make_models(work: Work) -> Generator[Phase, None, None]:
         yield from train_plain(work, preset.plain)
     given = input_models(config)["specialist" if isinstance(config, RecoverConfig) else "base"]
     start: Model = (work.latest if preset.plain or preset.start == "earlier" else None) or given
-    with work.continuing_after_failure():
+    with work.continuing_after_failure():  # A rerun could not give a begun run another start.
         start = yield from merges.make_start(work, start)
-    for name in preset.runs(config):
-        if name not in work.plan.runs:
-            work.warn(f"The run `{name}` is left out, because it does not fit in memory.")
-            continue
-        with work.continuing_after_failure():
-            yield from train_on_mixture(work, name, start)
+        yield from _train_runs(work, start)
     if config.asks_for_mixed_use and preset.needs_fit and preset.run is None:
         work.caveats.append(NOT_TRAINED)
+
+
+def _train_runs(work: Work, start: Model) -> Generator[Phase, None, None]:
+    for name in work.preset.runs(work.workspace.config):
+        if name in work.plan.runs:
+            yield from train_on_mixture(work, name, start)
+        else:
+            work.warn(f"The run `{name}` is left out, because it does not fit in memory.")
 
 
 def _measure_models(work: Work, candidates: Candidates) -> Generator[Phase, None, None]:
@@ -90,5 +93,13 @@ def _measure_models(work: Work, candidates: Candidates) -> Generator[Phase, None
         title = "Testing the result"
     paths = {name: model.path for name, model in models.items()}
     stage = Comparison(work.context).measure_stage("measure-models", paths, work.plan.split)
-    yield from work.timeline.phase(VALIDATE, title, [stage])
+    try:
+        yield from work.timeline.phase(VALIDATE, title, [stage], may_fail=len(models) > 1)
+    except StageFailedError as error:  # A model that cannot be measured withholds no other.
+        unfinished = (one for one in stage.shards if not stage.folders[one.key].done_file.exists())
+        failed = {shard.arguments.model.name for shard in unfinished}
+        if not (models := {name: one for name, one in models.items() if name not in failed}):
+            raise ValueError(f"{error}\n{RESUME}") from None
+        work.failures.append(str(error))
+        stage = replace(stage, shards=[s for s in stage.shards if s.arguments.model.name in models])
     candidates.add(models, stage)

@@ -64,7 +64,7 @@ def run_pipeline(config: PipelineConfig, program: Program, *, wait: bool = False
     # The job cannot start over, because that would move its own files away.
     must_match = record if in_job or _has_results(root) else None
     hashes = _checked_hashes(config, must_match, in_job=in_job)
-    if record is None or record.differences(config, hashes):
+    if record is None or _starts_over(config, record, hashes):
         reject_inputs_inside(config)  # Version 0.3 allowed them, and its work must still resume.
     _store(config, record, hashes, in_job=in_job)
     outcome = driver.run(_delivered(program, Workspace(config), driver), wait=wait)
@@ -150,6 +150,12 @@ def _has_results(root: Path) -> bool:
     )
 
 
+def _starts_over(config: PipelineConfig, old: InputsRecord, hashes: Mapping[str, str]) -> bool:
+    """Return whether the inputs have changed. A larger budget counts if no result is lost."""
+    replans = config.minutes != old.settings.get("minutes") and not _has_results(config.root)
+    return replans or bool(old.differences(config, hashes))
+
+
 def _checked_hashes(
     config: PipelineConfig, record: InputsRecord | None, *, in_job: bool
 ) -> dict[str, str]:
@@ -197,7 +203,7 @@ def _store(
         with suppress(SlurmSilentError):  # The work may have moved to a machine without Slurm.
             if not in_job and queued_allocation(root):  # It was sized for the stored settings.
                 raise ValueError(busy)
-        if old is not None and old.differences(config, hashes):
+        if old is not None and _starts_over(config, old, hashes):
             jobs = {job for phase in PipelineRecord.read(root).phases for job in phase.jobs}
             if jobs and jobs & live_jobs(PERSON_PATIENCE_S).keys():
                 raise ValueError(busy)

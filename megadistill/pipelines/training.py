@@ -1,7 +1,8 @@
 """A pipeline's training phase: the run's rate and deadline, and the models that it keeps."""
 
 import math
-from collections.abc import Generator
+from collections.abc import Generator, Iterable
+from contextlib import nullcontext
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -10,6 +11,7 @@ from megadistill.config import resolve_path
 from megadistill.config.loading import apply_overrides
 from megadistill.launch.workflow.phases import Phase
 from megadistill.launch.workflow.run_stage import Gang
+from megadistill.pipelines.budget import planned_minutes
 from megadistill.pipelines.candidates import Model
 from megadistill.pipelines.durations import KEPT_PER_RUN, run_s
 from megadistill.pipelines.mixed.plan import MixedPlan
@@ -58,7 +60,8 @@ def train_on_mixture(work: Work, name: str, start: Model) -> Generator[Phase, No
         rate = distillation_rate(context.machine, plan.layout, teaches=teaches, is_close=is_close)
     tree = MixtureRun(context, recipe, plan.style).tree(files.training, files.guides)
     rate = MixedPlan(context).config.learning_rate or rate
-    tree |= {"student": {"path": start.path}, "optimizer": {"lr": rate, "decay": "linear"}}
+    decay = "constant" if plan.style.is_camopd else "linear"  # CaMOPD has the paper's optimizer.
+    tree |= {"student": {"path": start.path}, "optimizer": {"lr": rate, "decay": decay}}
     run = run_stage(work, name, tree, f"Training on the mixture. It starts from: {start.label}.")
     yield from train(work, run, label + WAYS[plan.style.way], kind, start)
 
@@ -67,10 +70,11 @@ def run_stage(work: Work, name: str, tree: dict[str, Any], comment: str) -> Gang
     """Add the planned length to a run's config, and return its stage."""
     plan, config = work.plan.runs[name], work.workspace.config
     is_given = config.steps or MixedPlan(work.context).config.steps
+    warmup = 0 if plan.style.is_camopd else max(2, plan.steps // 20)
     settings = {
         "name": name,
         "steps": plan.max_steps,
-        "optimizer.warmup_steps": min(max(2, plan.steps // 20), plan.max_steps - 1),
+        "optimizer.warmup_steps": min(warmup, plan.max_steps - 1),
         # A run that alternates its branches is validated after a domain step.
         "evaluate.every": CYCLE * math.ceil(plan.steps / VALIDATIONS / CYCLE),
         "evaluate.best.patience": None if is_given else PATIENCE,
@@ -84,35 +88,50 @@ def run_stage(work: Work, name: str, tree: dict[str, Any], comment: str) -> Gang
 def train(
     work: Work, run: Gang, label: str, kind: CandidateKind, start: Model
 ) -> Generator[Phase, None, None]:
-    """Carry out a run, and add its best steps to the candidates, with the very best last."""
+    """Carry out a run, and add its best steps to the candidates, with the very best last.
+
+    If there is a model without it, the run may fail. The steps that it has kept then still count.
+    """
     title = "Training" if run.name == work.preset.run else f"Training ({run.name})"
-    has_model = any(model.kind != "average" for model in work.models.values())
-    yield from work.timeline.phase(train_key(run.name), title, [run], may_fail=has_model)
-    if run.config.minutes is None:  # Otherwise, a larger budget continues from the last one.
-        drop_checkpoints(run)
+    has_model = any(model is start or model.kind != "average" for model in work.models.values())
+    with work.continuing_after_failure() if has_model else nullcontext():
+        yield from work.timeline.phase(train_key(run.name), title, [run], may_fail=has_model)
     result = run.run.read_result() or RunResult()
-    work.choices += run_choices(run.config, result, start.label)
-    if work.plan.split == "test" and start is work.latest and not has_improved(result):
-        work.warn("Training did not improve on its start, which is therefore the result.")
+    if run.is_done:
+        student = run.config.student.path
+        origin = start.label if student == start.path else student
+        work.choices += run_choices(run.config, result, origin)
+        if run.config.minutes is None:  # Otherwise, a larger budget continues from the last one.
+            drop_checkpoints(run)
+    if not (paths := _exports(run, result)):
         return
-    paths = {one.step: run.run.path / str(one.path) for one in reversed(best_steps(result))}
-    if not paths:  # The user has removed `evaluate.best`, or no guide was finite.
-        export = run.config.checkpoint.export_dir
-        last = result.ending.step if result.ending else run.config.steps
-        paths = {last: Path(resolve_path(export)) if export else run.run.export}
-    for step, path in paths.items():
+    if not has_improved(result):
+        work.warn(f"No step of the run `{run.name}` had a lower validation loss than its start.")
+        if work.plan.split == "test" and start is work.latest:  # Only one of them is measured.
+            return
+    for step, path in reversed(paths.items()):
         work.models[f"{run.name}-step-{step}"] = Model(f"{label}, step {step}", kind, str(path))
 
 
-def best_steps(result: RunResult) -> list[Validation]:
+def _exports(run: Gang, result: RunResult) -> dict[int, Path]:
+    """Return the models of a run that are worth measuring, by step and starting with the best."""
+    best = run.config.evaluate.best
+    steps = best_steps(result, best.metrics if best else ())
+    paths = {one.step: path for one in steps if (path := run.run.path / str(one.path)).exists()}
+    if paths or not run.is_done:
+        return paths
+    # The user has removed `evaluate.best`, or no guide was finite.
+    export = run.config.checkpoint.export_dir
+    last = result.export_step or run.config.steps
+    return {last: Path(resolve_path(export)) if export else run.run.export}
+
+
+def best_steps(result: RunResult, metrics: Iterable[str]) -> list[Validation]:
     """Return the kept step with the best guide, and the other one that is best in the domain."""
-
-    def domain_loss(step: Validation) -> float:
-        losses = (key for key in step.metrics if key.startswith(f"{DOMAIN}/"))
-        return sum(step.metrics[key] for key in losses if key.endswith(("/nll", "/reverse_kl")))
-
+    losses = [key for key in metrics if key.startswith(f"{DOMAIN}/")]
     kept = result.kept
-    return [*kept[:1], *sorted(kept[1:], key=domain_loss)][:KEPT_PER_RUN]
+    others = sorted(kept[1:], key=lambda one: sum(one.metrics.get(key, 0) for key in losses))
+    return [*kept[:1], *others][:KEPT_PER_RUN]
 
 
 def has_improved(result: RunResult) -> bool:
@@ -131,5 +150,7 @@ def _time_limits(work: Work, name: str) -> dict[str, Any]:
     deadline = Deadline(round(max(shortest_s, timeline.time_for(name)) / 60, 2), budget)
     first = work.workspace.decided(f"{name}-deadline", Deadline, lambda: deadline)
     added = budget - first.budget if name == list(work.plan.runs)[-1] else 0.0
-    steps = math.ceil(plan.max_steps * (1 + added / first.minutes))
+    # The budget may have grown both before and after the run began.
+    growth = first.budget / planned_minutes(work.workspace) * (1 + added / first.minutes)
+    steps = math.ceil(growth * plan.max_steps)
     return {"minutes": round(first.minutes + added, 2), "steps": steps}

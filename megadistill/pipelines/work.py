@@ -9,7 +9,7 @@ from typing import Self
 
 from megadistill.launch.workflow.phase_records import duration
 from megadistill.launch.workflow.phases import Driver, StageFailedError
-from megadistill.pipelines.budget import overrun
+from megadistill.pipelines.budget import overrun, planned_minutes
 from megadistill.pipelines.candidates import Model
 from megadistill.pipelines.context import Context
 from megadistill.pipelines.durations import with_durations
@@ -63,6 +63,11 @@ class Work:
             timeline=Timeline(driver, plan, config.minutes),
             caveats=[*context.caveats, *site_caveats(workspace)],
         )
+        if config.minutes is not None and (first := planned_minutes(workspace)) < config.minutes:
+            work.caveats.append(
+                f"The work was planned for --minutes {first:g}. The added minutes went to "
+                "training, on the same rows. A new --output would plan for the whole budget."
+            )
         work.warn_if_late(plan.budgeted_s)
         if config.minutes is not None and plan.extra_s:
             work.warn(f"ifeval={config.ifeval} adds about {duration(plan.extra_s)} to the budget.")

@@ -209,7 +209,7 @@ class Simulation:
     slowdown: float = 1.0
     cores: int = 2
     failing: tuple = ()
-    """The names of the stages that fail."""
+    """The names of the stages that fail, or `STAGE/MODEL` if only one model's shards do."""
     merge_problem: str | None = None
     agreements: dict = field(default_factory=dict)
     """A key of `RESULTS` -> the model's agreement with the specialist. The default is its score."""
@@ -260,7 +260,8 @@ class Simulation:
                 self._carry_out(stage)
         minutes = sum(one.config.minutes or 0 for one in phase.stages if isinstance(one, Gang))
         self.seconds += 60 * minutes or self.slowdown * modeled_s
-        return [stage.name for stage in phase.stages if stage.name in self.failing]
+        failing = {name.partition("/")[0] for name in self.failing}
+        return [stage.name for stage in phase.stages if stage.name in failing]
 
     def _carry_out(self, stage):
         is_run = isinstance(stage, Gang)
@@ -278,6 +279,10 @@ class Simulation:
             self._train(stage)
             return
         for shard, output in zip(stage.shards, stage.outputs, strict=True):
+            if any(
+                f"{stage.name}/{shard.name}".startswith(one) for one in self.failing if "/" in one
+            ):
+                continue
             output.mkdir(parents=True, exist_ok=True)
             self._shard(shard, output)
             ShardFolder(output.parent).done_file.write_text("{}")

@@ -35,7 +35,7 @@ CONFIG_FILE = "config.yaml"
 RECORD_FILE = "inputs.json"
 REVISABLE = frozenset(("adapter_rank", "ifeval", "max_domain_drop", "minutes", "probes"))
 """The settings whose change makes finished work choose and test its models again."""
-CHANGEABLE = (REVISABLE - {"minutes"}) | {"cluster", "slurm"}
+CHANGEABLE = REVISABLE | {"cluster", "slurm"}
 """The settings that may differ when the work is resumed. `minutes` may only grow."""
 MODEL_FILES = ("*.safetensors", "*config.json", "tokenizer.json", "*.jinja")
 """The files that decide what a model answers."""
@@ -66,9 +66,8 @@ class InputsRecord:
         )
         if (old["method"], new["method"]) == ("auto", "fit") and _may_stop_training(config):
             new["method"] = "auto"
-        if _may_add_minutes(stored, config):
-            new["minutes"] = old["minutes"]
-        lines = list(_changed_settings(old, new))
+        budget = _budget_problem(stored, config)
+        lines = [*_changed_settings(old, new), *([budget] if budget else [])]
         names = models_of(config) | {
             key: s.location.name for key, s in sources_of(config).items() if s.location
         }
@@ -131,6 +130,19 @@ def input_hashes(config: PipelineConfig) -> tuple[dict[str, str], list[str]]:
     return hashes, problems
 
 
+def planned_runs(config: PipelineConfig) -> dict[str, bool]:
+    """Name the stored plan's runs in order, each with whether it ends at a deadline."""
+    plan = read_json(config.root / "decisions" / "path.json")
+    if plan is None or (isinstance(config, RecoverConfig) and config.method == "fit"):
+        return {}
+    return {name: run["is_timed"] for name, run in plan["runs"].items()}
+
+
+def takes_more_minutes(config: PipelineConfig) -> bool:
+    """Return whether a larger budget would continue the work's last run."""
+    return next(reversed(planned_runs(config).values()), False)
+
+
 def _may_stop_training(config: PipelineConfig) -> bool:
     """Return whether a recovery has work left, of which it may give up the training."""
     root = config.root
@@ -140,12 +152,19 @@ def _may_stop_training(config: PipelineConfig) -> bool:
     return isinstance(config, RecoverConfig) and is_planned and has_work
 
 
-def _may_add_minutes(stored: PipelineConfig, config: PipelineConfig) -> bool:
-    """Return whether the budget has grown, and the plan has a run that can use the time."""
-    if not (stored.minutes and config.minutes and config.minutes > stored.minutes):
-        return False
-    runs = (read_json(config.root / "decisions" / "path.json") or {}).get("runs")
-    return bool(runs and list(runs.values())[-1]["is_timed"])
+def _budget_problem(stored: PipelineConfig, config: PipelineConfig) -> str | None:
+    """Describe a change of the budget, unless it has grown and a run can use the time."""
+    old, new = stored.minutes, config.minutes
+    if old == new:
+        return None
+    found = f"minutes: found {_brief(new)}, but the work"
+    if old is None:
+        return f"{found} was started without a budget, and one cannot be added"
+    if new is None or new < old:
+        return f"{found} has a budget of {old}, which cannot be lowered or removed"
+    if not takes_more_minutes(config):
+        return f"{found} was started with {old}, and has no training that more time would continue"
+    return None
 
 
 def _model_hash(name: str) -> str:

@@ -18,6 +18,7 @@ from megadistill.pipelines.recover.adapter import with_adapter
 from megadistill.pipelines.recover.ranking import RecoveryRanking
 from megadistill.pipelines.replanning import current_machine, needs_plan
 from megadistill.pipelines.report.findings import Findings
+from megadistill.pipelines.report.texts import NOT_MERGED
 from megadistill.pipelines.resources import check_feasibility
 from megadistill.pipelines.work import Work
 from megadistill.pipelines.workspace import Workspace
@@ -33,12 +34,15 @@ def recover_program(workspace: Workspace, driver: Driver) -> Generator[Phase, No
     machine = current_machine(
         workspace, config.specialist, lambda: detect_hardware(config, config.specialist)
     )
-    preset = earlier.remaining(recovery_preset(config, fit_problem(machine.student, machine.base)))
+    problem = fit_problem(machine.student, machine.base)
+    preset = earlier.remaining(recovery_preset(config, problem))
     context = yield from _read_inputs(config, workspace, machine, preset)
     context = yield from abilities.diagnose(config, context, unplanned_s(config))
     work = Work.planned(context, preset, driver)
     work.choices += abilities.prompt_choices(config, context.abilities)
     work.caveats += [] if context.probes_s else [abilities.unchecked(config)]
+    if problem and work.plan.average_share is None:  # Otherwise, the average's stage reports it.
+        work.warn(f"{NOT_MERGED} {problem}")
     yield from earlier.take_over(work)
     findings = yield from follow_path(work, RecoveryRanking)
     if config.adapter_rank is None:

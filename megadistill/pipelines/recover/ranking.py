@@ -13,6 +13,7 @@ from megadistill.pipelines.ranking import Decision, Ranking
 from megadistill.pipelines.recover import texts
 from megadistill.pipelines.recover.abilities import is_any_lost
 from megadistill.pipelines.report.findings import Candidate
+from megadistill.pipelines.report.texts import training_advice
 from megadistill.pipelines.scorers import (
     SCORERS,
     BaseAgreement,
@@ -111,8 +112,11 @@ class RecoveryRanking(Ranking):
         return assessment.has_skill and set(assessment.failed) <= {DOMAIN}
 
     def best(self, candidates: Sequence[Candidate]) -> Candidate | None:
-        """Return the best qualifying candidate, or else the closest miss."""
-        return choose({one: self.assess(one) for one in candidates}) if candidates else None
+        """Return the best qualifying candidate, or else the closest miss.
+
+        A tie goes to the last, which among the steps of a run has the best guide.
+        """
+        return choose({one: self.assess(one) for one in candidates[::-1]}) if candidates else None
 
     def decide(self, candidates: Sequence[Candidate], context: Context) -> Decision:
         made = {
@@ -123,11 +127,12 @@ class RecoveryRanking(Ranking):
         winner = self.best([one for one in made.values() if self.rejection(one) is None])
         returned = next((key for key, one in made.items() if one is winner), None)
         named = {key: replace(one, label=texts.table_label(key, one)) for key, one in made.items()}
+        advice = training_advice(context.workspace)
         return Decision(
             finalists={"base": self.base, "specialist": self.specialist, **named},
             returned=returned,
             closest=None if returned else next(reversed(made), None),
-            verdict=texts.verdict(self, made, returned, candidates),
+            verdict=texts.verdict(self, made, returned, candidates, advice),
             warnings=self.assess(winner).warnings if winner else (),
             caveats=texts.limit_caveats(self, winner, context) if winner else (),
         )

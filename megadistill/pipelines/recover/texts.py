@@ -9,7 +9,6 @@ from megadistill.evaluate.abilities.refusal_answers import REFUSAL
 from megadistill.pipelines.assessment import DOMAIN
 from megadistill.pipelines.context import Context
 from megadistill.pipelines.report.findings import Candidate
-from megadistill.pipelines.report.texts import LONGER
 from megadistill.pipelines.scorers import TextAgreement
 
 if TYPE_CHECKING:
@@ -24,8 +23,8 @@ def limit_caveats(ranking: RecoveryRanking, returned: Candidate, context: Contex
     rows = context.sizes.domain_rows[ranking.split]
     return [
         f"The {rows:,} {ranking.split} rows cannot resolve whether "
-        f"the returned model meets the limit. {condition} A longer budget or more held-out rows "
-        "would narrow the interval."
+        f"the returned model meets the limit. {condition} Starting over with a longer budget or "
+        "more held-out rows would narrow the interval."
     ]
 
 
@@ -41,16 +40,16 @@ def verdict(
     tested: Mapping[str, Candidate],
     returned: str | None,
     candidates: Iterable[Candidate],
+    advice: str,
 ) -> str:
-    """Say which model is returned, and why."""
+    """Say which model is returned, and why. `advice` says how to train for longer."""
     if (obstacle := ranking.obstacle()) is not None:
         return f"No model is returned. {obstacle}"
     if returned is None:
         closest = list(tested.values())[-1]
-        advice = LONGER
         if any(map(ranking.would_qualify_without_limit, candidates)):
             advice += (
-                " To accept a larger loss of domain score, rerun the command with "
+                " To accept a larger loss of domain score, rerun the command with a larger "
                 "--max-domain-drop, which trains nothing again."
             )
         return (
@@ -94,7 +93,7 @@ def _skill(ranking: RecoveryRanking, model: Candidate) -> str:
         own, base = (one.scores[TextAgreement.name] for one in (model, ranking.base))
         return (
             f"How much of the skill it keeps is not known. {ranking.metric_doubt} The model was "
-            f"therefore chosen by its text agreement with the specialist, which is {own:.0%}, "
+            f"therefore judged by its text agreement with the specialist, which is {own:.0%}, "
             f"compared with {base:.0%} for the base model."
         )
     return (

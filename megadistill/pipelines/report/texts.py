@@ -6,17 +6,37 @@ from megadistill.config import RunConfig
 from megadistill.fitting.summary import FitSummary
 from megadistill.inference.thoughts import split_thought
 from megadistill.pipelines.context import Context
+from megadistill.pipelines.preparation.inputs_record import planned_runs, takes_more_minutes
 from megadistill.pipelines.ranking import Scorer
 from megadistill.pipelines.report.findings import Candidate, Choice, Tested
 from megadistill.pipelines.scorers import CheckScore
+from megadistill.pipelines.workspace import Workspace
 from megadistill.run_result import REASONS, RunResult
+from megadistill.rundir import RunDir
 
 LONGER = (
     "To train for longer, rerun the command with more --minutes. If it had no budget, also choose "
     "another --output."
 )
+NOT_MERGED = "The two models cannot be merged, so they are only distilled."
 CUT_SHARE = 0.1
 """The share of unfinished thoughts above which the report mentions them."""
+
+
+def training_advice(workspace: Workspace) -> str:
+    """Say how this work could get more training."""
+    config = workspace.config
+    if not (runs := planned_runs(config)):
+        return "Nothing was trained. That needs --method auto, another --output and enough memory."
+    if not RunDir(workspace.runs / next(iter(runs))).read_progress().done:
+        return "The training did not finish. Run the same command again to retry it."
+    if takes_more_minutes(config):
+        return "To continue the training, run the command again with more --minutes."
+    if config.mixed_use and config.mixed_use.steps:
+        return "To train for longer, raise `mixed_use.steps` and choose another --output."
+    if config.steps:
+        return "To train for longer, raise `steps` and choose another --output."
+    return "To train for longer, give more --minutes than this work took, and another --output."
 
 
 def thought_caveats(tested: Mapping[str, Tested], context: Context) -> Iterator[str]:
