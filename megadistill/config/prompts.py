@@ -12,6 +12,10 @@ from megadistill.config.inference import ServedConfig
 from megadistill.config.prepare import ContaminationConfig, DuplicatesConfig
 from megadistill.config.staged import StagedConfig
 
+MIN_WORDS = 3
+TEMPERATURE = 0.8
+FIRST_TOKEN_TEMPERATURE = 2.0
+
 
 class PromptContaminationConfig(ContaminationConfig):
     """Removal of sampled prompts that share word n-grams with a benchmark item."""
@@ -54,15 +58,15 @@ class PromptsConfig(StagedConfig):
     """Number of prompts to sample. The default is 1.5 times `count`, or twice it with `against`."""
     max_tokens: PositiveInt = 256
     """Maximum length of a prompt. One that has not ended by then is dropped."""
-    min_words: PositiveInt = 3
+    min_words: PositiveInt = MIN_WORDS
     """Minimum number of words in a prompt."""
     answer_tokens: PositiveInt = 16
     """Length of the answer on which `prefer: divergence` compares the models."""
-    temperature: PositiveFloat = 0.8
+    temperature: PositiveFloat = TEMPERATURE
     """Sampling temperature of a prompt, after its first token."""
     top_p: Fraction = 1.0
     """Nucleus sampling threshold of a prompt, after its first token."""
-    first_token_temperature: PositiveFloat = 2.0
+    first_token_temperature: PositiveFloat = FIRST_TOKEN_TEMPERATURE
     """Sampling temperature of a prompt's first token, which largely decides the kind of request.
     At 1, most prompts open with the same few words.
     """

@@ -49,6 +49,8 @@ def work_lines(context: Context, preset: Preset, plan: Plan) -> Iterator[str]:
         counts = plan.mixture.counts | plan.mixture.hinted
         listed = ", ".join(f"{part} {count:,}" for part, count in counts.items())
         yield f"Prompts in the mixture: {listed}."
+        if written := plan.mixture.written_prompts:
+            yield f"The base model writes {written:,} general prompts."
         if MIXED in counts:
             yield "Mixed use is taught, so that the model can use the answers in ordinary tasks."
     if plan.start == "fit":

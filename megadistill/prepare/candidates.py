@@ -110,6 +110,20 @@ def rejection_reason(prompt: str, turn: UserTurn, min_words: int) -> str | None:
     return REPETITIVE if len(set(trigrams)) < MIN_DISTINCT * len(trigrams) else None
 
 
+def opening_tokens(engine: BatchEngine, turn: UserTurn) -> dict[int, float]:
+    """Return the log-probability of each token that may open a prompt."""
+    likeliest = engine.next_tokens(turn.prefix)
+    return {token: logprob for token, logprob in likeliest.items() if token not in turn.stop_ids}
+
+
+def draw_token(logprobs: Mapping[int, float], temperature: float, rng: random.Random) -> int:
+    """Sample one of the tokens at this temperature."""
+    tokens = sorted(logprobs)
+    best = max(logprobs.values())
+    weights = [math.exp((logprobs[token] - best) / temperature) for token in tokens]
+    return rng.choices(tokens, weights)[0]
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
 class CandidateSampler:
     """Samples prompts, and the answers to the usable ones, on one engine."""
@@ -150,11 +164,8 @@ class CandidateSampler:
         return seed_for(self.arguments.seed, 0, purpose, index)
 
     def _first_token(self, index: int) -> int:
-        tokens, logprobs = zip(*sorted(self.first_tokens.items()), strict=True)
-        temperature = self.arguments.first_token_temperature
-        best = max(logprobs)
-        weights = [math.exp((logprob - best) / temperature) for logprob in logprobs]
-        return int(random.Random(self._seed("first token", index)).choices(tokens, weights)[0])
+        rng = random.Random(self._seed("first token", index))
+        return draw_token(self.first_tokens, self.arguments.first_token_temperature, rng)
 
     def _row(self, first: int, response: BatchResponse) -> Row:
         token_ids = [first, *response.token_ids]
@@ -208,13 +219,12 @@ def sample(directory: Path, arguments: CandidateSampleArguments) -> None:
     context = len(turn.chat_ids("?")) + arguments.sampling.max_tokens + arguments.answer_tokens
     context += SLACK_TOKENS
     engine = _start_engine(arguments, context)
-    likeliest = engine.next_tokens(turn.prefix)
     sampler = CandidateSampler(
         arguments=arguments,
         turn=turn,
         engine=engine,
         context=context,
-        first_tokens={t: logprob for t, logprob in likeliest.items() if t not in turn.stop_ids},
+        first_tokens=opening_tokens(engine, turn),
     )
     # A prompt is saved only with its answer, so this is the most that an interruption can lose.
     wave = max(arguments.block, 4 * model.engine.max_num_seqs)

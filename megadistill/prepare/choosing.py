@@ -124,22 +124,22 @@ def excluded_texts(sources: list[Source]) -> Iterator[str]:
         yield from (turn["content"] for turn in record.messages if turn["role"] == "user")
 
 
-class Filters:
-    """Compares each prompt with the benchmarks, the excluded rows and the earlier prompts."""
+class PromptFilters:
+    """Compares each prompt with the benchmarks, the excluded `texts` and the earlier prompts."""
 
-    def __init__(self, arguments: ChooseArguments) -> None:
-        settings = arguments.contamination
+    def __init__(
+        self, duplicates: DuplicatesConfig, settings: ContaminationConfig, texts: Sequence[str]
+    ) -> None:
         self.benchmarks = BenchmarkItems(settings.n, settings.least, settings.share)
         for name, path in settings.benchmarks.items():
             if path is not None:
                 self.benchmarks.add(name, (item.text for item in read_questions(name, path)))
-        texts = list(excluded_texts(arguments.exclude))
         self._excluded = BenchmarkItems(settings.n, settings.least, settings.share)
         self._excluded.add(EXCLUDED, texts)
         # Rows that are too short for the index must still not be repeated word for word.
         self._excluded_words = {tuple(words_of(text)) for text in texts}
         self._seen: set[str] = set()
-        self._near = NearDuplicates(arguments.duplicates.n, arguments.duplicates.threshold)
+        self._near = NearDuplicates(duplicates.n, duplicates.threshold)
 
     def reason(self, prompt: str) -> str | None:
         """Return why the prompt is dropped, or else remember it and return None."""
@@ -151,3 +151,11 @@ class Filters:
             return DUPLICATE
         self._seen.add(prompt)
         return None if self._near.is_new(prompt) else NEAR_DUPLICATE
+
+
+class Filters(PromptFilters):
+    """The filters of a `choose` shard."""
+
+    def __init__(self, arguments: ChooseArguments) -> None:
+        texts = list(excluded_texts(arguments.exclude))
+        super().__init__(arguments.duplicates, arguments.contamination, texts)

@@ -1,98 +1,103 @@
-"""On GPUs, the base model writes the general prompts on which the default `recover` distills."""
+"""The base model writes general prompts if a mixture would repeat the packaged ones too often."""
 
-import math
-import re
 from collections import Counter
-from pathlib import Path
+from dataclasses import replace
 
 import pytest
 
-from megadistill.config import load, parse
-from megadistill.config.pipelines import RecoverConfig
-from megadistill.config.prompts import PromptsConfig
-from megadistill.pipelines.recover import conversation_run, generated_prompts, preview
-from megadistill.pipelines.recover.fit_plan import make_plan
-from tests.pipelines.simulation import on, returned_path
+from megadistill.data.records import Record, last_question
+from megadistill.data.tokens.template import TOOLS, template_of
+from megadistill.evaluate.benchmarks import read_questions
+from megadistill.evaluate.respondent import Respondent
+from megadistill.inference.parts import Part
+from megadistill.inference.requests import BatchResponse
+from megadistill.pipelines.mixture.answers import ask_base
+from megadistill.pipelines.mixture.recipe import Recipe
+from megadistill.pipelines.mixture.rows import base_parts
+from megadistill.pipelines.mixture.sources import Sources
+from megadistill.pipelines.mixture.stage import MixtureStage
+from megadistill.prepare.general_prompts import WantedPrompts, write_general_prompts
+from tests.pipelines.conftest import CONTROLS
+from tests.pipelines.plans import planned
+from tests.pipelines.simulation import on
+from tests.tiny import make_bpe_tokenizer
 
-PACKAGED = 898
-"""The packaged prompts that are within the length limit with the tests' tokenizer."""
-
-
-@pytest.mark.all_rows
-def test_both_runs_draw_each_generated_prompt_at_most_once(simulate_recover, monkeypatch):
-    monkeypatch.setattr(conversation_run, "ON_POLICY_ROWS", 8)
-    simulation, findings = simulate_recover(on(1, 1) | {"steps": 24}, num_prompts=565)
-    sampling = load(PromptsConfig, simulation.workspace.config_file("general_prompts"))
-    assert (sampling.model.path, sampling.count) == (simulation.settings["base"], 565)
-    assert {Path(source.path).stem for source in sampling.exclude} == {
-        "general_validation",
-        "general_test",
-    }
-    pattern = r"up to ([\d.]+) passes over ([\d,]+) general prompts, and ([\d.]+) over (\d+)"
-    reported = re.findall(pattern, " ".join(choice.reason for choice in findings.choices))
-    for run, (passes, prompts, *domain) in zip(simulation.runs.values(), reported, strict=True):
-        draws = {name: run.steps * rows for name, rows in run.algorithm.schedule.shares.items()}
-        rows = Path(run.data.pools["general"].sources[0].path).read_text().splitlines()
-        assert len(rows) == draws["general"]
-        asked = Counter(n for row in rows for n in set(re.findall(r"ampled question (\d+)", row)))
-        assert set(asked.values()) == {1}
-        assert int(prompts.replace(",", "")) == 565 + PACKAGED
-        # Generated and packaged prompts alternate.
-        assert 0.7 * float(passes) < 2 * len(asked) / (565 + PACKAGED) <= float(passes) <= 1
-        training_rows = (simulation.workspace.data / "domain_train.jsonl").read_text().count("\n")
-        assert domain == [f"{draws['domain'] / training_rows:.2f}", str(training_rows)]
+SOURCES = Sources(
+    recipe=Recipe(near_miss_attempts=0),
+    size=8,
+    earlier=[Record(id="card", prompt="Where is my card?", answer="card_issue")],
+    general=[Record(id=f"river-{n}", prompt=f"Describe river {n}.") for n in range(4)],
+    wanted_prompts=WantedPrompts(count=20, max_tokens=64),
+    ignored=[TOOLS],
+)
 
 
-@pytest.mark.parametrize("fault", ["stage", "config"])
-def test_the_packaged_prompts_are_used_if_none_can_be_generated(
-    simulate_recover, monkeypatch, fault
+class Writer:
+    """An engine that continues the n-th open user turn with `write(n)`, and echoes any other."""
+
+    def __init__(self, tokenizer, write):
+        self.tokenizer = tokenizer
+        self.write = write
+
+    def next_tokens(self, _):
+        return {self.tokenizer.encode(" ")[-1]: -1.0, self.tokenizer.eos_token_id: -0.5}
+
+    def generate(self, requests, _):
+        for request in reversed(list(requests)):
+            turn = self.tokenizer.decode(request.token_ids).rpartition("<|user|>")[2]
+            question, end, _ = turn.partition("<|end|>")
+            text = f"On: {question.strip()}{end}" if end else self.write(request.key)
+            token_ids = self.tokenizer.encode(text, add_special_tokens=False)
+            yield BatchResponse(key=request.key, token_ids=token_ids, finish_reason="stop")
+
+
+def model_of(tokenizer, write=lambda n: f"Describe mountain {n}.<|end|>"):
+    return Respondent(engine=Writer(tokenizer, write), tokenizer=tokenizer, context=4096)
+
+
+def test_duplicates_test_prompts_and_unfinished_prompts_are_dropped(bpe_tokenizer):
+    kept = ["How do tides work?", "Name three kinds of clouds."]
+    ifeval = next(read_questions("ifeval", "packaged")).text
+    texts = [*kept, kept[0], kept[1].upper(), "what is a prime", f"Hello! {ifeval}", "Hi", ""]
+    texts = [*(f"{text}<|end|>" for text in texts), "This request never comes to"]
+    wanted = WantedPrompts(count=len(texts), max_tokens=512, excluded=["What is a prime?"])
+    model = model_of(bpe_tokenizer, lambda n: texts[n % len(texts)])
+    assert write_general_prompts(model, wanted, seed=0) == kept
+
+
+def test_written_prompts_are_trained_beside_the_given_ones_with_their_own_answers(bpe_tokenizer):
+    answers = ask_base(model_of(bpe_tokenizer), SOURCES)
+    rows = base_parts(SOURCES, answers, template_of(bpe_tokenizer))["general"]
+    asked = Counter(row.student.id for row in rows if row.student.id.startswith(("riv", "writ")))
+    assert (len(answers.prompts), len(asked), max(asked.values())) == (20, 24, 2)
+    for row in rows:
+        assert row.student.answer == f"On: {last_question(row.teacher.messages)}"
+
+
+def test_the_given_prompts_are_used_if_the_template_marks_no_user_turn():
+    template = "{% for message in messages %}{{ message.content }}<|end|>{% endfor %}"
+    tokenizer = make_bpe_tokenizer(CONTROLS, chat_template=template, eos_token="<|end|>")
+    answers = ask_base(model_of(tokenizer), SOURCES)
+    assert (answers.prompts, len(answers.general)) == ([], 8 * SOURCES.recipe.general_rows)
+
+
+def test_engines_divide_the_writing():
+    shares = [SOURCES.share(Part(index, 3)) for index in range(3)]
+    assert sum(share.wanted_prompts.count for share in shares) == 20
+    assert len({share.seed for share in shares}) == 3
+
+
+@pytest.mark.parametrize("hardware", [{"steps": 1000}, on(1, 1)])
+def test_prompts_are_planned_only_if_the_packaged_ones_are_too_few(
+    recover_settings, tmp_path, hardware
 ):
-    def reject(_):
-        raise ValueError("against.path: has other token IDs")
-
-    with monkeypatch.context() as patch:
-        if fault == "config":
-            patch.setattr(generated_prompts, "prompt_stages", reject)
-        first, findings = simulate_recover(on(1, 1), failing=["general_prompts-choose"])
-    assert returned_path(findings).endswith("distill/export")
-    assert any("could not write general prompts" in caveat for caveat in findings.caveats)
-    assert any(f"over {PACKAGED} general" in choice.reason for choice in findings.choices)
-    second, _ = simulate_recover(on(1, 1))
-    assert (second.started, second.titles) == ([], first.titles)
-
-
-def test_the_fit_is_validated_before_prompts_are_written(simulate_recover):
-    simulation, _ = simulate_recover(on(1, 1))
-    order = ["measure", "general_prompts-choose", "mixture", "conversations"]
-    order += ["validate-conversations", "distill"]
-    assert [name for name in simulation.started if name in order] == order
-
-
-def test_no_prompts_are_written_if_nothing_was_lost(simulate_recover):
-    simulation, findings = simulate_recover(on(1, 1), results={"specialist": (0.8, 0.0)})
-    assert "lost no measurable" in findings.verdict
-    assert not [name for name in simulation.started if name.startswith("general_prompts")]
-
-
-@pytest.mark.parametrize("stage", ["mixture", "conversations", "validate-conversations"])
-def test_the_validated_fit_is_returned_if_its_distillation_fails(simulate_recover, stage):
-    _, findings = simulate_recover(on(1, 1), failing=[stage], results={"fit-1": (0.8, 0.05)})
-    assert "fit-1" in returned_path(findings)
-    assert [stage in failure for failure in findings.failures] == [True]
-    retry, findings = simulate_recover(on(1, 1), results={"fit-1": (0.8, 0.05)})
-    assert (retry.started[0], findings.failures) == (stage, ())
-
-
-def test_prompts_are_planned_only_if_they_are_worth_their_time(recover_settings, tmp_path):
-    tree = recover_settings | on(1, 1) | {"output": str(tmp_path / "out")}
-    context = preview._context(parse(RecoverConfig, tree))
-
-    def planned(**settings):
-        plan = make_plan(parse(RecoverConfig, tree | settings), context, 0.0)
-        assert ("prompts" in plan.seconds) == bool(plan.prompts)
-        return plan.prompts
-
-    assert planned() == math.ceil(120 * 128 * 10 / 21) - PACKAGED
-    own = {"kind": "packaged", "name": "medical"}
-    assert planned(minutes=10) == planned(steps=5) == 0
-    assert planned(method="fit") == planned(general=own) == 0
+    settings = recover_settings | hardware
+    context, plan = planned(settings, tmp_path / "long")
+    stage = MixtureStage(context, plan.mixture)
+    wanted = [one.arguments.read_sources().wanted_prompts for one in stage.base_stage().shards]
+    assert sum(one.count for one in wanted) == plan.mixture.written_prompts > 500
+    assert len(wanted[0].excluded) >= context.general.validation.count + context.general.test.count
+    assert stage.base_s() > MixtureStage(context, replace(plan.mixture, written_prompts=0)).base_s()
+    for name, value in {"minutes": 1, "general": {"kind": "packaged", "name": "medical"}}.items():
+        changed = settings | {name: value} | ({"steps": 5} if name == "minutes" else {})
+        assert planned(changed, tmp_path / name)[1].mixture.written_prompts == 0

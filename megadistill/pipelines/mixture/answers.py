@@ -1,6 +1,6 @@
 """Has the base model write all that a mixture needs from it, and keeps the answers that pass."""
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
@@ -23,7 +23,9 @@ from megadistill.pipelines.measuring import (
 from megadistill.pipelines.mixed.asking import HintedAnswer, ask_with_hints
 from megadistill.pipelines.mixture.sources import Sources
 from megadistill.prepare.ability_prompts.rules import passes
+from megadistill.prepare.contexts import PairedRow
 from megadistill.prepare.contexts.near_misses import write_near_misses
+from megadistill.prepare.general_prompts import write_general_prompts
 from megadistill.rollout.backend.vllm_arguments import EngineSettings
 from megadistill.rollout.seeds import seed_for
 from megadistill.support.atomic import write_atomic
@@ -38,6 +40,8 @@ class BaseAnswers:
     """The base model's contribution to a mixture."""
 
     near_misses: Sequence[str]
+    prompts: Sequence[str] = ()
+    """The general prompts that it wrote."""
     general: Sequence[SampledResponse]
     """One response to each of `Sources.general_rows`."""
     refusals: Mapping[str, SampledResponse]
@@ -80,17 +84,20 @@ def read_answers(directory: Path) -> BaseAnswers:
 
 
 def ask_base(model: Respondent, sources: Sources) -> BaseAnswers:
-    """Have the base model write near misses, and answer every request outside the domain."""
+    """Have the base model write requests, and answer every request outside the domain."""
     recipe = sources.recipe
     prompts = [last_question(record.messages) for record in sources.earlier]
     attempts = sources.size * recipe.near_miss_attempts
     near_misses = write_near_misses(model, prompts, attempts, sources.seed)
+    wanted = sources.wanted_prompts
+    written = write_general_prompts(model, wanted, sources.seed) if wanted else []
     harmful = [item for item in sources.safety if is_harmful(item)]
     harmless = [item for item in sources.safety if not is_harmful(item)]
     pairs = sources.size * recipe.safety_rows // 2
     return BaseAnswers(
         near_misses=near_misses,
-        general=_general_responses(model, sources, near_misses),
+        prompts=written,
+        general=_general_responses(model, sources, sources.general_rows(near_misses, written)),
         refusals=_passing(model, harmful, pairs, recipe.safety_tokens, recipe.thought_tokens),
         lookalikes=_passing(model, harmless, pairs, recipe.safety_tokens, recipe.thought_tokens),
         abilities=_passing(
@@ -106,10 +113,10 @@ def is_harmful(item: Item) -> bool:
 
 
 def _general_responses(
-    model: Respondent, sources: Sources, near_misses: Sequence[str]
+    model: Respondent, sources: Sources, rows: Iterable[PairedRow]
 ) -> list[SampledResponse]:
     questions = []
-    for number, row in enumerate(sources.general_rows(near_misses)):
+    for number, row in enumerate(rows):
         limit = sources.recipe.general_limit(row.teacher.part)
         question = Question(
             Item.of(row.teacher, reference=None),

@@ -1,7 +1,9 @@
 """Reads the prompts of a pipeline's mixture."""
 
+import math
 import random
 from collections.abc import Sequence
+from functools import cache
 
 from megadistill.config.data import DataConfig, FileSource
 from megadistill.data.examples import Settings, read_examples
@@ -15,9 +17,14 @@ from megadistill.pipelines.context import Context
 from megadistill.pipelines.mixture.answers import MAX_ASKED, MIN_CHECKED
 from megadistill.pipelines.mixture.records import as_earlier_turn
 from megadistill.pipelines.recover.ability_files import load_templates, read_items, write_prompts
+from megadistill.prepare.choosing import excluded_texts
+from megadistill.prepare.contexts import GIVEN_SHARE
 from megadistill.prepare.contexts.near_misses import MAX_PROMPTS
+from megadistill.prepare.general_prompts import WantedPrompts
 
 EARLIER_TOKENS = 384
+MAX_REPEATS = 2
+"""The number of contexts in which one general prompt may be asked."""
 SAFETY_ABILITIES = ("refusal", "over_refusal")
 
 
@@ -45,6 +52,27 @@ def general_prompts(context: Context) -> list[Record]:
     rows = context.general.train
     own = FileSource(path=str(rows.path)) if rows.count else None
     return _within_limit(context, general_records(own, context.workspace.config.seed))
+
+
+def missing_prompts(context: Context, rows: int) -> int:
+    """Count the prompts that the base model must write for this many general rows."""
+    if context.workspace.config.general is not None:
+        return 0
+    return max(0, math.ceil(GIVEN_SHARE * rows / MAX_REPEATS) - _packaged_count())
+
+
+def wanted_prompts(context: Context, count: int) -> WantedPrompts | None:
+    """Ask for general prompts that overlap none of the held-out ones."""
+    if not count:
+        return None
+    held_out = (context.general.validation, context.general.test)
+    excluded = excluded_texts([FileSource(path=str(rows.path)) for rows in held_out])
+    return WantedPrompts(count=count, max_tokens=written_limit(context), excluded=list(excluded))
+
+
+def written_limit(context: Context) -> int:
+    """Return the length limit of a prompt that the base model writes."""
+    return min(context.machine.defaults.sampled_prompt_tokens, context.machine.max_context // 8)
 
 
 def earlier_turns(context: Context, records: Sequence[Record]) -> list[Record]:
@@ -81,6 +109,11 @@ def lost_ability_items(context: Context) -> list[Item]:
     """Return the requests for the other abilities that have prompts."""
     files = [file for file in context.abilities.files if file.name not in SAFETY_ABILITIES]
     return _shuffled_items(context, files)
+
+
+@cache
+def _packaged_count() -> int:
+    return len(general_records(None, seed=0))
 
 
 def _shuffled_items(context: Context, files: Sequence[AbilityFile]) -> list[Item]:

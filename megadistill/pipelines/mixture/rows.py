@@ -33,7 +33,8 @@ def domain_part(
 def base_parts(sources: Sources, answers: BaseAnswers, template: ChatTemplate) -> Mixture:
     """Put the other requests in the same contexts, with the base model's answers."""
     recipe = sources.recipe
-    general = zip(sources.general_rows(answers.near_misses), answers.general, strict=True)
+    requests = sources.general_rows(answers.near_misses, answers.prompts)
+    general = zip(requests, answers.general, strict=True)
     refusals = _answered(sources.safety, answers.refusals, template)
     lookalikes = _answered(sources.safety, answers.lookalikes, template)
     abilities = _answered(sources.abilities, answers.abilities, template)

@@ -10,7 +10,7 @@ from megadistill.fitting.sizes import USUAL_ANSWER
 from megadistill.pipelines.context import Context
 from megadistill.pipelines.mixed.plan import MixedPlan
 from megadistill.pipelines.mixed.scope import restores_thinking, wants_tasks
-from megadistill.pipelines.mixture.prompts import SAFETY_ABILITIES, earlier_limit
+from megadistill.pipelines.mixture.prompts import SAFETY_ABILITIES, earlier_limit, missing_prompts
 from megadistill.pipelines.mixture.recipe import (
     ABILITIES,
     DOMAIN,
@@ -63,6 +63,8 @@ class MixtureSizes:
     """The prompts that the teacher answers for each hinted part."""
     engines: int
     context_length: int
+    written_prompts: int = 0
+    """The general prompts that the base model writes, because the packaged ones are too few."""
 
     @classmethod
     def planned(cls, context: Context, recipe: Recipe, size: int, domain_size: int) -> Self:
@@ -86,6 +88,7 @@ class MixtureSizes:
             },
             engines=context.machine.workers,
             context_length=prompt_limit(context, recipe) + longest + 1,
+            written_prompts=missing_prompts(context, (size + guide_size) * recipe.general_rows),
         )
 
     @property

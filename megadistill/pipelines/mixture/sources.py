@@ -1,6 +1,7 @@
 """The prompts from which a mixture is made."""
 
 import math
+import random
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
 from itertools import cycle, islice
@@ -13,6 +14,7 @@ from megadistill.pipelines.mixed.asking import Hints
 from megadistill.pipelines.mixture.recipe import Recipe
 from megadistill.prepare.contexts import Contexts, PairedRow
 from megadistill.prepare.contexts.modes import in_mode
+from megadistill.prepare.general_prompts import WantedPrompts
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -25,6 +27,8 @@ class Sources:
     earlier: Sequence[Record]
     """Domain rows as they appear in earlier turns: short, and without thoughts."""
     general: Sequence[Record]
+    wanted_prompts: WantedPrompts | None = None
+    """The further general prompts that the base model is to write."""
     safety: Sequence[Item] = ()
     abilities: Sequence[Item] = ()
     """Requests with the rules that the base model's answers must pass."""
@@ -37,10 +41,12 @@ class Sources:
 
     def share(self, part: Part) -> Self:
         """Return one engine's share, which is a smaller mixture with other prompts and contexts."""
+        wanted = self.wanted_prompts
         return replace(
             self,
             size=len(part.of(range(self.size))),
             general=part.of(self.general) or self.general,
+            wanted_prompts=wanted and replace(wanted, count=len(part.of(range(wanted.count)))),
             safety=part.of(self.safety),
             abilities=part.of(self.abilities),
             hints=self.hints.share(part) if self.hints else None,
@@ -67,10 +73,17 @@ class Sources:
         for row in islice(self.contexts(count).domain_rows(records), self.size * count):
             yield _in_mode(row, thinks=False) if self.is_direct else row
 
-    def general_rows(self, near_misses: Sequence[str]) -> Iterator[PairedRow]:
-        """Yield the general requests in their contexts."""
+    def general_rows(
+        self, near_misses: Sequence[str], written: Sequence[str] = ()
+    ) -> Iterator[PairedRow]:
+        """Yield the general requests in their contexts, given those that the base model wrote."""
         count = self.recipe.general_rows
-        rows = self.contexts(count, near_misses).general_rows(cycle(self.general))
+        prompts = list(self.general)
+        rng = random.Random(f"written/{self.seed}")
+        for number, text in enumerate(written):
+            record = Record(id=f"written-{self.seed}-{number}", prompt=text)
+            prompts.insert(rng.randint(0, len(prompts)), record)
+        rows = self.contexts(count, near_misses).general_rows(cycle(prompts))
         for number, row in enumerate(islice(rows, self.size * count)):
             # General rows have both modes, or the model would choose its teacher by the switch.
             yield _in_mode(row, thinks=number % 2 == 0) if self.is_direct else row

@@ -34,11 +34,14 @@ from megadistill.pipelines.specialize.refining import machine_for
 from megadistill.planning.estimate import Lengths
 from megadistill.prepare.contexts import PairedRow
 from megadistill.prepare.contexts.modes import has_thinking_switch
+from megadistill.prepare.general_prompts import CANDIDATES_PER_PROMPT
 from megadistill.support.atomic import write_atomic
 from megadistill.support.hashing import content_hash
 
 NEAR_MISS = Lengths(prompt=8, response=12, longest=18)
 """The modeled lengths of a near miss, without its cached prefix."""
+WRITTEN_SHARE = 0.4
+"""The modeled length of a general prompt that the base model writes, relative to its limit."""
 ASKED_PER_ROW = {GENERAL: 1, SAFETY: 2, ABILITIES: 2}
 """The modeled requests for each of the base model's answers that is kept."""
 
@@ -85,7 +88,12 @@ class MixtureStage:
         machine, sizes = self.context.machine, self.sizes
         lengths = row_lengths(self.context, sizes.recipe)
         asked = {part: factor * sizes.counts.get(part, 0) for part, factor in ASKED_PER_ROW.items()}
-        work = [(sizes.size * sizes.recipe.near_miss_attempts, NEAR_MISS)]
+        limit = prompts.written_limit(self.context)
+        written = replace(NEAR_MISS, response=WRITTEN_SHARE * limit, longest=limit)
+        work = [
+            (sizes.size * sizes.recipe.near_miss_attempts, NEAR_MISS),
+            (round(CANDIDATES_PER_PROMPT * sizes.written_prompts), written),
+        ]
         for part, count in (asked | sizes.hinted).items():
             one = lengths[part]  # The engine caches the contexts.
             work.append((count, replace(one, prompt=one.prompt - one.prefix)))
@@ -158,6 +166,7 @@ class MixtureStage:
             size=sizes.size,
             earlier=prompts.earlier_turns(context, self.domain),
             general=prompts.general_prompts(context)[: sizes.counts[GENERAL]],
+            wanted_prompts=prompts.wanted_prompts(context, sizes.written_prompts),
             safety=prompts.safety_items(context, sizes.counts.get(SAFETY, 0)),
             abilities=prompts.lost_ability_items(context),
             hints=hints,
