@@ -4,6 +4,7 @@ import json
 import random
 from collections.abc import Iterator
 from dataclasses import replace
+from pathlib import Path
 
 from megadistill.evaluate.conversations import Split
 from megadistill.evaluate.conversations.items import read_rows, reference_of
@@ -17,9 +18,13 @@ from megadistill.evaluate.mixed_use.items import (
 )
 from megadistill.evaluate.mixed_use.rules import is_thinking, judge
 from megadistill.evaluate.protocol import Item
-from tools.mixed_proof.studies import ROOT, respondent
 from tools.recover_proof.arms import DATA
+from tools.recover_proof.engine import respondent
 
+ROOT = Path("runs/mixed_proof").absolute()
+STUDIES = ("tofu", "thinking")
+"""Each names the output directory of a recovery in `ROOT`, whose split of the rows is used."""
+CONTEXT = 1024
 TASKS = ("format", "writing", "follow_up")
 """The tasks that SmolLM2's chat template allows."""
 USED_FACTS = 24
@@ -41,7 +46,7 @@ def measure(study: str, split: Split, name: str, path: str) -> Scores:
     questions = [
         (one.prompt, TASK_TOKENS if one.task in TASKS else PLAIN_TOKENS) for _, one in items
     ]
-    with respondent(path) as model:
+    with respondent(path, CONTEXT) as model:
         replies = model.replies(questions, THINKING_TOKENS)
     scores: Scores = {}
     with (ROOT / f"{study}-{split}-{name}.jsonl").open("w", encoding="utf-8") as stream:

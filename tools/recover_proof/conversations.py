@@ -11,13 +11,10 @@ CLINC (Larson et al., 2019; CC BY 3.0): copy `data/data_full.json` of github.com
 import argparse
 import json
 import random
-from contextlib import closing
 from pathlib import Path
 
 import numpy as np
 
-from megadistill.config.inference import EngineConfig, ServedConfig
-from megadistill.data.tokens.tokenizer import load_tokenizer
 from megadistill.evaluate.conversations import CHECKS, FIRST_TURN
 from megadistill.evaluate.conversations.answering import STYLE_ROWS, run_checks
 from megadistill.evaluate.conversations.items import read_rows, reference_of
@@ -27,10 +24,8 @@ from megadistill.evaluate.conversations.sizes import ANSWER_LIMITS, CheckSizes
 from megadistill.evaluate.conversations.style import DomainStyle
 from megadistill.evaluate.matching import choose_metric, score_answer
 from megadistill.evaluate.protocol import Item, user
-from megadistill.evaluate.respondent import Respondent
-from megadistill.inference.engine import start_batch_engine
-from megadistill.rollout.backend.vllm_arguments import EngineSettings
 from tools.recover_proof.arms import DATA, DOMAINS
+from tools.recover_proof.engine import respondent
 from tools.recover_proof.table import RESULTS, mean_text
 
 SIZES = {
@@ -52,11 +47,7 @@ def check(path: str, rows: list[Item], sizes: CheckSizes) -> Answers:
     ]
     metric = choose_metric([row.reference for row in rows])
     style = DomainStyle.of(map(reference_of, rows[:STYLE_ROWS]))
-    resources = EngineConfig(max_num_seqs=64, threads=1)
-    served = ServedConfig(path=path, precision="fp32", max_model_len=CONTEXT, engine=resources)
-    settings = EngineSettings.of(served, gpu=False).with_prefix_cache()
-    with closing(start_batch_engine(settings)) as engine:
-        model = Respondent(engine=engine, tokenizer=load_tokenizer(path), context=CONTEXT)
+    with respondent(path, CONTEXT) as model:
         scores = run_checks(model, rows, metric, "test", sizes)
         replies = model.replies([(item, ANSWER_LIMITS["style"]) for item in items], 0)
     clinc = tuple(

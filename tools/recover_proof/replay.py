@@ -1,92 +1,102 @@
-"""The replay baseline: SFT on the domain's answers and the base model's answers to general prompts.
+"""Write the replay baseline of a recovery: SFT on domain rows and on the base model's answers.
 
-It has the same rows in the same contexts, and the same batch, validation and
-last resort as the default method.
+    python -m tools.recover_proof.replay RECOVERY STEPS
+    megadistill train RECOVERY/configs/replay.yaml
+
+RECOVERY is the output directory of `recover`, whose prompts and contexts the baseline uses.
 """
 
-from collections.abc import Generator
+import argparse
 from dataclasses import replace
-from itertools import islice
+from itertools import cycle, islice
 from pathlib import Path
 
+from pydantic import TypeAdapter
+
+from megadistill.config.core_yaml import write_yaml
+from megadistill.config.data import FileSource
 from megadistill.data.records import Record
-from megadistill.launch.workflow.phases import Phase
-from megadistill.launch.workflow.shards import KnownFile
-from megadistill.pipelines.candidates import Model
-from megadistill.pipelines.comparison import Comparison, sample_shard
-from megadistill.pipelines.measuring import Prompts, read_responses
-from megadistill.pipelines.mixture.prompts import domain_turns, paired_rows
+from megadistill.evaluate.protocol import Item
+from megadistill.fitting.calibration import sample_records
+from megadistill.inference.thoughts import split_thought
 from megadistill.pipelines.mixture.records import write_rows
-from megadistill.pipelines.mixture.sizes import ROOM_TOKENS
-from megadistill.pipelines.recover.distillation import WARMUP_STEPS
-from megadistill.pipelines.recover.fitting import FittingRecovery
-from megadistill.pipelines.run_configs import drop_checkpoints, run_tree, training_stage
-from megadistill.pipelines.steps import DISTILL, MEASURE_LOSS, PREPARE, VALIDATE_DISTILLED
-from megadistill.planning.estimate import Lengths
+from megadistill.pipelines.mixture.sources import Sources
+from megadistill.pipelines.preparation.inputs_record import read_record
 from megadistill.prepare.contexts import PairedRow
+from megadistill.prepare.mixed.checking import complete_part
+from tools.recover_proof.engine import respondent
 
-PROMPTS = 260
-"""The number of general prompts, which is about that of the first fit."""
-ANSWER_TOKENS = 192
-"""The length limit of a replayed answer. One that is empty or does not end is left out."""
+BATCH = 12
+RATE = 1e-4
+CONTEXT = 1024
+ANSWER_TOKENS = 64
+"""The length limit of a replayed answer. A longer one is cut after its last sentence."""
+EPOCHS = 2
+"""The passes over the replayed answers, which make up half of the rows."""
+SHARED_SETTINGS = Path(__file__).parents[2] / "configs" / "recover" / "_specialist.yaml"
 
 
-def train_with_replay(recovery: FittingRecovery) -> Generator[Phase, None, None]:
-    """Yield the phases of a recovery that trains with replay, at the config's steps and rate."""
-    rows = yield from _mixture(recovery)
-    ranking = yield from recovery.measure_inputs(MEASURE_LOSS, {})
-    config, batch, machine = recovery.config, recovery.plan.batch, recovery.context.machine
-    prompt_tokens = recovery.plan.sizes.prompt_tokens + ROOM_TOKENS
-    tree = run_tree(machine, {"mixture": rows}, prompt_tokens=prompt_tokens, response_tokens=None)
-    tree["data"]["pools"]["mixture"]["turns"] = "last"
-    tree["batch"]["size"] = batch.general + batch.domain
-    tree["checkpoint"]["every"] = config.steps
-    tree |= {
+def write_config(root: Path, steps: int) -> Path:
+    """Write the baseline's rows and its config, and return the config's path."""
+    record = read_record(root)
+    sources_file = next(root.glob("data/mixture-sources-0-*.json"), None)
+    if record is None or sources_file is None or "specialist" not in record.settings:
+        raise SystemExit(f"{root} holds no recovery with a mixture. Run `megadistill recover`.")
+    sources = TypeAdapter(Sources).validate_json(sources_file.read_bytes())
+    contexts = sources.contexts(BATCH // 2)
+    prompts = islice(contexts.general_rows(cycle(sources.general)), steps * BATCH // 2 // EPOCHS)
+    general = EPOCHS * _answered(record.settings["base"], list(prompts))
+    source = FileSource(path=str(root / "data" / "domain_train.jsonl"))
+    records = sample_records(source, "domain", sources.seed, len(general))
+    domain = [row.student for row in islice(contexts.domain_rows(cycle(records)), len(general))]
+    rows = root / "data" / "replay.jsonl"
+    write_rows(rows, (PairedRow(one, one) for one in general + domain))
+    tree = {
+        "include": str(SHARED_SETTINGS),
         "name": "replay",
-        "steps": config.steps,
-        "student": {"path": config.specialist},
-        "algorithm": {"kind": "sft", "pool": "mixture"},
-        "optimizer": {"lr": config.learning_rate, "warmup_steps": WARMUP_STEPS, "decay": "linear"},
+        "runs_dir": str(root / "runs"),
+        "steps": steps,
+        "student": {"path": record.settings["specialist"]},
+        "data": {
+            "max_prompt_tokens": CONTEXT,
+            "heldout_fraction": 0.0,
+            "keep_thinking": True,
+            "pools": {
+                "replay": {"sources": [{"kind": "file", "path": str(rows)}], "turns": "last"}
+            },
+        },
+        "algorithm": {"pool": "replay"},
+        "batch": {"size": BATCH},
+        "optimizer": {"lr": RATE, "warmup_steps": 2, "decay": "linear"},
     }
-    layout = machine.training_layout(
-        tree, Lengths(prompt=64, response=ANSWER_TOKENS / 2, longest=ANSWER_TOKENS)
-    )
-    run = training_stage(recovery.workspace, tree, layout, "SFT with replayed general answers.")
-    yield recovery.timeline.phase(replace(DISTILL, title="Training with replay"), [run])
-    drop_checkpoints(run)
-    model = Model("SFT with replay", "checkpoint", str(run.run.export))
-    (trained,) = yield from recovery.candidates.validate(VALIDATE_DISTILLED, {"replay": model})
-    if not ranking.keeps_domain(trained):
-        yield from recovery.blend(trained)
-
-
-def _mixture(recovery: FittingRecovery) -> Generator[Phase, None, Path]:
-    """Write general and domain rows in the proportion of the default method's batch."""
-    config, context, batch = recovery.config, recovery.context, recovery.plan.batch
-    turns = domain_turns(context)
-    rows = paired_rows(context, turns, turns)
-    pairs = list(islice(rows["general"], PROMPTS))
-    prompts_file = recovery.workspace.data / "replay_prompts.jsonl"
-    _write(prompts_file, [pair.teacher for pair in pairs])
-    prompts = Prompts(file=KnownFile.of(prompts_file), count=PROMPTS, max_tokens=ANSWER_TOKENS)
-    served = context.machine.served(config.base, ROOM_TOKENS + 2 * ANSWER_TOKENS)
-    shard = sample_shard(context.machine, "base", served, {"replay": prompts})
-    stage = recovery.workspace.stage("replayed", [shard], concurrency=1)
-    yield recovery.timeline.phase(PREPARE, [stage, Comparison(context).answers_stage()])
-    answers = read_responses(stage.upstream([shard]))["replay"]
-    general = [
-        replace(pair.student, answer=answer.text)
-        for pair, answer in zip(pairs, answers, strict=True)
-        if answer.ended and answer.text.strip()
-    ]
-    assert config.steps is not None
-    # The general rows repeat, so that every domain row is new, as in the default method.
-    repeats = max(1, round(config.steps * batch.general / len(general)))
-    domain = islice(rows["domain"], repeats * len(general) * batch.domain // batch.general)
-    file = recovery.workspace.data / "replay.jsonl"
-    _write(file, repeats * general + [pair.student for pair in domain])
+    file = root / "configs" / "replay.yaml"
+    file.parent.mkdir(exist_ok=True)
+    file.write_text(write_yaml(tree), encoding="utf-8")
     return file
 
 
-def _write(file: Path, records: list[Record]) -> None:
-    write_rows(file, (PairedRow(record, record) for record in records))
+def _answered(base: str, pairs: list[PairedRow]) -> list[Record]:
+    with respondent(base, CONTEXT) as model:
+        questions = [(Item.of(pair.teacher, reference=""), ANSWER_TOKENS) for pair in pairs]
+        replies = model.replies(questions, ANSWER_TOKENS)
+    texts = (one.text if one.ended else complete_part(one.text) for one in replies)
+    return [
+        replace(pair.student, answer=text)
+        for pair, text in zip(pairs, texts, strict=True)
+        if split_thought(text).answer
+    ]
+
+
+def main() -> None:
+    """Write the config, and print its path."""
+    parser = argparse.ArgumentParser(
+        description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
+    )
+    parser.add_argument("recovery", type=Path)
+    parser.add_argument("steps", type=int)
+    arguments = parser.parse_args()
+    print(write_config(arguments.recovery.absolute(), arguments.steps))
+
+
+if __name__ == "__main__":
+    main()

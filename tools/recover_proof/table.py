@@ -1,57 +1,34 @@
 """Stores the score of every test item in results/recover, and summarizes them as a table."""
 
 import csv
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 
 import numpy as np
 
 from megadistill.evaluate.results import load_scores
 from megadistill.report.stats import Array, Interval, paired_difference, paired_ratio
-from tools.recover_proof.arms import ROWS, SYSTEMS, Domain
+from tools.recover_proof.arms import ROWS, Domain
 from tools.recover_proof.testing import results_file
-from tools.recover_proof.training import CANDIDATES_FILE, candidates, cpu_minutes
 
 RESULTS = Path(__file__).parents[2] / "results" / "recover"
 BENCHMARKS = ("domain", "ifeval")
-VALIDATED = ("domain_score", "general_kl", "full_fraction")
 HEADER = (
     "| Model | Domain score, % | Gain kept, % | IF-Eval, % | Regained, % |\n" + "| --- " * 5 + "|"
 )
 
 
-def store(domain: Domain) -> None:
-    """Add a column to each benchmark's file for every model that has been tested here.
-
-    The other columns are kept, so the proof can be divided among machines.
-    """
+def store(domain: Domain, system: str) -> None:
+    """Add a tested model's column to each benchmark's file."""
     for benchmark in BENCHMARKS:
         rows = {row["item"]: row for row in _rows(domain, benchmark)}
-        for system in SYSTEMS:
-            if (file := results_file(domain, system, benchmark)).exists():
-                scores = load_scores(file, "none")
-                if rows and rows.keys() != set(scores.items):
-                    raise ValueError(f"{file} has other items than {_file(domain, benchmark)}.")
-                for item, value in zip(scores.items, scores.values_I, strict=True):
-                    rows.setdefault(item, {"item": item})[system] = f"{value:.4g}"
-        if not rows:
-            continue
-        columns = [name for name in ("item", *ROWS) if name in next(iter(rows.values()))]
-        _write(_file(domain, benchmark), columns, rows.values())
-
-
-def store_validation(domain: Domain) -> None:
-    """Add the validation results of every run that has finished here, and keep the other rows."""
-    names = [name for name in domain.runs() if (domain.root / name / CANDIDATES_FILE).exists()]
-    rows = [row for row in _rows(domain, "validation") if row["run"] not in names]
-    rows += [
-        {"run": name, "cpu_minutes": f"{cpu_minutes(domain, name):.0f}", "model": one.label}
-        | {key: f"{getattr(one, key):.4f}" for key in VALIDATED}
-        for name in names
-        for one in candidates(domain, name)
-    ]
-    if rows:
-        _write(_file(domain, "validation"), ["run", "cpu_minutes", "model", *VALIDATED], rows)
+        file = results_file(domain, system, benchmark)
+        scores = load_scores(file, "none")
+        if rows and rows.keys() != set(scores.items):
+            raise ValueError(f"{file} has other items than {_file(domain, benchmark)}.")
+        for item, value in zip(scores.items, scores.values_I, strict=True):
+            rows.setdefault(item, {"item": item})[system] = f"{value:.4g}"
+        _write(_file(domain, benchmark), list(rows.values()))
 
 
 def table(domain: Domain) -> str:
@@ -72,9 +49,9 @@ def _file(domain: Domain, benchmark: str) -> Path:
     return RESULTS / f"{domain.name}_{benchmark}.csv"
 
 
-def _write(file: Path, columns: Sequence[str], rows: Iterable[Mapping[str, str]]) -> None:
+def _write(file: Path, rows: Sequence[Mapping[str, str]]) -> None:
     with file.open("w", newline="", encoding="utf-8") as stream:
-        writer = csv.DictWriter(stream, columns, lineterminator="\n")
+        writer = csv.DictWriter(stream, list(rows[0]), lineterminator="\n")
         writer.writeheader()
         writer.writerows(rows)
 
@@ -90,9 +67,8 @@ def _read(domain: Domain, benchmark: str) -> dict[str, Array]:
     """Return each row's score on every item."""
     rows = _rows(domain, benchmark)
     seeds: dict[str, list[list[float]]] = {}
-    for system, label in ROWS.items():
-        if system in rows[0]:
-            seeds.setdefault(label, []).append([float(row[system]) for row in rows])
+    for system in list(rows[0])[1:]:
+        seeds.setdefault(ROWS.get(system, system), []).append([float(row[system]) for row in rows])
     return {label: np.mean(values, axis=0) for label, values in seeds.items()}
 
 

@@ -7,16 +7,15 @@ from typing import Any
 
 from megadistill.config.core_yaml import write_yaml
 from tools.recover_proof.arms import DATE, ROOT, Domain
-from tools.recover_proof.training import model_of
 
 IFEVAL = {"max_tokens": 512}
 
 
-def evaluate(domain: Domain, system: str) -> None:
+def evaluate(domain: Domain, system: str, path: str) -> None:
     """Run or resume both evaluations of a model."""
     model = {
         "kind": "serve",
-        "path": model_of(domain, system),
+        "path": path,
         "precision": "fp32",
         "max_model_len": 1024,
         "engine": {"max_num_seqs": 128, "kv_cache_gib": 3},
