@@ -20,6 +20,7 @@ VLLM_SHARDS = (
     "megadistill.evaluate.generating:",
     "megadistill.fitting.answers:",
     "megadistill.pipelines.measuring:",
+    "megadistill.pipelines.mixture.answers:",
     "megadistill.prepare.candidates:",
 )
 """The functions of shards that run vLLM in their own process."""

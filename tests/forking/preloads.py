@@ -28,6 +28,7 @@ SHARDS = {
     "megadistill.pipelines.fits": "transformers",
     "megadistill.pipelines.general_kl": "megatron",
     "megadistill.pipelines.measuring": "engine",
+    "megadistill.pipelines.mixture.answers": "engine",
     "megadistill.prepare.candidates": "engine",
     "megadistill.prepare.documents.writing": "engine",
     "megadistill.refine.diagnosing": "engine",
