@@ -1,108 +1,124 @@
-"""The phases that teach mixed use and thinking, with a scripted teacher."""
+"""The mixed-use and thinking rows of a recovery's run, with a scripted teacher."""
 
 import json
 import re
-from dataclasses import asdict
+import shutil
+from dataclasses import dataclass
 
 import pytest
 
 from megadistill.config import parse
 from megadistill.config.pipelines import RecoverConfig
-from megadistill.data.pools import make_pools
 from megadistill.data.sources import read_pool
-from megadistill.data.tokens.tokenizer import load_tokenizer
 from megadistill.pipelines import measuring
+from megadistill.pipelines.mixture import answers
+from megadistill.pipelines.plan import Plan
 from megadistill.pipelines.recover.preview import describe_recovery
+from megadistill.pipelines.replanning import PLAN
 from tests.chat_templates import chat_tokenizer
 from tests.fitting.chat_models import write_rows
-from tests.pipelines.simulation import EmptyThought, Simulation, make_inputs, returned_path
+from tests.pipelines.hinted_teacher import FACTS, REPLY, THOUGHT, write_taught_answers
+from tests.pipelines.simulation import (
+    EmptyThought,
+    Simulation,
+    StoppedError,
+    make_inputs,
+    on,
+    returned_path,
+)
+from tests.pipelines.written_runs import trainer_pools
 
-FACTS = [
-    {"id": f"f{n}", "prompt": f"What is the code of depot {n}?", "answer": f"Code {7000 + n}"}
-    for n in range(80)
-]
-THOUGHT = "Let me recall this depot."
-
-
-def write_answers(arguments, output, thoughts):
-    """Answer as a teacher that knows only what it is told, and writes one kind of text."""
-    tokenizer = load_tokenizer(arguments.model.served.path)
-    thought = f"<think>{THOUGHT}</think>" if thoughts else ""
-    responses = []
-    for item in arguments.prompts["mixed"].items():
-        code = re.search(r"7\d{3}|\Z", str(item.messages))[0]
-        text = f"{thought}- Hello, I have good news for everyone who asked, so listen: **{code}**"
-        token_ids = [*tokenizer.encode(text, add_special_tokens=False), tokenizer.eos_token_id]
-        responses.append(asdict(measuring.as_response(tokenizer, [], token_ids, ended=True)))
-    output.mkdir(parents=True, exist_ok=True)
-    (output / measuring.RESULT).write_text(json.dumps({"mixed": responses}))
+REWRITE = "Write a postcard that gives the code of depot {number}."
+SCRIPTS = {"domain-answers": "Code 7{number:03}", "mixed-rewrites": REWRITE}
+# Markers that are not special tokens make an empty thought this long.
+STOPPED_THINKING = {"base": [40], "specialist": [EmptyThought(10)]}
 
 
+@dataclass
 class Taught(Simulation):
+    """Also scripts the hinted teacher, the rewriter and a specialist that knows `FACTS`."""
+
+    reply: str = REPLY
+
     def _shard(self, shard, output):
-        if shard.function is measuring.probe and "mixed" in shard.arguments.prompts:
-            write_answers(shard.arguments, output, self.thoughts)
+        arguments = shard.arguments
+        if shard.function is answers.answer:
+            write_taught_answers(arguments, output, self.thoughts, self.reply)
+        elif shard.function is measuring.probe and arguments.prompts.keys() <= SCRIPTS.keys():
+            ((name, prompts),) = arguments.prompts.items()
+            texts = (SCRIPTS[name].format(number=depot_of(item)) for item in prompts.items())
+            responses = [{"token_ids": [7, 8], "text": text, "ended": True} for text in texts]
+            (output / measuring.RESULT).write_text(json.dumps({name: responses}))
         else:
             super()._shard(shard, output)
 
 
-def settings_of(inputs, tmp_path, **changes):
-    source = {"kind": "file", "path": str(write_rows(tmp_path / "facts.jsonl", FACTS))}
-    domain = {"source": source, "knowledge": True}
-    return inputs | {"output": str(tmp_path / "out"), "domain": domain, "steps": 3} | changes
+def settings_of(inputs, tmp_path, rows=FACTS, **changes):
+    source = {"kind": "file", "path": str(write_rows(tmp_path / "facts.jsonl", rows))}
+    domain = {"source": source, "knowledge": rows is FACTS}
+    return inputs | {"output": str(tmp_path / "out"), "domain": domain, "steps": 4} | changes
 
 
 def records(run, pool):
     return list(read_pool(run.data.pools[pool]))
 
 
-def test_each_way_is_a_candidate_and_no_asked_fact_is_taught(
-    recover_settings, bpe_tokenizer, tmp_path
-):
-    mixed_use = {"ways": ["fixed", "on_policy", "camopd"], "prompts": 144}
+def depot_of(row):
+    return int(re.findall(r"depot (\d+)", str(row.messages))[-1])
+
+
+def modes(run, pool):
+    return {one.template_kwargs.get("enable_thinking") for one in records(run, pool)}
+
+
+def test_each_way_is_a_candidate_and_no_asked_fact_is_taught(recover_settings, tmp_path):
+    mixed_use = {"ways": ["fixed", "on_policy", "camopd"], "steps": 8, "learning_rate": 3e-6}
     settings = settings_of(recover_settings, tmp_path, mixed_use=mixed_use)
-    results = {"mixed": (0.8, 0.3), "mixed-on-policy": (0.8, 0.01)}
-    simulation = Taught(settings, results, failing=("mixed-camopd",))
+    results = {"conversations": (0.8, 0.3), "conversations-on-policy": (0.8, 0.01)}
+    simulation = Taught(settings, results, failing=("conversations-camopd",))
     findings = simulation.run()
-    assert "mixed-on-policy" in returned_path(findings)
+    assert "conversations-on-policy" in returned_path(findings)
     assert len(findings.failures) == 1
     rerun = Taught(settings, results)
     assert not rerun.run().failures
-    assert [name for name in rerun.started if name.startswith("mixed")] == ["mixed-camopd"]
+    assert rerun.started[0] == "conversations-camopd"
 
-    fixed, on_policy, camopd = (rerun.runs[f"mixed-{w}"] for w in ("fixed", "on-policy", "camopd"))
-    assert fixed.student.path == on_policy.student.path == camopd.student.path
-    assert fixed.rollout is None
-    assert fixed.teachers[fixed.algorithm.branches["domain"].teacher].path == settings["specialist"]
-    assert [name for name, one in on_policy.algorithm.branches.items() if one.samples] == ["mixed"]
+    fixed, on_policy, camopd = rerun.runs.values()
+    for run in (fixed, on_policy, camopd):
+        assert (run.student.path, run.steps, run.optimizer.lr) == (settings["specialist"], 8, 3e-6)
+        assert run.teachers[run.algorithm.branches["domain"].teacher].path == settings["specialist"]
+        assert run.algorithm.branches["mixed"].samples == (run is not fixed)
+        hints = [str(one.teacher_prompts) for one in trainer_pools(run)["mixed"].train]
+        assert {"Code 7" in hint for hint in hints} == {run is not fixed}
+    assert set(fixed.algorithm.branches) == {"general", "domain", "safety", "mixed"}
     assert camopd.algorithm.schedule.order == ["mixed", "general", "mixed", "domain"]
-    assert camopd.steps == 4
-    pools = make_pools(on_policy.data, bpe_tokenizer, 0, ["mixed"], with_columns=["mixed"])
-    assert all("Code 7" in str(one.columns["teacher"]) for one in pools["mixed"].draw(0, 24))
 
-    taught = {int(re.search(r"7(\d{3})", one.answer)[1]) for one in records(fixed, "mixed")}
+    rows = records(fixed, "mixed")
+    assert all(one.answer == REPLY.format(code=7000 + depot_of(one)) for one in rows)
+    assert not any("Code 7" in one.messages[-1]["content"] for one in rows)
     held_out = [tmp_path / f"out/data/domain_{split}.jsonl" for split in ("validation", "test")]
     asked = {int(n) for file in held_out for n in re.findall(r"Code 7(\d{3})", file.read_text())}
     assert asked
-    assert taught.isdisjoint(asked)
+    assert asked.isdisjoint(map(depot_of, rows))
 
 
 @pytest.mark.parametrize(
-    ("changes", "thoughts", "is_taught"),
+    ("changes", "thoughts", "hinted"),
     [
-        ({}, {}, True),
-        ({"mixed_use": {"enabled": False}}, {}, False),
-        ({"minutes": 600}, {}, False),
-        ({"domain_thinking": False}, {"base": [40]}, False),
+        ({}, {}, ["mixed"]),
+        ({"mixed_use": {"enabled": False}}, {}, []),
+        ({"minutes": 600}, {}, []),
+        ({"domain_thinking": False}, {"base": [40]}, []),
     ],
 )
 def test_facts_get_mixed_use_by_default_without_a_budget_or_thoughts(
-    recover_settings, tmp_path, changes, thoughts, is_taught
+    recover_settings, tmp_path, changes, thoughts, hinted
 ):
     settings = settings_of(recover_settings, tmp_path, **changes)
-    simulation = Taught(settings, {"mixed": (0.8, 0.01)}, thoughts=thoughts)
-    assert ("mixed-fixed" in returned_path(simulation.run())) == is_taught
-    assert ("mixed-hints" in simulation.started) == is_taught
+    simulation = Simulation(settings, thoughts=thoughts, stop="mixture")
+    with pytest.raises(StoppedError):
+        simulation.run()
+    assert list(simulation.workspace.decision(PLAN, Plan).mixture.hinted) == hinted
 
 
 def test_a_dry_run_says_how_to_teach_mixed_use_under_a_budget(recover_settings, tmp_path):
@@ -112,55 +128,62 @@ def test_a_dry_run_says_how_to_teach_mixed_use_under_a_budget(recover_settings, 
         parse(RecoverConfig, settings | {"mixed_use": {"enabled": False, "steps": 10}})
 
 
-@pytest.mark.extended
-def test_a_teacher_that_fails_costs_only_the_branch(recover_settings, tmp_path):
-    simulation = Simulation(settings_of(recover_settings, tmp_path, mixed_use={"prompts": 48}))
+def test_another_rewriter_and_the_specialists_answers_make_mixed_rows(recover_settings, tmp_path):
+    rewriter = str(shutil.copytree(recover_settings["base"], tmp_path / "rewriter"))
+    rows = [{"prompt": f"What is the code of depot {n}?"} for n in range(200)]
+    stages = {}
+    simulation = Taught(
+        settings_of(recover_settings, tmp_path, rows, mixed_use={"rewriter": rewriter}),
+        on_stage=lambda stage: stages.setdefault(stage.name, stage),
+    )
+    simulation.run()
+    assert stages["mixed-rewrites"].shards[0].arguments.model.served.path == rewriter
+    mixed = trainer_pools(simulation.runs["conversations"])["mixed"].train
+    assert all(one.answer == REPLY.format(code=7000 + depot_of(one)) for one in mixed)
+    assert any(one.messages[-1]["content"] == REWRITE.format(number=depot_of(one)) for one in mixed)
+
+
+def test_a_teacher_that_fails_costs_only_its_parts(tmp_path):
+    inputs = make_inputs(tmp_path, chat_tokenizer("qwen3"))
+    mixed_use = {"prompts": 48, "ways": ["on_policy", "fixed"]}
+    settings = settings_of(inputs, tmp_path, mixed_use=mixed_use, minutes=1, **on(1, 8))
+    simulation = Taught(settings, thoughts=STOPPED_THINKING, reply="No idea.")
     findings = simulation.run()
-    assert findings.returned == "recovered"
-    assert "mixed-fixed" not in simulation.runs
-    assert any("0 of the teacher's 16 answers" in caveat for caveat in findings.caveats)
+    assert "conversations" in returned_path(findings)
+    (run,) = simulation.runs.values()
+    assert set(run.algorithm.branches) == {"general", "domain", "safety"}
+    assert modes(run, "domain") == {None}, "no other rows hold the domain with thinking on"
+    assert sum("0 of the teacher's 16 answers" in caveat for caveat in findings.caveats) == 2
+    assert len((tmp_path / "out/data/mixed-rejected.jsonl").read_text().splitlines()) == 32
 
 
 @pytest.mark.parametrize(
-    "family", ["qwen3", pytest.param("qwen3_forced", marks=pytest.mark.extended)]
+    ("family", "changes"),
+    [
+        ("qwen3", {"minutes": 1}),
+        ("qwen3_forced", on(1, 8)),
+        pytest.param("qwen3", {"mixed_use": {"ways": ["camopd"]}}, marks=pytest.mark.extended),
+    ],
 )
-def test_a_specialist_that_stopped_thinking_gets_thoughts_before_its_own_answers(tmp_path, family):
-    inputs = make_inputs(tmp_path, chat_tokenizer(family))
-    short_budget = {"minutes": 1, "domain_thinking": True} if family == "qwen3" else {}
-    settings = settings_of(inputs, tmp_path, **short_budget)
-    # Markers that are not special tokens make an empty thought this long.
-    thoughts = {"base": [40], "specialist": [EmptyThought(10)]}
-    simulation = Taught(settings, {"mixed": (0.8, 0.01)}, thoughts=thoughts)
-    assert "mixed-fixed" in returned_path(simulation.run())
-    run = simulation.runs["mixed-fixed"]
-    assert "mixed" not in run.algorithm.branches
-    assert "mixed-fixed-again" not in simulation.runs
-    for one in records(run, "thinking"):
-        assert one.answer_fields["reasoning_content"] == THOUGHT
-        assert re.fullmatch(r"Code 7\d{3}", one.answer)
-
-    def modes(pool):
-        return {one.template_kwargs["enable_thinking"] for one in records(run, pool)}
-
-    if family == "qwen3":
-        assert list(map(modes, ("thinking", "domain", "general"))) == [
-            {True},
-            {False},
-            {True, False},
-        ]
+def test_a_specialist_that_stopped_thinking_gets_thoughts_before_its_own_answers(
+    tmp_path, family, changes
+):
+    settings = settings_of(make_inputs(tmp_path, chat_tokenizer(family)), tmp_path, **changes)
+    simulation = Taught(settings, thoughts=STOPPED_THINKING)
+    assert "conversations" in returned_path(simulation.run())
+    (run,) = simulation.runs.values()
+    assert run.student.path == settings["specialist"]
+    thinking = trainer_pools(run)["thinking"].train
+    assert {len(one.messages) > 1 for one in thinking} == {True, False}
+    for one in thinking:
+        assert one.answer_fields == {"reasoning_content": THOUGHT}
+        assert one.answer == f"Code {7000 + depot_of(one)}"
+    if "mixed_use" in changes:
+        assert run.algorithm.schedule.order == ["mixed", "general", "thinking", "domain"]
+    elif family == "qwen3":
+        assert "mixed" not in run.algorithm.branches
+        assert modes(run, "thinking") == {True}
+        assert modes(run, "domain") == {False}
+        assert modes(run, "general") == {True, False}
     else:  # Nothing could tell the model when to answer directly.
         assert "domain" not in run.algorithm.branches
-
-
-def test_the_specialist_is_taught_to_think_if_the_first_model_lacks_its_facts(tmp_path):
-    settings = settings_of(make_inputs(tmp_path, chat_tokenizer("qwen3")), tmp_path)
-    results = {"mixed": (0.6, 0.01), "mixed-fixed-again": (0.8, 0.02)}
-    thoughts = {"base": [40], "specialist": [EmptyThought(10)]}
-    simulation = Taught(settings, results, thoughts=thoughts)
-    assert "mixed-fixed-again" in returned_path(simulation.run())
-    first, second = simulation.runs["mixed-fixed"], simulation.runs["mixed-fixed-again"]
-    assert first.student.path != second.student.path == settings["specialist"]
-    assert (first.data, first.algorithm) == (second.data, second.algorithm)
-    rerun = Taught(settings | {"max_domain_drop": 0.5}, results, thoughts=thoughts)
-    assert "mixed-fixed-again" in returned_path(rerun.run())
-    assert not rerun.started

@@ -1,8 +1,9 @@
 """Joins the engines' answers into the parts of a mixture, and writes the files that a run reads."""
 
+import math
 from collections import defaultdict
 from collections.abc import Iterator, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import cached_property
 from itertools import cycle, islice
 from pathlib import Path
@@ -12,12 +13,19 @@ from megadistill.data.tokens.template import ChatTemplate
 from megadistill.pipelines.mixed import texts as mixed_texts
 from megadistill.pipelines.mixed.asking import HintedAnswer
 from megadistill.pipelines.mixed.hints import is_asked
-from megadistill.pipelines.mixed.rows import REJECTED, hinted_rows, of_part, write_rejected
+from megadistill.pipelines.mixed.rows import (
+    MIN_ROWS,
+    REJECTED,
+    hinted_rows,
+    of_part,
+    write_rejected,
+)
 from megadistill.pipelines.mixture.answers import BaseAnswers, read_answers
 from megadistill.pipelines.mixture.prompts import validation_rows
 from megadistill.pipelines.mixture.recipe import ABILITIES, DOMAIN, HINTED, MIXED, SAFETY, THINKING
 from megadistill.pipelines.mixture.records import write_rows
 from megadistill.pipelines.mixture.rows import Mixture, base_parts, domain_part
+from megadistill.pipelines.mixture.sizes import GUIDE_SHARE
 from megadistill.pipelines.mixture.sources import Sources
 from megadistill.pipelines.mixture.stage import MixtureStage
 from megadistill.pipelines.recover.ability_files import load_templates
@@ -67,16 +75,14 @@ class SampledMixture:
             for part, rows in self._answered.items()
         }
         # Each pass has the contexts of the other parts, but new rows for as long as they last.
-        records = cycle(self.stage.domain)
+        records = cycle(self._domain_split[0])
         count = sizes.counts[DOMAIN] - self._guide_count(DOMAIN)
         passes = (self._placed(records, count) for _ in range(sizes.domain_passes))
         return parts | {DOMAIN: [row for rows in passes for row in rows]}
 
     def _guides(self) -> Mixture:
         """Take the rows of the last contexts. Hinted rows are too scarce to be kept from a run."""
-        stage = self.stage
-        records = [] if stage.sizes.samples_domain else validation_rows(stage.context)
-        domain = self._placed(cycle(records or stage.domain[::-1]), self._guide_count(DOMAIN))
+        domain = self._placed(cycle(self._domain_split[1]), self._guide_count(DOMAIN))
         others = {part: rows[-self._guide_count(part) :] for part, rows in self._answered.items()}
         return others | {DOMAIN: domain}
 
@@ -99,7 +105,7 @@ class SampledMixture:
         return files
 
     def _choices(self, parts: Sequence[str]) -> Iterator[Choice]:
-        distinct = min(len(self.stage.domain), len(self.training[DOMAIN]))
+        distinct = min(len(self._domain_split[0]), len(self.training[DOMAIN]))
         answers = "the specialist's answers" if self.stage.sizes.samples_domain else "references"
         yield Choice(
             setting="Rows in the mixture",
@@ -123,11 +129,24 @@ class SampledMixture:
             yield mixed_texts.ALL_ASKED
 
     def _placed(self, records: Iterator[Record], count: int) -> list[PairedRow]:
-        shares = (domain_part(sources, records, self._template) for sources, _ in self._shares)
-        return list(islice((row for rows in shares for row in rows), count))
+        shares = [sources for sources, _ in self._shares]
+        if THINKING not in self._answered:  # No other rows would hold the domain with thinking on.
+            shares = [replace(sources, is_direct=False) for sources in shares]
+        rows = (row for sources in shares for row in domain_part(sources, records, self._template))
+        return list(islice(rows, count))
 
     def _guide_count(self, part: str) -> int:
-        return self.stage.sizes.guide_size * self.stage.sizes.recipe.rows[part]
+        sizes = self.stage.sizes
+        return MIN_ROWS if part in HINTED else sizes.guide_size * sizes.recipe.rows[part]
+
+    @cached_property
+    def _domain_split(self) -> tuple[list[Record], list[Record]]:
+        """The domain's rows for training, and those for the guide."""
+        stage = self.stage
+        if not stage.sizes.samples_domain and (validation := validation_rows(stage.context)):
+            return stage.domain, validation
+        count = min(self._guide_count(DOMAIN), math.ceil(GUIDE_SHARE * len(stage.domain)))
+        return stage.domain[:-count] or stage.domain, stage.domain[-count:]
 
     @cached_property
     def _answered(self) -> Mixture:

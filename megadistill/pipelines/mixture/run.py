@@ -73,8 +73,9 @@ class MixtureRun:
         context, style = self.context, self.style
         config = context.workspace.config
         specialist = config.specialist if isinstance(config, RecoverConfig) else config.base
-        way = style.way if MIXED in files else "fixed"
-        samples = style.turns_on_policy or style.is_camopd or way != "fixed"
+        if style.way != "fixed" and MIXED not in files:  # Its layout has engines all the same.
+            style = RunStyle(turns_on_policy=True)
+        samples = style != RunStyle()
         tree = run_tree(
             context.machine,
             {},
@@ -88,9 +89,9 @@ class MixtureRun:
         tree = apply_overrides(tree, guide_settings(guides, self.recipe))
         if self.recipe.learns_references or THINKING in files:
             tree["data"]["keep_thinking"] = True
-        if way != "fixed":
+        if style.way != "fixed":
             _sample_mixed(tree)
-        if style.is_camopd or way == "camopd":
+        if style.is_camopd or style.way == "camopd":
             _alternate(tree)
             tree["batch"]["size"] = context.machine.defaults.camopd_batch
         elif style.turns_on_policy:
@@ -159,7 +160,7 @@ def _alternate(tree: dict[str, Any]) -> None:
     preserving = [name for name in (THINKING, DOMAIN) if name in branches]
     for name, branch in branches.items():
         branch["role"] = "preserve" if name in preserving else "recover"
-    order = [MIXED, GENERAL, MIXED, *preserving]
+    order = [MIXED, GENERAL, MIXED][: CYCLE - len(preserving)] + preserving
     tree["algorithm"] |= {
         "loss": {"kind": "sampled"},
         "schedule": {"kind": "cycle", "order": order},
