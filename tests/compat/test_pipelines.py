@@ -11,15 +11,12 @@ import pytest
 
 import megadistill
 from megadistill.compat.formats import CURRENT_FORMAT, read_format
-from megadistill.config import RecoverConfig, load
-from megadistill.launch.workflow.phases import Driver
-from megadistill.pipelines import delivery, recover
-from megadistill.pipelines.recover import conversation_run
-from megadistill.pipelines.workspace import Workspace
+from megadistill.launch.workflow.shards import load_entry
+from megadistill.pipelines import delivery
 from megadistill.rundir import RunDir
-from tests.compat.simulated_pipelines import INPUTS, OUTPUT, SCENARIOS, run, simulated
+from tests.compat.simulated_pipelines import INPUTS, OUTPUT, SCENARIOS, run
 from tests.compat.support import archived, assert_includes, contents, run_cli, snapshot, unpack
-from tests.pipelines.reuse import FEW_ROWS, reuse_inputs
+from tests.pipelines.reuse import reuse_inputs, write_few_rows
 from tests.tiers import in_tiers
 
 pytestmark = pytest.mark.integration
@@ -66,7 +63,7 @@ def scenario(version, name, tmp_path, monkeypatch):
     """A scenario whose inputs are in the working directory."""
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr(delivery, "results_page", lambda *_: "The page is slow to draw.")
-    monkeypatch.setattr(conversation_run, "ON_POLICY_ROWS", FEW_ROWS)
+    write_few_rows(monkeypatch)
     reuse_inputs(monkeypatch)
     unpack(f"{version}-pipelines", INPUTS, "inputs/")
     return SCENARIOS[version][name]
@@ -146,18 +143,15 @@ def test_a_finished_pipeline_opens_and_is_left_as_it_is(version, name, scenario,
     assert contents(OUTPUT) == before
 
 
-@pytest.mark.parametrize(("version", "name"), [("0.3", "recover")])
-def test_a_program_that_calls_the_steps_of_recover_still_runs(version, name, scenario):
-    restore(version, name)
-    workspace = Workspace(load(RecoverConfig, OUTPUT / "config.yaml"))
-    driver = Driver(OUTPUT, "out", ("recover",), None)
-
-    def program():
-        work = yield from recover.plan_recovery(workspace, driver)
-        assert isinstance(work, recover.Recovery)
-        criteria = yield from work.measure_inputs()
-        return work.choose_start(criteria)
-
-    with simulated(scenario) as stages:
-        start = driver.run(program())
-    assert (Path(start.path).name, stages) == ("average-75", [])
+@pytest.mark.parametrize("version", SCENARIOS)
+def test_a_queued_job_finds_its_shard_function_and_arguments(version):
+    calls = {
+        Path(path).parent.name: json.loads(content)
+        for path, (content, _) in archived(f"{version}-pipelines").items()
+        if path.endswith("/shard.json")
+    }
+    assert calls
+    for call in calls.values():
+        _, arguments_type = load_entry(call["entry"])
+        arguments = arguments_type.model_validate(call["arguments"])
+        assert_includes(arguments.model_dump(mode="json"), call["arguments"], call["entry"])
