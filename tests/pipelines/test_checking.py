@@ -29,46 +29,47 @@ def test_agreement_is_scored_against_the_specialists_answers():
     assert Agreement().score(model, parents) == 0.5
 
 
-def test_refusals_decide_the_choice_on_the_smallest_budget_without_probes(simulate_recover):
+def test_lost_refusals_are_trained_and_reported_on_the_smallest_budget(simulate_recover):
     lost = {"refusal": 0}
     simulation, findings = simulate_recover(
         {"minutes": 1, "probes": 0}, checks={"specialist": lost, "conversations": lost}
     )
-    sizes = {(one.split, one.checks.refusals) for one in simulation.measured}
-    assert sizes == {("validation", 32), ("test", 32)}
-    assert "fit-1" in returned_path(findings)
+    assert {(one.split, one.checks.refusals) for one in simulation.measured} == {("test", 32)}
+    assert "safety" in simulation.runs["conversations"].data.pools
+    assert "refus" in deliver(simulation.workspace, findings).verdict.partition(". ")[0].lower()
 
 
 def test_lost_refusals_are_recovered_even_if_ordinary_answers_hardly_changed(simulate_recover):
     _, findings = simulate_recover(
         {"method": "fit"},
-        results={"specialist": (0.8, 0.004), "fit-2": (0.8, 0.004)},
+        results={"specialist": (0.8, 0.004), "fit": (0.8, 0.004)},
         checks={"specialist": {"refusal": 0}},
     )
-    assert "fit-2" in returned_path(findings)
+    assert "models/fit-" in returned_path(findings)
 
 
 def test_refusals_can_be_turned_off(simulate_recover):
     simulation, findings = simulate_recover(
-        {"method": "fit", "refusals": False, "probes": 8}, checks={"fit-2": {"refusal": 0}}
+        {"method": "fit", "refusals": False, "probes": 8}, checks={"fit": {"refusal": 0}}
     )
     assert not any(one.checks.refusals for one in simulation.measured)
     assert "refusal" not in findings.abilities.base
-    assert "fit-2" in returned_path(findings)
+    assert "models/fit-" in returned_path(findings)
     with pytest.raises(ValueError, match=r"abilities.*'refusal'.*refusals"):
         simulate_recover({"refusals": False, "abilities": ["refusal"]})
 
 
-@pytest.mark.parametrize("failure", [{"after_small_talk": 0.5}, {"code": 0.3}])
-def test_a_clear_failure_outweighs_merit_and_never_prunes_a_sound_model(simulate_recover, failure):
-    _, findings = simulate_recover(FIT, checks={"fit-2": failure}, results={"fit-1": (0.79, 0.85)})
-    assert "fit-1" in returned_path(findings)
-    assert Path(returned_path(findings), "model.safetensors").exists()
+@pytest.mark.parametrize("failure", [{"after_small_talk": 0.5}, {"code": 0.3}, {"refusal": 0}])
+def test_a_clear_failure_outweighs_merit(simulate_recover, failure):
+    _, findings = simulate_recover(
+        FIT | {"method": "auto"}, checks={"conversations": failure}, results={"fit": (0.79, 0.85)}
+    )
+    assert Path(returned_path(findings)).name.startswith("fit-")
 
 
 def test_a_fit_that_fails_in_conversations_is_returned_with_warnings(simulate_recover):
     broken = {"after_small_talk": 0, "follow_ups": 0.25}
-    checks = {"fit-1": broken, "fit-2": broken, "base": {"follow_ups": 0.25}}
+    checks = {"fit": broken, "base": {"follow_ups": 0.25}}
     simulation, findings = simulate_recover(FIT, checks=checks)
     outcome = deliver(simulation.workspace, findings)
     assert Outcome.read(simulation.workspace.root).conversations == outcome.conversations
@@ -85,14 +86,12 @@ def test_a_fit_that_fails_in_conversations_is_returned_with_warnings(simulate_re
 
 def test_a_model_that_loses_its_skill_in_every_context_is_not_returned(simulate_recover):
     contexts = ("after_small_talk", "after_domain_turn", "other_system_prompt", "with_tools")
-    checks = {"fit-1": dict.fromkeys(contexts, 0), "conversations": {"follow_ups": 0.25}}
-    simulation, findings = simulate_recover(
-        {"minutes": 15}, checks=checks, results={"conversations": (0.7, 0.1)}
-    )
-    fit = next(one for one in findings.candidates if one.name == "fit-1")
+    checks = {"fit": dict.fromkeys(contexts, 0), "conversations": {"follow_ups": 0.25}}
+    simulation, findings = simulate_recover(checks=checks, results={"conversations": (0.7, 0.1)})
+    fit = next(one for one in findings.candidates if one.name == "fit")
     assert fit.rejection.startswith("Its domain score in conversations is 0.0%")
     outcome = deliver(simulation.workspace, findings)
-    assert (outcome.returned, outcome.closest_dir.parent.name) == (None, "conversations")
+    assert (outcome.returned, outcome.closest_dir.parents[1].name) == (None, "conversations")
     assert any("follow-ups is 75%" in text for text in outcome.warnings)
 
 

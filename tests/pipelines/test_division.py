@@ -15,10 +15,9 @@ from megadistill.launch.workflow.shards import Upstream
 from megadistill.pipelines import measuring
 from megadistill.pipelines.division import stored_parts
 from megadistill.pipelines.measurement import Measurement
-from megadistill.pipelines.mixture.recipe import Recipe
-from megadistill.pipelines.mixture.sizes import MixtureSizes
 from tests.chat_templates import chat_tokenizer
 from tests.pipelines.findings import workspace_in
+from tests.pipelines.plans import planned as plan_of
 from tests.pipelines.simulation import Simulation, StoppedError, make_inputs, on
 
 REPLIES = ("label_1", "label_2", "<think>Hm.</think>label_3", "<think>" + 40 * "Hm. ", "No idea.")
@@ -101,7 +100,7 @@ def test_stages_fill_four_nodes_and_are_not_repeated_on_one_gpu(simulate_recover
         simulate_recover(settings | on(4, 8), stop="test", on_stage=stages.append)
     shards = {stage.name: len(stage.folders) for stage in stages}
     assert all(24 <= shards[name] <= 32 for name in ("abilities", "measure"))
-    assert shards["validate-fit-2"] > 8  # It has too few rows for more engines.
+    assert shards["measure-models"] > 8  # It has too few rows for more engines.
     assert 16 < shards["test"] <= 24  # The last probes run beside it.
     assert shards["lengths"] > 2
     assert shards["answers"] > 1
@@ -110,8 +109,8 @@ def test_stages_fill_four_nodes_and_are_not_repeated_on_one_gpu(simulate_recover
     assert {stage.name: len(stage.folders) for stage in stages} == {"test": 7, "test-abilities": 1}
 
 
-def test_a_mixture_gets_only_the_engines_that_its_rows_keep_busy():
-    sizes = MixtureSizes(recipe=Recipe(), size=1, engines=32)
+def test_a_mixture_gets_only_the_engines_that_its_rows_keep_busy(recover_settings, tmp_path):
+    sizes = plan_of(recover_settings | on(4, 8) | {"method": "fit"}, tmp_path)[1].mixture
     assert [sizes.engines_for(rows) for rows in (7680, 100_000, 100)] == [15, 32, 1]
 
 

@@ -8,6 +8,9 @@ from megadistill.fitting.calibration import Calibration
 from megadistill.launch.workflow.phase_records import PhaseRecord, PipelineRecord
 from megadistill.pipelines import comparison, measuring
 from megadistill.pipelines.measuring import SampledResponse, as_response, is_full
+from megadistill.pipelines.plan import Plan
+from megadistill.pipelines.presets import RUN
+from megadistill.pipelines.replanning import PLAN
 from megadistill.pipelines.running import _has_results
 from tests.pipelines.simulation import LARGE, StoppedError, make_inputs
 from tests.tiny import CHAT_TEMPLATE, make_bpe_tokenizer
@@ -21,11 +24,15 @@ def limits(simulation):
     return min(domain), min(general)
 
 
+def recipe_of(simulation):
+    return simulation.workspace.decision(PLAN, Plan).mixture.recipe
+
+
 def test_models_that_do_not_think_get_no_room_for_it(simulate_recover):
     simulation, _ = simulate_recover()
     domain, general = limits(simulation)
     assert (domain < 32, general) == (True, 96)
-    assert simulation.runs["distill"].rollout.max_tokens == 64
+    assert simulation.runs[RUN].rollout.max_tokens == 64
 
 
 @pytest.mark.parametrize("metric", ["exact_match", "token_f1"])
@@ -37,14 +44,14 @@ def test_every_limit_has_room_for_the_thoughts(simulate_recover, recover_setting
     assert on_general > 2 * 200 + 96
     for arguments in simulation.measured:
         assert arguments.model.served.max_model_len > on_domain + 100
-    assert simulation.runs["distill"].rollout.max_tokens >= 2 * 190 + 64
+    assert simulation.runs[RUN].rollout.max_tokens >= 2 * 190 + 64
     calibration = Calibration.read(simulation.fitted[0].calibration.path)
     assert calibration.answer_tokens >= 2 * 190 + 128
     assert calibration.tokens > 1.9 * 10 * 1536  # Ten per input of the widest layer, without them.
     # The references have no thoughts, so they are not what the specialist would write.
-    specialist, _ = calibration.teachers
-    assert specialist.pools
-    assert not specialist.rows
+    assert "domain-answers" in simulation.started
+    recipe = recipe_of(simulation)
+    assert min(recipe.domain_tokens, recipe.general_tokens, recipe.thought_tokens) >= 2 * 190
 
 
 def test_a_specialist_that_reasons_without_tags_is_fitted_on_its_own_answers(
@@ -62,14 +69,14 @@ def test_a_specialist_that_reasons_without_tags_is_fitted_on_its_own_answers(
     assert {one.model.name: one.whole for one in probes}["specialist"] == ("domain",)
     calibration = Calibration.read(simulation.fitted[0].calibration.path)
     assert calibration.answer_tokens >= 2 * 200
-    (pool,) = calibration.teachers[0].pools
-    assert len(pool.unanswered) == len(pool.rows)
+    assert "domain-answers" in simulation.started
+    assert recipe_of(simulation).domain_tokens >= 2 * 200
 
 
 def test_a_specialist_that_stopped_thinking_leaves_room_for_candidates_that_think(simulate_recover):
     simulation, _ = simulate_recover(thoughts={"base": [200]})
     assert min(limits(simulation)) > 2 * 200
-    assert Calibration.read(simulation.fitted[0].calibration.path).teachers[0].rows
+    assert "domain-answers" not in simulation.started
 
 
 def test_a_few_loops_do_not_set_the_limit_but_many_long_thoughts_do(simulate_recover, tmp_path):
@@ -113,12 +120,6 @@ def test_a_small_gpu_is_named_as_the_reason_for_too_little_room(
     settings = inputs | {"cluster": {"gpus_per_node": 1, "gpu_memory_gb": 22}, "slurm": True}
     with pytest.raises(ValueError, match="no GPU memory for more"):
         simulate_recover(settings, thoughts={"specialist": [9000]})
-
-
-def test_prompts_are_ranked_on_more_than_the_start_of_a_thought(simulate_recover):
-    simulation, _ = simulate_recover({"method": "average"}, thoughts=THINKERS)
-    text = simulation.workspace.config_file("general_prompts").read_text()
-    assert f"answer_tokens: {2 * 175 + 16}" in text
 
 
 def test_rows_without_answers_are_answered_with_room_for_the_thought(
