@@ -37,6 +37,8 @@ class Comparison:
     context: Context
     busy_engines: int = 0
     """The engines that other stages use while models are measured."""
+    is_serial: bool = False
+    """Whether the models take turns in one engine."""
 
     @property
     def ifeval_prompts(self) -> int:
@@ -206,7 +208,7 @@ class Comparison:
         )
 
     def _stage(self, name: str, *groups: Sequence[Shard[Any]]) -> ShardedStage:
-        workers = self.context.machine.workers
+        workers = 1 if self.is_serial else self.context.machine.workers
         shards = grouped(*groups, workers=workers, can_reload=self.context.machine.can_reload)
         return self.context.workspace.stage(name, shards, concurrency=workers)
 

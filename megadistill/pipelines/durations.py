@@ -61,6 +61,15 @@ def run_s(machine: Machine, run: RunPlan, steps: int) -> float:
     return machine.run_start_s + GUIDE_COST * steps * run.layout.step_s
 
 
+def input_comparison(context: Context, plan: Plan) -> Comparison:
+    """Let the inputs share one engine if the mixture keeps the other cores busy for that long."""
+    comparison = Comparison(context)
+    if context.machine.on_gpu or plan.mixture is None:
+        return comparison
+    in_turn_s = 2 * comparison.measure_s(1, plan.split, with_base=True)
+    return replace(comparison, is_serial=in_turn_s <= MixtureStage(context, plan.mixture).base_s())
+
+
 def final_comparison(context: Context) -> Comparison:
     """Return the test's comparison, which in one job shares the GPUs with benchmarks and probes."""
     comparison = Comparison(context)

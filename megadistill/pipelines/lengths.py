@@ -127,8 +127,9 @@ def sample_lengths(
     elif not any(map(workspace.has_decided, PLANS)):  # Version 0.3 planned without this phase.
         parts = stored_parts(workspace, LENGTHS, sample.parts)
         shards = divided(sample.shards.values(), parts)
-        shards = grouped(shards, workers=machine.workers, can_reload=machine.can_reload)
-        stage = workspace.stage(LENGTHS, shards, concurrency=machine.workers)
+        workers = machine.workers if machine.on_gpu else 1  # The start is most of the work.
+        shards = grouped(shards, workers=workers, can_reload=machine.can_reload)
+        stage = workspace.stage(LENGTHS, shards, concurrency=workers)
         yield Phase(TITLE, [stage], sample.seconds, later_s)
         responses = {
             role: measuring.read_responses(stage.upstream(divided([shard], parts)))

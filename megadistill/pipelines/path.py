@@ -13,6 +13,7 @@ from megadistill.launch.workflow.phases import RESUME, Phase, StageFailedError
 from megadistill.pipelines import merges
 from megadistill.pipelines.candidates import Candidates, Model, input_models
 from megadistill.pipelines.comparison import Comparison
+from megadistill.pipelines.durations import input_comparison
 from megadistill.pipelines.final_test import final_test
 from megadistill.pipelines.mixed.texts import NOT_TRAINED
 from megadistill.pipelines.plan import ASK_SPECIALIST, REWRITE, SAMPLE, VALIDATE
@@ -36,7 +37,7 @@ def _sample_and_measure_inputs(
     work: Work, rule: type[Ranking]
 ) -> Generator[Phase, None, Candidates]:
     context, timeline = work.context, work.timeline
-    comparison = Comparison(context)
+    comparison = input_comparison(context, work.plan)
     answers = comparison.answers_stage()
     at_once = min(2, context.machine.workers)
     stages = []
@@ -83,7 +84,7 @@ def _train_runs(work: Work, start: Model) -> Generator[Phase, None, None]:
         if name in work.plan.runs:
             yield from train_on_mixture(work, name, start)
         else:
-            work.warn(f"The run `{name}` is left out, because it does not fit in memory.")
+            work.warn(f"The run `{name}` is left out. {work.plan.memory_problem}")
 
 
 def _measure_models(work: Work, candidates: Candidates) -> Generator[Phase, None, None]:

@@ -58,6 +58,8 @@ class Plan:
     """The specialist's share of the weight average that is a start or a baseline, if any."""
     refined_rows: int
     runs: dict[str, RunPlan]
+    memory_problem: str = ""
+    """Why a run is left out, or cannot turn on-policy."""
     seconds: dict[str, float] = field(default_factory=dict)
     extra_s: float = 0.0
     """The part of the test that is outside the budget, because the user asked for it."""

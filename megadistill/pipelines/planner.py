@@ -20,21 +20,35 @@ from megadistill.pipelines.fits import fit_tokens
 from megadistill.pipelines.machine import TrainingLayout
 from megadistill.pipelines.mixed.plan import MixedPlan
 from megadistill.pipelines.mixture.recipe import DOMAIN, HINTED, Recipe
-from megadistill.pipelines.mixture.run import FIXED_WARMUP, MixtureRun, RunStyle
+from megadistill.pipelines.mixture.run import CYCLE, FIXED_WARMUP, MixtureRun, RunStyle
 from megadistill.pipelines.mixture.sizes import (
     MixtureSizes,
     contexts_per_step,
     recipe_for,
     row_lengths,
 )
-from megadistill.pipelines.plan import MIN_STEPS, Plan, RunPlan
+from megadistill.pipelines.plan import (
+    ASK_SPECIALIST,
+    FIT,
+    MIN_STEPS,
+    REWRITE,
+    SAMPLE,
+    Plan,
+    RunPlan,
+    train_key,
+)
 from megadistill.pipelines.presets import Preset, Start
 from megadistill.pipelines.specialize import runs as plain_runs
+from megadistill.pipelines.workspace import Workspace
 
 SCALES = (1 / 8, 32.0)
 """The range of the factor by which a budget scales the default amount of work."""
+SCALE_STEP = 0.8
+"""The factor by which the scale is lowered until the shortest runs end on time."""
 VALIDATION_SCALE = 0.5
 """Below this scale, only the run's best step is measured, and only on the test rows."""
+MEASURED_SHARE = 0.5
+"""Above it, measurements get this share of the scale if a run can use the time instead."""
 STEPS_AFTER_FIT = 40
 """The steps that a budget must leave after a fit. With fewer, the run needs that time more."""
 BASELINE_SHARE = 0.5
@@ -61,8 +75,27 @@ def revised_plan(context: Context, preset: Preset, old: Plan, spent_s: float) ->
         ifeval = {key: getattr(new.sizes, key) for key in ("ifeval_prompts", "ifeval_tokens")}
         sizes = replace(sizes, **ifeval)
     runs = finished | new.runs
-    plan = replace(old, sizes=sizes, runs=runs, start=old.start if runs else new.start)
-    return with_durations(plan, context, preset)
+    done = [train_key(name) for name in finished]
+    done += [ASK_SPECIALIST, REWRITE, SAMPLE] if has_output(workspace, "measure") else []
+    done += [FIT] if has_output(workspace, "fit") else []
+    most_tokens = fit_tokens(context.machine, SCALES[1], context.lengths)
+    plan = replace(
+        old,
+        sizes=sizes,
+        mixture=old.mixture or new.mixture,
+        start=old.start if runs else new.start,
+        fit_tokens=old.fit_tokens if FIT in done else min(old.fit_tokens, most_tokens),
+        runs=runs,
+        memory_problem=new.memory_problem,
+    )
+    plan = with_durations(plan, context, preset)
+    # The timeline compares these with the time that they took on the old hardware.
+    return replace(plan, seconds=plan.seconds | {key: old.seconds[key] for key in done})
+
+
+def has_output(workspace: Workspace, stage: str) -> bool:
+    """Return whether a shard of this stage has finished."""
+    return any(workspace.root.glob(f"stages/{stage}/shards/*/done.json"))
 
 
 @dataclass(frozen=True)
@@ -72,6 +105,8 @@ class _Planner:
     old: Plan | None = None
     _layouts: dict[RunStyle | int, TrainingLayout] = field(default_factory=dict)
     """The layouts found so far: by style on the mixture, and by batch size for a plain run."""
+    _problems: dict[RunStyle, str] = field(default_factory=dict)
+    """The reason for each style that has no layout."""
 
     def plan(self, spent_s: float) -> Plan:
         runs = self._runs(1.0)
@@ -80,12 +115,16 @@ class _Planner:
         if self._config.minutes is None:
             return default
         free_s = 60 * self._config.minutes - spent_s - DELIVERY_S
-        scale = min(max(free_s / default.budgeted_s, SCALES[0]), SCALES[1])
+        # Without a run, only the fit and the measurements can use the time.
+        scale = min(max(free_s / default.budgeted_s, SCALES[0]), SCALES[1]) if runs else SCALES[1]
         plan = self._within(free_s, scale, start)
         run = plan.runs.get(self.preset.run or "")
         is_optional = start == "fit" and not self.preset.needs_fit
         if is_optional and run and run.steps < min(STEPS_AFTER_FIT, run.max_steps):
-            return self._within(free_s, scale, "given")
+            plan = self._within(free_s, scale, "given")
+        while plan.budgeted_s > free_s and scale > SCALES[0]:  # Not all costs follow the scale.
+            scale = max(SCALE_STEP * scale, SCALES[0])
+            plan = self._within(free_s, scale, plan.start)
         return plan
 
     def _within(self, free_s: float, scale: float, start: Start) -> Plan:
@@ -105,6 +144,8 @@ class _Planner:
         context, preset = self.context, self.preset
         is_recovery = isinstance(self._config, RecoverConfig)
         tokens = fit_tokens(context.machine, scale, context.lengths)
+        if scale > VALIDATION_SCALE and any(run.is_timed for run in runs.values()):
+            scale = max(VALIDATION_SCALE, MEASURED_SHARE * scale)
         share = preset.start_share
         if share is None and is_recovery and scale >= 1 and (preset.run or preset.needs_fit):
             share = BASELINE_SHARE
@@ -119,6 +160,7 @@ class _Planner:
             average_share=share,
             refined_rows=min(refined, plain_runs.answered_count(context)),
             runs=runs,
+            memory_problem=next(reversed(self._problems.values()), ""),
         )
         return with_durations(plan, context, preset)
 
@@ -177,7 +219,9 @@ class _Planner:
     def _mixture_run(self, name: str, way: Way, scale: float) -> RunPlan:
         style = RunStyle(is_camopd=self.preset.is_camopd, way=way)
         layout = self._layout(style)
-        is_wanted = scale >= 1 and not (style.is_camopd or self._recipe.learns_references)
+        is_wanted = scale >= 1 and not (
+            style.is_camopd or way == "camopd" or self._recipe.learns_references
+        )
         if self.old and name in self.old.runs:
             is_wanted = self.old.runs[name].style.turns_on_policy
         if is_wanted:
@@ -187,7 +231,10 @@ class _Planner:
                     step_s = FIXED_WARMUP * layout.step_s + (1 - FIXED_WARMUP) * late.step_s
                     style, layout = sampling, replace(late, step_s=step_s)
         given = MixedPlan(self.context).config.steps or self._config.steps
-        return replace(self._run(layout, given, self._mixture_steps(scale)), style=style)
+        run = self._run(layout, given, self._mixture_steps(scale))
+        cycle = CYCLE if style.is_camopd or way == "camopd" else 1  # Its last step is the domain's.
+        steps = cycle * math.ceil(run.steps / cycle)
+        return replace(run, steps=steps, max_steps=steps, style=style)
 
     def _mixture_steps(self, scale: float) -> int:
         context, recipe = self.context, self._recipe
@@ -199,8 +246,10 @@ class _Planner:
         steps: float = defaults.camopd_steps if self.preset.is_camopd else defaults.steps
         # Thoughts give each step many more tokens to learn from.
         steps /= math.sqrt(1 + context.lengths.usual_thought / defaults.response_tokens)
-        stretch = 1 if scale == 1 else MAX_STRETCH * scale  # The deadline ends the run earlier.
-        return max(MIN_STEPS, round(stretch * steps))
+        steps *= 1 if scale == 1 else MAX_STRETCH * scale  # The deadline ends the run earlier.
+        if self.old and self.old.mixture:  # It may have been sampled for much smaller batches.
+            steps = min(steps, MAX_STRETCH * self.old.mixture.size // contexts_per_step(context))
+        return max(MIN_STEPS, round(steps))
 
     def _run(self, layout: TrainingLayout, given: int | None, steps: int) -> RunPlan:
         """Plan a run. A budget does not shorten one whose steps are `given`."""
@@ -209,8 +258,14 @@ class _Planner:
         return RunPlan(layout=layout, steps=steps, max_steps=steps, is_timed=is_timed)
 
     def _layout(self, style: RunStyle) -> TrainingLayout:
+        if style in self._problems:
+            raise ValueError(self._problems[style])
         if style not in self._layouts:
-            self._layouts[style] = MixtureRun(self.context, self._recipe, style).layout()
+            try:
+                self._layouts[style] = MixtureRun(self.context, self._recipe, style).layout()
+            except ValueError as error:
+                self._problems[style] = str(error)
+                raise
         return self._layouts[style]
 
     @cached_property

@@ -62,7 +62,7 @@ def work_lines(context: Context, preset: Preset, plan: Plan) -> Iterator[str]:
         yield f"The run `{name}` trains {weights} for {steps}{ending}."
     if not plan.runs:
         reason = "for lack of memory" if preset.run else "because the method is `fit`"
-        yield f"Nothing is trained, {reason}."
+        yield f"Nothing is trained, {reason}. {plan.memory_problem}".rstrip()
     rows = plan.sizes.domain_rows
     prompts = plan.sizes.ifeval_prompts if config.ifeval is None else config.ifeval
     test = f"tested on {rows['test']:,} domain rows and on {prompts or 'no'} IF-Eval prompts"

@@ -15,7 +15,7 @@ from megadistill.pipelines.durations import KEPT_PER_RUN
 from megadistill.pipelines.fits import fit_host_bytes, fit_scratch_bytes, fit_tokens
 from megadistill.pipelines.machine import Machine, TrainingLayout, gpu_of
 from megadistill.pipelines.plan import Plan
-from megadistill.pipelines.planner import make_plan, revised_plan
+from megadistill.pipelines.planner import has_output, make_plan, revised_plan
 from megadistill.pipelines.presets import Preset
 from megadistill.pipelines.replanning import PLAN
 from megadistill.planning.estimate import GIB
@@ -62,8 +62,7 @@ def needs_of(context: Context, plan: Plan) -> Needs:
     is_recovery = isinstance(config, RecoverConfig)
     has_adapter = isinstance(config, RecoverConfig) and config.adapter_rank is not None
     others = (plan.average_share is not None) + has_adapter  # An adapter is merged for its test.
-    is_fitted = any(workspace.root.glob("stages/fit/shards/*/done.json"))
-    fits = plan.start == "fit" and not is_fitted
+    fits = plan.start == "fit" and not has_output(workspace, "fit")
     disk = (others + (plan.start == "fit")) * model
     peaks = [disk + fits * model]  # A fit saves its blocks before it writes the model.
     for name, run in plan.runs.items():
@@ -77,7 +76,7 @@ def needs_of(context: Context, plan: Plan) -> Needs:
     can_only_fit = is_recovery and plan.runs and plan.start == "fit"
     untrained = (others + 2) * model if can_only_fit else None
     needs = Needs(disk=max(peaks), disk_without_training=untrained)
-    return _with_fit(machine, needs, plan.fit_tokens) if fits else needs
+    return _with_fit(machine, needs, plan.fit_tokens) if fits or has_adapter else needs
 
 
 def check_engine(machine: Machine) -> None:

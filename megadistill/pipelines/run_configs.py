@@ -112,7 +112,8 @@ def _extend(workspace: Workspace, name: str, new: Mapping[str, Any]) -> None:
     """Raise the limits in a run's config if the pipeline has more minutes for it."""
     old = generated(workspace, name) or {}
     if 0 < old.get("minutes", 0) < new.get("minutes", 0):
-        revise(workspace, name, old, old | _select(new, ("minutes", "steps")))
+        limits = {key: max(old[key], new[key]) for key in ("minutes", "steps")}
+        revise(workspace, name, old, old | limits)
 
 
 def _update(workspace: Workspace, stage: Gang, new: Mapping[str, Any]) -> None:

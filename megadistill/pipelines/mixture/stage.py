@@ -161,8 +161,12 @@ class MixtureStage:
             rewritten = accepted_rewrites(requests, _responses(self.rewriter_stage()))
             hints = replace(hints, rewritten=rewritten)
         template = load_templates(context.machine)[0]
+        recipe = sizes.recipe
+        # References without thoughts are trained with thinking off.
+        may_switch = recipe.learns_references and context.workspace.config.enable_thinking is None
+        is_direct = recipe.thinking_rows > 0 or (may_switch and recipe.thought_tokens > 0)
         return Sources(
-            recipe=sizes.recipe,
+            recipe=recipe,
             size=sizes.size,
             earlier=prompts.earlier_turns(context, self.domain),
             general=prompts.general_prompts(context)[: sizes.counts[GENERAL]],
@@ -171,7 +175,7 @@ class MixtureStage:
             abilities=prompts.lost_ability_items(context),
             hints=hints,
             ignored=prompts.ignored_parts(context),
-            is_direct=sizes.recipe.thinking_rows > 0 and has_thinking_switch(template),
+            is_direct=is_direct and has_thinking_switch(template),
             seed=self._seed,
         )
 

@@ -7,7 +7,6 @@ from dataclasses import replace
 
 from megadistill.config.pipelines import RecoverConfig
 from megadistill.convert.computation import computation_problem
-from megadistill.data.tokens.tokenizer import load_tokenizer
 from megadistill.evaluate.abilities import ABILITIES
 from megadistill.pipelines.comparison_sizes import ComparisonSizes
 from megadistill.pipelines.context import Context, general_rows
@@ -16,7 +15,6 @@ from megadistill.pipelines.machine import Machine, detect_hardware
 from megadistill.pipelines.mixture.recipe import MIXED
 from megadistill.pipelines.plan import Plan
 from megadistill.pipelines.planner import make_plan
-from megadistill.pipelines.preparation.domain import FEW_ROWS, prepare_domain
 from megadistill.pipelines.preparation.model_pair import fit_problem
 from megadistill.pipelines.preparation.tokenizer_checks import tokenizer_notes
 from megadistill.pipelines.presets import recovery_preset
@@ -31,9 +29,8 @@ from megadistill.pipelines.recover.abilities import prompted, titles
 from megadistill.pipelines.recover.ability_files import write_ability_rows
 from megadistill.pipelines.recover.adapter import adapter_s
 from megadistill.pipelines.recover.probing import Probes
-from megadistill.pipelines.resources import (
-    check_engine,
-)
+from megadistill.pipelines.recover.prompts import split_rows
+from megadistill.pipelines.resources import check_engine
 from megadistill.pipelines.workspace import Workspace
 
 SAMPLE_ROWS = 16
@@ -84,13 +81,7 @@ def _context(config: RecoverConfig) -> Context:
     machine = Machine.of(config, config.specialist, detect_hardware(config, config.specialist))
     check_engine(machine)
     general = general_rows(workspace)
-    domain = prepare_domain(
-        config.domain,
-        load_tokenizer(config.specialist),
-        workspace.data,
-        enable_thinking=config.enable_thinking,
-        wanted_rows=FEW_ROWS,
-    )
+    domain = split_rows(config, workspace, config.domain)
     if not domain.has_answers:  # Assume answers as long as the prompts.
         domain = replace(domain, answer_tokens=domain.prompt_tokens)
     lengths = assumed_lengths(workspace, machine, domain)
@@ -133,5 +124,5 @@ def _mixed_use_lines(config: RecoverConfig, context: Context, plan: Plan) -> Ite
     """Say so if mixed use is not taught, although it was mentioned or the rows are facts."""
     is_taught = plan.mixture is not None and MIXED in plan.mixture.hinted
     if not is_taught and (config.mixed_use is not None or context.domain.knowledge is not None):
-        is_open = config.mixed_use is None and config.fits_first and config.method != "fit"
+        is_open = config.mixed_use is None and bool(plan.runs)
         yield "Mixed use is not taught." + " To teach it, add --mixed-use." * is_open
