@@ -51,6 +51,8 @@ MEASURED_SHARE = 0.5
 """Above it, measurements get this share of the scale if a run can use the time instead."""
 STEPS_AFTER_FIT = 40
 """The steps that a budget must leave after a fit. With fewer, the run needs that time more."""
+MAX_CONTEXTS = 16_384
+"""A longer run repeats its mixture, whose rows one process must hold and write."""
 BASELINE_SHARE = 0.5
 """The specialist's share of the weight average that the report compares a recovery with."""
 
@@ -147,7 +149,8 @@ class _Planner:
         if scale > VALIDATION_SCALE and any(run.is_timed for run in runs.values()):
             scale = max(VALIDATION_SCALE, MEASURED_SHARE * scale)
         share = preset.start_share
-        if share is None and is_recovery and scale >= 1 and (preset.run or preset.needs_fit):
+        wants_baseline = is_recovery and scale >= 1 and not preset.has_rivals
+        if share is None and wants_baseline and (preset.run or preset.needs_fit):
             share = BASELINE_SHARE
         has_choice = preset.has_rivals or share is not None or len(runs) + preset.needs_fit > 1
         refined = runs["raft"].steps * runs["raft"].batch_size if preset.rewriter else 0
@@ -190,8 +193,9 @@ class _Planner:
             defaults, per_step = context.machine.defaults, contexts_per_step(context)
             # In a specialization, general rows only hold what the model has, and may be repeated.
             most = defaults.steps * defaults.contexts_per_step if recipe.learns_references else None
-            size = max(size, min(run.steps * per_step, most or math.inf))
-            domain_size = max(domain_size, run.max_steps * per_step)
+            size = max(size, min(run.steps * per_step, most or MAX_CONTEXTS))
+            drawn = min(run.max_steps * per_step, math.inf if most else MAX_CONTEXTS)
+            domain_size = max(domain_size, drawn)
         return MixtureSizes.planned(context, recipe, math.ceil(size), math.ceil(domain_size))
 
     def _runs(self, scale: float) -> dict[str, RunPlan]:

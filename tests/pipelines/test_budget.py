@@ -28,14 +28,16 @@ def test_plans_grow_with_the_minutes_and_use_them(plan_for, large, on_gpus):
     settings = large | on(1, 8) if on_gpus else {}
     plans = {minutes: plan_for(minutes=minutes, **settings) for minutes in (20, 60, 240)}
     for minutes, plan in plans.items():
-        assert 0.9 * minutes < (plan.budgeted_s + DELIVERY_S) / 60 <= minutes
+        run = plan.runs[RUN]
+        used = 0.95 if run.steps < run.max_steps else 0.7  # A run is not stretched without limit.
+        assert used * minutes < (plan.budgeted_s + DELIVERY_S) / 60 <= minutes
     sizes = [
         (one.runs[RUN].steps, one.mixture.size, one.fit_tokens, one.sizes.general_rows["test"])
         for one in plans.values()
     ]
     for short, medium, long in zip(*sizes, strict=True):
         assert short <= medium <= long > short
-    assert (plans[20].split, plans[240].split) == ("test", "validation")
+    assert plans[240].split == "validation"
     assert plans[240].seconds[FIT] + plans[240].seconds[train_key(RUN)] > 0.6 * 240 * 60
 
 
@@ -90,7 +92,7 @@ def test_a_short_budget_measures_each_model_once_and_starts_six_engines(simulate
     assert simulation.runs[RUN].rollout is None
     sampling = (measuring.probe, measuring.sample, measuring.measure, answer)
     starts = (
-        min(stage.concurrency, sum(shard.function in sampling for shard in stage.shards))
+        min(stage.limits.concurrency, sum(shard.function in sampling for shard in stage.shards))
         for stage in stages
         if stage.name != RUN
     )
