@@ -5,14 +5,10 @@ from unittest import mock
 
 import pytest
 
-from megadistill.launch.workflow.run_stage import Gang
 from megadistill.pipelines import comparison
 from megadistill.pipelines.delivery import deliver
 from megadistill.pipelines.outcome import Outcome
 from megadistill.pipelines.report import results_page
-from tests.compat import simulated_pipelines
-from tests.compat.simulated_pipelines import INPUTS, OUTPUT, RECOVER, SETTINGS, Scenario
-from tests.compat.support import run_cli
 from tests.pipelines.simulation import returned_path
 
 
@@ -22,7 +18,7 @@ def without_charts(monkeypatch):
 
 
 @pytest.mark.parametrize(
-    "stage", ["conversations", "distill", "validate-distilled", "test", "test-abilities"]
+    "stage", ["conversations", "measure-models/conversations", "test", "test-abilities"]
 )
 def test_a_validated_model_is_delivered_with_the_failure(simulate_recover, stage):
     settings = {"probes": 8 * (stage == "test-abilities")}
@@ -32,7 +28,8 @@ def test_a_validated_model_is_delivered_with_the_failure(simulate_recover, stage
     assert not outcome.is_complete
     assert ("validation rows" in outcome.metrics["domain"].scope) == (stage == "test")
     card = (outcome.model_dir / "README.md").read_text()
-    assert f"stage {stage} failed" in card
+    assert ("models/fit-" in returned_path(findings)) == ("conversations" in stage)
+    assert f"stage {stage.partition('/')[0]} failed" in card
     assert "secret" not in card
     assert "no memory in /secret" in outcome.report.read_text()
     assert "stage failed" in outcome.summary
@@ -47,32 +44,30 @@ def test_a_benchmark_that_cannot_be_loaded_withholds_nothing(simulate_recover):
 
 def test_a_qualifying_average_is_delivered_if_no_training_works(simulate_recover):
     _, findings = simulate_recover(
-        {"method": "average", "learning_rate": 1e-5}, failing=["round-1"]
+        {"method": "average", "learning_rate": 1e-5}, failing=["conversations"]
     )
     assert findings.returned == "average"
 
 
-def test_a_failure_before_any_model_is_validated_is_an_error(simulate_recover):
-    with pytest.raises(ValueError, match="stage measure failed"):
-        simulate_recover(failing=["measure"])
+@pytest.mark.parametrize("stage", ["measure", "fit", "measure-models"])
+def test_a_failure_before_any_model_is_validated_is_an_error(simulate_recover, stage):
+    with pytest.raises(ValueError, match=f"stage {stage} failed"):
+        simulate_recover(failing=[stage])
 
 
-@pytest.mark.integration
-@pytest.mark.parametrize("change", ["", "--method fit"])
-def test_a_rerun_retries_failed_training_or_gives_it_up(tmp_path, monkeypatch, change):
-    monkeypatch.chdir(tmp_path)
-    simulated_pipelines.write_inputs(INPUTS)
-    command = f"{RECOVER} {SETTINGS} probes=0"
-    with simulated_pipelines.simulated(Scenario(command)) as stages:
-        with mock.patch.object(Gang, "train"):
-            assert run_cli(command) == 0
-        assert "fit-" in (OUTPUT / "model/model.safetensors").read_text()
-        assert Outcome.read(OUTPUT).failures
-        stages.clear()
-        assert run_cli(f"{command} {change}") == 0
-    assert "fit-1" not in stages
-    assert ("conversations" in stages) == (not change)
-    assert Outcome.read(OUTPUT).is_complete
+@pytest.mark.parametrize(
+    ("settings", "failing", "advice"),
+    [
+        ({}, [], "more --minutes than this work took, and another --output"),
+        ({"minutes": 15}, [], "again with more --minutes"),
+        ({"minutes": 15, "steps": 9}, [], "raise `steps`"),
+        ({"minutes": 15, "method": "fit"}, [], "--method auto"),
+        ({}, ["conversations"], "retry"),
+    ],
+)
+def test_the_advice_for_a_rejected_model_fits_the_work(simulate_recover, settings, failing, advice):
+    _, findings = simulate_recover(settings, results={"specialist": (0.95, 1.0)}, failing=failing)
+    assert advice in findings.verdict
 
 
 def test_the_closest_model_is_kept_probed_and_named(simulate_recover, tmp_path):

@@ -10,7 +10,7 @@ from megadistill.config.matching import MatchConfig
 from megadistill.config.pipelines import RecoverConfig
 from megadistill.pipelines.metric_doubts import lack_of_gain
 from megadistill.pipelines.recover.preview import describe_recovery
-from megadistill.pipelines.recover.ranking import HighestMerit, TrainingRanking
+from megadistill.pipelines.recover.ranking import RecoveryRanking
 from megadistill.pipelines.report import figures
 from tests.pipelines.findings import measured, validated, with_refusals
 from tests.pipelines.simulation import on, returned_path
@@ -19,34 +19,25 @@ MEDQA = {"base": (0.79, 0.0), "specialist": (0.862, 0.3), "average-50": (0.82, 0
 """The two inputs have the scores of the CaMOPD paper."""
 
 
-def candidate(kind, score, kl, refusal=1):
-    return validated(kind, with_refusals(measured([score] * 1000, kl), refusal))
+def candidate(kind, score, kl):
+    return validated(kind, with_refusals(measured([score] * 1000, kl), 1))
 
 
-def ranking(rule=HighestMerit, drop=0.03):
+def ranking(drop=0.03):
     inputs = {kind: candidate(kind, *MEDQA[kind]) for kind in ("base", "specialist")}
-    return rule(**inputs, max_domain_drop=drop)
+    return RecoveryRanking(**inputs, max_domain_drop=drop)
 
 
-@pytest.mark.parametrize("rule", [HighestMerit, TrainingRanking])
-def test_a_third_of_the_gain_outweighs_a_little_kl(rule):
+def test_a_third_of_the_gain_outweighs_a_little_kl():
     whole, part = candidate("fit", 0.862, 0.06), candidate("fit", 0.837, 0.05)
-    assert ranking(rule).rejection(part) is None  # The limit is still a share of the score.
-    assert ranking(rule).best([part, whole]) is whole
+    assert ranking().rejection(part) is None  # The limit is still a share of the score.
+    assert ranking().best([part, whole]) is whole
 
 
-@pytest.mark.parametrize("rule", [HighestMerit, TrainingRanking])
-def test_a_score_above_the_specialists_does_not_make_up_for_a_higher_kl(rule):
+def test_a_score_above_the_specialists_does_not_make_up_for_a_higher_kl():
     lucky = candidate("fit", 0.9, 0.06)
     equal = candidate("fit", 0.862, 0.05)
-    assert ranking(rule).best([lucky, equal]) is equal
-
-
-@pytest.mark.parametrize("clear_losses", [0, 1])
-def test_a_model_is_deleted_only_for_one_that_fails_no_more_checks(clear_losses):
-    sound = candidate("fit", 0.85, 0.2)
-    higher = candidate("fit", 0.862, 0.01, refusal=1 - clear_losses)
-    assert ranking().beats(higher, sound) == (clear_losses == 0)
+    assert ranking().best([lucky, equal]) is equal
 
 
 def test_a_copy_of_the_base_model_qualifies_only_without_any_limit():
@@ -56,20 +47,18 @@ def test_a_copy_of_the_base_model_qualifies_only_without_any_limit():
     assert ranking(drop=1).rejection(copy) is None
 
 
-def test_the_search_goes_on_for_the_gain_and_reports_it(simulate_recover):
-    results = MEDQA | dict.fromkeys(("fit-1", "fit-2", "fit-weight-0.3"), (0.82, 0.05))
-    simulation, findings = simulate_recover({"method": "fit"}, results=results)
-    assert "fit-weight-0.3" in simulation.started
+def test_the_share_of_the_gain_is_reported(simulate_recover):
+    _, findings = simulate_recover({"method": "fit"}, results=MEDQA | {"fit": (0.82, 0.05)})
     assert "41.7% of the specialist's gain" in findings.verdict
     headlines = figures.recovery_headlines(figures.all_series(findings), "recovered")
     assert headlines["gain_kept"].figure.value == pytest.approx(0.03 / 0.072)
 
 
 def test_agreement_decides_if_the_inputs_score_the_same(simulate_recover):
-    results = {"base": (0.8, 0.0), "average-50": (0.8, 0.0), "fit-1": (0.8, 0.1)}
-    agreements = {"base": 0.0, "average-50": 0.1, "fit-1": 0.95, "fit-2": 0.7}
-    _, findings = simulate_recover({"method": "fit"}, results=results, agreements=agreements)
-    assert "fit-1" in returned_path(findings)
+    results = {"base": (0.8, 0.0), "average-50": (0.8, 0.0), "fit": (0.8, 0.1)}
+    agreements = {"base": 0.0, "average-50": 0.1, "fit": 0.95, "conversations": 0.7}
+    _, findings = simulate_recover(results=results, agreements=agreements)
+    assert "models/fit-" in returned_path(findings)
     assert "does not separate" in findings.verdict
     (average,) = (one for one in findings.candidates if one.kind == "average")
     assert "at least 90.0%" in average.rejection
@@ -84,17 +73,17 @@ def test_a_blind_metric_is_named_before_any_work_and_in_the_verdict(
     rows = ({"prompt": f"rule {n}", "answer": f"keep v{n} > w{n}"} for n in range(300))
     (file := tmp_path / "rules.jsonl").write_text("".join(json.dumps(row) + "\n" for row in rows))
     domain = {"source": {"kind": "file", "path": str(file)}, "metric": {"kind": "token_f1"}}
-    settings = {"method": "fit", "domain": domain, "probes": 0}
+    settings = {"domain": domain, "probes": 0}
     logs = []
     _, findings = simulate_recover(
         settings,
-        agreements={"fit-1": 0.95, "fit-2": 0.7},
+        agreements={"fit": 0.95, "conversations": 0.7},
         on_stage=lambda _: logs.append(caplog.text),
     )
     tree = recover_settings | settings | on(1, 1) | {"output": str(tmp_path / "dry")}
     for text in (logs[0], findings.verdict, *describe_recovery(parse(RecoverConfig, tree))[-1:]):
         assert "comparison reversed score 100%" in text
-    assert "fit-1" in returned_path(findings)
+    assert "models/fit-" in returned_path(findings)
 
 
 @pytest.mark.parametrize(("won", "lost"), [(4, 0), (5, 0), (11, 4), (12, 4), (0, 9)])

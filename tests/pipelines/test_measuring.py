@@ -189,7 +189,7 @@ def test_an_engine_is_shared_only_if_the_largest_layer_fits_beside_it(
     stages = []
     simulate_recover(settings | on_gpus(24, gpus=1), on_stage=stages.append)
     shared = {one.name for one in stages if one.shards[0].environment.get(WAITING)}
-    assert shared == ({"lengths", "measure", "test"} if is_shared else set())
+    assert shared == ({"lengths", "measure", "measure-models", "test"} if is_shared else set())
 
 
 @pytest.mark.parametrize(("before", "after"), [(80, 80), (80, 24), (24, 80)])
@@ -200,10 +200,10 @@ def test_a_resumed_pipeline_uses_one_estimator_for_all_models(
     monkeypatch.setattr(general_kl, "read_kls", lambda path: tuple(2 * x for x in read_kls(path)))
     settings = large | {"method": "fit"}
     with pytest.raises(StoppedError):
-        simulate_recover(settings | on_gpus(before), stop="fit-2")
+        simulate_recover(settings | on_gpus(before), stop="fit")
     simulation, findings = simulate_recover(settings | on_gpus(after))
     assert "measure" not in simulation.started
     kls = {one.name: one.general_kl for one in findings.candidates}
     factor = 2 if before == after else 1  # Two 8B models do not fit in 24 GB.
-    expected = [0.0, factor * 1.0, factor * 0.08]
-    assert [kls["base"], kls["specialist"], kls["fit-2"]] == pytest.approx(expected)
+    expected = [0.0, factor * 1.0, factor * 0.1]
+    assert [kls["base"], kls["specialist"], kls["fit"]] == pytest.approx(expected)

@@ -13,7 +13,6 @@ from megadistill.pipelines.preparation.checks import input_problems
 from megadistill.pipelines.preparation.inputs import PipelineRequest, pipeline_config
 from megadistill.pipelines.preparation.model_pair import fit_problem, with_comparable_models
 from megadistill.pipelines.preparation.tokenizer_checks import tokenizer_notes
-from megadistill.pipelines.recover.training import PLAN, TrainingRound
 from megadistill.pipelines.workspace import Workspace
 from megadistill.preflight import check_model
 from megadistill.resolve import resolve
@@ -130,7 +129,7 @@ def test_work_that_began_without_a_resized_copy_resumes_without_one(tmp_path):
     other = Workspace(workspace.config.model_copy(update={"output": str(tmp_path / "other")}))
     resized = with_comparable_models(other).config
     for one in (workspace, other):
-        one.decided(PLAN, TrainingRound, lambda: TrainingRound(1, repairs=False))
+        one.store("plan", {})
     assert with_comparable_models(workspace).config.base == str(base)
     assert with_comparable_models(other).config.base == resized.base != str(base)
 

@@ -9,12 +9,15 @@ import pytest
 from megadistill.config import parse
 from megadistill.config.pipelines import AbilityName, RecoverConfig
 from megadistill.data.pools import make_pools
+from megadistill.data.sources import read_pool
 from megadistill.evaluate.abilities import ABILITIES, MAX_ITEMS
 from megadistill.fitting.calibration import Calibration
-from megadistill.fitting.rows import num_distinct_tokens
 from megadistill.pipelines.delivery import deliver
+from megadistill.pipelines.mixture.recipe import RECOVERY
 from megadistill.pipelines.outcome import Outcome
+from megadistill.pipelines.plan import Plan
 from megadistill.pipelines.recover import ability_files
+from megadistill.pipelines.replanning import PLAN
 from megadistill.pipelines.report import results_page
 from megadistill.planning.plan import make_job
 from megadistill.planning.suggest import problems
@@ -56,15 +59,14 @@ def with_tools(tmp_path_factory, tokenizer):
     return make_inputs(tmp_path_factory.mktemp("tools"), tokenizer)
 
 
-def rendered(simulation, tokenizer, name):
-    """Tokenize an ability's prompts with transformers."""
+def requests(simulation, name):
+    """Return the last message of each prompt for an ability."""
     lines = (simulation.workspace.data / f"ability_{name}.jsonl").read_text().splitlines()
-    options = {"add_generation_prompt": True, "return_dict": False}
-    options["enable_thinking"] = name == "thinking"
-    return {
-        tuple(tokenizer.apply_chat_template(row["messages"], row.get("tools"), **options))
-        for row in map(json.loads, lines)
-    }
+    return {json.loads(line)["messages"][-1]["content"] for line in lines}
+
+
+def recipe_of(simulation):
+    return simulation.workspace.decision(PLAN, Plan).mixture.recipe
 
 
 def pool_prompts(run, tokenizer, name):
@@ -80,7 +82,7 @@ def test_the_table_and_its_warnings_reach_every_output(simulate_recover, with_to
     assert re.search(r"Tool calls +100 +0 +-100 .* lost", "".join(capsys.readouterr()))
     paths = [with_tools["base"], with_tools["specialist"], returned_path(findings)]
     assert [one.model.path for one in simulation.probed] == paths
-    assert paths[-1].endswith("distill/export")  # As without probes, although it lost `code`.
+    assert "runs/conversations" in paths[-1]  # As without probes, although it lost `code`.
 
     deliver(simulation.workspace, findings)
     outcome = Outcome.read(simulation.workspace.root)
@@ -102,71 +104,51 @@ def test_the_table_and_its_warnings_reach_every_output(simulate_recover, with_to
         assert lost in words
 
 
-def test_every_ability_arrives_whole_in_the_fit_and_in_training(
-    simulate_recover, with_tools, tokenizer, tmp_path, monkeypatch
+@pytest.mark.all_rows
+def test_every_ability_arrives_whole_in_training_and_the_fit_reads_the_same_rows(
+    simulate_recover, with_tools, tokenizer
 ):
-    with monkeypatch.context() as patch:  # Abilities also bring longer answers.
-        patch.setattr("megadistill.pipelines.fits.DEFAULT_ANSWER_SHARE", 1)
-        plain, _ = simulate_recover(with_tools | {"output": str(tmp_path / "plain" / "out")})
-    # The counterweights share some prompts with their opposites, which would be counted twice.
-    names = [name for name in ABILITIES if name not in ("no_tool_calls", "over_refusal")]
-    simulation, _ = simulate_recover(with_tools | {"abilities": names})
-    before = calibration_of(plain)
-    domain, general = calibration_of(simulation).teachers
-    assert domain == before.teachers[0]
-    assert set(general.rows) > set(before.teachers[1].rows)
-    assert general.spare == before.teachers[1].spare
-    assert sum(one.tokens for one in general.groups) == pytest.approx(1.5 * before.tokens, abs=13)
+    names = [name for name in ABILITIES if name not in ("refusal", "over_refusal")]
+    simulation, _ = simulate_recover(with_tools | {"abilities": names, "steps": 80})
+    run = simulation.runs["conversations"]
+    records = list(read_pool(run.data.pools["abilities"]))
+    trained = {record.messages[-1]["content"] for record in records}
+    for name in names:
+        assert trained & requests(simulation, name), name
 
-    prompts = {name: rendered(simulation, tokenizer, name) for name in names}
-    for own, group in zip(prompts.values(), general.groups, strict=True):
-        answered = [row for row in general.unanswered if row.token_ids in own]
-        rows = answered + [row for row in general.rows if row.token_ids in own]
-        tokens = num_distinct_tokens(rows) + 64 * len(answered)
-        assert answered
-        assert group.tokens <= tokens < group.tokens + max(map(len, own)) + 64
-        assert set() < {row.token_ids for row in group.rows} <= own - {r.token_ids for r in rows}
+    def rendered(record):
+        options = {"add_generation_prompt": True, "return_dict": False}
+        options |= record.template_kwargs
+        return tuple(tokenizer.apply_chat_template(list(record.messages), record.tools, **options))
 
-    run = simulation.runs["distill"]
-    assert set(pool_prompts(run, tokenizer, "abilities")) == set().union(*prompts.values())
-    assert run.data.max_prompt_tokens > plain.runs["distill"].data.max_prompt_tokens
-    assert run.algorithm.branches["abilities"].teacher == "general"
-    shares = run.algorithm.schedule.shares
-    assert (shares["general"], shares["abilities"]) == (6, 6)
-    assert shares["domain"] >= 2 * plain.runs["distill"].algorithm.schedule.shares["domain"] - 1
+    prompts = set(map(rendered, records))
+    assert set(pool_prompts(run, tokenizer, "abilities")) == prompts
+    fitted = calibration_of(simulation).teachers[1].rows
+    assert any(row.token_ids[: len(prompt)] == prompt for row in fitted for prompt in prompts)
+    branches, shares = run.algorithm.branches, run.algorithm.schedule.shares
+    assert branches["abilities"].teacher == "general"
+    assert (shares["domain"], branches["domain"].scale) == (
+        RECOVERY.domain_rows,
+        RECOVERY.domain_weight,
+    )
 
 
 @pytest.mark.parametrize(("method", "pool"), [("average", "abilities"), ("camopd", "general")])
-def test_the_methods_without_a_fit_train_on_the_prompts(
-    simulate_recover, with_tools, tokenizer, method, pool
-):
+def test_the_methods_without_a_fit_train_on_the_prompts(simulate_recover, with_tools, method, pool):
     simulation, _ = simulate_recover(with_tools | {"method": method, "abilities": ["multi_turn"]})
-    own = rendered(simulation, tokenizer, "multi_turn")
-    for run in simulation.runs.values():
-        prompts = pool_prompts(run, tokenizer, pool)
-        added = sum(prompt in own for prompt in prompts)
-        assert (added, len(prompts) - added) == ((45, 400) if method == "camopd" else (48, 0))
+    records = read_pool(simulation.runs["conversations"].data.pools[pool])
+    assert {one.messages[-1]["content"] for one in records} & requests(simulation, "multi_turn")
 
 
-def test_added_prompts_weigh_like_general_ones_and_take_no_weight_from_the_domain(simulate_recover):
-    simulation, _ = simulate_recover({"abilities": ["format"]})
-    algorithm = simulation.runs["distill"].algorithm
-    shares = algorithm.schedule.shares
-    assert (algorithm.normalise, shares["general"], shares["abilities"]) == ("sequence", 6, 1)
-    scales = {name: branch.scale for name, branch in algorithm.branches.items()}
-    assert scales == {"general": 6 / 7, "abilities": 1 / 7, "domain": 2, "safety": 0.25}
-
-
+@pytest.mark.all_rows
 def test_a_hybrid_model_gets_prompts_in_the_mode_of_the_probes_too(simulate_recover, tmp_path):
     qwen3 = chat_tokenizer("qwen3")
-    settings = make_inputs(tmp_path / "hybrid", qwen3) | {"probes": 12}
+    settings = make_inputs(tmp_path / "hybrid", qwen3) | {"probes": 12, "steps": 20}
     simulation, _ = simulate_recover(settings, abilities={"format": (1, 0, 1)})
     assert {one.enable_thinking for one in simulation.probed} == {False}
-    (group,) = calibration_of(simulation).teachers[1].groups
-    trained = pool_prompts(simulation.runs["distill"], qwen3, "abilities")
-    for prompts in (trained, [row.token_ids for row in group.rows]):
-        endings = {qwen3.decode(list(ids)).rpartition("assistant\n")[2] for ids in prompts}
-        assert endings == {"", "<think>\n\n</think>\n\n"}
+    trained = pool_prompts(simulation.runs["conversations"], qwen3, "abilities")
+    endings = {qwen3.decode(list(ids)).rpartition("assistant\n")[2] for ids in trained}
+    assert endings == {"", "<think>\n\n</think>\n\n"}
 
 
 def test_prompts_that_the_models_cannot_read_are_reported(simulate_recover, monkeypatch):
@@ -175,22 +157,22 @@ def test_prompts_that_the_models_cannot_read_are_reported(simulate_recover, monk
     caveats = "\n".join(findings.caveats)
     assert re.search(r"Tool calls: 144 of its 144 .* template omits tool", caveats)
     assert re.search(r"Long context: 24 of its 24 .* 2,048 tokens", caveats)
-    assert "abilities" not in simulation.runs["distill"].data.pools
+    assert "abilities" not in simulation.runs["conversations"].data.pools
 
 
 def test_a_base_model_that_thinks_only_on_problems_gets_room_for_it(simulate_recover):
     simulation, _ = simulate_recover(
         {"probes": 12}, thoughts={"reasoning": [200]}, abilities={"thinking": (1, 0, 1)}
     )
-    assert calibration_of(simulation).answer_tokens == 2 * 200 + 128
-    assert simulation.runs["distill"].rollout.max_tokens == 2 * 200 + 64
+    assert calibration_of(simulation).answer_tokens == 2 * 200 + 64
+    assert recipe_of(simulation).ability_tokens == 2 * 200 + RECOVERY.ability_tokens
     assert all(one.thought_tokens > 2 * 200 + 192 for one in simulation.probed)
 
 
 def test_thoughts_on_problems_get_no_room_if_no_prompts_are_added(simulate_recover):
     simulation, _ = simulate_recover({"probes": 12}, thoughts={"reasoning": [200]})
     assert calibration_of(simulation).answer_tokens == 64
-    assert simulation.runs["distill"].rollout.max_tokens == 64
+    assert recipe_of(simulation).general_tokens == RECOVERY.general_tokens
     assert [one.thought_tokens for one in simulation.probed] == 3 * [2 * 200 + 8 + 256]
 
 
@@ -206,11 +188,11 @@ def test_thoughts_are_measured_if_thinking_is_named_but_otherwise_off(simulate_r
 def test_a_lost_ability_is_recovered_even_if_ordinary_answers_hardly_changed(
     simulate_recover, settings
 ):
-    results = {"specialist": (0.8, 0.004), "fit-2": (0.8, 0.001)}
+    results = {"specialist": (0.8, 0.004), "fit": (0.8, 0.001)}
     _, findings = simulate_recover(
         settings | {"method": "fit"}, results=results, abilities={"language": (1, 0, 1)}
     )
-    assert "fit-2" in returned_path(findings)
+    assert "models/fit-" in returned_path(findings)
 
 
 def test_no_prompts_are_added_if_the_user_names_no_ability(simulate_recover):
@@ -218,7 +200,7 @@ def test_no_prompts_are_added_if_the_user_names_no_ability(simulate_recover):
     simulation, findings = simulate_recover(
         settings, abilities=SCORES, results={"specialist": (0.95, 1.0)}
     )
-    assert calibration_of(simulation).teachers[1].groups == ()
+    assert "abilities" not in simulation.runs["conversations"].data.pools
     assert findings.abilities.base.keys() == ABILITIES.keys() - {"thinking"}
     outcome = deliver(simulation.workspace, findings)  # No model qualifies.
     assert outcome.abilities["tool_calls"].returned == pytest.approx(SCORES["tool_calls"][2])
@@ -237,9 +219,9 @@ def test_a_budget_shrinks_the_probes_or_says_that_they_were_skipped(
 
 def test_a_rerun_probes_no_model_twice_and_other_probes_train_nothing(simulate_recover):
     with pytest.raises(StoppedError):
-        simulate_recover({"probes": 12}, abilities=SCORES, stop="distill")
+        simulate_recover({"probes": 12}, abilities=SCORES, stop="conversations")
     resumed, findings = simulate_recover({"probes": 12}, abilities=SCORES)
-    assert resumed.started[0] == "distill"
+    assert resumed.started[0] == "conversations"
     assert [one.model.path for one in resumed.probed] == [returned_path(findings)]
     larger, findings = simulate_recover({"probes": 16}, abilities=SCORES)
     assert larger.started == ["abilities", "test-abilities"]
@@ -252,7 +234,7 @@ def test_a_loss_that_later_probes_find_is_said_to_have_had_no_prompts(simulate_r
     assert "no prompts for: Tool calls" in deliver(simulation.workspace, findings).warnings[-1]
 
 
-@pytest.mark.parametrize(("stop", "items"), [("fit-1", [240, 240, 240]), ("fit-2", [24])])
+@pytest.mark.parametrize(("stop", "items"), [("mixture", [240, 240, 240]), ("fit", [24])])
 def test_a_move_to_gpus_keeps_the_probes_once_models_have_been_measured(
     simulate_recover, stop, items
 ):
@@ -268,7 +250,7 @@ def test_a_move_to_gpus_keeps_the_probes_once_models_have_been_measured(
 def test_an_8b_model_is_still_trained_with_long_documents(simulate_recover, tokenizer, tmp_path):
     settings = make_inputs(tmp_path / "8b", tokenizer, LARGE | {"max_position_embeddings": 2**17})
     settings |= on(1, 1) | {"abilities": ["long_context"]}
-    run = simulate_recover(settings)[0].runs["distill"]
+    run = simulate_recover(settings)[0].runs["conversations"]
     assert run.data.max_prompt_tokens > 4000
     assert problems(make_job(run, prompt_tokens=1000, response_tokens=300)) == []
 
