@@ -71,7 +71,7 @@ def _make_models(work: Work) -> Generator[Phase, None, None]:
     if preset.plain is not None:
         yield from train_plain(work, preset.plain)
     given = input_models(config)["specialist" if isinstance(config, RecoverConfig) else "base"]
-    start: Model = (work.latest if preset.plain or preset.start == "earlier" else None) or given
+    start = (work.latest if given.kind == "base" or preset.start == "earlier" else None) or given
     with work.continuing_after_failure():  # A rerun could not give a begun run another start.
         start = yield from merges.make_start(work, start)
         yield from _train_runs(work, start)

@@ -279,9 +279,9 @@ class Simulation:
             self._train(stage)
             return
         for shard, output in zip(stage.shards, stage.outputs, strict=True):
-            if any(
-                f"{stage.name}/{shard.name}".startswith(one) for one in self.failing if "/" in one
-            ):
+            prefix = f"{stage.name}/"
+            models = (name.removeprefix(prefix) for name in self.failing if name.startswith(prefix))
+            if any(model in shard.name for model in models):
                 continue
             output.mkdir(parents=True, exist_ok=True)
             self._shard(shard, output)

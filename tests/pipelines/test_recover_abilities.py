@@ -109,7 +109,8 @@ def test_every_ability_arrives_whole_in_training_and_the_fit_reads_the_same_rows
     simulate_recover, with_tools, tokenizer
 ):
     names = [name for name in ABILITIES if name not in ("refusal", "over_refusal")]
-    simulation, _ = simulate_recover(with_tools | {"abilities": names, "steps": 80})
+    settings = {"abilities": names, "domain_thinking": False, "steps": 80}
+    simulation, _ = simulate_recover(with_tools | settings)
     run = simulation.runs["conversations"]
     records = list(read_pool(run.data.pools["abilities"]))
     trained = {record.messages[-1]["content"] for record in records}
