@@ -10,12 +10,11 @@ rows go into pools, which are filled by the lengths of the sampled answers.
 import heapq
 import logging
 import math
-import statistics
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
-from functools import partial, reduce
-from itertools import chain, cycle, islice, tee, zip_longest
+from functools import partial
+from itertools import chain, cycle, islice, zip_longest
 from pathlib import Path
 from typing import Annotated, Self
 
@@ -28,7 +27,6 @@ from megadistill.data.examples import Settings, TrainingExample, read_examples
 from megadistill.data.records import Record
 from megadistill.data.sources import read_pool
 from megadistill.data.split import stable_hash
-from megadistill.data.tokens.direct_answers import DIRECT
 from megadistill.data.tokens.template import template_of
 from megadistill.data.tokens.tokenizer import load_tokenizer
 from megadistill.fitting.decisions import with_decisions
@@ -40,7 +38,6 @@ from megadistill.fitting.rows import (
     TokenCounter,
     TokenRow,
     count_tokens,
-    num_distinct_tokens,
     take_tokens,
 )
 from megadistill.fitting.sizes import ANSWER_TOKENS as ANSWER_TOKENS
@@ -72,8 +69,6 @@ SAMPLED_FILL = 0.8
 """The expected length of a sampled general answer, as a fraction of its limit."""
 SPARE_ANSWER_TOKENS = 16
 """The tokens of a spare row's answer on which a fitted model is checked."""
-GROUP_FILL = 0.5
-"""The expected length of an answer in a `PromptGroup`, as a fraction of its limit."""
 GROUP_SPARE_TOKENS = 32
 """The checked answer tokens of a group's spare row. A tool call can fail after its first token."""
 SYSTEM_EVERY = 4
@@ -84,15 +79,6 @@ SCANT_SHARE = 0.1
 MAX_RECORDS = 50_000
 """The size of the random sample of a file from which rows are chosen."""
 TOKENIZED_RECORDS = 256
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class PromptGroup:
-    """General prompts with a token budget of their own, such as those for one ability."""
-
-    source: Source
-    """The prompts, which are taken in order."""
-    tokens: int
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -115,7 +101,7 @@ class CalibrationRows:
     spare: tuple[TokenRow, ...] = ()
     """Rows on which a fitted model can be checked, to find those that it gets wrong."""
     groups: tuple[SpareGroup, ...] = ()
-    """The spare rows of each `PromptGroup`. They get their answers along with `unanswered`."""
+    """Each ability's spare rows, in the pipelines of versions 0.4 and 0.5."""
     pools: Annotated[tuple[Pool, ...], OMITTED_IF_EMPTY] = ()
     """Prompts that join the rows and the spare rows once the model has answered enough of them."""
 
@@ -154,21 +140,9 @@ class Calibration:
         return calibration
 
 
-def choose_rows(
-    config: FitConfig,
-    groups: Sequence[PromptGroup] = (),
-    *,
-    keep_thinking: bool = False,
-    in_pools: bool = False,
-    is_legacy: bool = False,
-) -> Calibration:
-    """Read and tokenize the rows of a fit. Raises `ValueError` if a file has no usable row.
-
-    `keep_thinking` says that the specialists were trained with `data.keep_thinking`, and
-    `is_legacy` that version 0.4 planned the fit.
-    """
-    kind = _PoolChooser if in_pools else _FixedChooser
-    chooser = kind(config, keep_thinking=keep_thinking, is_legacy=is_legacy)
+def choose_rows(config: FitConfig, *, in_pools: bool = False) -> Calibration:
+    """Read and tokenize the rows of a fit. Raises `ValueError` if a file has no usable row."""
+    chooser = _PoolChooser(config) if in_pools else _FixedChooser(config)
     domains = chooser.domains()
     contexts = Contexts(
         domain=_alternated(*domains),
@@ -192,8 +166,7 @@ def choose_rows(
         records = general_records(config.general, config.seed)
         if not config.contexts:
             records = _with_system_prompts(config, records, chain(*domains))
-        general = chooser.general(placed(Contexts.general_rows, records))
-        teachers.append(reduce(chooser.with_group, groups, general))
+        teachers.append(chooser.general(placed(Contexts.general_rows, records)))
     else:
         teachers.append(CalibrationRows(path=config.base, rows=()))
     return Calibration(
@@ -213,7 +186,10 @@ def take_rows(
     *,
     keep_thinking: bool = False,
 ) -> Calibration:
-    """Fill the budgets of one specialist and the base model with rows that have their answers."""
+    """Fill the budgets of one specialist and the base model with rows that have their answers.
+
+    `keep_thinking` says that the specialist was trained with `data.keep_thinking`.
+    """
     chooser = _FixedChooser(config, keep_thinking=keep_thinking)
     (specialist,) = config.specialists
     teachers = (
@@ -310,9 +286,7 @@ class _Chooser:
 
     free_repeats = 1
 
-    def __init__(
-        self, config: FitConfig, *, keep_thinking: bool = False, is_legacy: bool = False
-    ) -> None:
+    def __init__(self, config: FitConfig, *, keep_thinking: bool = False) -> None:
         first = config.specialists[0].path
         spec = read_spec(resolve("model", first))
         on_gpu = config.gpus > 0
@@ -320,7 +294,7 @@ class _Chooser:
         self._needed_tokens = default_tokens(spec)
         self.tokens = config.tokens or self._needed_tokens
         self.answer_tokens = min(config.answer_tokens or ANSWER_TOKENS[on_gpu], room - 1)
-        self.packing = None if is_legacy else Packing.of(spec, self.free_repeats)
+        self.packing = Packing.of(spec, self.free_repeats)
         self._config = config
         self.template = template_of(load_tokenizer(first))
         data = DataConfig(
@@ -417,60 +391,28 @@ class _PoolChooser(_Chooser):
     """Puts more rows into pools than the budget needs, unless their answers are short."""
 
     def domain(self, specialist: SpecialistConfig, requests: _Requests) -> CalibrationRows:
-        """Make the pools of a domain, and divide those that need no answers."""
+        """Make the pool of a domain, and divide it if it needs no answers."""
         name = _name(specialist.domain)
-        first, again = self._candidates(
-            name, requests, self.tokens, samples=specialist.sample_answers
-        )
-        # The specialist answers these with thinking on, so that the fit covers both modes.
-        thinking = [
-            one.without_answer()
-            for one in first
-            if self._settings.data.keep_thinking and DIRECT in one.student.record.answer_fields
-        ]
-        thinking_tokens = sum(len(one.student.prompt_ids) + self.answer_tokens for one in thinking)
-        thinking_tokens = min(thinking_tokens, self.tokens // 2)
-        pools = [self._pool(first, again, self.tokens - thinking_tokens)]
-        if thinking:
-            pools.append(self._pool(thinking, [], thinking_tokens))
-        sampled = len(thinking) + sum(not one.has_answer for one in first)
-        rows = pools[0].rows[: pools[0].num_first]
+        first, again = self._candidates(name, requests, samples=specialist.sample_answers)
+        pool = self._pool(first, again)
+        sampled = sum(not one.has_answer for one in first)
+        rows = pool.rows[: pool.num_first]
         wanted = min(self.tokens, self._needed_tokens)
         self._check_domain(name, rows, sampled * self.answer_tokens / 4, wanted)
-        return reduce(_with_pool, pools, CalibrationRows(path=specialist.path, rows=()))
+        return _with_pool(CalibrationRows(path=specialist.path, rows=()), pool)
 
     def general(self, requests: _Requests) -> CalibrationRows:
-        """Make the pool of the ordinary general rows."""
-        first, again = self._candidates("the general prompts", requests, self.tokens)
-        pool = self._pool(first, again, self.tokens, 1 - ANSWERED_SHARE)
+        """Make the pool of the general rows."""
+        first, again = self._candidates("the general prompts", requests)
+        pool = self._pool(first, again, 1 - ANSWERED_SHARE)
         return _with_pool(CalibrationRows(path=self._config.base, rows=()), pool)
-
-    def with_group(self, general: CalibrationRows, group: PromptGroup) -> CalibrationRows:
-        """Add a group's pool to the general ones."""
-        requests = _Requests(_as_they_are(read_pool(PoolConfig(sources=[group.source]), "general")))
-        name = "the added general prompts"
-        first, _ = self._candidates(name, requests, group.tokens, samples=True, may_be_empty=True)
-        if not first:
-            return general
-        # Leaving out the answer saves little after a long prompt, such as one with tools.
-        is_long = (
-            statistics.fmean(len(one.student.prompt_ids) for one in first) > self.answer_tokens
-        )
-        pool = self._pool(first, [], group.tokens, 0 if is_long else 1 - ANSWERED_SHARE)
-        return _with_pool(general, replace(pool, is_group=True))
 
     @property
     def _spare_share(self) -> float:
         return (self._config.rounds - 1) * ADDED_SHARE
 
     def _candidates(
-        self,
-        name: str,
-        requests: _Requests,
-        tokens: int,
-        *,
-        samples: bool = False,
-        may_be_empty: bool = False,
+        self, name: str, requests: _Requests, *, samples: bool = False
     ) -> tuple[list[_Example], list[_Example]]:
         """Take enough rows for all rounds. If they run out, spare ones get other contexts."""
         dropped: Counter[str] = Counter()
@@ -483,25 +425,20 @@ class _PoolChooser(_Chooser):
             counter.add(first[-1].row(self.answer_tokens))
             if not first[-1].has_answer:
                 sampled_tokens += SHORTEST_FILL * self.answer_tokens
-            is_full = counter.total + sampled_tokens >= (1 + self._spare_share) * tokens
-            if is_full and counter.total >= (1 - ANSWERED_SHARE) * tokens:  # For prompts alone.
-                break
+            is_full = counter.total + sampled_tokens >= (1 + self._spare_share) * self.tokens
+            if is_full and counter.total >= (1 - ANSWERED_SHARE) * self.tokens:
+                break  # There are also enough tokens for the prompts without answers.
         else:
             used = {one.student.prompt_ids.tobytes() for one in first}
             others = self._examples(requests.again, Counter())
             new = (one for one in others if one.student.prompt_ids.tobytes() not in used)
             again = list(islice(new, math.ceil(self._spare_share * len(first))))
-        _report_dropped(name, dropped, has_rows=bool(first) or may_be_empty)
+        _report_dropped(name, dropped, has_rows=bool(first))
         return first, [one.without_answer() if samples else one for one in again]
 
     def _pool(
-        self,
-        first: Sequence[_Example],
-        again: Sequence[_Example],
-        tokens: int,
-        prompt_share: float = 0.0,
+        self, first: Sequence[_Example], again: Sequence[_Example], prompt_share: float = 0.0
     ) -> Pool:
-        assert self.packing is not None
         examples = [*first, *again]
         parts = (example.parts(self.answer_tokens) for example in examples)
         tokenizer = self.template.tokenizer
@@ -511,9 +448,9 @@ class _PoolChooser(_Chooser):
             unanswered=tuple(n for n, one in enumerate(examples) if not one.has_answer),
             shared=tuple(map(TokenCounter().add, rows)),
             num_first=len(first),
-            tokens=tokens,
-            prompt_tokens=round(prompt_share * tokens),
-            spare_tokens=round(self._spare_share * tokens),
+            tokens=self.tokens,
+            prompt_tokens=round(prompt_share * self.tokens),
+            spare_tokens=round(self._spare_share * self.tokens),
             packing=self.packing,
         )
 
@@ -529,13 +466,9 @@ class _FixedChooser(_Chooser):
         examples = self._examples(requests.first, dropped)
         if specialist.sample_answers:
             examples = (one.without_answer() for one in examples)
-        examples, ahead = tee(examples)
-        thinking = self._thinking_prompts(ahead)
-        thinking_tokens = num_distinct_tokens(thinking) + len(thinking) * self.answer_tokens // 2
         # The specialist's answers may be single labels, unless they begin with a thought.
         expected = self.answer_tokens // (2 if specialist.sample_answers else 4)
-        rows, unanswered = self._with_answers(examples, self.tokens - thinking_tokens, expected)
-        unanswered += thinking
+        rows, unanswered = self._with_answers(examples, self.tokens, expected)
         name = _name(specialist.domain)
         _report_dropped(name, dropped, has_rows=bool(rows or unanswered))
         self._check_domain(name, rows + unanswered, expected * len(unanswered), self.tokens)
@@ -557,46 +490,6 @@ class _FixedChooser(_Chooser):
         return CalibrationRows(
             path=self._config.base, rows=rows, unanswered=unanswered, spare=spare
         )
-
-    def with_group(self, general: CalibrationRows, group: PromptGroup) -> CalibrationRows:
-        """Add a group's rows to the general ones."""
-        dropped: Counter[str] = Counter()
-        records = list(read_pool(PoolConfig(sources=[group.source]), "general"))
-        prompts = (one.prompt for one in self._examples(_as_they_are(records), dropped))
-        expected = round(GROUP_FILL * self.answer_tokens)
-        rows: list[TokenRow] = []
-        unanswered: list[TokenRow] = []
-        counter = TokenCounter(self.packing)
-        tokens = 0
-        while tokens < group.tokens and (row := next(prompts, None)) is not None:
-            # Leaving out the answer saves little after a long prompt, such as one with tools.
-            is_long = row.prompt_length > self.answer_tokens
-            (unanswered if is_long or tokens < ANSWERED_SHARE * group.tokens else rows).append(row)
-            counter.add(row)
-            tokens = counter.total + expected * len(unanswered)
-        spare_tokens = (self._config.rounds - 1) * group.tokens
-        spare = take_tokens(prompts, spare_tokens, GROUP_SPARE_TOKENS, self.packing)
-        _report_dropped("the added general prompts", dropped, has_rows=True)
-        return replace(
-            general,
-            rows=(*general.rows, *rows),
-            unanswered=(*general.unanswered, *unanswered),
-            groups=(*general.groups, SpareGroup(rows=spare, tokens=group.tokens)),
-        )
-
-    def _thinking_prompts(self, examples: Iterator[_Example]) -> tuple[TokenRow, ...]:
-        """Fill up to half of the budget with prompts whose references are read with thinking off.
-
-        The specialist answers them with thinking on, so that the fit covers both modes.
-        """
-        if not self._settings.data.keep_thinking:
-            return ()
-        prompts = (
-            one.without_answer()
-            for one in islice(examples, TOKENIZED_RECORDS)
-            if DIRECT in one.student.record.answer_fields
-        )
-        return self._with_answers(prompts, self.tokens // 2, self.answer_tokens // 2)[1]
 
     def _with_answers(
         self, examples: Iterator[_Example], budget: int, sampled_tokens: int

@@ -1,5 +1,8 @@
 """The choice of a fit's rows, read back with transformers' tokenizer."""
 
+from dataclasses import replace
+from functools import partial
+
 import pytest
 from transformers import AutoTokenizer
 
@@ -8,9 +11,16 @@ from megadistill.config.data import FileSource
 from megadistill.config.inference import EngineConfig
 from megadistill.config.work import LimitsConfig
 from megadistill.fitting import answers
-from megadistill.fitting.calibration import Calibration, PromptGroup, choose_rows
+from megadistill.fitting.calibration import (
+    Calibration,
+    SpareGroup,
+    choose_rows,
+    sample_records,
+    take_rows,
+)
 from megadistill.fitting.rows import num_distinct_tokens
 from megadistill.launch.workflow.stages import ShardedStage
+from megadistill.prepare.contexts import PairedRow
 from megadistill.verify.small_run import WORDS
 from tests.chat_templates import chat_tokenizer
 from tests.fitting.chat_models import packaged_rows, questions, write_rows
@@ -18,7 +28,7 @@ from tests.fitting.chat_models import packaged_rows, questions, write_rows
 
 @pytest.fixture
 def choose(chat):
-    def chosen(domain=chat.domain, overrides=(), general=None, groups=(), **settings):
+    def chosen(domain=chat.domain, overrides=(), general=None, **settings):
         defaults = {"base": str(chat.base), "target": "fit", "gpus": 0, "tokens": 1000, "rounds": 2}
         defaults["contexts"] = False
         general = general and {"kind": "file", "path": str(general)}
@@ -26,7 +36,7 @@ def choose(chat):
             defaults | {"answer_tokens": 8, "general_weight": 1, "general": general} | settings
         )
         config = fit_config([str(chat.specialist)], [str(domain)], settings, overrides)
-        return choose_rows(with_inputs(config), groups)
+        return choose_rows(with_inputs(config))
 
     return chosen
 
@@ -71,24 +81,55 @@ def test_in_contexts_the_specialist_reads_its_rows_alone(choose, texts):
         assert answer == same_answer != ""
 
 
-@pytest.mark.parametrize("family", ["qwen3", "llama3"])
-def test_a_specialist_that_kept_thinking_is_fitted_in_both_modes(chat, family, monkeypatch):
-    tokenizer = chat_tokenizer(family)
-    monkeypatch.setattr("megadistill.fitting.calibration.load_tokenizer", lambda _: tokenizer)
-    settings = {"base": str(chat.base), "target": "fit", "gpus": 0, "tokens": 1000}
-    settings |= {"contexts": False, "general_weight": 0}
+@pytest.fixture
+def take(chat):
+    settings = {"base": str(chat.base), "target": "fit", "gpus": 0}
+    settings |= {"tokens": 500, "answer_tokens": 4}
     config = with_inputs(fit_config([str(chat.specialist)], [str(chat.domain)], settings, ()))
-    domain, _ = choose_rows(config, keep_thinking=True).teachers
-    if family == "llama3":
-        assert domain == choose_rows(config).teachers[0]
-        return
-    pooled, _ = choose_rows(config, keep_thinking=True, in_pools=True).teachers
-    (pool,) = pooled.pools
-    assert pool.tokens == 500
-    direct, thinking = domain.rows + pooled.rows, domain.unanswered + pool.rows
-    for rows, end in ((direct, "</think>\n\n"), (thinking, "assistant\n")):
-        assert len(rows) > 1
-        assert all(tokenizer.decode(r.token_ids[: r.prompt_length]).endswith(end) for r in rows)
+    return partial(take_rows, config)
+
+
+@pytest.fixture
+def paired(tmp_path):
+    """Rows of a mixture. Only the student's side has a system prompt and the answer."""
+    rows = [row | {"answer": " ".join(WORDS[:6])} for row in questions(200)]
+    source = FileSource(path=str(write_rows(tmp_path / "mixture.jsonl", rows)))
+    system = {"role": "system", "content": "word8"}
+    return [
+        PairedRow(replace(one, prompt=(system, *one.messages)), replace(one, answer=None))
+        for one in sample_records(source, "mixture", seed=0)
+    ]
+
+
+def test_the_rows_of_a_mixture_fill_each_budget_in_order(take, paired, texts, chat):
+    parts = (paired[:100], paired[100:])
+    teachers = take(*parts).teachers
+    assert [one.path for one in teachers] == [str(chat.specialist), str(chat.base)]
+    answer = " ".join(WORDS[:3])  # The last token predicts nothing, so it is not read.
+    for teacher, part in zip(teachers, parts, strict=True):
+        assert num_distinct_tokens(teacher.rows[:-1]) < 500 <= num_distinct_tokens(teacher.rows)
+        assert teacher.unanswered == teacher.spare == ()
+        turns = [("user", row.teacher.messages[0]["content"]) for row in part[: len(teacher.rows)]]
+        assert texts(teacher.rows) == [(rendered(("system", "word8"), t), answer) for t in turns]
+        assert texts(r.for_teacher for r in teacher.rows) == [(rendered(t), answer) for t in turns]
+
+
+def test_a_mixture_without_rows_for_one_model_is_an_error(take, paired):
+    with pytest.raises(ValueError, match="the general rows"):
+        take(paired, [])
+
+
+def test_a_specialist_that_kept_thinking_reads_plain_references_with_thinking_off(
+    take, paired, monkeypatch
+):
+    tokenizer = chat_tokenizer("qwen3")
+    monkeypatch.setattr("megadistill.fitting.calibration.load_tokenizer", lambda _: tokenizer)
+    (row,) = take(paired[:1], paired[1:2], keep_thinking=True).teachers[0].rows
+    for side, record in ((row, paired[0].student), (row.for_teacher, paired[0].teacher)):
+        expected = tokenizer.apply_chat_template(
+            list(record.messages), add_generation_prompt=True, enable_thinking=False, tokenize=False
+        )
+        assert tokenizer.decode(side.token_ids[: side.prompt_length]) == expected
 
 
 def test_the_seed_decides_the_sample(choose):
@@ -158,9 +199,12 @@ def test_rows_without_answers_get_those_of_their_own_model(choose, asked, tmp_pa
     monkeypatch.setattr(answers, "MIN_PART", 2)
     file = write_rows(tmp_path / "mixed.jsonl", questions(2) + questions(9, answered=False)[2:])
     monkeypatch.setattr(answers, "GROUP_SPARE_TOKENS", 4)
-    added = write_rows(tmp_path / "group.jsonl", questions(40, WORDS[100:], answered=False))
-    groups = [PromptGroup(source=FileSource(path=str(added)), tokens=n) for n in (60, 120)]
-    choose(file, groups=groups, contexts=True).write(tmp_path / "prompts.json")
+    chosen = choose(file, contexts=True)
+    domain, general = chosen.teachers
+    spare = choose().teachers[1].unanswered  # The pipelines of 0.4 and 0.5 stored such groups.
+    groups = (SpareGroup(rows=spare[:3], tokens=60), SpareGroup(rows=spare[3:8], tokens=120))
+    stored = replace(chosen, teachers=(domain, replace(general, groups=groups)))
+    stored.write(tmp_path / "prompts.json")
     before = Calibration.read(tmp_path / "prompts.json")
     assert (len(before.teachers[0].rows), len(before.teachers[0].unanswered)) == (2, 7)
     shards = answers.answer_shards(tmp_path / "prompts.json", EngineConfig(), engines=4, gpu=False)

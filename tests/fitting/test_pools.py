@@ -1,6 +1,7 @@
 """The rows of a fit on GPUs or of models that reason, whose answers come from a scripted engine."""
 
 import random
+from dataclasses import replace
 from types import SimpleNamespace
 
 import pytest
@@ -11,7 +12,7 @@ from megadistill.config.fit import FitConfig
 from megadistill.config.inference import EngineConfig
 from megadistill.convert.families import read_spec
 from megadistill.fitting import answers, calibration, sizes
-from megadistill.fitting.calibration import PromptGroup, choose_length_sample, choose_rows
+from megadistill.fitting.calibration import choose_length_sample, choose_rows
 from megadistill.fitting.chunks import FIRST_TOKEN_WEIGHT, make_chunks
 from megadistill.fitting.decisions import with_decisions
 from megadistill.fitting.lengths import choose_sized_rows
@@ -125,13 +126,19 @@ def test_thoughts_that_the_limit_truncates_get_a_warning(config_of, sample, capl
 def test_each_pool_fills_its_budget_whatever_the_length_of_its_answers(
     config_of, sample, tokenizer, tmp_path
 ):
-    groups = []
-    for word in ("brief", "wordy"):
-        rows = [{"prompt": f"{word} {n}"} for n in range(200)]
-        file = write_rows(tmp_path / f"{word}.jsonl", rows)
-        groups.append(PromptGroup(source=FileSource(path=str(file)), tokens=6000))
+    """The pipelines of version 0.5 stored a pool for each ability."""
     config = config_of(20, tokens=6000, answer_tokens=512, contexts=False)
-    prompts = choose_rows(config, groups, in_pools=True)
+    prompts = choose_rows(config, in_pools=True)
+    domain, general = prompts.teachers
+    for word in ("brief", "wordy"):
+        file = write_rows(
+            tmp_path / f"{word}.jsonl", [{"prompt": f"{word} {n}"} for n in range(200)]
+        )
+        other = config.specialists[0].model_copy(update={"domain": FileSource(path=str(file))})
+        settings = config.model_copy(update={"specialists": [other], "general_weight": 0})
+        (pool,) = choose_rows(settings, in_pools=True).teachers[0].pools
+        general = replace(general, pools=(*general.pools, replace(pool, is_group=True)))
+    prompts = replace(prompts, teachers=(domain, general))
 
     def reply(_, prompt):
         return PROSE if "wordy" in prompt else PROSE[:60]
