@@ -44,6 +44,15 @@ SPECIALIZE = f"specialize {INPUTS}/base --data {INPUTS}/domain.jsonl"
 FACTS = INPUTS / "facts"
 RECOVER_FACTS = f"{RECOVER.replace(str(INPUTS), str(FACTS))} domain.knowledge=true probes=0"
 RESULTS = {"raft": (0.6, 0.1), "sft": (0.8, 0.6), "mixed": (0.8, 0.01)}
+SEARCH_RESULTS = {
+    "distill": (0.8, 0.06),
+    "trial": (0.7, 0.2),
+    "round-1": (0.79, 0.12),
+    "round-2": (0.8, 0.08),
+    "blend-15": (0.77, 0.2),
+    "blend-40": (0.79, 0.4),
+}
+"""The results of the models that only the releases make. Their own simulations have them."""
 LOSSY = {"fit-1": (0.6, 0.1), "fit-2": (0.65, 0.08), "fit-weight-0.3": (0.7, 0.12)}
 LABEL_ROWS = [{"prompt": f"question {n}", "answer": f"label_{n % 7}"} for n in range(300)]
 FACT_ROWS = [
@@ -63,6 +72,7 @@ class Scenario:
     checks: dict = field(default_factory=dict)
     thoughts: dict = field(default_factory=dict)
     inputs: Path = INPUTS
+    memory_gib: int = 32
     failing: str | None = None
     """A run that fails at first. The directory with that result is stored as the stop `failed`."""
 
@@ -154,9 +164,13 @@ def make_simulation(scenario):
 
 def run_shard(simulation, shard, output, *, is_recorded):
     if shard.function.__name__ == "probe" and "mixed" in shard.arguments.prompts:
-        from tests.pipelines.test_mixed_teaching import write_answers  # Since 0.5.
+        from tests.pipelines.test_mixed_teaching import write_answers  # Only in 0.5.
 
         write_answers(shard.arguments, output, simulation.thoughts)
+    elif "mixture" in shard.entry and Path(simulation.settings["specialist"]).parent == FACTS:
+        from tests.pipelines.hinted_teacher import write_taught_answers  # Since 0.6.
+
+        write_taught_answers(shard.arguments, output, simulation.thoughts)
     elif is_recorded and shard.function.__module__ == "megadistill.fitting.answers":
         # A later version may read the stored answers, which the simulation leaves empty.
         with mock.patch("megadistill.fitting.answers.start_batch_engine", start_engine):
@@ -190,6 +204,8 @@ def holding(lock):
 def simulated(scenario, on_start=None, failing=None):
     """Replace engines, trainers, the hardware and the clock, and list the stages that start."""
     simulation = make_simulation(scenario)
+    if not on_start:
+        simulation.results = SEARCH_RESULTS | simulation.results
     clock = mock.Mock(wraps=time)
     clock.monotonic.return_value = 0.0
     lock = threading.Lock()  # No stage may write while another one copies the directory.
@@ -225,7 +241,8 @@ def simulated(scenario, on_start=None, failing=None):
     # This also runs under the releases, so it uses their names where it must.
     detected = machine.Probe(hardware=TWO_CORES, bf16=False)
     detect = machine.probe.__name__
-    memory = psutil.virtual_memory()._replace(total=32 * 2**30, available=32 * 2**30)
+    size = scenario.memory_gib * 2**30
+    memory = psutil.virtual_memory()._replace(total=size, available=size)
     with (
         # On other hardware, the remaining work would be planned again.
         mock.patch("psutil.virtual_memory", return_value=memory),

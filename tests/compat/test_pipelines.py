@@ -5,16 +5,24 @@ and may return another model.
 """
 
 import json
+import shutil
+from dataclasses import replace
 from pathlib import Path
+from unittest import mock
 
 import pytest
 
 import megadistill
+from megadistill.compat.format_5_pipelines import EarlierWork
 from megadistill.compat.formats import CURRENT_FORMAT, read_format
+from megadistill.config import SpecializeConfig, load
 from megadistill.launch.workflow.shards import load_entry
-from megadistill.pipelines import delivery
+from megadistill.pipelines import comparison, delivery
+from megadistill.pipelines.preparation.inputs_record import RECORD_FILE
+from megadistill.pipelines.presets import Preset, specialization_preset
+from megadistill.pipelines.workspace import Workspace
 from megadistill.rundir import RunDir
-from tests.compat.simulated_pipelines import INPUTS, OUTPUT, SCENARIOS, run
+from tests.compat.simulated_pipelines import INPUTS, OUTPUT, SCENARIOS, run, simulated
 from tests.compat.support import archived, assert_includes, contents, run_cli, snapshot, unpack
 from tests.pipelines.reuse import reuse_inputs, write_few_rows
 from tests.tiers import in_tiers
@@ -40,6 +48,16 @@ IN_CI = {
     "specialize": ("sft", "fit-2", "raft"),
 }
 """One stop of release 0.5 for each kind of state. Its other stops are variations of these."""
+STARTS = {
+    ("recover", "fixed-answers"): ("conversations", "models/fit-*"),
+    ("recover", "fit-1"): ("conversations", "models/fit-1-*"),
+    ("recover", "conversations"): ("conversations-2", "runs/conversations/export"),
+    ("recover-refits", "validate-blends"): ("conversations-2", "runs/distill/export"),
+    ("average", "measure"): ("conversations", "models/average-75"),
+    ("average", "round-1"): ("conversations", "runs/round-1/export"),
+    ("specialize", "sft"): ("conversations", "runs/sft/export"),
+}
+"""A stop of release 0.5 -> the name of today's run, and the model that it starts from."""
 
 
 def stopped_cases():
@@ -90,6 +108,26 @@ def finished_files(version, name):
     }
 
 
+def student_of(name):
+    return Path(RunDir(OUTPUT / "runs" / name).load_config().student.path)
+
+
+def with_options(scenario, options):
+    return replace(scenario, command=f"{scenario.command} {options}")
+
+
+def edit_json(file, edit):
+    file.write_text(json.dumps(edit(json.loads(file.read_text()))))
+
+
+def as_begun_with(method, scenario):
+    """Turn a specialization that is stopped in SFT into one of another method that begins so."""
+    edit_json(
+        OUTPUT / RECORD_FILE, lambda old: old | {"settings": old["settings"] | {"method": method}}
+    )
+    return with_options(scenario, f"--method {method}")
+
+
 def stored_work():
     """Describe the files in `KEPT`. The mtimes reveal work that was redone with the same result."""
     return {
@@ -125,6 +163,15 @@ def test_a_stopped_pipeline_finishes_and_keeps_its_work(version, name, stop, sce
     assert [file for file, state in kept.items() if after.get(file) != state] == []
     assert [one for one in stages if one in earlier_stages and not one.startswith(MEASURING)] == []
     assert [one.path for one in begun if not one.read_progress().done] == []
+    if "test" in earlier_stages or stop == "test":
+        assert not (OUTPUT / "stages/mixture").exists()
+    if stop.startswith("fit-"):
+        assert stop in stages
+        assert "fit" not in stages
+        assert len(list(OUTPUT.glob(f"stages/{stop}/shards/*"))) == 1
+    if version == "0.5" and (start := STARTS.get((name, stop))):
+        run_name, student = start
+        assert student_of(run_name).match(student)
 
 
 @pytest.mark.parametrize(("version", "name"), FINISHED)
@@ -141,6 +188,77 @@ def test_a_finished_pipeline_opens_and_is_left_as_it_is(version, name, scenario,
     assert run_cli(f"{outcome.command} {OUTPUT}") == code
     assert run_cli(f"status {OUTPUT}") == 0
     assert contents(OUTPUT) == before
+
+
+@pytest.mark.parametrize(("version", "name"), [("0.5", "recover-nothing")])
+def test_a_looser_limit_returns_a_stored_model(version, name, scenario):
+    assert restore(version, name)[0] == 1
+    code, stages = run(with_options(scenario, "--max-domain-drop 0.3"))
+    assert code == 0
+    assert [one for one in stages if not one.startswith(MEASURING)] == []
+    assert "fit-2" in (OUTPUT / "model/model.safetensors").read_text()
+
+
+@pytest.mark.parametrize(("version", "name"), [("0.5", "recover-failed")])
+def test_an_adapter_and_further_tests_train_nothing(version, name, scenario, monkeypatch):
+    restore(version, name)
+    benchmarks = mock.Mock(return_value=([], lambda: None))  # IF-Eval would be downloaded.
+    monkeypatch.setattr(comparison, "ifeval_stages", benchmarks)
+    with simulated(scenario) as stages:
+        assert run_cli(f"recover {OUTPUT} --adapter-rank 8 probes=12 ifeval=8") == 0
+    assert [one for one in stages if not one.startswith(MEASURING)] == ["adapter"]
+    assert "test-abilities" in stages
+    assert benchmarks.call_args.kwargs["limit"] == 8
+    (call,) = OUTPUT.glob("stages/adapter/shards/*/shard.json")
+    (fit,) = OUTPUT.glob("stages/fit-1/shards/*")
+    assert json.loads(call.read_text())["arguments"]["rows"]["keys"] == [fit.name]
+    assert (OUTPUT / "adapter/adapter_model.safetensors").exists()
+
+
+@pytest.mark.parametrize(("version", "name"), [("0.5", "recover-budget")])
+def test_an_earlier_run_may_fail_and_be_given_up(version, name, scenario, capsys):
+    restore(version, name, "conversations")
+    assert run(scenario, failing="conversations")[0] == 0
+    assert "budget starts anew" in capsys.readouterr().out
+    assert not megadistill.Outcome.read(OUTPUT).is_complete
+    assert student_of("conversations-2").match("models/fit-1-*")
+
+    code, stages = run(with_options(scenario, "--method fit"))
+    assert code == 0
+    assert [one for one in stages if not one.startswith(MEASURING)] == []
+    assert megadistill.Outcome.read(OUTPUT).is_complete
+
+
+@pytest.mark.parametrize(("version", "name"), [("0.5", "specialize")])
+def test_a_run_for_other_hardware_is_kept_and_trained_again(version, name, scenario):
+    restore(version, name, "sft")
+    code, stages = run(replace(as_begun_with("sft", scenario), memory_gib=64))
+    assert (code, stages.count("sft")) == (0, 1)
+    assert RunDir(OUTPUT / "runs/sft.earlier-1").whole_checkpoints()
+    assert RunDir(OUTPUT / "runs/sft").load_config().evaluate.best is not None
+
+
+@pytest.mark.parametrize(("version", "name"), [("0.5", "specialize")])
+def test_an_earlier_sft_run_is_finished_and_then_fitted(version, name, scenario):
+    restore(version, name, "sft")
+    code, stages = run(as_begun_with("fit", scenario))
+    assert (code, stages.count("sft"), stages.count("fit")) == (0, 1, 1)
+    (rows,) = OUTPUT.glob("data/**/*calibration*.json")
+    assert Path(json.loads(rows.read_text())["teachers"][0]["path"]).match("runs/sft/export")
+
+
+@pytest.mark.parametrize(("version", "name"), [("0.5", "specialize")])
+def test_an_unused_config_and_rewriter_do_not_steer_the_new_work(version, name, scenario):
+    restore(version, name, "sft")
+    shutil.rmtree(OUTPUT / "runs/sft")
+    shutil.rmtree(OUTPUT / "stages/sft")
+    workspace = Workspace(load(SpecializeConfig, OUTPUT / "config.yaml"))
+    stored = workspace.config_file("sft").read_text()
+    preset = specialization_preset(workspace.config, rewriter=workspace.config.base)
+    assert preset.plain == "raft"
+    assert EarlierWork.of(workspace).remaining(preset) == Preset()
+    assert not workspace.config_file("sft").exists()
+    assert (OUTPUT / "configs/sft.yaml.earlier-1").read_text() == stored
 
 
 @pytest.mark.parametrize("version", SCENARIOS)
