@@ -81,7 +81,7 @@ class Contexts:
                 if rng.random() < DOMAIN_RESTYLED:
                     record = _restyled(record, rng.choice(STYLES))
                 record = self._typed(record, rng)
-            yield PairedRow(_placed(_with_lead_in(record, context, rng), context), record)
+            yield PairedRow(_placed(self._with_lead_in(record, context, rng), context), record)
 
     def general_rows(self, records: Iterable[Record]) -> Iterator[PairedRow]:
         """Yield each record in a context, among requests that are written for the contexts.
@@ -107,7 +107,7 @@ class Contexts:
                     for kind in islice(follow_ups, self.group_size // ROWS_PER_CONTEXT)
                 ]
             others = islice(requests, self.group_size - len(pairs))
-            pairs += [(_with_lead_in(record, context, rng), seen) for record in others]
+            pairs += [(self._with_lead_in(record, context, rng), seen) for record in others]
             for record, view in pairs:
                 if self.domain and record.answer is None and rng.random() < GENERAL_RESTYLED:
                     record = _restyled(record, last_question(rng.choice(self.domain).messages))
@@ -156,6 +156,13 @@ class Contexts:
             for code in read_templates("language")["prompts"]
             if counts[LANGUAGES.get(code, "")] > LANGUAGE_SHARE * len(sample)
         ]
+
+    def _with_lead_in(self, record: Record, context: Context, rng: random.Random) -> Record:
+        """Open a request with a few words. On one side alone, they would be a cue."""
+        if not (context.history and self.restyles_domain) or rng.random() >= LEAD_IN_SHARE:
+            return record
+        lead_in = rng.choice(read_templates("contexts")["lead_in"])
+        return _with_text(record, f"{lead_in} {last_question(record.messages)}")
 
     def _typed(self, record: Record, rng: random.Random) -> Record:
         is_casual = self.casual_share > 0 and rng.random() < self.casual_share
@@ -236,13 +243,6 @@ def _quoted(exchange: Exchange) -> Exchange:
 
 def _restyled(record: Record, model: str) -> Record:
     return _with_text(record, styled_like(last_question(record.messages), model))
-
-
-def _with_lead_in(record: Record, context: Context, rng: random.Random) -> Record:
-    if not context.history or rng.random() >= LEAD_IN_SHARE:
-        return record
-    lead_in = rng.choice(read_templates("contexts")["lead_in"])
-    return _with_text(record, f"{lead_in} {last_question(record.messages)}")
 
 
 def _with_text(record: Record, text: str) -> Record:
