@@ -80,7 +80,7 @@ def revised_plan(context: Context, preset: Preset, old: Plan, spent_s: float) ->
     done = [train_key(name) for name in finished]
     done += [ASK_SPECIALIST, REWRITE, SAMPLE] if has_output(workspace, "measure") else []
     done += [FIT] if has_output(workspace, "fit") else []
-    most_tokens = fit_tokens(context.machine, SCALES[1], context.lengths)
+    most_tokens = max(new.fit_tokens, fit_tokens(context.machine, SCALES[1], context.lengths))
     plan = replace(
         old,
         sizes=sizes,

@@ -14,7 +14,8 @@ from megadistill.pipelines.context import Context
 from megadistill.pipelines.durations import KEPT_PER_RUN
 from megadistill.pipelines.fits import fit_host_bytes, fit_scratch_bytes, fit_tokens
 from megadistill.pipelines.machine import Machine, TrainingLayout, gpu_of
-from megadistill.pipelines.plan import Plan
+from megadistill.pipelines.mixture.recipe import ABILITIES, THINKING
+from megadistill.pipelines.plan import Plan, RunPlan
 from megadistill.pipelines.planner import has_output, make_plan, revised_plan
 from megadistill.pipelines.presets import Preset
 from megadistill.pipelines.replanning import PLAN
@@ -67,11 +68,10 @@ def needs_of(context: Context, plan: Plan) -> Needs:
     peaks = [disk + fits * model]  # A fit saves its blocks before it writes the model.
     for name, run in plan.runs.items():
         if not workspace.has_finished(name):
-            # A run keeps its best step by the guide, and by each part's loss.
-            is_plain = plan.mixture is None or run.batch_size > 0
-            parts = len(plan.mixture.recipe.rows) if plan.mixture else 0
-            disk += (KEPT_PER_RUN if is_plain else 1 + parts) * model
-            peaks.append(disk + _run_bytes(machine, run.layout))
+            kept = _kept_steps(plan, run) * model
+            # The best steps as of the last checkpoint stay until the next one.
+            peaks.append(disk + 2 * kept + _run_bytes(machine, run.layout))
+            disk += kept + model
             disk += run.is_timed * _checkpoint_bytes(machine, run.layout)
     can_only_fit = is_recovery and plan.runs and plan.start == "fit"
     untrained = (others + 2) * model if can_only_fit else None
@@ -154,6 +154,14 @@ def memory_problem(machine: Machine, needs: Needs) -> str | None:
             f"or {remedy}."
         )
     return None
+
+
+def _kept_steps(plan: Plan, run: RunPlan) -> int:
+    """Count the steps that a run may keep: its best by the guide, and by each part's loss."""
+    if plan.mixture is None or run.batch_size:
+        return KEPT_PER_RUN + 1
+    # The disk is checked before the models have shown whether they need these two parts.
+    return 1 + len({*plan.mixture.recipe.rows, ABILITIES, THINKING})
 
 
 def _with_fit(machine: Machine, needs: Needs, tokens: int) -> Needs:

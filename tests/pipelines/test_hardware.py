@@ -108,14 +108,14 @@ def test_layouts_fit_in_the_requested_host_memory_and_follow_a_change_of_it(
     assert host_gib(stages[-1].config) <= 200 < host_gib(simulation.runs[RUN])
 
 
-def test_a_local_run_is_left_out_if_the_host_has_no_memory_for_it(
-    simulate_recover, large, monkeypatch
+def test_a_local_run_stays_on_fixed_answers_if_the_host_has_no_memory_for_engines(
+    large, tmp_path, monkeypatch
 ):
-    memory = psutil.virtual_memory()._replace(total=30 * 2**30)
+    memory = psutil.virtual_memory()._replace(total=36 * 2**30)
     monkeypatch.setattr(psutil, "virtual_memory", lambda: memory)
-    simulation, findings = simulate_recover(large | {"cluster": {"gpus_per_node": 1}})
-    assert RUN not in simulation.runs
-    assert any("host memory" in caveat for caveat in findings.caveats)
+    _, plan = planned(large | {"cluster": {"gpus_per_node": 1}}, tmp_path)
+    assert not plan.runs[RUN].style.turns_on_policy
+    assert "host memory" in plan.memory_problem
 
 
 def test_a_local_fit_stays_within_the_memory_of_its_cgroup(large, monkeypatch):
@@ -196,7 +196,7 @@ def test_a_begun_run_continues_in_a_new_layout_with_the_users_edits(
 ):
     interrupt(simulate_recover, large | on(1, 8), RUN)
     file = tmp_path / "out" / "configs" / f"{RUN}.yaml"
-    file.write_text(file.read_text().replace("keep: 1", "keep: 5  # mine"))
+    file.write_text(re.sub(r"(?m)^  keep: 1$", "  keep: 5  # mine", file.read_text()))
     simulation, _ = simulate_recover(large | on(4, 8))
     run = simulation.runs[RUN]
     assert (run.cluster.nodes, run.checkpoint.keep) == (4, 5)
@@ -244,6 +244,7 @@ def test_no_run_is_rejected_with_the_disk_space_that_was_asked_for(
 
     monkeypatch.setattr(shutil, "disk_usage", usage)
     settings = large | on(1, 8) | {"method": method}
+    settings["abilities"] = ["code"] if method == "auto" else None
     with pytest.raises(ValueError, match="--output") as error:
         simulate_recover(settings)
     disk.size = (float(re.search(r"up to ([\d.]+) GiB", str(error.value))[1]) + 0.1) * 2**30
@@ -389,13 +390,14 @@ def test_the_fit_is_returned_if_a_begun_run_moves_to_a_gpu_that_cannot_train(
     simulation, findings = simulate_recover(large | on(1, 1, 24))
     assert simulation.started == ["measure-models", "test"]
     assert returned_path(findings) == str(simulation.fitted[0].target)
+    assert any("left out" in caveat and "24 GB" in caveat for caveat in findings.caveats)
 
 
 def test_a_run_that_moves_keeps_its_deadline_and_finished_phases_their_estimates(simulate_recover):
-    first, _ = simulate_recover({"minutes": 60}, failing=[RUN], cores=1)
+    first, _ = simulate_recover({"minutes": 60} | on(1, 1), failing=[RUN])
     old = first.workspace.decision(replanning.PLAN, Plan).seconds
     minutes = load(RunConfig, first.workspace.config_file(RUN)).minutes
-    second, _ = simulate_recover({"minutes": 60})
+    second, _ = simulate_recover({"minutes": 60} | on(1, 8))
     new = second.workspace.decision(replanning.PLAN, Plan).seconds
     assert (second.started[0], second.runs[RUN].minutes) == (RUN, minutes)
     assert (new[SAMPLE], new[FIT]) == (old[SAMPLE], old[FIT])
