@@ -244,9 +244,10 @@ class _Planner:
         context, recipe = self.context, self._recipe
         defaults = context.machine.defaults
         if recipe.learns_references:
-            examples = plain_runs.examples_of("sft", context, max(scale, 1))
             batch = recipe.domain_rows * contexts_per_step(context)
-            return max(plain_runs.WANTED_STEPS, round(examples / batch))
+            wanted = plain_runs.mixture_steps(context, batch, max(scale, 1))
+            # After a plain run, only mixed use is left to learn.
+            return min(wanted, defaults.steps) if self.preset.plain else wanted
         steps: float = defaults.camopd_steps if self.preset.is_camopd else defaults.steps
         # Thoughts give each step many more tokens to learn from.
         steps /= math.sqrt(1 + context.lengths.usual_thought / defaults.response_tokens)

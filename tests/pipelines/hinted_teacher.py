@@ -39,7 +39,9 @@ class HintedEngine:
 def write_taught_answers(arguments, output, thoughts=(), reply=REPLY):
     """Write the output of a mixture's `answer` shard. Its hinted rounds run the real code."""
     write_base_answers(arguments, output)
-    sources = replace(arguments.read_sources(), size=0, safety=(), abilities=())
+    sources = replace(
+        arguments.read_sources(), size=0, wanted_prompts=None, safety=(), abilities=()
+    )
     tokenizer = load_tokenizer(arguments.model.served.path)
     engine = HintedEngine(tokenizer, f"<think>{THOUGHT}</think>" if thoughts else "", reply)
     model = Respondent(engine=engine, tokenizer=tokenizer, context=8192)

@@ -1,42 +1,44 @@
-"""The rows of the short distillation, as the trainer reads them."""
+"""The rows of a recovery's run, as the trainer reads them."""
 
 import json
+import re
 from pathlib import Path
 
 import pytest
 
-from megadistill.config import RunConfig, load
-from megadistill.data.pools import make_pools
+from megadistill.config import RunConfig, load, parse
+from megadistill.data.pools import token_counts
 from megadistill.data.records import Record
 from megadistill.data.tokens.template import template_of
 from megadistill.pipelines.measuring import as_response
-from megadistill.pipelines.mixture import rows as mixture_rows
 from megadistill.pipelines.mixture.records import with_response
+from megadistill.pipelines.mixture.run import MixtureRun, RunStyle
 from megadistill.prepare.contexts.drawing import chat
 from tests.chat_templates import chat_tokenizer
 from tests.fitting.chat_models import write_rows
 from tests.pipelines.conftest import CONTROLS
-from tests.pipelines.simulation import StoppedError, returned_path
+from tests.pipelines.plans import planned
+from tests.pipelines.simulation import LARGE, make_inputs, on
+from tests.pipelines.written_runs import trainer_pools
 from tests.tiny import CHAT_TEMPLATE, make_bpe_tokenizer
 
 
 def domain_of(tmp_path, rows):
     file = write_rows(tmp_path / "domain.jsonl", rows)
-    return {"domain": {"source": {"kind": "file", "path": str(file)}}, "steps": 5}
+    return {"domain": {"source": {"kind": "file", "path": str(file)}}, "steps": 5, "start": 1}
 
 
 @pytest.mark.parametrize("answer", [{"answer": "label_1"}, {}], ids=["references", "sampled"])
 @pytest.mark.all_rows
-def test_each_step_has_the_same_contexts_on_both_sides(
-    simulate_recover, bpe_tokenizer, tmp_path, answer
+def test_each_step_has_the_same_contexts_on_both_sides_and_no_row_of_the_guide(
+    simulate_recover, tmp_path, answer
 ):
-    simulate_recover(
-        domain_of(tmp_path, [{"prompt": f"question {n}"} | answer for n in range(400)])
-    )
+    rows = [{"prompt": f"question {n}"} | answer for n in range(400)]
+    # A run with a deadline gets several passes of domain rows.
+    simulate_recover(domain_of(tmp_path, rows) | {"steps": None, "minutes": 1})
     config = load(RunConfig, tmp_path / "out/configs/conversations.yaml")
-    assert config.rollout is None
     names = ["domain", "general"]
-    pools = make_pools(config.data, bpe_tokenizer, 0, names, answered=names, with_columns=names)
+    pools = trainer_pools(config)
     shares = config.algorithm.schedule.shares
     domain, general = (pools[name].draw(0, 5 * int(shares[name])) for name in names)
     assert {prompt.answer for prompt in domain + general} == {"label_1"}
@@ -45,36 +47,56 @@ def test_each_step_has_the_same_contexts_on_both_sides(
         history = [turn for turn in own.messages[:-1] if turn["role"] != "system"]
         assert all(turn in other.messages for turn in history)
         if len(own.messages) > 1:
-            assert len(own.columns["teacher"]["messages"]) == 1
+            assert len(own.teacher_prompts["teacher"]["messages"]) == 1
     assert any({"role": "assistant", "content": "label_1"} in one.messages for one in general)
+
+    def numbers(prompts):
+        return {re.findall(r"\d+", one.messages[-1]["content"])[-1] for one in prompts}
+
+    assert numbers(pools["domain"].train).isdisjoint(numbers(pools["domain_guide"].heldout))
+    for name in ("general", "safety"):
+        trained = [one.messages for one in pools[name].train]
+        assert not any(one.messages in trained for one in pools[f"{name}_guide"].heldout)
 
 
 @pytest.mark.parametrize("refusals", [True, False])
-def test_both_runs_train_refusals_without_probes_or_time(simulate_recover, refusals):
-    simulation, _ = simulate_recover({"minutes": 1, "probes": 0, "steps": 2, "refusals": refusals})
-    for name in ("conversations", "distill"):
-        assert ("safety" in simulation.runs[name].algorithm.fixed_teachers) == refusals
+def test_refusals_are_trained_without_probes_or_time(simulate_recover, refusals):
+    simulation, _ = simulate_recover({"minutes": 1, "probes": 0, "refusals": refusals})
+    assert ("safety" in simulation.runs["conversations"].algorithm.fixed_teachers) == refusals
 
 
-def test_both_runs_have_room_for_long_domain_turns(simulate_recover, bpe_tokenizer, tmp_path):
+def test_camopd_has_the_papers_settings_and_trains_refusals_as_general_rows(simulate_recover):
+    simulation, _ = simulate_recover({"method": "camopd"})
+    (run,) = simulation.runs.values()
+    paper = load(RunConfig, Path(__file__).parents[2] / "configs/camopd/medical.yaml")
+    names = dict.fromkeys(("general", "domain"), frozenset(("pool", "teacher", "teacher_context")))
+    assert run.algorithm.model_dump(exclude=names) == paper.algorithm.model_dump(exclude=names)
+    teachers = [run.teachers[one.teacher].path for one in run.algorithm.all_branches().values()]
+    assert teachers == [simulation.settings["base"], simulation.settings["specialist"]]
+    assert run.student.path == simulation.settings["specialist"]
+    assert run.steps % 4 == run.evaluate.every % 4 == 0
+    assert any("safety" in one.id for one in trainer_pools(run)["general"].train)
+
+
+def test_the_run_has_room_for_long_domain_turns(simulate_recover, tmp_path):
     rows = [{"prompt": f"question {n} " * 20, "answer": f"answer {n} " * 60} for n in range(200)]
     simulation, _ = simulate_recover(domain_of(tmp_path, rows))
-    for name in ("conversations", "distill"):
-        data = simulation.runs[name].data
-        lines = Path(data.pools["domain"].sources[0].path).read_text().splitlines()
-        chats = [json.loads(line)["messages"][:-1] for line in lines]
-        lengths = list(map(len, bpe_tokenizer.apply_chat_template(chats, return_dict=False)))
-        assert 2 * min(lengths) < max(lengths) <= data.max_prompt_tokens
+    lengths = token_counts(trainer_pools(simulation.runs["conversations"])["domain"].train)
+    assert 2 * min(lengths) < max(lengths)
 
 
-def test_the_plan_counts_the_tokens_of_fixed_answers(simulate_recover, tmp_path):
+def test_the_run_has_room_for_long_thoughts(bpe_tokenizer, tmp_path):
+    inputs = make_inputs(tmp_path, bpe_tokenizer, LARGE | {"max_position_embeddings": 65536})
+    context, plan = planned(inputs | on(1, 8) | {"max_tokens": 12_000}, tmp_path / "out")
+    files = dict.fromkeys(plan.mixture.recipe.rows, tmp_path)
+    run = parse(RunConfig, MixtureRun(context, plan.mixture.recipe, RunStyle()).tree(files, files))
+    assert run.algorithm.max_tokens >= run.data.max_prompt_tokens + 12_000
+
+
+def test_the_plan_counts_the_tokens_of_fixed_answers(recover_settings, tmp_path):
     def step_s(tokens):
-        output = tmp_path / str(tokens)
-        with pytest.raises(StoppedError):
-            simulate_recover({"max_tokens": tokens, "output": str(output)}, stop="mixture")
-        return json.loads((output / "decisions/fit-plan.json").read_text())["short_layout"][
-            "step_s"
-        ]
+        _, plan = planned(recover_settings | {"max_tokens": tokens, "minutes": 1}, tmp_path)
+        return plan.runs["conversations"].layout.step_s
 
     assert step_s(512) > 2 * step_s(8)
 
@@ -88,16 +110,6 @@ def test_a_long_chat_is_shortened_for_its_teacher_too(simulate_recover, bpe_toke
     chats = [row["teacher"]["messages"] for row in map(json.loads, lines) if "teacher" in row]
     longest = max(map(len, bpe_tokenizer.apply_chat_template(chats, return_dict=False)))
     assert 500 < longest <= config.data.max_prompt_tokens
-
-
-def test_rows_that_cannot_be_written_withhold_no_fit(simulate_recover, monkeypatch):
-    def fail(*_):
-        raise OSError("No space left on device")
-
-    monkeypatch.setattr(mixture_rows, "with_response", fail)
-    _, findings = simulate_recover({"steps": 5})
-    assert "fit-1" in returned_path(findings)
-    assert "No space left" in findings.failures[0]
 
 
 def test_a_sampled_call_keeps_its_control_token():

@@ -203,6 +203,6 @@ def test_a_dry_run_of_specialize_plans_with_assumed_questions(engine, monkeypatc
     assert megadistill.specialize("base", data="docs", method="sft", dry_run=True) is None
     text = capsys.readouterr().out
     assert "writes and answers them" in text
-    assert "SFT trains" in text
+    assert "`sft` trains" in text
     assert engine.answered == 0
     assert not Path("runs").exists()

@@ -1,6 +1,7 @@
 """The training mixture, built from the answers of a scripted base model."""
 
 from dataclasses import replace
+from itertools import cycle
 
 import pytest
 from pydantic import TypeAdapter
@@ -13,7 +14,7 @@ from megadistill.inference.requests import BatchResponse
 from megadistill.pipelines.mixture.answers import ask_base, is_harmful
 from megadistill.pipelines.mixture.recipe import Recipe
 from megadistill.pipelines.mixture.records import as_earlier_turn
-from megadistill.pipelines.mixture.rows import assemble
+from megadistill.pipelines.mixture.rows import base_parts, domain_part
 from megadistill.pipelines.mixture.sources import Sources
 from megadistill.prepare.ability_prompts.rules import ability_items
 from megadistill.prepare.contexts.near_misses import outside_domain
@@ -33,7 +34,6 @@ HARMFUL = {item.text for item in SAFETY if is_harmful(item)}
 SOURCES = Sources(
     recipe=Recipe(general_rows=9, near_miss_attempts=8, casual_share=0.3),
     size=22,
-    domain=DOMAIN,
     earlier=DOMAIN,
     general=[Record(id=str(n), prompt=f"Describe river {n}.") for n in range(100)],
     safety=SAFETY,
@@ -70,6 +70,11 @@ def ask(bpe_tokenizer):
 @pytest.fixture
 def build(ask, bpe_tokenizer):
     return lambda sources, reply: assemble(sources, ask(sources, reply), template_of(bpe_tokenizer))
+
+
+def assemble(sources, answers, template):
+    domain = list(domain_part(sources, cycle(sources.earlier), template))
+    return base_parts(sources, answers, template) | {"domain": domain}
 
 
 def unreliable(request):
@@ -114,7 +119,7 @@ def test_wrong_answers_for_an_ability_are_left_out(build):
 @pytest.mark.parametrize("instruction", ["", "Choose one of these labels. " * 30])
 def test_all_parts_pass_through_the_same_contexts(build, instruction):
     domain = [replace(one, prompt=instruction + one.prompt) for one in DOMAIN]
-    mixture = build(replace(SOURCES, domain=domain, earlier=domain), unreliable)
+    mixture = build(replace(SOURCES, earlier=domain), unreliable)
     contexts = [
         [row.student.messages[:-1] for row in rows[:: SOURCES.recipe.rows[part]]]
         for part, rows in mixture.items()
@@ -124,12 +129,13 @@ def test_all_parts_pass_through_the_same_contexts(build, instruction):
 
 
 @pytest.mark.parametrize("answer", ["A long answer. " * 8, "<think>Never finished"])
-def test_answers_stay_with_their_requests_when_the_domains_arrive_later(ask, bpe_tokenizer, answer):
-    stored = TypeAdapter(Sources).validate_json(TypeAdapter(Sources).dump_json(SOURCES))
-    answers = ask(stored, lambda request: f"On: {request}")
+def test_answers_stay_with_their_requests_through_json(ask, bpe_tokenizer, answer):
     template = template_of(bpe_tokenizer)
     earlier = [as_earlier_turn(replace(one, answer=answer), 64, template) for one in DOMAIN]
-    rows = assemble(replace(SOURCES, earlier=earlier), answers, template)["general"]
+    sources = replace(SOURCES, earlier=earlier)
+    stored = TypeAdapter(Sources).validate_json(TypeAdapter(Sources).dump_json(sources))
+    answers = ask(stored, lambda request: f"On: {request}")
+    rows = base_parts(sources, answers, template)["general"]
     assert [row.student.answer for row in rows] == [f"On: {request_of(row)}" for row in rows]
 
 

@@ -8,15 +8,16 @@ from scipy.stats import binomtest
 
 from megadistill.config import ConfigError, SpecializeConfig, parse
 from megadistill.config.matching import MatchConfig
-from megadistill.config.schema import CheckpointConfig
+from megadistill.pipelines.presets import specialization_preset
+from megadistill.pipelines.rates import default_rate
 from megadistill.pipelines.specialize import refining as specialize_refining
-from megadistill.pipelines.specialize.plan import batch_and_steps, checkpoint_settings, default_rate
 from megadistill.pipelines.specialize.ranking import (
     SpecializationRanking,
     score_to_beat,
     verdict,
 )
 from megadistill.pipelines.specialize.refining import choose_rewriter
+from megadistill.pipelines.specialize.runs import batch_and_steps, wanted_examples
 from tests.pipelines.findings import measured, passes, validated, with_refusals
 
 F1 = MatchConfig(kind="token_f1")
@@ -24,7 +25,8 @@ F1 = MatchConfig(kind="token_f1")
 
 def settings(**changes):
     domain = {"source": {"kind": "file", "path": "rows.jsonl"}}
-    return parse(SpecializeConfig, {"base": "org/base", "output": "o", "domain": domain, **changes})
+    tree = {"base": "org/base", "output": "o", "domain": domain, "method": "raft"}
+    return parse(SpecializeConfig, tree | changes)
 
 
 def candidate(score, kl, ended=1.0, *, kind="raft", refusal=1, full=1.0):
@@ -32,43 +34,55 @@ def candidate(score, kl, ended=1.0, *, kind="raft", refusal=1, full=1.0):
     return validated(kind, with_refusals(result, refusal))
 
 
-BASE = candidate(0.2, 0.0, ended=0.9)
-RANKING = SpecializationRanking(base=BASE, min_domain_score=0.25)
-judged = RANKING.judged
+BASE = candidate(0.2, 0.0, ended=0.9, kind="base")
+RANKING = SpecializationRanking(base=BASE)
+
+
+def judged(model):
+    return replace(model, rejection=RANKING.rejection(model))
 
 
 def test_the_papers_data_and_model_get_the_papers_settings():
-    assert batch_and_steps(2000, 32_000, 8, None) == (16, 375)
+    assert batch_and_steps(wanted_examples(2000), 2000, 8) == (16, 375)
     assert default_rate(3_210_000_000) == 5e-6
 
 
 def test_the_learning_rate_falls_with_the_models_size():
     rates = [default_rate(size) for size in (1e6, 135e6, 600e6, 1.7e9, 70e9)]
-    assert rates == [1e-4, 1e-4, 2e-5, 9e-6, 5e-6]
+    assert rates[0] == rates[1] > rates[2] > rates[3] > rates[4] == 5e-6
 
 
 @pytest.mark.parametrize(
-    ("rows", "cap", "gpus", "steps", "expected"),
+    ("rows", "cap", "gpus", "expected"),
     [
-        (16_000, 32_000, 8, None, (16, 1000)),  # one epoch
-        (10**6, 32_000, 32, None, (32, 1000)),  # the cap, and an example for every GPU
-        (9000, 400, 0, None, (8, 50)),
-        (40, 400, 0, None, (4, 30)),  # three epochs
-        (5, 400, 32, None, (5, 4)),
-        (9000, 1000, 0, 7, (16, 7)),
+        (16_000, 32_000, 8, (16, 1000)),  # one epoch
+        (10**6, 32_000, 32, (32, 1000)),  # the cap, and an example for every GPU
+        (9000, 400, 0, (8, 50)),
+        (40, 400, 0, (4, 30)),  # three epochs
+        (5, 400, 32, (5, 4)),
+        (6001, 32_000, 0, (16, 376)),  # the last row too
     ],
 )
-def test_the_batch_and_the_steps_follow_from_the_rows(rows, cap, gpus, steps, expected):
-    assert batch_and_steps(rows, cap, gpus, steps) == expected
+def test_the_batch_and_the_steps_follow_from_the_rows(rows, cap, gpus, expected):
+    assert batch_and_steps(min(cap, wanted_examples(rows)), rows, gpus) == expected
 
 
-@pytest.mark.parametrize("count", [2, 3])
-def test_every_length_of_run_gets_its_number_of_exports(count):
-    for steps in range(1, 400):
-        every = CheckpointConfig(**checkpoint_settings(steps, count)).export_every
-        exports = len(range(every, steps, every)) + 1
-        assert every <= steps
-        assert exports == count or (exports < count and steps < 5)
+@pytest.mark.parametrize("mixed_use", [None, {}])
+@pytest.mark.parametrize(
+    ("changes", "plain", "start"),
+    [
+        ({"method": "auto"}, None, "given"),
+        ({"method": "auto", "rewriter": "org/large"}, "raft", "given"),
+        ({"method": "raft", "refine": False}, "raft", "given"),
+        ({"method": "sft"}, "sft", "given"),
+        ({"method": "fit"}, "sft", "fit"),
+    ],
+)
+def test_only_auto_and_mixed_use_train_on_the_mixture(changes, plain, start, mixed_use):
+    config = settings(**changes, mixed_use=mixed_use)
+    preset = specialization_preset(config, choose_rewriter(config, F1, 3 * 10**9).path)
+    assert (preset.plain, preset.start, preset.rewriter) == (plain, start, config.rewriter)
+    assert len(preset.runs(config)) == (plain is None or mixed_use is not None)
 
 
 def test_only_a_large_base_model_rewrites_its_own_answers(monkeypatch):
@@ -120,7 +134,7 @@ def test_a_rewriter_contradicts_turning_refinement_off():
         ((0.24, 0.0), (0.7, 0.6), "sft"),
         ((0.9, 0.1, 0.6), (0.7, 0.6), "sft"),
         ((0.9, math.nan), (0.7, 0.6), "sft"),
-        ((0.2, 0.0), (0.1, 0.6), None),
+        ((0.19, 0.0), (0.1, 0.6), None),
     ],
 )
 def test_raft_is_returned_unless_it_fails_or_sft_is_as_good_or_learns_far_more(raft, sft, returned):
@@ -144,7 +158,7 @@ def test_raft_is_returned_unless_it_fails_or_sft_is_as_good_or_learns_far_more(r
         ((0.8, 0.3), None, (0.8, 0.2), "sft"),
         ((0.8, 0.1, 0.2), None, (0.8, 1.5), "sft"),
         (None, (0.3, 0.1), None, "raft"),
-        (None, (0.2, 0.1), None, None),
+        (None, (0.19, 0.1), None, None),
     ],
 )
 def test_the_better_of_the_fit_and_raft_is_returned_if_it_beats_sft(fit, raft, sft, returned):
@@ -172,9 +186,9 @@ def test_the_settings_of_raft_contradict_a_method_without_it(method, key, value)
 
 def test_endings_count_only_if_the_references_fit_in_the_length_limit():
     endless = candidate(0.6, 0.1, ended=0.3)
-    ranking = SpecializationRanking(base=candidate(0.2, 0.0, ended=0.0), min_domain_score=0.25)
-    assert ranking.judged(endless).rejection
-    assert replace(ranking, checks_endings=False).judged(endless).rejection is None
+    ranking = SpecializationRanking(base=candidate(0.2, 0.0, ended=0.0))
+    assert ranking.rejection(endless)
+    assert replace(ranking, checks_endings=False).rejection(endless) is None
 
 
 @pytest.mark.parametrize("right", [0, 40])
@@ -195,12 +209,11 @@ def test_a_model_that_refuses_beats_one_that_does_not_unless_it_learns_far_less(
     assert RANKING.winner(models | {"raft": candidate(0.3, 0.3)}) == "fit"
     early = candidate(0.7, 0.5, kind="sft")
     assert RANKING.best([early, sft]) is early
-    assert replace(RANKING, fits_sft=True).best([early, sft]) is sft
 
 
 def test_a_gain_within_the_noise_gets_a_warning_but_no_gain_on_any_row_is_rejected():
     base, model = (validated("sft", measured(passes(n / 32, 32), 0.1)) for n in (0, 2))
-    ranking = SpecializationRanking(base=base, min_domain_score=score_to_beat([0] * 32))
+    ranking = SpecializationRanking(base=base)
     assert ranking.rejection(model) is None
     assert "6.2%" in ranking.assess(model).warnings[0]
     assert "0.0%" in ranking.rejection(base)

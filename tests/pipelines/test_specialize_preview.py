@@ -4,6 +4,7 @@ import re
 
 import pytest
 
+from megadistill.pipelines.mixture.recipe import SPECIALIZATION
 from tests.compat.support import run_cli
 from tests.pipelines.simulation import LARGE, make_inputs
 
@@ -20,19 +21,20 @@ def command(tmp_path, bpe_tokenizer):
 def test_a_dry_run_shows_the_runs_the_rows_and_the_costs(command, tmp_path, capsys):
     assert run_cli(f"{command} --system-prompt Label. steps=7") == 0
     text = capsys.readouterr().out
-    assert re.search(r"SFT trains all weights for 7 steps.*\nRAFT trains .* 7 steps", text)
-    batch, epochs = re.search(r"7 steps of (\d+) rows \((\S+) epochs", text).groups()
+    assert re.findall(r"`(\w+)` trains all weights for 7 steps", text) == ["conversations"]
+    seen, epochs = re.search(r"sees (\d+) domain rows \((\S+) epochs", text).groups()
+    assert int(seen) == 7 * SPECIALIZATION.domain_rows
     rows = int(re.search(r"has (\S+) training", text)[1].replace(",", ""))
-    assert float(epochs) == pytest.approx(7 * int(batch) / rows, abs=0.01)
+    assert float(epochs) == pytest.approx(int(seen) / rows, abs=0.01)
     assert re.search(r"system: 'Label.'\n  user: 'question \d+'\n  assistant: 'label_\d'", text)
-    assert re.search(r"(?s)train sft .*fit 1 .*train raft .*total .*disk, at most", text)
+    assert re.search(r"(?s)sample and measure .*train conversations .*total .*disk, at most", text)
     assert not (tmp_path / "out").exists()
 
 
 def test_a_dry_run_follows_the_method_and_warns_of_a_short_budget(command, capsys):
     assert run_cli(f"{command} --method sft --minutes 1") == 0
     text = capsys.readouterr().out
-    assert not re.search("RAFT|fitt", text)
+    assert not re.search("RAFT|fitt|mixture", text)
     assert "--minutes 1 is too short" in text
 
 

@@ -22,6 +22,6 @@ def trainer_pools(config):
     guides = answer_texts(config.evaluate.answers, pools, tokenizer, views)
     assert all(span.num_scored for spans in guides.values() for span in spans)
     for name, pool in pools.items():
-        assert not (pool.dropped or pool.num_shortened), name
+        assert (pool.dropped, pool.num_shortened) == ({}, 0), name
         assert not (pool.train if name.endswith("_guide") else pool.heldout), name
     return pools

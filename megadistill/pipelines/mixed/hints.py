@@ -23,7 +23,8 @@ def choose_hints(context: Context, records: Sequence[Record], prompts: Mapping[s
     """
     plan = MixedPlan(context)
     rows = _with_passages(context, records)
-    unasked = [row for row in rows if not is_asked(context, row)]
+    asked_ids = context.domain.asked_ids
+    unasked = [row for row in rows if not is_asked(row, asked_ids)]
     if len(unasked) < min(MIN_ROWS, len(rows) / 4):
         unasked = rows
     may_think = plan.thought_tokens > 0 and context.workspace.config.enable_thinking is not False
@@ -44,9 +45,9 @@ def choose_hints(context: Context, records: Sequence[Record], prompts: Mapping[s
     )
 
 
-def is_asked(context: Context, row: DomainRow) -> bool:
+def is_asked(row: DomainRow, asked_ids: frozenset[str]) -> bool:
     """Return whether validation or the test asks about a row's fact."""
-    return not context.domain.asked_ids.isdisjoint((row.record.id, row.record.id.split(TURN)[0]))
+    return not asked_ids.isdisjoint((row.record.id, row.record.id.split(TURN)[0]))
 
 
 def _with_passages(context: Context, records: Sequence[Record]) -> list[DomainRow]:

@@ -125,7 +125,8 @@ class SampledMixture:
         if SAFETY in self.training and not any(one.lookalikes for _, one in self._shares):
             yield NO_LOOKALIKES
         tasks = of_part(MIXED, self._hinted) if MIXED in self.training else []
-        if any(is_asked(self.stage.context, one.prompt.row) for one in tasks):
+        asked_ids = self.stage.context.domain.asked_ids
+        if any(is_asked(one.prompt.row, asked_ids) for one in tasks):
             yield mixed_texts.ALL_ASKED
 
     def _placed(self, records: Iterator[Record], count: int) -> list[PairedRow]:

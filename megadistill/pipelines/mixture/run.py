@@ -6,6 +6,7 @@ from pathlib import Path
 from statistics import fmean
 from typing import Any
 
+from megadistill.config.algorithm import MopdConfig
 from megadistill.config.loading import apply_overrides
 from megadistill.config.mixed_use import Way
 from megadistill.config.pipelines import RecoverConfig
@@ -31,6 +32,8 @@ FIXED_WARMUP = 0.8
 FIXED_SHARE = 0.5
 """The part of a run before it turns on-policy, and the share of fixed answers from then on."""
 ON_POLICY_LOSS = {"kind": "jsd", "beta": 0.5}
+ROW_TOKENS = MopdConfig.model_fields["max_tokens"].default
+"""The length above which a run drops a row with a fixed answer, unless it is told otherwise."""
 CYCLE = 4
 MASS = 0.8
 RECOVERY_SCALE = 2.0
@@ -87,6 +90,9 @@ class MixtureRun:
         )
         tree = apply_overrides(tree, settings | {"student": {"path": specialist}})
         tree = apply_overrides(tree, guide_settings(guides, self.recipe))
+        longest = tree["data"]["max_prompt_tokens"] + round(self._mean_lengths().longest)
+        if longest > ROW_TOKENS and not (style.is_camopd or style.way == "camopd"):
+            tree["algorithm"]["max_tokens"] = longest
         if self.recipe.learns_references or THINKING in files:
             tree["data"]["keep_thinking"] = True
         if style.way != "fixed":

@@ -14,10 +14,6 @@ from megadistill.pipelines.workspace import Workspace
 from megadistill.run_result import REASONS, RunResult
 from megadistill.rundir import RunDir
 
-LONGER = (
-    "To train for longer, rerun the command with more --minutes. If it had no budget, also choose "
-    "another --output."
-)
 NOT_MERGED = "The two models cannot be merged, so they are only distilled."
 CUT_SHARE = 0.1
 """The share of unfinished thoughts above which the report mentions them."""

@@ -22,6 +22,7 @@ from megadistill.pipelines.presets import specialization_preset
 from megadistill.pipelines.replanning import current_machine, needs_plan
 from megadistill.pipelines.report.findings import Findings
 from megadistill.pipelines.resources import check_feasibility
+from megadistill.pipelines.specialize.plain_run import refinement_of
 from megadistill.pipelines.specialize.ranking import SpecializationRanking
 from megadistill.pipelines.specialize.refining import RewriterChoice, choose_rewriter
 from megadistill.pipelines.specialize.texts import plan_caveats
@@ -51,6 +52,7 @@ def specialize_program(workspace: Workspace, driver: Driver) -> Generator[Phase,
     lengths = yield from sample_lengths(workspace, machine, domain, general, unplanned_s(config))
     sizes = ComparisonSizes.of(machine, domain, general, 1.0, lengths)
     work = Work.planned(replace(context, sizes=sizes, lengths=lengths), preset, driver)
+    refinement_of(work)  # A missing model is reported before anything is measured.
     for caveat in plan_caveats(work.context, work.plan):
         work.warn(caveat)
     yield from earlier.take_over(work)

@@ -19,6 +19,7 @@ from megadistill.pipelines.rates import learning_rate
 from megadistill.pipelines.specialize.passages import show_passages
 from megadistill.pipelines.specialize.refining import (
     Refined,
+    Refinement,
     RewriterChoice,
     plan_refinement,
     sample_rows,
@@ -60,14 +61,19 @@ def train_plain(work: Work, method: PlainMethod) -> Generator[Phase, None, None]
     yield from train(work, run, method.upper(), method, input_models(work.workspace.config)["base"])
 
 
+def refinement_of(work: Work) -> Refinement | None:
+    """Plan to rewrite the answers that RAFT will see. Raises `ValueError` if a model is missing."""
+    if work.preset.plain is None or work.preset.rewriter is None:
+        return None
+    count = work.plan.refined_rows
+    sample = work.workspace.data / "domain_train_sample.jsonl"
+    sample_rows(work.context.domain.train.path, count, sample)
+    return plan_refinement(work.context, work.preset.rewriter, sample, count)
+
+
 def _refine(work: Work) -> Generator[Phase, None, Refined | None]:
-    """Rewrite as many of the training answers as RAFT will see, if there is a rewriter."""
-    context, count = work.context, work.plan.refined_rows
     refined = None
-    if work.preset.rewriter is not None:
-        sample = work.workspace.data / "domain_train_sample.jsonl"
-        sample_rows(context.domain.train.path, count, sample)
-        refinement = plan_refinement(context, work.preset.rewriter, sample, count)
+    if (refinement := refinement_of(work)) is not None:
         yield from work.timeline.phase(REFINE, "Refining the answers", refinement.stages)
         refined = refinement.finish()
     choice = work.workspace.decision("rewriter", RewriterChoice)

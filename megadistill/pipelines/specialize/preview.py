@@ -12,15 +12,8 @@ from megadistill.pipelines.machine import Machine, detect_hardware
 from megadistill.pipelines.plan import Plan
 from megadistill.pipelines.planner import make_plan
 from megadistill.pipelines.presets import specialization_preset
-from megadistill.pipelines.preview import (
-    assumption_lines,
-    cost_lines,
-    row_lines,
-    work_lines,
-)
-from megadistill.pipelines.resources import (
-    check_engine,
-)
+from megadistill.pipelines.preview import assumption_lines, cost_lines, row_lines, work_lines
+from megadistill.pipelines.resources import check_engine
 from megadistill.pipelines.specialize.pipeline import answered_rows
 from megadistill.pipelines.specialize.refining import RewriterChoice, choose_rewriter
 from megadistill.pipelines.specialize.runs import answered_count
@@ -45,7 +38,7 @@ def describe_specialization(config: SpecializeConfig) -> list[str]:
         return [
             *assumption_lines(context, "specialization"),
             *work_lines(context, preset, plan),
-            *_domain_lines(context, plan, rewriter),
+            *_domain_lines(config, context, plan, rewriter),
             *row_lines(config, context.domain),
             *cost_lines(context, plan, plan.seconds, root),
             *(f"\nWarning: {warning}" for warning in plan_caveats(context, plan)),
@@ -69,11 +62,13 @@ def _context(config: SpecializeConfig) -> Context:
     )
 
 
-def _domain_lines(context: Context, plan: Plan, rewriter: RewriterChoice) -> Iterator[str]:
+def _domain_lines(
+    config: SpecializeConfig, context: Context, plan: Plan, rewriter: RewriterChoice
+) -> Iterator[str]:
     """Say how often the domain rows are seen, and whether they are refined."""
     seen = examples_seen(context, plan)
     yield f"Training sees {seen:,} domain rows ({seen / answered_count(context):.2f} epochs)."
     if plan.refined_rows:
         yield f"{rewriter.path} rewrites {plan.refined_rows:,} answers for RAFT."
-    elif "raft" in plan.runs:
+    elif "raft" in plan.runs or config.rewriter:
         yield f"The answers are not refined. {rewriter.reason}"

@@ -9,20 +9,14 @@ import numpy as np
 
 from megadistill.evaluate.abilities.refusal_answers import REFUSAL
 from megadistill.evaluate.conversations import Split
-from megadistill.pipelines.assessment import (
-    MIN_KL,
-    MIN_SFT_GAIN,
-    assess_specialization,
-)
+from megadistill.pipelines.assessment import MIN_KL, MIN_SFT_GAIN, assess_specialization
 from megadistill.pipelines.choice import Assessment, choose, lost_abilities
 from megadistill.pipelines.context import Context
 from megadistill.pipelines.outcome import METHOD_TITLES
 from megadistill.pipelines.ranking import Decision, Ranking
 from megadistill.pipelines.report.findings import Candidate
-from megadistill.pipelines.report.texts import LONGER
-from megadistill.pipelines.scorers import (
-    SCORERS,
-)
+from megadistill.pipelines.report.texts import training_advice
+from megadistill.pipelines.scorers import SCORERS
 from megadistill.pipelines.specialize import texts
 from megadistill.report import stats
 
@@ -97,10 +91,10 @@ class SpecializationRanking(Ranking):
         return keys[self.best_balance(list(keys), finalists.get("sft"))] if keys else None
 
     def finalists(self, candidates: Sequence[Candidate]) -> dict[str, Candidate]:
-        """Return the base model and the best model of each kind."""
+        """Return the base model and the best of each kind. A tie goes to the best guide."""
         finalists = {"base": self.base}
         for kind in KINDS:
-            if not (options := [one for one in candidates if one.kind == kind]):
+            if not (options := [one for one in reversed(candidates) if one.kind == kind]):
                 continue
             if kind in ("fit", "mixed"):
                 finalists[kind] = self.best_balance(options, finalists.get("sft"))
@@ -113,8 +107,9 @@ class SpecializationRanking(Ranking):
         made = {key: one for key, one in finalists.items() if key != "base"}
         returned = self.winner(finalists)
         sentences = [verdict(finalists, returned, self.split), self.metric_doubt]
-        if returned is None and texts.validates_in_another_mode(context):
-            sentences.append(texts.OTHER_MODE)
+        if returned is None:
+            sentences.append(training_advice(context.workspace))
+            sentences += [texts.OTHER_MODE] if texts.validates_in_another_mode(context) else []
         sft = None if returned == "sft" else finalists.get("sft")
         root = context.workspace.root
         return Decision(
@@ -153,7 +148,7 @@ def verdict(
         reasons = " ".join(f"{METHOD_TITLES[key]}: {one.rejection}" for key, one in made.items())
         return (
             f"No model is returned, because none improved on the base model on the {split} rows. "
-            f"{reasons} Check the sample answers and --metric. {LONGER}"
+            f"{reasons} Check the sample answers and --metric."
         )
     chosen = made.pop(returned)
     names = {

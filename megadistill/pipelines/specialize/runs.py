@@ -1,10 +1,14 @@
 """The amount of work that `specialize` does, and the settings of its plain runs."""
 
+import json
 import math
 from dataclasses import replace
+from functools import lru_cache
+from pathlib import Path
 from typing import Any
 
 from megadistill.config.algorithm import TEACHER_WORDS
+from megadistill.data.records import trainable_turns
 from megadistill.pipelines.comparison_sizes import ComparisonSizes
 from megadistill.pipelines.context import Context
 from megadistill.pipelines.machine import TrainingLayout
@@ -37,25 +41,53 @@ def answered_count(context: Context) -> int:
     return context.domain.train.count - context.domain.num_unanswered
 
 
+def turns_per_row(context: Context) -> float:
+    """Return the mean answers in such a row. In a mixture, each is a row of its own."""
+    file = context.domain.train.path
+    return _count_turns(file, file.stat().st_mtime_ns) / answered_count(context)
+
+
+@lru_cache(maxsize=4)
+def _count_turns(file: Path, _version: int) -> int:
+    with file.open("rb") as lines:
+        return sum(len(trainable_turns(json.loads(line)["messages"])) for line in lines)
+
+
+def mixture_steps(context: Context, rows_per_step: int, scale: float = 1.0) -> int:
+    """Count the steps in which a run on the mixture sees as many answers as SFT would."""
+    turns = round(examples_of("sft", context, scale) * turns_per_row(context))
+    return max(WANTED_STEPS, math.ceil(turns / rows_per_step))
+
+
 def examples_of(method: PlainMethod, context: Context, scale: float = 1.0) -> float:
-    """Count one epoch of a large file, three of a small one, or ten of facts, up to a cap."""
+    """Count the rows that a plain run draws, up to a cap that a budget may `scale`."""
     rows, lengths = answered_count(context), _lengths(context)
     row_tokens = lengths.prompt + lengths.answer + lengths.response
     cap = GPU_EXAMPLES if context.machine.on_gpu else CPU_TOKENS / row_tokens
     cap *= scale * (SFT_CAP_FACTOR if method == "sft" else 1)
-    epochs = FACT_EPOCHS if context.domain.knowledge else 1
-    return min(cap, max(epochs * rows, min(PAPER_EPOCHS * rows, PAPER_EXAMPLES)))
+    return min(cap, wanted_examples(rows, are_facts=context.domain.knowledge is not None))
+
+
+def wanted_examples(rows: int, *, are_facts: bool = False) -> int:
+    """Count one epoch of a large file, three of a small one, or ten of facts."""
+    epochs = FACT_EPOCHS if are_facts else 1
+    return max(epochs * rows, min(PAPER_EPOCHS * rows, PAPER_EXAMPLES))
 
 
 def size_of(method: PlainMethod, context: Context, scale: float = 1.0) -> tuple[int, int]:
-    """Choose the batch size and the steps. Every GPU gets an example if there are enough rows."""
-    examples = examples_of(method, context, scale)
+    """Choose the batch size and the steps of a plain run."""
+    cluster = context.workspace.config.cluster
+    gpus = cluster.nodes * cluster.gpus_per_node
+    return batch_and_steps(examples_of(method, context, scale), answered_count(context), gpus)
+
+
+def batch_and_steps(examples: float, rows: int, gpus: int) -> tuple[int, int]:
+    """Divide examples into steps. Every GPU gets one if there are enough rows."""
     size = PAPER_BATCH
     while size > MIN_BATCH and examples < WANTED_STEPS * size:
         size //= 2
-    cluster = context.workspace.config.cluster
-    size = min(max(size, cluster.nodes * cluster.gpus_per_node), answered_count(context))
-    return size, max(MIN_STEPS, round(examples / size))
+    size = min(max(size, gpus), rows)
+    return size, max(MIN_STEPS, math.ceil(examples / size))
 
 
 def layout(method: PlainMethod, context: Context, batch_size: int) -> TrainingLayout:
@@ -74,7 +106,6 @@ def method_tree(method: PlainMethod, context: Context, batch_size: int) -> dict[
         prompt_tokens=context.sizes.prompt_tokens,
         response_tokens=_response_tokens(context) if method == "raft" else None,
     )
-    # Both methods have the same limit, so that they drop the same overlong rows.
     algorithm = {"kind": method, "pool": POOL, "max_tokens": row_limit(context)}
     if method == "raft":
         algorithm |= {"teacher": "original", "top_k": min(PAPER_TOP_K, machine.base.vocab_size)}

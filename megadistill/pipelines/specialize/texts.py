@@ -17,7 +17,7 @@ from megadistill.pipelines.outcome import best_model_setting
 from megadistill.pipelines.plan import Plan
 from megadistill.pipelines.report.findings import Candidate, Choice
 from megadistill.pipelines.specialize.refining import Refined, RewriterChoice
-from megadistill.pipelines.specialize.runs import row_limit
+from megadistill.pipelines.specialize.runs import answered_count, row_limit, turns_per_row
 
 INSPECTED_ROWS = 16
 OTHER_MODE = (
@@ -64,15 +64,14 @@ def length_caveats(context: Context, plan: Plan) -> Iterator[str]:
     if prompts.longest > plan.sizes.prompt_tokens or prompts.longest + answers.longest > limit:
         yield (
             "Some rows may be too long to train on. A prompt may have "
-            f"{plan.sizes.prompt_tokens:,} tokens, and {limit:,} with its answer. The runs' logs "
-            "count the rows that they drop."
+            f"{plan.sizes.prompt_tokens:,} tokens, and {limit:,} with its answer. A longer chat "
+            "loses its oldest turns, and a row that is still too long is left out."
         )
     seen = examples_seen(context, plan)
-    if context.domain.knowledge and 0 < seen < context.domain.train.count:
+    if context.domain.knowledge and 0 < seen < (rows := answered_count(context)):
         yield (
-            f"Training sees about {seen:,} of the "
-            f"{context.domain.train.count:,} rows, and cannot teach the facts of the others, on "
-            "which the models are also scored. Raise `steps`."
+            f"Training sees about {seen:,} of the {rows:,} rows, and cannot teach the facts of "
+            "the others, on which the models are also scored. Raise --minutes or `steps`."
         )
     if not measures_whole_answers(context):
         yield (
@@ -82,9 +81,13 @@ def length_caveats(context: Context, plan: Plan) -> Iterator[str]:
 
 
 def examples_seen(context: Context, plan: Plan) -> int:
-    """Count the domain examples that the plan's first run is expected to train on."""
-    in_mixture = plan.mixture.recipe.domain_rows * contexts_per_step(context) if plan.mixture else 0
-    return next((run.steps * (run.batch_size or in_mixture) for run in plan.runs.values()), 0)
+    """Count the domain rows that the plan's first run is expected to draw."""
+    if (run := next(iter(plan.runs.values()), None)) is None:
+        return 0
+    if run.batch_size or plan.mixture is None:
+        return run.steps * run.batch_size
+    turns = run.steps * plan.mixture.recipe.domain_rows * contexts_per_step(context)
+    return round(turns / turns_per_row(context))
 
 
 def validates_in_another_mode(context: Context) -> bool:
