@@ -83,8 +83,12 @@ class SampledMixture:
     def _guides(self) -> Mixture:
         """Take the rows of the last contexts. Hinted rows are too scarce to be kept from a run."""
         domain = self._placed(cycle(self._domain_split[1]), self._guide_count(DOMAIN))
-        others = {part: rows[-self._guide_count(part) :] for part, rows in self._answered.items()}
-        return others | {DOMAIN: domain}
+        guides = {DOMAIN: domain}
+        for part, rows in self._answered.items():
+            last = rows[-self._guide_count(part) :]
+            trained = {str(row.student.messages) for row in self.training[part]}  # Requests recur.
+            guides[part] = [row for row in last if str(row.student.messages) not in trained] or last
+        return guides
 
     def _write(self) -> MixtureFiles:
         stage = self.stage
