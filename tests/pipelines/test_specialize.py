@@ -140,8 +140,7 @@ def varied_row(n):
 
 
 @pytest.mark.all_rows
-def test_the_mixture_has_sfts_targets_for_as_many_epochs(bench, monkeypatch):
-    monkeypatch.setattr("megadistill.prepare.contexts.rows.LEAD_IN_SHARE", 0)
+def test_the_mixture_has_sfts_targets_for_as_many_epochs(bench):
     tokenizer = chat_tokenizer("qwen3")
     bench.use_shape(SMALL, tokenizer)
     bench.write_rows(varied_row(n) | {"privileged_context": "A passage."} for n in range(120))
