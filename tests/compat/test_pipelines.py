@@ -161,7 +161,11 @@ def test_a_stopped_pipeline_finishes_and_keeps_its_work(version, name, stop, sce
 
     after = stored_work()
     assert [file for file, state in kept.items() if after.get(file) != state] == []
-    assert [one for one in stages if one in earlier_stages and not one.startswith(MEASURING)] == []
+    repeated = {one for one in stages if one in earlier_stages and not one.startswith(MEASURING)}
+    # The answers to the held-out prompts are identified by the sizes of the comparison. Those have
+    # grown since 0.4, and a budget scales them by today's plan.
+    has_same_sizes = version == "0.5" and "--minutes" not in scenario.command
+    assert repeated <= (set() if has_same_sizes else {"answers"})
     assert [one.path for one in begun if not one.read_progress().done] == []
     if "test" in earlier_stages or stop == "test":
         assert not (OUTPUT / "stages/mixture").exists()
