@@ -45,10 +45,10 @@ SCALES = (1 / 8, 32.0)
 """The range of the factor by which a budget scales the default amount of work."""
 SCALE_STEP = 0.8
 """The factor by which the scale is lowered until the shortest runs end on time."""
-VALIDATION_SCALE = 0.5
+VALIDATION_SCALE = 0.75
 """Below this scale, only the run's best step is measured, and only on the test rows."""
 MEASURED_SHARE = 0.5
-"""Above it, measurements get this share of the scale if a run can use the time instead."""
+"""The share of a scale of 1 or more that measurements get, if a run can use the time instead."""
 STEPS_AFTER_FIT = 40
 """The steps that a budget must leave after a fit. With fewer, the run needs that time more."""
 MAX_CONTEXTS = 16_384
@@ -146,8 +146,9 @@ class _Planner:
         context, preset = self.context, self.preset
         is_recovery = isinstance(self._config, RecoverConfig)
         tokens = fit_tokens(context.machine, scale, context.lengths)
-        if scale > VALIDATION_SCALE and any(run.is_timed for run in runs.values()):
-            scale = max(VALIDATION_SCALE, MEASURED_SHARE * scale)
+        affords_validation = scale >= VALIDATION_SCALE
+        if any(run.is_timed for run in runs.values()):
+            scale = min(scale, MEASURED_SHARE * max(scale, 1))
         share = preset.start_share
         wants_baseline = is_recovery and scale >= 1 and not preset.has_rivals
         if share is None and wants_baseline and (preset.run or preset.needs_fit):
@@ -156,7 +157,7 @@ class _Planner:
         refined = runs["raft"].steps * runs["raft"].batch_size if preset.rewriter else 0
         plan = Plan(
             sizes=context.sizes_at(scale) if is_recovery else plain_runs.sizes_at(context, scale),
-            split="validation" if has_choice or scale >= VALIDATION_SCALE else "test",
+            split="validation" if has_choice or affords_validation else "test",
             mixture=self._mixture(runs.get(preset.run or ""), tokens * (start == "fit")),
             start=start,
             fit_tokens=tokens,

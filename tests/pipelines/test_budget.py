@@ -41,6 +41,12 @@ def test_plans_grow_with_the_minutes_and_use_them(plan_for, large, on_gpus):
     assert plans[240].seconds[FIT] + plans[240].seconds[train_key(RUN)] > 0.6 * 240 * 60
 
 
+def test_half_an_hour_goes_to_the_fit_and_the_run_rather_than_to_validation(plan_for):
+    plan = plan_for(minutes=30, ifeval=0)
+    assert plan.split == "test"
+    assert plan.seconds[FIT] + plan.seconds[train_key(RUN)] > 0.5 * 30 * 60
+
+
 def test_a_fit_alone_grows_with_the_minutes_and_ends_within_them(plan_for):
     plans = {minutes: plan_for(method="fit", minutes=minutes) for minutes in (14, 30, 60)}
     for minutes, plan in plans.items():
