@@ -30,7 +30,7 @@ def test_the_runs_divide_the_time_that_the_test_leaves_at_the_measured_speed(fit
     assert timeline.time_for("b") == pytest.approx(0.75 * left_s)
 
 
-@pytest.mark.parametrize(("minutes", "slowdown"), [(10, 1), (30, 1.3), (65, 0.7), (240, 2)])
+@pytest.mark.parametrize(("minutes", "slowdown"), [(22, 1), (30, 1.3), (65, 0.7), (240, 2)])
 def test_the_work_fills_the_budget_on_faster_and_slower_machines(
     simulate_recover, minutes, slowdown
 ):

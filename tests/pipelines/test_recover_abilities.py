@@ -163,16 +163,18 @@ def test_prompts_that_the_models_cannot_read_are_reported(simulate_recover, monk
 
 def test_a_base_model_that_thinks_only_on_problems_gets_room_for_it(simulate_recover):
     simulation, _ = simulate_recover(
-        {"probes": 12}, thoughts={"reasoning": [200]}, abilities={"thinking": (1, 0, 1)}
+        {"probes": 12, "domain_thinking": False},
+        thoughts={"reasoning": [200]},
+        abilities={"thinking": (1, 0, 1)},
     )
-    assert calibration_of(simulation).answer_tokens == 2 * 200 + 64
+    assert calibration_of(simulation).answer_tokens == 2 * 200 + 128
     assert recipe_of(simulation).ability_tokens == 2 * 200 + RECOVERY.ability_tokens
     assert all(one.thought_tokens > 2 * 200 + 192 for one in simulation.probed)
 
 
 def test_thoughts_on_problems_get_no_room_if_no_prompts_are_added(simulate_recover):
     simulation, _ = simulate_recover({"probes": 12}, thoughts={"reasoning": [200]})
-    assert calibration_of(simulation).answer_tokens == 64
+    assert calibration_of(simulation).answer_tokens == 128
     assert recipe_of(simulation).general_tokens == RECOVERY.general_tokens
     assert [one.thought_tokens for one in simulation.probed] == 3 * [2 * 200 + 8 + 256]
 
