@@ -134,14 +134,19 @@ class Assessment:
         return REFUSAL in self.losses, not self.has_skill, len(self.losses)
 
 
-def choose(models: Mapping[Key, Assessment]) -> Key:
-    """Return the key of the best model that qualifies, or else of the closest miss."""
+def choose(models: Mapping[Key, Assessment], tolerance: float = 0.0) -> Key:
+    """Return the key of the best model that qualifies, or else of the closest miss.
+
+    Models whose costs are within `tolerance` of the lowest are tied, and the first of them wins.
+    """
     qualifying = {key: one for key, one in models.items() if not one.failed}
     if not qualifying:
         return min(models, key=lambda key: _distance(models[key]))
     fewest = min(one.flaws for one in qualifying.values())
     rivals = {key: one for key, one in qualifying.items() if one.flaws == fewest}
-    return min(rivals, key=lambda key: _cost(rivals[key], list(rivals.values())))
+    costs = {key: _cost(one, list(rivals.values())) for key, one in rivals.items()}
+    enough = min(costs.values()) + tolerance
+    return min(costs, key=lambda key: max(costs[key], enough))
 
 
 def lost_abilities(model: Mapping[str, Rows], base: Mapping[str, Rows]) -> list[str]:

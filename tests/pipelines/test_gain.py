@@ -31,13 +31,19 @@ def ranking(drop=0.03):
 def test_a_third_of_the_gain_outweighs_a_little_kl():
     whole, part = candidate("fit", 0.862, 0.06), candidate("fit", 0.837, 0.05)
     assert ranking().rejection(part) is None  # The limit is still a share of the score.
-    assert ranking().best([part, whole]) is whole
+    assert ranking().best([whole, part]) is whole
 
 
 def test_a_score_above_the_specialists_does_not_make_up_for_a_higher_kl():
     lucky = candidate("fit", 0.9, 0.06)
     equal = candidate("fit", 0.862, 0.05)
-    assert ranking().best([lucky, equal]) is equal
+    assert ranking().best([equal, lucky]) is equal
+
+
+@pytest.mark.parametrize(("kl", "is_tied"), [(0.051, True), (0.06, False)])
+def test_a_negligible_difference_in_kl_does_not_overrule_the_guide(kl, is_tied):
+    other, guided = candidate("checkpoint", 0.862, 0.05), candidate("checkpoint", 0.862, kl)
+    assert ranking().best([other, guided]) is (guided if is_tied else other)
 
 
 def test_a_copy_of_the_base_model_qualifies_only_without_any_limit():

@@ -22,6 +22,8 @@ from megadistill.pipelines.scorers import (
 )
 
 FINALIST_KINDS = {"average": ("average",), "recovered": ("fit", "trial", "checkpoint", "blend")}
+TIE = 0.005
+"""The share of the specialist's general KL that is too small to overrule a run's guide."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -116,7 +118,8 @@ class RecoveryRanking(Ranking):
 
         A tie goes to the last, which among the steps of a run has the best guide.
         """
-        return choose({one: self.assess(one) for one in candidates[::-1]}) if candidates else None
+        assessed = {one: self.assess(one) for one in reversed(candidates)}
+        return choose(assessed, TIE) if assessed else None
 
     def decide(self, candidates: Sequence[Candidate], context: Context) -> Decision:
         made = {
