@@ -115,8 +115,9 @@ class EarlierWork:
         say(notice)
         work.caveats.append(notice)
         config = self.workspace.config
+        only_fits = isinstance(config, RecoverConfig) and config.method == "fit"
         for stage in self.inventory.stages:
-            is_given_up = config.method == "fit" and stage.kind in ("checkpoint", "raft")
+            is_given_up = only_fits and stage.record.run is not None
             if not (stage.was_done or is_given_up):
                 yield from _finish(work, stage)
             models = _models(self.workspace, stage)
