@@ -23,7 +23,7 @@ Loss = Literal["forward_kl", "reverse_kl", "nll"]
 class Recipe:
     """The rows that share one context, the lengths of their answers, and their losses."""
 
-    domain_rows: int = 6
+    domain_rows: int = 9
     general_rows: int = 9
     safety_rows: int = 1
     ability_rows: int = 1
@@ -36,14 +36,14 @@ class Recipe:
     temperature: float = 0.0
     """The temperature at which the base model answers general requests."""
     domain_tokens: int = 48
-    general_tokens: int = 16
+    general_tokens: int = 32
     opening_tokens: int = 1
     safety_tokens: int = 32
     ability_tokens: int = 48
     """The trained start of each kind of answer."""
     thought_tokens: int = 0
     """The room for a whole thought before a refusal, since only what follows it can be checked."""
-    domain_weight: float = 2.0
+    domain_weight: float = 3.0
     safety_weight: float = 0.25
     ability_weight: float = 0.25
     """The weight of a part's loss, relative to the general loss."""
@@ -94,6 +94,8 @@ class Recipe:
 
 
 RECOVERY = Recipe()
+TEACHING = Recipe(domain_rows=6, general_rows=6, near_miss_attempts=4, domain_weight=2.0)
+"""A recovery with hinted rows, which need much of each step."""
 SPECIALIZATION = Recipe(
     domain_rows=12,
     general_rows=6,

@@ -19,6 +19,7 @@ from megadistill.pipelines.mixture.recipe import (
     RECOVERY,
     SAFETY,
     SPECIALIZATION,
+    TEACHING,
     Recipe,
 )
 from megadistill.pipelines.recover.ability_files import load_templates
@@ -39,8 +40,8 @@ ROWS_PER_ENGINE = 512
 GUIDE_SHARE = 0.1
 GUIDE_SIZES = (3, 64)
 """The contexts on which a run validates: as a share of those it trains on, and their range."""
-MIXED_ROWS = 9
-THINKING_ROWS = 6
+MIXED_ROWS = 12
+THINKING_ROWS = 9
 THOUGHT_OPENING = 8
 """The tokens that open a thought. Every thought begins with the same marker."""
 GPUS_PER_CONTEXT = 8
@@ -173,7 +174,11 @@ def row_lengths(context: Context, recipe: Recipe) -> dict[str, Lengths]:
 def recipe_for(context: Context, *, is_trained: bool = True) -> Recipe:
     """Choose the parts of the command's recipe, and lengthen its answers for GPUs and thoughts."""
     machine, config = context.machine, context.workspace.config
-    default = RECOVERY if isinstance(config, RecoverConfig) else SPECIALIZATION
+    has_tasks = is_trained and wants_tasks(context)
+    has_thoughts = is_trained and restores_thinking(context)
+    default = SPECIALIZATION
+    if isinstance(config, RecoverConfig):
+        default = TEACHING if has_tasks or has_thoughts else RECOVERY
     factor = machine.defaults.fixed_answer_tokens // default.general_tokens
     thought = context.lengths.usual_thought
     room = machine.max_context // 4
@@ -190,8 +195,8 @@ def recipe_for(context: Context, *, is_trained: bool = True) -> Recipe:
         default,
         safety_rows=config.refusals * default.safety_rows,
         ability_rows=has_abilities * context.abilities.beside(2 * default.ability_rows),
-        mixed_rows=MIXED_ROWS * (is_trained and wants_tasks(context)),
-        thinking_rows=THINKING_ROWS * (is_trained and restores_thinking(context)),
+        mixed_rows=MIXED_ROWS * has_tasks,
+        thinking_rows=THINKING_ROWS * has_thoughts,
         domain_tokens=domain_tokens,
         general_tokens=limit(default.general_tokens),
         opening_tokens=min(opening_tokens, limit(default.general_tokens)),
