@@ -57,6 +57,8 @@ START_S = 20.0
 """The time to start a fit's process, and to read and write the models."""
 TOKEN_FACTORS = (0.5, 4.0)
 """The range of the factor by which a time budget scales the default number of tokens."""
+USEFUL_FACTOR = 2
+"""That factor without a budget. A mixture's rows have fewer answer tokens than those of `fit`."""
 HOST_SHARE = 0.7
 """The fraction of a node's memory beyond which no more tokens are added."""
 
@@ -111,7 +113,8 @@ def fit_tokens(machine: Machine, scale: float, lengths: SampledLengths = NO_LENG
 
     Thoughts make each answer longer, so more tokens are needed to cover as many kinds of prompts.
     """
-    factor = math.sqrt(scale) * thought_factor(_answer_tokens(machine, lengths), gpu=machine.on_gpu)
+    factor = USEFUL_FACTOR * min(scale, math.sqrt(scale))
+    factor *= thought_factor(_answer_tokens(machine, lengths), gpu=machine.on_gpu)
     factor = min(max(factor, TOKEN_FACTORS[0]), TOKEN_FACTORS[1])
     checked = min(factor, 1)  # The check of the memory allows for this.
     default = default_tokens(machine.student)
@@ -130,6 +133,11 @@ def fit_tokens(machine: Machine, scale: float, lengths: SampledLengths = NO_LENG
     ):
         factor = max(checked, 0.9 * factor)
     return round(factor * default)
+
+
+def pays_before_run(machine: Machine, tokens: int) -> bool:
+    """Return whether a fit is large enough. After a small one, a run keeps less of the domain."""
+    return tokens >= USEFUL_FACTOR * default_tokens(machine.student)
 
 
 def fit_s(machine: Machine, tokens: int) -> float:

@@ -16,7 +16,7 @@ from megadistill.pipelines.budget import DELIVERY_S
 from megadistill.pipelines.context import Context
 from megadistill.pipelines.defaults import MAX_STRETCH
 from megadistill.pipelines.durations import with_durations
-from megadistill.pipelines.fits import fit_tokens
+from megadistill.pipelines.fits import fit_tokens, pays_before_run
 from megadistill.pipelines.machine import TrainingLayout
 from megadistill.pipelines.mixed.plan import MixedPlan
 from megadistill.pipelines.mixture.recipe import DOMAIN, HINTED, Recipe
@@ -120,9 +120,7 @@ class _Planner:
         # Without a run, only the fit and the measurements can use the time.
         scale = min(max(free_s / default.budgeted_s, SCALES[0]), SCALES[1]) if runs else SCALES[1]
         plan = self._within(free_s, scale, start)
-        run = plan.runs.get(self.preset.run or "")
-        is_optional = start == "fit" and not self.preset.needs_fit
-        if is_optional and run and run.steps < min(STEPS_AFTER_FIT, run.max_steps):
+        if self._is_fit_wasted(plan):
             plan = self._within(free_s, scale, "given")
         while plan.budgeted_s > free_s and scale > SCALES[0]:  # Not all costs follow the scale.
             scale = max(SCALE_STEP * scale, SCALES[0])
@@ -174,6 +172,14 @@ class _Planner:
             return self.preset.start
         loses_domain = self.context.domain.knowledge is not None or self._recipe.thinking_rows
         return "given" if loses_domain else "fit"
+
+    def _is_fit_wasted(self, plan: Plan) -> bool:
+        """Return whether a budget makes an optional fit, or the run after it, too small."""
+        run = plan.runs.get(self.preset.run or "")
+        if plan.start != "fit" or self.preset.needs_fit or run is None:
+            return False
+        is_short = run.steps < min(STEPS_AFTER_FIT, run.max_steps)
+        return is_short or not pays_before_run(self.context.machine, plan.fit_tokens)
 
     def _mixture(self, run: RunPlan | None, tokens: int) -> MixtureSizes | None:
         """Plan enough rows for one pass of the run, and for a fit of this many tokens per model."""
@@ -235,8 +241,12 @@ class _Planner:
                 if (late := self._layout(sampling)).has_adapters == layout.has_adapters:
                     step_s = FIXED_WARMUP * layout.step_s + (1 - FIXED_WARMUP) * late.step_s
                     style, layout = sampling, replace(late, step_s=step_s)
-        given = MixedPlan(self.context).config.steps or self._config.steps
-        run = self._run(layout, given, self._mixture_steps(scale))
+        given, wanted = self._config.steps, self._mixture_steps(scale)
+        if for_tasks := MixedPlan(self.context).config.steps:
+            # These steps must not cut short the learning of the domain.
+            learns_domain = self._recipe.learns_references and not self.preset.plain
+            given = max(for_tasks, given or wanted) if learns_domain else for_tasks
+        run = self._run(layout, given, wanted)
         cycle = CYCLE if style.is_camopd or way == "camopd" else 1  # Its last step is the domain's.
         steps = cycle * math.ceil(run.steps / cycle)
         return replace(run, steps=steps, max_steps=steps, style=style)
