@@ -16,7 +16,7 @@ from megadistill.pipelines.context import Context
 from megadistill.pipelines.division import divided, planned_parts, side_engines, stored_parts
 from megadistill.planning.estimate import Lengths
 
-BUDGET_SHARE = 0.15
+BUDGET_SHARE = 0.1
 """The largest part of a time budget that probing all three models takes by default."""
 FEWER_ITEMS = (120, 64, 32, 16, 12)
 """The sizes of a probe under a short budget. Smaller ones would miss all but a total loss."""
