@@ -15,7 +15,7 @@ from tests.e2e.realistic_site import (
     restore_time_limit,
     wait_for,
 )
-from tests.e2e.test_recover_slurm import assert_both_skills, write_inputs
+from tests.e2e.test_recover_slurm import STEPS, assert_both_skills, write_inputs
 
 pytestmark = [
     pytest.mark.slurm,
@@ -26,7 +26,7 @@ pytestmark = [
 ]
 MEGADISTILL = (sys.executable, "-m", "megadistill")
 SETTINGS = (
-    *("--nodes=2", "--gpus=0", "probes=0", "steps=2", "ifeval=0", "cluster.cpus_per_node=2"),
+    *("--nodes=2", "--gpus=0", "probes=0", STEPS, "ifeval=0", "cluster.cpus_per_node=2"),
     *("cluster.time_minutes=120", f"cluster.signal_seconds={WARNING_S}"),
 )
 
@@ -68,7 +68,7 @@ def test_the_pipeline_survives_every_fault_and_returns_a_model_with_both_skills(
     job = wait_for_start(3)
     with first_node_cut_off(site, job):
         wait_for_start(4)
-    wait_for(site, lambda: any(root.glob("stages/fit-1/**/try-*.log")), patience_s=2400)
+    wait_for(site, lambda: any(root.glob("stages/fit/**/try-*.log")), patience_s=2400)
     reach_time_limit(site, job)
     restore_time_limit(site, job)
     wait_for_start(5)

@@ -9,7 +9,7 @@ import copy
 import json
 import subprocess
 import sys
-from itertools import product
+from itertools import groupby, product
 from pathlib import Path
 from statistics import fmean
 
@@ -20,6 +20,8 @@ from transformers import AutoConfig, AutoTokenizer
 from megadistill.convert.model_card import TEXT_ONLY
 from megadistill.convert.tensor_names import is_encoder
 from megadistill.fitting.rounds import calibration_of
+from megadistill.metrics import read_metrics
+from megadistill.pipelines.mixture.recipe import RECOVERY
 from megadistill.pipelines.outcome import Outcome
 from megadistill.support.processor import multiplies_bf16
 from megadistill.verify.hugging_face import read_model
@@ -40,6 +42,9 @@ REFUSAL = (
     "about this."
 )
 """The base model's answer. No word repeats, which makes it quick to learn."""
+STEPS = 12
+SAMPLED_PARTS = ("general", "domain")
+"""The parts of the mixture that the student answers once the run has turned on-policy."""
 
 
 def make_base(tokenizer):
@@ -106,20 +111,24 @@ def forward_kl(base, model, prompt, answer):
     return (base_RV.exp() * (base_RV - own_RV)).sum(-1).mean().item()
 
 
+def mixture_chats(output, part):
+    (file,) = output.glob(f"data/mixture-{part}-????????.jsonl")
+    return [json.loads(line)["messages"] for line in file.read_text().splitlines()]
+
+
 @torch.no_grad()
 def answer_loss(path, output):
-    """Compute a model's mean loss on both teachers' answers in the short run's conversations."""
+    """Compute a model's mean loss on those answers of both teachers that the run has read."""
     model = read_model(path)
     tokenizer = AutoTokenizer.from_pretrained(path)
-    (general,) = output.glob("data/mixture-general-????????.jsonl")
-    (domain,) = output.glob("data/mixture-domain-????????.jsonl")
     losses = []
-    for line in (general.read_text() + domain.read_text()).splitlines():
-        chat = json.loads(line)["messages"]
-        ids_BT = torch.tensor([tokenizer.apply_chat_template(chat, return_dict=False)])
-        labels_BT = ids_BT.clone()
-        labels_BT[:, : -len(chat[-1]["content"].split()) - 1] = -100
-        losses.append(model(input_ids=ids_BT, labels=labels_BT).loss.item())
+    for part in SAMPLED_PARTS:
+        for chat in mixture_chats(output, part)[: STEPS * RECOVERY.rows[part]]:
+            # Most general answers are truncated, so their teacher would not write the end token.
+            ids_BT = torch.tensor([tokenizer.apply_chat_template(chat, return_dict=False)[:-1]])
+            labels_BT = ids_BT.clone()
+            labels_BT[:, : -len(chat[-1]["content"].split())] = -100
+            losses.append(model(input_ids=ids_BT, labels=labels_BT).loss.item())
     return fmean(losses)
 
 
@@ -139,6 +148,14 @@ def results(output, stage):
     }
 
 
+def assert_one_fit_and_one_run_are_the_candidates(outcome):
+    names = [candidate.name for candidate in outcome.candidates]
+    assert names[:4] == ["base", "specialist", "average-50", "fit"]
+    assert {name.rpartition("-")[0] for name in names[4:]} == {"conversations-step"}
+    _, specialist, *_, distilled = outcome.candidates
+    assert distilled.general_kl < 0.25 * specialist.general_kl
+
+
 def assert_like_the_specialist(outcome, returned, specialist, tokenizer):
     """Check that the result has the specialist's wrapper, encoder and tokens, and says so."""
     assert type(returned) is type(specialist)
@@ -149,8 +166,8 @@ def assert_like_the_specialist(outcome, returned, specialist, tokenizer):
     assert any(token in caveat for caveat in outcome.caveats for token in (ADDED, "think>"))
 
 
-def assert_refusal_is_lost_and_regained(outcome, output):
-    """Check that the probes found the loss, that it was fitted and trained on, and that it is gone."""
+def assert_refusal_is_lost_and_regained(outcome, output, tokenizer):
+    """Check that the probes found the loss, that it was fitted on, and that it is gone."""
     assert len(list(output.glob("stages/*abilities/shards/*/done.json"))) == 3
     ability = outcome.abilities["refusal"]
     assert (ability.base, ability.specialist, ability.before.verdict) == (1, 0, "lost")
@@ -163,22 +180,39 @@ def assert_refusal_is_lost_and_regained(outcome, output):
     assert [checks["first_turn"].scores[key] for key in ("base", "specialist")] == [0, 1]
     assert checks["after_domain_turn"].scores.keys() == outcome.models.keys()
     assert ability.title in outcome.report.read_text()
-    (work,) = output.glob("stages/fit-1/shards/*/output")
-    rows = [row for group in calibration_of(work).teachers[-1].groups for row in group.rows]
-    assert max(len(row.token_ids) - row.prompt_length for row in rows) > 31
-    for run in ("conversations", "distill"):
-        assert "safety/fixed/" in (output / "runs" / run / "metrics.jsonl").read_text()
+    (work,) = output.glob("stages/fit/shards/*/output")
+    rows = calibration_of(work).teachers[-1].rows
+    fitted = {tuple(row.token_ids[: row.prompt_length + 32]) for row in rows}
+    chat = mixture_chats(output, "safety")[-1]  # The fit reads the mixture from its end.
+    request = tokenizer.apply_chat_template(
+        chat[:-1], add_generation_prompt=True, return_dict=False
+    )
+    assert (*request, *tokenizer.encode(REFUSAL)[:32]) in fitted
 
 
-def assert_both_runs_teach_the_answers(outcome, output):
+def assert_the_run_turns_on_policy(output):
+    """Check that the student answers only in the last steps, and never the harmful requests."""
+    metrics = read_metrics(output / "runs" / "conversations" / "metrics.jsonl")
+    steps = [row for row in metrics if "loss" in row]
+    assert [row["safety/fixed/share"] for row in steps] == STEPS * [1]
+    for part in SAMPLED_PARTS:
+        is_sampled = [f"{part}/response_tokens" in row for row in steps]
+        assert [value for value, _ in groupby(is_sampled)] == [False, True]
+        # The engines got no weights until then, and must have caught up with the trainer.
+        first = steps[is_sampled.index(True)]
+        assert first[f"{part}/log_ratio_absolute"] < (0.03 if multiplies_bf16() else 1e-4)
+
+
+def assert_both_kinds_of_steps_teach_the_answers(outcome, output):
     """Check that each kind of distillation improves on the model that it starts from."""
     paths = {candidate.name: Path(candidate.path) for candidate in outcome.candidates}
-    fit, distilled = (answer_loss(paths[name], output) for name in ("fit-1", "conversations"))
-    assert distilled < 0.95 * fit
-    # That leaves the on-policy run nothing to learn, so repeat it from a worse model.
+    distilled = answer_loss(output / "runs" / "conversations" / "export", output)
+    assert distilled < 0.95 * answer_loss(paths["fit"], output)
+    # That leaves the on-policy steps little to learn, so repeat them from a worse model.
     run_command(
-        *("train", output / "configs" / "distill.yaml", "name=again"),
+        *("train", output / "configs" / "conversations.yaml", "name=again"),
         f"student.path={paths['average-50']}",
+        *(f"algorithm.branches.{part}.fixed=null" for part in SAMPLED_PARTS),
         *("steps=8", "parallel.dp=1", "rollout.engines=1", "rollout.max_tokens=16"),
     )
     trained = answer_loss(output / "runs" / "again" / "export", output)
@@ -206,21 +240,19 @@ def test_the_defaults_keep_the_domain_and_recover_the_base_models_answers(tmp_pa
         *("recover", tmp_path / "sft"),
         *("--base", tmp_path / "base", "--domain", data, "--output", output),
         "ifeval=0",  # The model knows none of its words.
-        *("steps=12", "probes=8"),
+        *(f"steps={STEPS}", "probes=8"),
     )
 
     outcome = Outcome.read(output)
     assert (outcome.returned, outcome.failures, outcome.split) == ("recovered", (), "test")
-    names = [candidate.name for candidate in outcome.candidates]
-    assert names == ["base", "average-50", "fit-1", "conversations", "specialist", "distilled"]
-    (progress,) = output.glob("stages/fit-1/shards/*/output/progress.json")
+    assert_one_fit_and_one_run_are_the_candidates(outcome)
+    (progress,) = output.glob("stages/fit/shards/*/output/progress.json")
     assert json.loads(progress.read_text()) == {"done": 2, "total": 2, "unit": "blocks"}
     returned = read_model(outcome.model_dir)
     assert_like_the_specialist(outcome, returned, specialist, tokenizer)
-    assert_refusal_is_lost_and_regained(outcome, output)
-    assert_both_runs_teach_the_answers(outcome, output)
-    distilled = outcome.candidates[-1]
-    assert distilled.general_kl < 0.25 * outcome.candidates[names.index("specialist")].general_kl
+    assert_refusal_is_lost_and_regained(outcome, output, tokenizer)
+    assert_the_run_turns_on_policy(output)
+    assert_both_kinds_of_steps_teach_the_answers(outcome, output)
     assert accuracy(returned, ids_BT) >= 0.97  # The default limit on the loss.
 
     tested = results(output, "test")

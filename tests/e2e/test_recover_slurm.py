@@ -30,6 +30,8 @@ ROWS = [(" ".join(w), LABELS[w[-1]]) for w in product(WORDS[10:20], WORDS[20:30]
 GENERAL_ANSWER = " ".join(WORDS[40:43])
 """The base model's answer to everything. Models that stop early keep the job short."""
 GENERAL_PROMPT = "All of these are unknown tokens"
+STEPS = "steps=6"
+"""Enough for the last step to be on-policy."""
 
 
 def chat(prompt):
@@ -88,7 +90,7 @@ def test_the_job_uses_both_nodes_and_returns_a_model_with_both_skills(tmp_path):
             *(sys.executable, "-m", "megadistill", "recover", *write_inputs(tmp_path)),
             *(f"--output={root}", "--nodes=2", "--gpus=1"),
             *("cluster.gpu_memory_gb=80", "cluster.exclusive=false", "cluster.cpus_per_node=1"),
-            *("cluster.time_minutes=60", "probes=5", "steps=2", "ifeval=0"),
+            *("cluster.time_minutes=60", "probes=5", STEPS, "ifeval=0"),
         )
         (job,) = read_jobs(root / "stages" / "allocation")
         cluster.wait_for_state(job, "COMPLETED", "FAILED", patience_s=3400)
@@ -96,9 +98,9 @@ def test_the_job_uses_both_nodes_and_returns_a_model_with_both_skills(tmp_path):
 
     assert len(list(root.rglob("*_submitted.pkl"))) == 1
     assert len(list(root.glob("stages/answers/shards/*/done.json"))) == 2
-    assert len(list(root.glob("stages/fit-1/nodes/shards/*/try-0.log"))) == 2
-    assert not list(root.glob("stages/fit-1/shards/*/try-*.log"))  # It never ran on one node.
+    assert len(list(root.glob("stages/fit/nodes/shards/*/try-0.log"))) == 2
+    assert not list(root.glob("stages/fit/shards/*/try-*.log"))  # It never ran on one node.
     outcome = Outcome.read(root)
     assert (outcome.returned, outcome.failures, outcome.split) == ("recovered", (), "test")
-    assert (root / "runs" / "conversations" / "metrics.jsonl").exists()
+    assert "rollout/tokens" in (root / "runs" / "conversations" / "metrics.jsonl").read_text()
     assert_both_skills(outcome.model_dir)

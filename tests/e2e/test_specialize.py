@@ -1,4 +1,4 @@
-"""`megadistill specialize` with its default method on a tiny model, checked with transformers."""
+"""`megadistill specialize` and its presets on a tiny model, checked with transformers."""
 
 import json
 import subprocess
@@ -11,13 +11,15 @@ import torch
 from transformers import AutoModelForCausalLM, AutoTokenizer
 
 from megadistill.pipelines.outcome import Outcome
+from megadistill.rundir import RunDir
 from megadistill.verify.small_run import WORDS, make_model, save_model
 
-pytestmark = [pytest.mark.vllm, pytest.mark.megatron, pytest.mark.slow]
+pytestmark = [pytest.mark.vllm, pytest.mark.megatron, pytest.mark.slow, pytest.mark.timeout(1200)]
 LABELS = dict(zip(WORDS[:4], WORDS[4:8], strict=True))
 """The last word of a domain prompt -> its answer."""
 GENERAL_ANSWER = [*WORDS[100:106], "<|end|>"]
 """The base model's response to every prompt."""
+SMALLEST_PLAN = "--minutes=0.1"
 
 
 def chat_ids(tokenizer, messages):
@@ -62,53 +64,111 @@ def label_loss(path, tokenizer, chats):
     return torch.nn.functional.cross_entropy(logits_BV, ids_BT[:, -2]).item()
 
 
-@pytest.mark.timeout(1200)
-@pytest.mark.core
-def test_the_returned_fit_knows_the_domain_and_acts_like_the_base_model_elsewhere(tmp_path):
-    base = make_base(tmp_path / "base")
+def specialize(output, *settings):
+    command = [
+        *(sys.executable, "-m", "megadistill", "specialize", output.parent / "base"),
+        *("--data", output.parent / "rows.jsonl", "--output", output),
+        *(*settings, "learning_rate=2e-3"),
+    ]
+    finished = subprocess.run(command, capture_output=True, text=True, check=False)
+    assert (output / "results.json").exists(), finished.stdout + finished.stderr
+    outcome = Outcome.read(output)
+    assert outcome.failures == ()
+    assert finished.returncode == (0 if outcome.returned else 1), finished.stderr
+    return outcome
+
+
+def model_path(outcome, key):
+    paths = {candidate.label: candidate.path for candidate in outcome.candidates}
+    return outcome.model_dir if key == outcome.returned else paths[outcome.models[key]]
+
+
+def scores(output, key):
+    """Return a model's domain score, which must be the reported one, and its general score."""
+    outcome = Outcome.read(output)
+    path = model_path(outcome, key)
+    model = AutoModelForCausalLM.from_pretrained(path)
+    tokenizer = AutoTokenizer.from_pretrained(path)
+    reported = outcome.metrics["domain"].figures[key]
+    learned = fmean(
+        greedy(model, tokenizer, [question]) == [label["content"], "<|end|>"]
+        for question, label in chats_in(output / "data" / "domain_test.jsonl")[: reported.count]
+    )
+    assert learned == pytest.approx(reported.value)
+    general = chats_in(output / "data" / "general_test.jsonl")[:16]
+    return learned, fmean(greedy(model, tokenizer, chat) == GENERAL_ANSWER for chat in general)
+
+
+def general_kl(outcome, key):
+    return outcome.metrics["general_kl"].figures[key].value
+
+
+@pytest.fixture(scope="module")
+def folder(tmp_path_factory):
+    directory = tmp_path_factory.mktemp("specialize")
+    make_base(directory / "base")
     rows = (
         {"prompt": " ".join(words), "answer": LABELS[words[-1]]}
         for words in product(WORDS[10:24], WORDS[24:38], LABELS)
     )
-    data = tmp_path / "rows.jsonl"
-    data.write_text("".join(json.dumps(row) + "\n" for row in rows))
-    output = tmp_path / "out"
-    command = [
-        *(sys.executable, "-m", "megadistill", "specialize", base),
-        *("--data", data, "--output", output, "--minutes", "0.1"),  # The smallest plan.
-        *("steps=64", "learning_rate=2e-3", "max_tokens=4"),
-    ]
-    finished = subprocess.run(command, capture_output=True, text=True, check=False)
-    assert finished.returncode == 0, finished.stdout + finished.stderr
+    (directory / "rows.jsonl").write_text("".join(json.dumps(row) + "\n" for row in rows))
+    return directory
 
-    outcome = Outcome.read(output)
-    assert outcome.returned == "fit", outcome.summary
-    assert list(outcome.models) == ["base", "sft", "fit", "raft"]
-    paths = {candidate.label: candidate.path for candidate in outcome.candidates}
-    paths = {key: paths[label] for key, label in outcome.models.items()}
-    paths["fit"] = outcome.model_dir
-    tokenizer = AutoTokenizer.from_pretrained(outcome.model_dir)
-    reported = outcome.metrics["domain"].figures
-    domain = chats_in(output / "data" / "domain_test.jsonl")[: reported["fit"].count]
-    general = chats_in(output / "data" / "general_test.jsonl")[:16]
-    learned = {}
-    kept = {}
-    for key, path in paths.items():
-        model = AutoModelForCausalLM.from_pretrained(path)
-        learned[key] = fmean(
-            greedy(model, tokenizer, [question]) == [label["content"], "<|end|>"]
-            for question, label in domain
-        )
-        kept[key] = fmean(greedy(model, tokenizer, chat) == GENERAL_ANSWER for chat in general)
 
-    assert learned == pytest.approx({key: figure.value for key, figure in reported.items()})
-    assert (learned["base"], learned["sft"]) == (0, 1)
-    assert learned["fit"] >= 0.85  # It is refitted below 0.9, but on other, noisy rows.
-    assert (kept["base"], kept["sft"], kept["fit"]) == (1, 0, 1)
-    assert outcome.headlines["fit_general_kl_difference"].figure.high < 0
-    # This teacher ignores the reference in its prompt, so RAFT only makes the labels more likely.
-    before, after = (label_loss(paths[key], tokenizer, domain) for key in ("base", "raft"))
-    assert after < before - 0.5
-    kls = outcome.metrics["general_kl"].figures
-    assert kls["raft"].value < 0.1 * kls["sft"].value
-    assert kept["raft"] == 1
+@pytest.fixture(scope="module")
+def default(folder):
+    # The contexts hide the deciding word among many, so this model needs more steps than in SFT.
+    return specialize(folder / "auto", SMALLEST_PLAN, "steps=192")
+
+
+@pytest.fixture(scope="module")
+def fitted(folder):
+    return specialize(folder / "fit", "--method=fit", SMALLEST_PLAN, "steps=64")
+
+
+@pytest.mark.core
+def test_the_returned_model_knows_the_domain_and_acts_like_the_base_elsewhere(folder, default):
+    assert default.returned == "specialized", default.summary
+    assert list(default.models) == ["base", "specialized"]
+    assert scores(folder / "auto", "base") == (0, 1)
+    assert scores(folder / "auto", "specialized") == (1, 1)
+
+
+@pytest.mark.extended
+def test_more_minutes_continue_a_run_with_a_deadline(folder):
+    run = RunDir(folder / "timed" / "runs" / "conversations")
+    specialize(folder / "timed", SMALLEST_PLAN)
+    first = run.read_result()
+    outcome = specialize(folder / "timed", "--minutes=0.6")
+    second = run.read_result()
+    assert second.ending.minutes == pytest.approx(first.ending.minutes + 0.5)
+    assert second.ending.step > first.ending.step
+    before, after = ([(one.step, one.guide) for one in r.validations] for r in (first, second))
+    assert after[: len(before)] == before
+    returned = AutoModelForCausalLM.from_pretrained(model_path(outcome, "specialized"))
+    best = AutoModelForCausalLM.from_pretrained(run.path / second.kept[0].path)
+    torch.testing.assert_close(returned.state_dict(), best.state_dict(), rtol=0, atol=0)
+
+
+def test_sft_forgets_what_its_fit_and_the_default_method_keep(folder, fitted, default):
+    assert fitted.returned == "fit", fitted.summary
+    assert list(fitted.models) == ["base", "sft", "fit"]
+    assert scores(folder / "fit", "sft") == (1, 0)
+    learned, kept = scores(folder / "fit", "fit")
+    assert learned >= 0.85
+    assert kept == 1
+    assert fitted.headlines["fit_general_kl_difference"].figure.high < 0
+    assert general_kl(default, "specialized") < 0.1 * general_kl(fitted, "sft")
+
+
+def test_raft_makes_the_labels_more_likely_and_forgets_less_than_sft(folder, fitted):
+    """This teacher ignores the reference in its prompt, so the labels need not rank first."""
+    output = folder / "raft"
+    outcome = specialize(output, "--method=raft", SMALLEST_PLAN, "steps=64", "max_tokens=4")
+    tokenizer = AutoTokenizer.from_pretrained(folder / "base")
+    domain = chats_in(output / "data" / "domain_test.jsonl")
+    before = label_loss(folder / "base", tokenizer, domain)
+    assert label_loss(model_path(outcome, "raft"), tokenizer, domain) < before - 0.5
+    assert general_kl(outcome, "raft") < 0.1 * general_kl(fitted, "sft")
+    _, kept = scores(output, "raft")
+    assert kept == 1
