@@ -45,7 +45,7 @@ nav:
       - The closed-form fit: fit.md
       - Specialize and RAFT: raft.md
       - Pipeline rules: reference/pipeline-rules.md
-      - Contexts: reference/contexts.md
+      - The mixture: reference/contexts.md
       - Training for mixed use: reference/mixed-training.md
   - Measuring models:
       - Evaluation: evaluation.md

@@ -66,7 +66,8 @@ def recover(  # noqa: PLR0913 - each is an option of the command
             model card names.
         domain: A file of prompts from its domain, preferably with answers, or the documents that it
             has learned. By default, prompts are sampled from the specialist.
-        minutes: The time budget. By default, the amount of work is fixed.
+        minutes: The time budget. A later call with a larger one continues the training. By default,
+            the amount of work is fixed.
         output: The directory of all results. The default is `runs/recover_NAME`.
         domain_test: Rows that the specialist has not seen, for validation and the final test.
         general: A file of your own general prompts. None are needed.
@@ -80,9 +81,9 @@ def recover(  # noqa: PLR0913 - each is an option of the command
             and the domain rows.
         max_domain_drop: The largest acceptable loss of domain score, as a fraction of the
             specialist's score. The default is 0.03.
-        method: `auto`, the default, fits the two models and then distills if there is time. `fit`
-            only fits, `average` distills from a weight average, and `camopd` is the CaMOPD paper's
-            method exactly.
+        method: `auto`, the default, fits the two models if that pays, and then distills. `fit` only
+            fits, `average` distills from a weight average, and `camopd` uses the CaMOPD paper's
+            method.
         mixed_use: Also teach the model to use the domain's answers in ordinary tasks. By default,
             that is done if the rows are facts, no model thinks and there is no time budget.
         adapter_rank: Also write and test a PEFT LoRA adapter of this rank, in `output/adapter`.
@@ -170,10 +171,11 @@ def specialize(  # noqa: PLR0913 - each is an option of the command
         data: A file of questions and answers, or documents: a text column, or a folder of text and
             Markdown files. It is required unless `base` is such a config or directory.
         test: A separate file for the final test.
-        rewriter: The model that rewrites the answers in the base model's style.
+        rewriter: The model that rewrites the answers in the base model's style. It selects RAFT.
         output: The directory of all results. The default is `runs/specialize_NAME`.
-        method: `fit` trains with SFT, and then fits that model and the base model. `raft` and `sft`
-            only train. `auto`, the default, makes all three models and returns the best.
+        method: `auto`, the default, learns the answers while distilling from the base model. `fit`
+            trains with SFT, and then fits that model and the base model. `raft` and `sft` train
+            only on the domain, without refusals.
     """
     settings = {
         "domain.source": file_source(data),

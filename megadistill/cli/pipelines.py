@@ -35,8 +35,8 @@ Minutes = Annotated[
     float | None,
     Option(
         metavar="N",
-        help="End within 1.2 N minutes, not counting Slurm's queue, or warn that this is "
-        "impossible. By default, the amount of work is fixed.",
+        help="Plan to end within N minutes, not counting Slurm's queue. Rerun with a larger N to "
+        "continue the training. By default, the amount of work is fixed.",
     ),
 ]
 Test = Annotated[
@@ -107,9 +107,9 @@ def recover(  # noqa: PLR0913 - each is an option
     method: Annotated[
         Literal["auto", "fit", "average", "camopd"] | None,
         Option(
-            help="auto, the default, fits the two models and then distills if there is time. fit "
-            "only fits, average distills from a weight average, and camopd is the CaMOPD paper's "
-            "method exactly."
+            help="auto, the default, fits the two models if that pays, and then distills. fit only "
+            "fits, average distills from a weight average, and camopd uses the CaMOPD paper's "
+            "method."
         ),
     ] = None,
     mixed_use: Annotated[
@@ -131,7 +131,7 @@ def recover(  # noqa: PLR0913 - each is an option
 ) -> int:
     """Give a fine-tuned model its general ability back.
 
-    This finds the abilities that the specialist has lost, fits and trains it with prompts for them,
+    This finds the abilities that the specialist has lost, distills it with prompts for them,
     and writes the best model that keeps its domain score to DIR/model, with a report in
     DIR/report.html. It runs on this machine unless you pass --nodes or --cluster. If it is
     interrupted, run it again to resume.
@@ -140,7 +140,7 @@ def recover(  # noqa: PLR0913 - each is an option
     ifeval=0 skips IF-Eval. By default, both follow from the budget.
 
     The exit code is 0 if a model is returned or jobs were submitted, 1 if no model qualifies, and 2
-    if an input is invalid or a stage fails before there is a validated model.
+    if an input is invalid or a failed stage leaves no model.
     """
     from megadistill.api import pipelines
 
@@ -202,8 +202,8 @@ def specialize(  # noqa: PLR0913 - each is an option
         str | None,
         Option(
             metavar="MODEL",
-            help="The model that rewrites the answers. Defaults to BASE if it has 1.5B parameters "
-            "or more.",
+            help="Train with RAFT, on answers that this model rewrites. --method raft uses BASE if "
+            "it has 1.5B parameters or more.",
         ),
     ] = None,
     minutes: Minutes = None,
@@ -220,8 +220,9 @@ def specialize(  # noqa: PLR0913 - each is an option
     method: Annotated[
         Literal["auto", "fit", "raft", "sft"] | None,
         Option(
-            help="fit trains with SFT, and then fits that model and BASE. raft and sft only train. "
-            "auto, the default, makes all three models and returns the best."
+            help="auto, the default, learns the answers while distilling from BASE. fit trains "
+            "with SFT, and then fits that model and BASE. raft and sft train only on your rows, "
+            "without refusals."
         ),
     ] = None,
     mixed_use: MixedUse = False,
@@ -235,13 +236,12 @@ def specialize(  # noqa: PLR0913 - each is an option
 ) -> int:
     """Fine-tune a model on your data while keeping its general ability.
 
-    By default, this trains with SFT, merges the result with BASE by a closed-form fit, and also
-    trains with RAFT. It writes the best model to DIR/model, with a report in DIR/report.html. It
-    runs on this machine unless you pass --nodes or --cluster. If it is interrupted, run it again to
-    resume.
+    By default, one run learns your answers while BASE teaches general requests and refusals. The
+    model is written to DIR/model, with a report in DIR/report.html. It runs on this machine unless
+    you pass --nodes or --cluster. If it is interrupted, run it again to resume.
 
     The exit code is 0 if a model is returned or jobs were submitted, 1 if no model qualifies, and 2
-    if an input is invalid or a stage fails before there is a validated model.
+    if an input is invalid or a failed stage leaves no model.
     """
     from megadistill.api import pipelines
 

@@ -11,12 +11,12 @@ Way = Literal["fixed", "on_policy", "camopd"]
 
 
 class MixedUseConfig(Config):
-    """A further run on mixed prompts, whose teacher is the base model with the answer as a hint."""
+    """Training on mixed prompts, whose teacher is the base model with the answer as a hint."""
 
     enabled: bool = True
-    """Whether the run takes place. `--no-mixed-use` sets this to false."""
+    """Whether mixed use is taught. `--no-mixed-use` sets this to false."""
     ways: list[Way] = Field(default=["fixed"], min_length=1)
-    """How the mixed prompts are trained. Each way makes one candidate from the same model. `fixed`
+    """How the mixed prompts are trained. Each way makes one run from the same model. `fixed`
     uses the teacher's checked answers, `on_policy` the student's own, and `camopd` alternates the
     branches with CaMOPD's sampled loss and selection.
     """
@@ -25,14 +25,15 @@ class MixedUseConfig(Config):
     is the `rewriter` of `specialize`, or else the base model.
     """
     prompts: Annotated[int, Field(ge=48)] | None = None
-    """Number of mixed prompts that the teacher answers: by default 768 on CPUs and 12,288 on GPUs.
+    """Number of mixed prompts that the teacher answers. By default, it follows from the run's
+    length, up to 768 on CPUs and 12,288 on GPUs.
     """
     steps: PositiveInt | None = None
-    """Number of optimizer steps of each way. By default, it follows from the number of answers that
-    pass the checks, and from the budget.
+    """Number of optimizer steps of each way's whole run, in place of the pipeline's `steps`. It can
+    only lengthen the run in which `specialize` learns the domain.
     """
     learning_rate: PositiveFloat | None = None
-    """Peak learning rate of these runs. By default, it follows from the model's size."""
+    """Peak learning rate of these runs, in place of the pipeline's `learning_rate`."""
 
     def contradictions(self) -> Iterator[str]:
         if not self.enabled:

@@ -44,15 +44,15 @@ class PipelineConfig(Config):
     general: Source | None = None
     """Your own general prompts. By default, none are needed."""
     minutes: PositiveFloat | None = None
-    """Time budget, not counting the time in Slurm's queue. By default, the amount of work is fixed,
-    and does not depend on the machine's speed.
+    """Time budget, not counting the time in Slurm's queue. A rerun with more minutes continues the
+    training. By default, the amount of work does not depend on the machine's speed.
     """
     learning_rate: PositiveFloat | None = None
     """Peak learning rate. By default, it is chosen for you."""
     steps: PositiveInt | None = None
-    """Number of optimizer steps, not counting trials. By default, it follows from the budget."""
+    """Number of optimizer steps. If set, neither the budget nor early stopping ends a run."""
     max_tokens: PositiveInt | None = None
-    """Maximum length of a sampled response. By default, it follows from the data and the budget."""
+    """Maximum length of a response in distillation. By default, it follows from the data."""
     answer_tokens: PositiveInt | None = None
     """Maximum length of a domain answer that is scored, not counting its thought. By default, it
     follows from the references and from a few answers of the models.
@@ -117,16 +117,16 @@ class RecoverConfig(PipelineConfig):
     trainer's files and the domain rows.
     """
     method: Method = "auto"
-    """`auto` fits the two models, and then distills from the fit. `fit` only fits.
-    `average` distills from a weight average, and `camopd` is the CaMOPD paper's method exactly.
+    """`auto` fits the two models if that pays, and then distills. `fit` only fits. `average`
+    distills from a weight average, and `camopd` from the specialist with the CaMOPD paper's method.
     """
     max_domain_drop: Annotated[float, Field(ge=0, allow_inf_nan=False)] = 0.03
-    """The largest acceptable loss of domain score on the validation rows, as a fraction of the
+    """The largest acceptable loss of domain score on the held-out rows, as a fraction of the
     specialist's score, from 0 to 1.
     """
     start: Annotated[float, Field(gt=0, le=1)] | None = None
     """The specialist's share of the weight average that method `average` starts from. Setting it
-    selects that method. 1 is the specialist itself. By default, it is chosen by validation.
+    selects that method. 1 is the specialist itself. The default is 0.75.
     """
     probes: Annotated[int, Field(ge=0, le=240)] | None = added_setting(None)
     """Number of items in each ability probe, or 0 for no probes. By default, it follows from the
@@ -138,7 +138,7 @@ class RecoverConfig(PipelineConfig):
     """
     domain_thinking: bool | None = added_setting(None)
     """Whether to restore thoughts on domain prompts, if the base model thinks and the specialist
-    has stopped. Only the method `auto` does that, and by default only if the budget has time.
+    has stopped. Only the method `auto` does that, and it does so by default.
     """
     adapter_rank: AdapterRank | None = added_setting(None)
     """Also write and test a PEFT LoRA adapter of this rank, with which the base model acts like the
@@ -147,7 +147,7 @@ class RecoverConfig(PipelineConfig):
 
     @property
     def asks_for_teaching(self) -> bool:
-        """Whether the run for mixed use or thinking takes place even if time is short."""
+        """Whether mixed use or thinking was explicitly requested."""
         return self.asks_for_mixed_use or self.domain_thinking is True
 
     @property
@@ -190,14 +190,15 @@ class SpecializeConfig(PipelineConfig):
     domain: DomainConfig
     """The questions and answers to learn."""
     method: SpecializeMethod = "auto"
-    """`fit` trains with SFT, and then fits that model and the base model. `raft` and `sft` only
-    train with RAFT or SFT. `auto` makes all three models, and returns the best.
+    """`auto` learns the answers while the base model teaches general requests and refusals. `fit`
+    trains with SFT, and then fits that model and the base model. `raft` and `sft` train only on the
+    domain, so they measure refusals but train none.
     """
     refine: bool = True
     """Whether RAFT may train on rewritten answers. Turn it off if their wording must be kept."""
     rewriter: str | None = None
-    """The model that rewrites the answers, written like a run's `student.path`. The default is the
-    base model if it has at least 1.5B parameters. Otherwise, the answers are not rewritten.
+    """The model that rewrites the answers, written like a run's `student.path`. Setting it selects
+    RAFT, whose default is the base model if it has at least 1.5B parameters, and otherwise none.
     """
 
     def contradictions(self) -> Iterator[str]:
