@@ -138,7 +138,8 @@ def _survey(workspace: Workspace) -> Inventory:
     """List the stages that are worth keeping, and free the names of the runs that never began."""
     phases = PipelineRecord.read(workspace.root).phases
     records = [(record, phase.seconds) for phase in phases for record in phase.stages]
-    is_tested = any(record.name == "test" for record, _ in records)
+    has_results = (workspace.root / "results.json").exists()  # It may have had no time for a test.
+    is_tested = has_results or any(record.name == "test" for record, _ in records)
     stages = []
     for record, seconds in records:
         kind = _kind(workspace, record)

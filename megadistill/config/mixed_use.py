@@ -29,8 +29,8 @@ class MixedUseConfig(Config):
     length, up to 768 on CPUs and 12,288 on GPUs.
     """
     steps: PositiveInt | None = None
-    """Number of optimizer steps of each way's whole run, in place of the pipeline's `steps`. It can
-    only lengthen the run in which `specialize` learns the domain.
+    """Number of optimizer steps of each way's whole run, unless the pipeline's `steps` is higher.
+    It can only lengthen the run in which `specialize` learns the domain.
     """
     learning_rate: PositiveFloat | None = None
     """Peak learning rate of these runs, in place of the pipeline's `learning_rate`."""

@@ -1,6 +1,7 @@
 """The models that a pipeline makes without training: the weight average and the fit."""
 
 from collections.abc import Generator
+from contextlib import nullcontext
 from pathlib import Path
 
 from megadistill.config.pipelines import RecoverConfig
@@ -15,7 +16,7 @@ from megadistill.pipelines.plan import FIT
 from megadistill.pipelines.presets import cannot_fit
 from megadistill.pipelines.report.findings import Choice
 from megadistill.pipelines.report.texts import NOT_MERGED, fit_caveats, fit_choice
-from megadistill.pipelines.work import Work
+from megadistill.pipelines.work import Work, as_part_of_stage
 
 
 def first_stages(work: Work) -> list[ShardedStage]:
@@ -56,7 +57,8 @@ def make_start(work: Work, given: Model) -> Generator[Phase, None, Model]:
     if plan.start != "fit":
         work.choices += [_no_fit(work)] if work.preset.start == "fit" else []
         return given
-    stage = fit_stage(work.mixture, given.path, plan.fit_tokens)
+    with as_part_of_stage(FIT) if has_model else nullcontext():
+        stage = fit_stage(work.mixture, given.path, plan.fit_tokens)
     yield from work.timeline.phase(FIT, "Fitting the two models", [stage], may_fail=has_model)
     summary = summary_of(stage)
     say(f"  The fit is in {summary.model}.")
@@ -68,7 +70,7 @@ def make_start(work: Work, given: Model) -> Generator[Phase, None, Model]:
 
 
 def _no_fit(work: Work) -> Choice:
-    reason = "It would have left too little of the budget for training."
+    reason = "A small fit does not help, and there was no room for a large one beside the run."
     if work.context.domain.knowledge is not None:
         reason = "The rows are facts, which a fit tends to lose."
     elif work.mixture.stage.sizes.recipe.thinking_rows:

@@ -23,6 +23,11 @@ from megadistill.pipelines.specialize.plain_run import train_plain
 from megadistill.pipelines.training import train_on_mixture
 from megadistill.pipelines.work import Work
 
+FALLING_BACK = (
+    "Further training gave no model that qualifies, so the run's earlier results are candidates "
+    "too. This choice is made on the {} rows."
+)
+
 
 def follow_path(work: Work, rule: type[Ranking]) -> Generator[Phase, None, Findings]:
     """Yield the phases of a planned pipeline, and return what it found."""
@@ -88,12 +93,24 @@ def _train_runs(work: Work, start: Model) -> Generator[Phase, None, None]:
 
 
 def _measure_models(work: Work, candidates: Candidates) -> Generator[Phase, None, None]:
-    models, title = work.models, "Validating the candidates"
+    if not (models := work.models):
+        raise ValueError(f"{work.workspace.root}: its models are gone. Choose another --output.")
+    title = "Validating the candidates"
     if work.plan.split == "test":  # Nothing may be chosen on these rows.
         models = {name: model for name, model in models.items() if model is work.latest}
         title = "Testing the result"
+    yield from _measure(work, candidates, models, "measure-models", title)
+    if work.fallbacks and all(one.rejection for one in candidates.measured if one.name in models):
+        work.warn(FALLING_BACK.format(work.plan.split))
+        title = "Measuring the earlier results"
+        yield from _measure(work, candidates, work.fallbacks, "measure-earlier", title)
+
+
+def _measure(
+    work: Work, candidates: Candidates, models: dict[str, Model], stage_name: str, title: str
+) -> Generator[Phase, None, None]:
     paths = {name: model.path for name, model in models.items()}
-    stage = Comparison(work.context).measure_stage("measure-models", paths, work.plan.split)
+    stage = Comparison(work.context).measure_stage(stage_name, paths, work.plan.split)
     try:
         yield from work.timeline.phase(VALIDATE, title, [stage], may_fail=len(models) > 1)
     except StageFailedError as error:  # A model that cannot be measured withholds no other.

@@ -143,7 +143,9 @@ class _Planner:
     def _with_runs(self, runs: dict[str, RunPlan], scale: float, start: Start) -> Plan:
         context, preset = self.context, self.preset
         is_recovery = isinstance(self._config, RecoverConfig)
-        tokens = fit_tokens(context.machine, scale, context.lengths)
+        # Under a budget, a plain run needs the time more than the fit after it does.
+        is_shared = preset.plain is not None and runs[preset.plain].is_timed
+        tokens = fit_tokens(context.machine, scale / 2 if is_shared else scale, context.lengths)
         affords_validation = scale >= VALIDATION_SCALE
         if any(run.is_timed for run in runs.values()):
             scale = min(scale, MEASURED_SHARE * max(scale, 1))
@@ -245,7 +247,7 @@ class _Planner:
         if for_tasks := MixedPlan(self.context).config.steps:
             # These steps must not cut short the learning of the domain.
             learns_domain = self._recipe.learns_references and not self.preset.plain
-            given = max(for_tasks, given or wanted) if learns_domain else for_tasks
+            given = max(for_tasks, (0 if self.preset.plain else given) or learns_domain * wanted)
         run = self._run(layout, given, wanted)
         cycle = CYCLE if style.is_camopd or way == "camopd" else 1  # Its last step is the domain's.
         steps = cycle * math.ceil(run.steps / cycle)

@@ -2,14 +2,13 @@
 
 import math
 from collections.abc import Generator, Iterable
-from contextlib import nullcontext
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
 from megadistill.config import resolve_path
 from megadistill.config.loading import apply_overrides
-from megadistill.launch.workflow.phases import Phase
+from megadistill.launch.workflow.phases import RESUME, Phase
 from megadistill.launch.workflow.run_stage import Gang
 from megadistill.pipelines.budget import planned_minutes
 from megadistill.pipelines.candidates import Model
@@ -24,6 +23,7 @@ from megadistill.pipelines.report.texts import run_choices
 from megadistill.pipelines.run_configs import drop_checkpoints, training_stage
 from megadistill.pipelines.work import Work
 from megadistill.run_result import RunResult, Validation
+from megadistill.rundir import step_of
 
 VALIDATIONS = 8
 PATIENCE = 5
@@ -63,7 +63,8 @@ def train_on_mixture(work: Work, name: str, start: Model) -> Generator[Phase, No
     decay = "constant" if plan.style.is_camopd else "linear"  # CaMOPD has the paper's optimizer.
     tree |= {"student": {"path": start.path}, "optimizer": {"lr": rate, "decay": decay}}
     run = run_stage(work, name, tree, f"Training on the mixture. It starts from: {start.label}.")
-    yield from train(work, run, label + WAYS[plan.style.way], kind, start)
+    label += WAYS[plan.style.way] if MIXED in files.training else ""
+    yield from train(work, run, label, kind, start)
 
 
 def run_stage(work: Work, name: str, tree: dict[str, Any], comment: str) -> Gang:
@@ -90,12 +91,12 @@ def train(
 ) -> Generator[Phase, None, None]:
     """Carry out a run, and add its best steps to the candidates, with the very best last.
 
-    If there is a model without it, the run may fail. The steps that it has kept then still count.
+    If the run fails, the steps that it has kept still count. Raises `ValueError` if there is no
+    model at all.
     """
     title = "Training" if run.name == work.preset.run else f"Training ({run.name})"
-    has_model = any(model is start or model.kind != "average" for model in work.models.values())
-    with work.continuing_after_failure() if has_model else nullcontext():
-        yield from work.timeline.phase(train_key(run.name), title, [run], may_fail=has_model)
+    with work.continuing_after_failure():
+        yield from work.timeline.phase(train_key(run.name), title, [run], may_fail=True)
     result = run.run.read_result() or RunResult()
     if run.is_done:
         student = run.config.student.path
@@ -103,7 +104,13 @@ def train(
         work.choices += run_choices(run.config, result, origin)
         if run.config.minutes is None:  # Otherwise, a larger budget continues from the last one.
             drop_checkpoints(run)
+    for path in run.run.step_exports():
+        step = step_of(path)
+        earlier = Model(f"{label}, as exported at step {step}", kind, str(path))
+        work.fallbacks[f"{run.name}-export-{step}"] = earlier
     if not (paths := _exports(run, result)):
+        if not any(model is start or model.kind != "average" for model in work.models.values()):
+            raise ValueError(f"{work.failures[-1]}\n{RESUME}")
         return
     if not has_improved(result):
         work.warn(f"No step of the run `{run.name}` had a lower validation loss than its start.")

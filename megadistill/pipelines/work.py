@@ -36,6 +36,8 @@ class Work:
     timeline: Timeline
     models: dict[str, Model] = field(default_factory=dict)
     """The candidates by name. The last is the most advanced, from which further work starts."""
+    fallbacks: dict[str, Model] = field(default_factory=dict)
+    """The results of runs before they were continued, which count if no candidate qualifies."""
     choices: list[Choice] = field(default_factory=list)
     caveats: list[str] = field(default_factory=list)
     failures: list[str] = field(default_factory=list)

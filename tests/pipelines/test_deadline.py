@@ -53,6 +53,7 @@ def test_a_budget_that_is_too_short_still_gives_a_model_and_one_warning(
 @pytest.mark.parametrize("improves", [True, False])
 def test_without_validation_only_the_guide_chooses(simulate_recover, monkeypatch, improves):
     monkeypatch.setattr(planner, "VALIDATION_SCALE", 1)
+    monkeypatch.setattr(planner, "pays_before_run", lambda *_: True)  # As on GPUs.
     simulation, findings = simulate_recover(
         {"minutes": 30},
         guides=(1.0, 0.6, 0.5) if improves else (1.0, 1.2, 1.1),
@@ -81,9 +82,18 @@ def test_more_minutes_continue_the_run_and_a_failure_keeps_its_steps(simulate_re
     assert returned_path(after) != returned_path(before)
 
 
+def test_more_minutes_do_not_take_away_the_model(simulate_recover):
+    simulation, before = simulate_recover({"minutes": 20})
+    assert (before.returned, simulation.fitted) == ("recovered", [])
+    results = {"conversations/best": (0.2, 0.01)}
+    _, after = simulate_recover({"minutes": 30}, results=results)
+    assert "conversations/exports/" in returned_path(after)
+    assert any("earlier results" in caveat for caveat in after.caveats)
+
+
 def test_minutes_that_are_added_before_the_run_also_raise_its_steps(simulate_recover):
     with pytest.raises(StoppedError):
-        simulate_recover({"minutes": 40}, stop="fit")
+        simulate_recover({"minutes": 40}, stop="measure")
     simulation, findings = simulate_recover({"minutes": 120})
     planned = simulation.workspace.decision(PLAN, Plan).runs["conversations"]
     assert simulation.runs["conversations"].steps == 3 * planned.max_steps

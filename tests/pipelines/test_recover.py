@@ -163,7 +163,7 @@ def test_fallbacks_of_the_fit_are_caveats(simulate):
     assert any("12 of the weight matrices" in caveat for caveat in findings.caveats)
 
 
-@pytest.mark.parametrize("minutes", [None, 35])
+@pytest.mark.parametrize("minutes", [None, 120])
 def test_models_that_cannot_be_merged_are_distilled_instead(simulate, recover_settings, minutes):
     simulation, findings = simulate({"minutes": minutes}, merge_problem="lm_head: is absent")
     assert not simulation.fitted

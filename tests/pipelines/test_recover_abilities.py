@@ -210,7 +210,7 @@ def test_no_prompts_are_added_if_the_user_names_no_ability(simulate_recover):
     assert "Closest" in outcome.ability_table[0]
 
 
-@pytest.mark.parametrize(("minutes", "items"), [(20, {0}), (28, {12, 16})])
+@pytest.mark.parametrize(("minutes", "items"), [(20, {0}), (42, {12, 16})])
 def test_a_budget_shrinks_the_probes_or_says_that_they_were_skipped(
     simulate_recover, minutes, items
 ):

@@ -98,6 +98,15 @@ def test_a_rerun_retries_failed_training_or_gives_it_up(change, capsys):
 
 
 @pytest.mark.usefixtures("without_charts")
+def test_training_that_was_given_up_can_be_resumed_if_the_fit_fails(monkeypatch):
+    monkeypatch.setattr("megadistill.pipelines.recover.pipeline.fit_problem", lambda *_: "Sizes.")
+    assert recover(failing="conversations")[0] == 2
+    assert recover("--method fit") == (2, [])
+    code, stages = recover("--method auto")
+    assert (code, stages[0]) == (0, "conversations")
+
+
+@pytest.mark.usefixtures("without_charts")
 def test_an_edited_config_is_trained_once_the_old_run_is_deleted(capsys):
     assert recover()[0] == 0
     assert not RUN.whole_checkpoints()

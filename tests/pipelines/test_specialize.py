@@ -215,7 +215,7 @@ def test_mixed_use_is_taught_to_the_model_of_any_method(bench, recover_settings,
     mixed_use = {"steps": 4, "learning_rate": 3e-6, "ways": [way]}
     findings = bench.run(method=method, mixed_use=mixed_use)
     *plain, run = bench.runs.values()
-    assert (run.steps, run.optimizer.lr) == (4, 3e-6)
+    assert (run.steps, run.optimizer.lr) == (4 if plain else 32, 3e-6)  # It must learn the domain.
     assert all(one.steps > 4 and one.optimizer.lr > 3e-6 for one in plain)
     assert run.student.path == findings.tested[method if plain else "base"].path
     assert trainer_pools(run).keys() >= {"general", "domain", "mixed"}

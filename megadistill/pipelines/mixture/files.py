@@ -38,6 +38,10 @@ NOT_TRAINED = {
     ABILITIES: "None of the base model's answers to the prompts for lost abilities passed their "
     "checks, so these prompts were left out.",
 }
+ONLY_THOUGHTS = (
+    "The chat template cannot turn thinking off, so the thinking rows replace the domain rows. If "
+    "the model loses too much of the domain, add domain_thinking=false and choose another --output."
+)
 NO_LOOKALIKES = (
     "The base model gave no usable answer to a harmless lookalike, so refusals were trained "
     "without them. Check how often the model refuses harmless requests."
@@ -93,7 +97,7 @@ class SampledMixture:
     def _write(self) -> MixtureFiles:
         stage = self.stage
         parts = [part for part in stage.sizes.recipe.rows if part in self.training]
-        if THINKING in parts and not self._shares[0][0].is_direct:
+        if self._replaces_domain:
             parts.remove(DOMAIN)  # The specialist would teach the opposite on the same prompts.
         files = MixtureFiles(
             training={part: stage.file(part) for part in parts},
@@ -126,6 +130,8 @@ class SampledMixture:
                 yield NOT_TRAINED.get(part) or mixed_texts.too_few(
                     part, of_part(part, self._hinted)
                 )
+        if self._replaces_domain:
+            yield ONLY_THOUGHTS
         if SAFETY in self.training and not any(one.lookalikes for _, one in self._shares):
             yield NO_LOOKALIKES
         tasks = of_part(MIXED, self._hinted) if MIXED in self.training else []
@@ -174,6 +180,10 @@ class SampledMixture:
     @cached_property
     def _hinted(self) -> list[HintedAnswer]:
         return [one for _, answers in self._shares for one in answers.hinted]
+
+    @property
+    def _replaces_domain(self) -> bool:
+        return THINKING in self.training and not self._shares[0][0].is_direct
 
     @property
     def _template(self) -> ChatTemplate:

@@ -97,10 +97,10 @@ RECOVERY = Recipe()
 TEACHING = Recipe(domain_rows=6, general_rows=6, near_miss_attempts=4, domain_weight=2.0)
 """A recovery with hinted rows, which need much of each step."""
 SPECIALIZATION = Recipe(
-    domain_rows=12,
+    domain_rows=16,
     general_rows=6,
     near_miss_attempts=4,
     casual_share=0.0,
     domain_loss="nll",
-    domain_weight=1.0,
+    domain_weight=2.0,
 )

@@ -64,8 +64,8 @@ class InputsRecord:
         old, new = (
             one.model_dump(mode="json", exclude=set(CHANGEABLE)) for one in (stored, config)
         )
-        if (old["method"], new["method"]) == ("auto", "fit") and _may_stop_training(config):
-            new["method"] = "auto"
+        if _may_change_method(config, old["method"], new["method"]):
+            new["method"] = old["method"]
         budget = _budget_problem(stored, config)
         lines = [*_changed_settings(old, new), *([budget] if budget else [])]
         names = models_of(config) | {
@@ -143,8 +143,10 @@ def takes_more_minutes(config: PipelineConfig) -> bool:
     return next(reversed(planned_runs(config).values()), False)
 
 
-def _may_stop_training(config: PipelineConfig) -> bool:
-    """Return whether a recovery has work left, of which it may give up the training."""
+def _may_change_method(config: PipelineConfig, old: str, new: str) -> bool:
+    """Return whether an unfinished recovery gives up its planned training, or returns to it."""
+    if {old, new} != {"auto", "fit"} or (new == "auto" and not planned_runs(config)):
+        return False
     root = config.root
     is_planned = any((root / f"decisions/{name}.json").exists() for name in ("path", "fit-plan"))
     results = read_json(root / "results.json")
