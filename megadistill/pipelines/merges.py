@@ -71,9 +71,7 @@ def make_start(work: Work, given: Model) -> Generator[Phase, None, Model]:
 
 def _no_fit(work: Work) -> Choice:
     reason = "A small fit does not help, and there was no room for a large one beside the run."
-    if work.context.domain.knowledge is not None:
-        reason = "The rows are facts, which a fit tends to lose."
-    elif work.mixture.stage.sizes.recipe.thinking_rows:
+    if work.mixture.stage.sizes.recipe.thinking_rows:
         reason = "Training restores thoughts better if it starts from the specialist."
     return Choice(setting="Fit", value="None", reason=reason)
 

@@ -169,11 +169,10 @@ class _Planner:
         return with_durations(plan, context, preset)
 
     def _start(self, *, is_trained: bool) -> Start:
-        """Leave out a fit whose losses a run could not make up for."""
+        """Leave out the fit if thoughts are restored, which works better from the specialist."""
         if self.preset.start != "fit" or self.preset.needs_fit or not is_trained:
             return self.preset.start
-        loses_domain = self.context.domain.knowledge is not None or self._recipe.thinking_rows
-        return "given" if loses_domain else "fit"
+        return "given" if self._recipe.thinking_rows else "fit"
 
     def _is_fit_wasted(self, plan: Plan) -> bool:
         """Return whether a budget makes an optional fit, or the run after it, too small."""
