@@ -10,7 +10,7 @@ RATE_EXPONENT = -0.7
 """Distillation's rate is a power law through 7e-5 at 135M parameters and 4e-6 at 8B."""
 CLOSE_FACTOR = 0.3
 TEACHING_FACTOR = 1.5
-"""Its factors after a fit, which a higher rate unsettles, and for learning a new skill."""
+"""Its factors after a fit or with CaMOPD's noisier gradient, and for learning a new skill."""
 SFT_RATES = ((135e6, 1e-4), (3e9, 5e-6))
 """(parameters, learning rate): ours for SmolLM2-135M, and the RAFT paper's for its 3B models."""
 MIXTURE_FACTOR = 2

@@ -56,7 +56,7 @@ def train_on_mixture(work: Work, name: str, start: Model) -> Generator[Phase, No
     else:
         label, kind = "CaMOPD" if plan.style.is_camopd else "Distilled", "checkpoint"
         teaches = bool(files.training.keys() & HINTED)
-        is_close = start.kind not in ("specialist", "average")
+        is_close = plan.style.is_camopd or start.kind not in ("specialist", "average")
         rate = distillation_rate(context.machine, plan.layout, teaches=teaches, is_close=is_close)
     tree = MixtureRun(context, recipe, plan.style).tree(files.training, files.guides)
     rate = MixedPlan(context).config.learning_rate or rate

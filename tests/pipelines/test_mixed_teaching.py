@@ -85,7 +85,8 @@ def test_each_way_is_a_candidate_and_no_asked_fact_is_taught(recover_settings, t
 
     fixed, on_policy, camopd = rerun.runs.values()
     for run in (fixed, on_policy, camopd):
-        assert (run.student.path, run.steps, run.optimizer.lr) == (settings["specialist"], 8, 3e-6)
+        assert "models/fit-" in run.student.path
+        assert (run.steps, run.optimizer.lr) == (8, 3e-6)
         assert run.teachers[run.algorithm.branches["domain"].teacher].path == settings["specialist"]
         assert run.algorithm.branches["mixed"].samples == (run is not fixed)
         hints = [str(one.teacher_prompts) for one in trainer_pools(run)["mixed"].train]
