@@ -150,7 +150,9 @@ def test_a_stopped_pipeline_finishes_and_keeps_its_work(version, name, stop, sce
 
     code, stages = run(scenario)
 
-    assert code == expected_code
+    # In this scenario only a blend keeps the domain, and none is made any more.
+    needs_blend = (version, name) == ("0.5", "recover-refits") and "fit-weight" in stop
+    assert code == (1 if needs_blend else expected_code)
     outcome = megadistill.Outcome.read(OUTPUT)
     assert outcome.is_complete
     assert (outcome.model_dir is None) == bool(code)

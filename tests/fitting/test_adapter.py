@@ -172,6 +172,7 @@ def test_a_failed_adapter_leaves_the_model_and_a_rerun_fits_only_the_adapter(
         base=str(chat.base),
         rank=4,
         rows=SimpleNamespace(outputs=[work]),
+        calibration=None,
         gpus=0,
         adapter=tmp_path / "of-recover",
         merged=tmp_path / "merged",
