@@ -65,7 +65,7 @@ class EarlierStage:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Inventory:
-    """What a directory held when it was migrated."""
+    """The contents of a directory at the time of its migration."""
 
     stages: tuple[EarlierStage, ...]
     """The most advanced is the last."""
@@ -219,7 +219,7 @@ def _notice(work: Work) -> str:
     if work.plan.runs or work.plan.start == "fit":
         rest = "the rest follows this version's method"
         if work.workspace.config.minutes is not None:
-            rest += ", for which the time budget starts anew"
+            rest += ", for which the time budget restarts"
     return (
         "An earlier version of megadistill began this work: its split and models are kept, and "
         f"{rest}."

@@ -225,7 +225,7 @@ def test_an_adapter_and_further_tests_train_nothing(version, name, scenario, mon
 def test_an_earlier_run_may_fail_and_be_given_up(version, name, scenario, capsys):
     restore(version, name, "conversations")
     assert run(scenario, failing="conversations")[0] == 0
-    assert "budget starts anew" in capsys.readouterr().out
+    assert "budget restarts" in capsys.readouterr().out
     assert not megadistill.Outcome.read(OUTPUT).is_complete
     assert student_of("conversations-2").match("models/fit-1-*")
 
