@@ -18,6 +18,7 @@ from megadistill.support.installation import MIN_CUDNN
 ROOT = Path(__file__).parents[1]
 PROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text(encoding="utf-8"))["project"]
 EXTRAS: dict[str, list[str]] = PROJECT["optional-dependencies"]
+LOCKED_EXTRAS = [*EXTRAS["eval"], *EXTRAS["documents"]]
 NO_NETWORK = ("dns error", "error sending request", "Connect", "timed out", "Failed to fetch")
 
 
@@ -41,11 +42,11 @@ def pins(python: str, *names: str) -> dict[str, str]:
 @pytest.mark.parametrize("python", ["3.11", "3.12", "3.13"])
 def test_every_dependency_has_a_compatible_pin(python: str) -> None:
     wanted = {
-        ("torch", "cpu"): [*PROJECT["dependencies"], *EXTRAS["cpu"], *EXTRAS["eval"]],
+        ("torch", "cpu"): [*PROJECT["dependencies"], *EXTRAS["cpu"], *LOCKED_EXTRAS],
         ("torch", "cpu", "dev"): [*EXTRAS["dev"], *EXTRAS["docs"]],
     }
     if python == "3.12":
-        wanted["torch", "gpu"] = [*PROJECT["dependencies"], *EXTRAS["gpu"], *EXTRAS["eval"]]
+        wanted["torch", "gpu"] = [*PROJECT["dependencies"], *EXTRAS["gpu"], *LOCKED_EXTRAS]
     for names, lines in wanted.items():
         found = pins(python, *names)
         for one in requirements(lines, python):

@@ -23,6 +23,7 @@ PYTHONS = ("3.11", "3.12", "3.13")
 MACHINES = ("x86_64", "aarch64")
 UNIVERSAL = ("--universal", f"--python-version={PYTHONS[0]}")
 GPU = ("--python-version=3.12", "--python-platform=x86_64-manylinux_2_28")
+EXTRAS = ("--extra=eval", "--extra=documents")
 NOT_ON_CPUS = (
     "torch==",
     "torchaudio=",
@@ -85,12 +86,12 @@ def resolve_all(options: Sequence[str]) -> dict[str, list[str]]:
     extras: dict[str, list[str]] = project["optional-dependencies"]
     with tempfile.TemporaryDirectory() as name:
         folder = Path(name)
-        words = ["pyproject.toml", "requirements/cpu.in", "--extra=cpu", "--extra=eval", *UNIVERSAL]
+        words = ["pyproject.toml", "requirements/cpu.in", "--extra=cpu", *EXTRAS, *UNIVERSAL]
         resolved = resolve(folder, "cpu", [*words, *options])
         cpu = [pin for pin in resolved if not pin.startswith(NOT_ON_CPUS)]
         dev = resolve_additions(folder, "dev", [*extras["dev"], *extras["docs"]], cpu, options)
 
-        words = ["pyproject.toml", "requirements/gpu.in", "--extra=gpu", "--extra=eval", *GPU]
+        words = ["pyproject.toml", "requirements/gpu.in", "--extra=gpu", *EXTRAS, *GPU]
         gpu = resolve(folder, "gpu", [*words, *options])
         engine = next(pin for pin in gpu if pin.startswith("transformer-engine=="))
         kernels = next(pin for pin in gpu if pin.startswith("fla-core=="))

@@ -157,7 +157,7 @@ def questions(
     overrides: Overrides = None,
     documents: Annotated[
         str | None,
-        Option(metavar="PATH", help="Text and Markdown files, or a data file with a text column."),
+        Option(metavar="PATH", help="Documents, such as Markdown or PDF, or rows of text."),
     ] = None,
     output: Annotated[
         str | None,

@@ -17,13 +17,13 @@ class DocumentSettings(Config):
     column: str | None = None
     """The field with a row's document. By default, it is found by a name such as `text`."""
     encoding: str | None = None
-    """The encoding of the text and Markdown files that are not Unicode, such as `cp1252`."""
+    """The encoding of the text, Markdown and HTML files that are not Unicode, such as `cp1252`."""
     passage_bytes: Annotated[int, Field(ge=200)] = 1200
-    """Maximum length of a passage in UTF-8 bytes, not counting the headings and table headers that
-    it repeats. The default is about 200 English words or 400 Chinese characters.
+    """Maximum length of a passage in UTF-8 bytes, not counting the headings, lead-ins and table
+    headers that it repeats. The default is about 200 English words or 400 Chinese characters.
     """
     questions_per_sentence: PositiveInt = 3
-    """Questions to write for each sentence, table row or code block, before filtering."""
+    """Questions to write for each sentence, item, table cell or code block, before filtering."""
     max_questions: PositiveInt | None = None
     """Maximum number of questions to write, before filtering. They are spread over all passages. By
     default, only a pipeline's time budget limits them.
@@ -49,7 +49,7 @@ class QuestionsConfig(StagedConfig, DocumentSettings):
     """The configuration of `megadistill data questions`."""
 
     source: Source
-    """Rows with a text column, or text and Markdown files: one, a folder or a pattern."""
+    """Rows with a text column, or Markdown, text, HTML, PDF and DOCX files or their folder."""
     model: ServedConfig
     """The instruction-tuned model that writes the questions, and answers them from the passage."""
     question_template: str = "packaged:document_question"

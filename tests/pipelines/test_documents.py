@@ -17,7 +17,7 @@ from megadistill.pipelines.machine import DetectedHardware
 from megadistill.pipelines.preparation import domain_documents
 from megadistill.pipelines.preparation.domain import prepare_domain
 from megadistill.pipelines.preparation.inputs import PipelineRequest, file_source, pipeline_config
-from megadistill.pipelines.preparation.inputs_record import InputsRecord
+from megadistill.pipelines.preparation.inputs_record import InputsRecord, input_hashes
 from megadistill.pipelines.recover import preview
 from megadistill.pipelines.specialize import preview as specialize_preview
 from megadistill.pipelines.workspace import Workspace
@@ -102,6 +102,10 @@ def test_the_command_resumes_and_writes_only_about_new_passages(engine):
         "Firm 1 was founded in 1001.",
         f"History\n\n{facts(20)}",
     ]
+    Path("runs/questions/questions.jsonl").write_text("reviewed")
+    Path("docs/b.txt").unlink()
+    assert "20 of 20" in run("runs/questions")
+    assert Path("runs/questions/questions.jsonl.bak").read_text() == "reviewed"
 
 
 def test_a_pipeline_trains_on_every_fact_and_keeps_the_passage_from_the_student(
@@ -129,6 +133,17 @@ def test_a_pipeline_trains_on_every_fact_and_keeps_the_passage_from_the_student(
     Path("docs/b.md").write_text(PROSE)
     with pytest.raises(ValueError, match=r"domain\.source.*changed"):
         megadistill.specialize("base", data="docs", output="docs/out")
+
+
+def test_work_that_left_out_a_folders_web_pages_still_resumes(engine):
+    request = PipelineRequest(target="base", settings={"domain.source": file_source("docs")})
+    config = pipeline_config(SpecializeConfig, request)
+    older = InputsRecord.of(config, input_hashes(config)[0])  # Version 0.5 hashed only text files.
+    Path("docs/b.html").write_text(f"<p>{PROSE}</p>")
+    current = InputsRecord.of(config, input_hashes(config)[0])
+    assert not older.differences(config, current.hashes)
+    Path("docs/b.html").write_text("<p>The dam is gone.</p>")
+    assert "domain.source" in current.differences(config, input_hashes(config)[0])[0]
 
 
 def test_a_cluster_shares_the_questions_of_the_named_writer(engine, recover_settings):

@@ -5,6 +5,7 @@ import json
 from pathlib import Path
 
 import pytest
+from markdown_it import MarkdownIt
 
 from megadistill.config.data import FileSource, PoolConfig
 from megadistill.config.documents import DocumentSettings
@@ -14,6 +15,7 @@ from megadistill.prepare.documents import grounding
 from megadistill.prepare.documents.corpus import Corpus
 from megadistill.prepare.documents.passages import split_document
 from megadistill.prepare.documents.reading import Document, read_documents
+from tests.parsers import Page
 
 PROSE = (
     "The Orla dam was built by Dr. J. Keel in 1931. It holds 4.5 million liters of water. The dam "
@@ -56,7 +58,7 @@ def source_of(folder, rows, **settings):
 
 @pytest.mark.parametrize("newline", ["\n", "\r\n", "\r"])
 def test_passages_follow_the_structure_of_markdown(newline):
-    _, code, table, empty = split(MANUAL.replace("\n", newline))
+    code, table, empty = split(MANUAL.replace("\n", newline))
     assert code.text == "Pump X > Setup\n\n```sh\n# not a heading\n\npump --start\n```"
     assert table.title == "Pump X > Sizes"
     assert table.sentences == ("Model: Alpha; Weight: 12 kg", "Model: Beta; Weight: 30 kg")
@@ -75,10 +77,11 @@ def test_long_prose_is_split_without_losing_or_repeating_a_character(unit):
 
 
 @pytest.mark.parametrize("name", ["README.md", "CONTRIBUTING.md", "docs/data.md"])
-def test_every_letter_of_a_real_page_is_kept_in_order(name):
+def test_every_visible_letter_of_a_real_page_is_kept_in_order(name):
     text = (Path(__file__).parents[2] / name).read_text(encoding="utf-8")
     kept = iter("".join(passage.text for passage in split(text, 300)))
-    assert all(character in kept for character in text if character.isalnum())
+    (visible,) = Page(f"<main>{MarkdownIt().render(text)}</main>").texts("main")
+    assert all(character in kept for character in visible if character.isalnum())
 
 
 @pytest.mark.parametrize(("start", "end"), [("| A | B |\n| - | - |\n", ""), ("```py\n", "```")])
@@ -106,7 +109,7 @@ def test_a_folder_is_read_in_any_unicode_encoding_or_a_named_one(tmp_path, caplo
         read(tmp_path)
     texts = {one.name: one.text for one in read(tmp_path, encoding="cp1252")}
     assert texts == dict.fromkeys(list(files)[:3], "\tMenu\nCafé")
-    assert "1 .pdf" in caplog.text
+    assert "scan.pdf" in caplog.text
 
 
 def test_labeled_sentences_are_not_replaced_by_the_text_files_beside_them(tmp_path):

@@ -4,6 +4,7 @@ import os
 import re
 from collections import Counter
 from collections.abc import Sequence
+from itertools import islice
 from pathlib import Path
 
 from megadistill.config import resolve_path
@@ -21,7 +22,12 @@ WORKBOOKS = (".xlsx", ".xlsm")
 BINARY = (".parquet", ".arrow", *WORKBOOKS)
 SUFFIXES = (*JSON, *DELIMITED, *BINARY)
 MARKDOWN = (".md", ".markdown", ".mdx")
-DOCUMENTS = (*MARKDOWN, ".txt", ".text", ".rst")
+TEXTS = (*MARKDOWN, ".txt", ".text", ".rst")
+HTML = (".html", ".htm", ".xhtml")
+DOCUMENTS = (*TEXTS, *HTML, ".docx", ".pdf")
+"""The types of documents, from the one that is read most reliably."""
+_OTHER_DOCUMENTS = (".doc", ".odt", ".rtf", ".ppt", ".pptx", ".epub", ".tex", ".adoc")
+_CONVERT_ADVICE = "Convert documents to Markdown, HTML, DOCX or PDF first."
 DOCUMENTS_ADVICE = (
     "To train or test on documents, first turn them into questions and answers with `megadistill "
     "data questions`. `recover` and `specialize` do that with their domain."
@@ -62,10 +68,7 @@ def files_of(
     else:
         files = [path]
     if not files:
-        has_documents = any(
-            suffix_of(f) in DOCUMENTS and not _is_companion(f) for f in pattern.glob("*")
-        )
-        advice = f" {DOCUMENTS_ADVICE}" if has_documents else ""
+        advice = _folder_advice(pattern)
         raise ValueError(f"{key}: found no data file at {name!r}, expected {KNOWN}.{advice}")
     for file in files:
         try:
@@ -103,6 +106,40 @@ def stem_of(file: Path) -> str:
     return _uncompressed(file).stem
 
 
+def count_types(files: Sequence[Path]) -> str:
+    """Say how many files there are of each type, with an example."""
+    examples = {suffix_of(file): file.name for file in reversed(files)}
+    return ", ".join(
+        f"{count} {suffix or 'other'} file(s) such as {examples[suffix]!r}"
+        for suffix, count in Counter(map(suffix_of, files)).most_common()
+    )
+
+
+def _folder_advice(folder: Path) -> str:
+    """Say what a folder without data files holds instead, going by its first entries."""
+    files = [
+        path
+        for path in sorted(islice(folder.rglob("*.*"), 1000))
+        if not any(part.startswith(".") for part in path.relative_to(folder).parts)
+        and os.path.isfile(path)  # noqa: PTH113 - it ignores a lack of permission
+        and not _is_companion(path)
+    ]
+    if not files:
+        return ""
+    suffixes = set(map(suffix_of, files))
+    if not suffixes.isdisjoint(SUFFIXES):
+        advice = "Name a subfolder, or choose the files with a pattern such as FOLDER/**/*.jsonl."
+    elif any(suffix_of(file) in DOCUMENTS and file.parent == folder for file in files):
+        advice = DOCUMENTS_ADVICE
+    else:
+        advice = (
+            DOCUMENTS_ADVICE
+            if suffixes <= {*DOCUMENTS}
+            else f"Save rows as JSONL. {_CONVERT_ADVICE}"
+        )
+    return f" It has {count_types(files)}. {advice}"
+
+
 def _uncompressed(file: Path) -> Path:
     return Path(file.stem) if file.suffix.lower() in COMPRESSED else file
 
@@ -128,8 +165,8 @@ def _check_type(file: Path, key: str) -> None:
     advice = " Save it as .xlsx or as CSV UTF-8." if suffix in _OTHER_SPREADSHEETS else ""
     if suffix in DOCUMENTS:
         advice = f" {DOCUMENTS_ADVICE}"
-    elif suffix in (".pdf", ".docx", ".html"):
-        advice = " Convert documents to text or Markdown first."
+    elif suffix in _OTHER_DOCUMENTS:
+        advice = f" {_CONVERT_ADVICE}"
     raise ValueError(
         f"{key}: {str(file)!r} has an unsupported file type, expected {KNOWN}.{advice}"
     )

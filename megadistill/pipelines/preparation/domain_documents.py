@@ -7,7 +7,7 @@ from pathlib import Path
 from megadistill.config.data import CustomSource, DatasetSource, FileSource, RowsSource, Source
 from megadistill.config.domain import DomainConfig
 from megadistill.config.pipelines import PipelineConfig, RecoverConfig, SpecializeConfig
-from megadistill.data.readers.paths import DOCUMENTS_ADVICE, suffix_of
+from megadistill.data.readers.paths import DOCUMENTS_ADVICE, TEXTS, suffix_of
 from megadistill.data.rows.document_rows import (
     SAMPLE_ROWS,
     are_messages,
@@ -16,7 +16,7 @@ from megadistill.data.rows.document_rows import (
 )
 from megadistill.data.sources import source_rows
 from megadistill.pipelines.preparation.domain_sources import name_of, with_fields
-from megadistill.prepare.documents.reading import first_lines, text_files
+from megadistill.prepare.documents.folders import all_files, first_lines, list_files
 
 KEY = "domain.documents."
 MIN_ROWS = 4
@@ -30,10 +30,17 @@ def documents_domain(config: PipelineConfig) -> DomainConfig | None:
 
 
 def document_files(config: PipelineConfig, key: str) -> list[Path]:
-    """List the text and Markdown files that the source under a config key is read from."""
+    """List the documents that the source under a config key is read from."""
     domain = documents_domain(config) if key == "domain.source" else None
     reads_files = domain and domain.documents and not domain.documents.column
-    return text_files(domain.source) if domain and reads_files else []
+    return list_files(domain.source).documents if domain and reads_files else []
+
+
+def earlier_document_files(config: PipelineConfig, key: str) -> list[Path]:
+    """List the files that version 0.5 read instead: all text files, and no others."""
+    domain = documents_domain(config)
+    files = all_files(domain.source) if domain and document_files(config, key) else []
+    return [file for file in files if suffix_of(file) in TEXTS]
 
 
 def find_documents(
@@ -42,7 +49,7 @@ def find_documents(
     """Return the settings that read a source as documents, or None if it seems to have prompts."""
     if not isinstance(source, RowsSource) or names_prompt(source):
         return None
-    if not _has_examples(source) and (files := text_files(source)):
+    if not _has_examples(source) and (files := list_files(source).documents):
         is_list = len(files) == 1 and suffix_of(files[0]) == ".txt"
         return None if is_list and are_messages(first_lines(files[0]), share=0.7) else {}
     try:
@@ -59,6 +66,9 @@ def find_documents(
 
 def _has_examples(source: FileSource | DatasetSource | CustomSource) -> bool:
     """Return whether a path reads as a dataset, in which case any text files are its notes."""
+    with suppress(ValueError):
+        if list_files(source).is_converted:
+            return False
     with suppress(ValueError):
         if len(list(islice(source_rows(source), MIN_ROWS))) == MIN_ROWS:
             with_fields(source, "domain.source")

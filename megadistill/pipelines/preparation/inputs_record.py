@@ -18,6 +18,7 @@ from megadistill.pipelines.preparation.domain_documents import (
     KEY,
     document_files,
     documents_domain,
+    earlier_document_files,
 )
 from megadistill.resolve import locate, split_adapter_name
 from megadistill.support.atomic import write_atomic
@@ -75,6 +76,9 @@ class InputsRecord:
         if not lines and sources_of(config).keys() & changed:
             with sampled_fingerprints():  # Version 0.3 hashed only parts of a large file.
                 sampled = input_hashes(config)[0]
+            for key in changed:
+                if files := earlier_document_files(config, key):
+                    sampled[key] = _documents_hash(files)
             changed = [key for key in changed if sampled.get(key, "") != self.hashes.get(key)]
         return lines or [
             f"{key}: the contents of {names.get(key, 'the source')} have changed" for key in changed
@@ -122,12 +126,16 @@ def input_hashes(config: PipelineConfig) -> tuple[dict[str, str], list[str]]:
             if isinstance(item, str):
                 hashes[key] = _model_hash(item)
             elif files := document_files(config, key):
-                hashes[key] = content_hash([[file.name, fingerprint(file)] for file in files])
+                hashes[key] = _documents_hash(files)
             else:
                 hashes[key] = content_hash(pool_fingerprints(PoolConfig(sources=[item]), key))
         except ValueError as error:
             problems.append(f"{key}: {str(error).removeprefix('model: ').removeprefix('path: ')}")
     return hashes, problems
+
+
+def _documents_hash(files: list[Path]) -> str:
+    return content_hash([[file.name, fingerprint(file)] for file in files])
 
 
 def planned_runs(config: PipelineConfig) -> dict[str, bool]:

@@ -79,6 +79,8 @@ def assemble(corpus: Corpus, written: Sequence[Row], root: Path) -> QuestionSumm
         content=content_hash(kept),
     )
     if read_as(QuestionSummary, root / SUMMARY) != summary or not (root / QUESTIONS).exists():
+        if (root / QUESTIONS).exists():  # The user may have reviewed it.
+            (root / QUESTIONS).replace(root / f"{QUESTIONS}.bak")
         write_lines(root / QUESTIONS, kept)
         write_lines(root / REJECTED, rejected)
         write_atomic(root / SUMMARY, json.dumps(asdict(summary), indent=1))

@@ -9,6 +9,8 @@ from collections.abc import Iterable
 from megadistill.evaluate.mixed_use.hints import mentions_hint
 from megadistill.evaluate.mixed_use.words import Word, read_words
 from megadistill.prepare.documents.passages import Passage
+from megadistill.prepare.documents.pieces import Fact
+from megadistill.prepare.documents.sentences import is_finished, is_question
 
 NOT_A_QUESTION = "not a question"
 MENTION = "mentions the passage"
@@ -50,6 +52,19 @@ _QUESTION_WORDS = re.compile(
 )
 """Words that say what is asked for, which the passage need not have."""
 _EMPTY_IT = re.compile(r"\bit (?:takes?|cost|mean|\w+ to)\b")
+_YES_OR_NO = re.compile(
+    r"\**(?:(?P<yes>yes|ja|oui|sí|да|是的?|支持|included|supported|available|[✓✔✅☑])"
+    r"|no|nein|non|нет|否|不支持|not (?:included|supported|available)|[-\u2013\u2014\xd7✗✘✖❌])"
+    r"[*\ufe0f]*(?:[.,!\u3002\uff0c]|\Z)",
+    re.IGNORECASE,
+)
+_CONDITION = re.compile(r"\b(?:[Ii]f|when|[Uu]nless|To avoid)\b[^,.:?]*")
+_DENIAL = re.compile(
+    r"\b(?:not(?! only| limited)|no(?= )|never|cannot|\w+n['\u2019]ts?|except|lacks?|banned"
+    r"|(?:exclu[ds](?!iv)|prohibit|forbid|avoid|unsupport|kein|verbot|запре)\w*"
+    r"|nicht|nie(?:mals)?|pas|jamais|nunca|não|не|нельзя)\b|不(?![同锈仅限])|禁|勿",
+    re.IGNORECASE,
+)
 
 
 def unwrapped(text: str) -> str:
@@ -97,7 +112,12 @@ def evidence_for(question: str, passage: Passage, intended: int) -> int:
         together = len(asked & _terms(read_words(pair)))
         if together > fits[intended - 1]:
             fits[intended] = together
-    return intended if fits[intended] == max(fits) else fits.index(max(fits))
+    best = intended if fits[intended] == max(fits) else fits.index(max(fits))
+    # A question about "Pro" also fits the cell of "Pro Max".
+    for index, fact in enumerate(passage.facts):
+        if fact.row and fits[index] == fits[best] and _place(fact) < _place(passage.fact(best)):
+            best = index
+    return best
 
 
 def answer_problem(question: str, answer: str, passage: Passage, evidence: int) -> str | None:
@@ -107,7 +127,10 @@ def answer_problem(question: str, answer: str, passage: Passage, evidence: int) 
     asked = _terms(read_words(question))
     title = _terms(read_words(passage.title))
     added = [word for word in read_words(answer) if _terms([word]) - asked]
-    if not added or answer.endswith(("?", "\uff1f")):
+    fact = passage.fact(evidence)
+    is_denied = _is_denied(fact, answer)
+    is_yes_or_no = is_denied is not None and _YES_OR_NO.match(answer)
+    if not (added or is_yes_or_no) or answer.endswith(("?", "\uff1f")):
         return NO_ANSWER
     if _ASKS_NUMBER.search(question) and not _NUMBER.search(" ".join(one.stem for one in added)):
         return NO_ANSWER
@@ -119,15 +142,42 @@ def answer_problem(question: str, answer: str, passage: Passage, evidence: int) 
         _share(_topic(question), stated | earlier) >= MIN_QUESTION_SHARE
         and _names(read_words(question)) <= stated | earlier
         and _names(added) <= stated
-        and _share(_terms(added), stated) >= MIN_ANSWER_SHARE
-        and not _contradicts(added, sentence)
+        and (not added or _share(_terms(added), stated) >= MIN_ANSWER_SHARE)
     )
-    return None if is_supported else UNGROUNDED
+    if is_denied is None:
+        agrees = not _contradicts(added, sentence)
+    else:
+        agrees = is_denied == _denies(question, answer)
+    return None if is_supported and agrees else UNGROUNDED
 
 
 def added_terms(question: str, answer: str) -> frozenset[str]:
     """Return the stems of the content words that an answer adds to its question."""
     return _terms(read_words(answer)) - _terms(read_words(question))
+
+
+def _is_denied(fact: Fact, answer: str) -> bool | None:
+    """Return whether a fact is an exclusion or a "No", or None if only its wording can tell."""
+    verdict = _YES_OR_NO.match(fact.text)
+    if verdict and (verdict[0] == fact.text or _YES_OR_NO.match(answer)):
+        return not verdict["yes"]
+    # A whole sentence that answers a question has its own negation.
+    is_reply = is_question(fact.lead_in) and is_finished(fact.text)
+    if not is_reply and _DENIAL.search(_CONDITION.sub("", f"{fact.lead_in} {fact.column}")):
+        return True
+    is_plain_item = fact.lead_in and not is_finished(fact.text) and not _DENIAL.search(str(fact))
+    return False if is_plain_item and not fact.row and not _YES_OR_NO.match(answer) else None
+
+
+def _denies(question: str, answer: str) -> bool:
+    """Return whether a question and its answer together say that something is not so."""
+    if verdict := _YES_OR_NO.match(answer):
+        return bool(verdict["yes"]) == bool(_DENIAL.search(_CONDITION.sub("", question)))
+    return bool(_DENIAL.search(_CONDITION.sub("", f"{question} {answer}")))
+
+
+def _place(fact: Fact) -> set[str]:
+    return set(re.findall(r"\w+", f"{fact.row} {fact.column}"))
 
 
 def _contradicts(added: Iterable[Word], sentence: list[Word]) -> bool:

@@ -1,33 +1,37 @@
-"""Reads documents from text and Markdown files, or from a column of any data file."""
+"""Reads documents from their own files, or from a column of any data file."""
 
-import glob
 import os
 import re
-from collections import Counter
 from collections.abc import Iterator
-from contextlib import suppress
 from dataclasses import dataclass
 from itertools import islice
 from pathlib import Path
 
-from megadistill.config import resolve_path
-from megadistill.config.data import FileSource, RowsSource, Source
+from bs4.dammit import EncodingDetector
+
+from megadistill.config.data import RowsSource, Source
 from megadistill.config.documents import DocumentSettings
-from megadistill.data.readers.files import DEFAULT, is_data_file, read_rows
+from megadistill.data.readers.files import DEFAULT
 from megadistill.data.readers.notices import warn_once
-from megadistill.data.readers.paths import DOCUMENTS, MARKDOWN, stem_of, suffix_of
+from megadistill.data.readers.paths import HTML, MARKDOWN, TEXTS, count_types, stem_of, suffix_of
 from megadistill.data.readers.raw_rows import match_fields
 from megadistill.data.readers.text import open_text
 from megadistill.data.rows.cells import Cells, is_blank
-from megadistill.data.rows.document_rows import COLUMNS, EXAMPLE_FIELDS, SAMPLE_ROWS, text_column
+from megadistill.data.rows.document_rows import SAMPLE_ROWS, text_column
 from megadistill.data.sources import source_rows
+from megadistill.prepare.documents.conversion import convert
+from megadistill.prepare.documents.folders import list_files
+from megadistill.prepare.documents.html_pages import read_page
 from megadistill.support.model_files import check_content
 
-UNREAD = (".pdf", ".doc", ".docx", ".odt", ".rtf", ".pptx", ".epub", ".html", ".htm", ".tex")
-"""Types of documents that the user must convert first."""
+GENERIC_NAME = re.compile(
+    r"[a-z]{0,2}|\d{1,3}|[\da-f]{16,}|the|and|for|(?:auto|content|converted|copy|docs?|document|export"
+    r"|file|final|full|guide|handbook|index|main|manual|output|page|readme|result|scan|text"
+    r"|untitled|user)\d*",
+    re.IGNORECASE,
+)
+"""A name, or a word of one, that says nothing about a document's subject."""
 TITLES = ("title", "metadata.title", "heading", "headline")
-_ABOUT_DATA = re.compile(r"readme|licen[cs]e|notice|citation|changelog|.*\.card", re.IGNORECASE)
-_TOOL_FOLDERS = ("node_modules", "site-packages", "__MACOSX")
 _UNDECODED = re.compile("[\ud800-\udfff]")
 
 
@@ -39,21 +43,9 @@ class Document:
     """The file's path within its folder, or the row's ID."""
     text: str
     title: str = ""
-    """The title to use if the text does not start with one."""
+    """The title of the row or web page, or else the name of the file."""
     is_markdown: bool = False
-
-
-def text_files(source: Source) -> list[Path]:
-    """List a source's text and Markdown files, or nothing if it is a dataset with a few notes."""
-    files = _all_files(source)
-    texts = [file for file in files if suffix_of(file) in DOCUMENTS]
-    data = list(filter(is_data_file, files))
-    if not data:
-        return [] if all(map(_is_table, texts)) else texts
-    num_documents = sum(not _ABOUT_DATA.fullmatch(stem_of(file)) for file in texts)
-    depth = min(len(file.parts) for file in files)
-    at_top = (file for file in data if len(file.parts) == depth)
-    return texts if num_documents > len(data) and not any(map(_has_rows, at_top)) else []
+    is_pdf: bool = False
 
 
 def read_documents(source: Source, settings: DocumentSettings, key: str = "") -> Iterator[Document]:
@@ -62,8 +54,8 @@ def read_documents(source: Source, settings: DocumentSettings, key: str = "") ->
     `key` is the prefix of the settings in messages, such as `domain.documents.`.
     """
     assert isinstance(source, RowsSource)
-    files = [] if settings.column else text_files(source)
-    if not files:
+    listing = None if settings.column else list_files(source)
+    if listing is None or not (files := listing.documents):
         yield from _read_column(source, settings.column, key)
         return
     root = Path(os.path.commonpath([file.parent for file in files]))
@@ -71,68 +63,46 @@ def read_documents(source: Source, settings: DocumentSettings, key: str = "") ->
         raise ValueError(
             f"{root}: text files have no fields for `where`. Use a pattern as the path."
         )
-    others = (f for f in _all_files(source) if suffix_of(f) in UNREAD or is_data_file(f))
-    if unread := Counter(map(suffix_of, others)):
-        counts = ", ".join(f"{count} {suffix}" for suffix, count in unread.most_common())
-        warn_once(f"{root}: not reading {counts} file(s). To use them, convert them to Markdown.")
-    for file in files[: source.limit]:
-        name = _UNDECODED.sub("?", str(file.relative_to(root)))
-        yield Document(
-            name=name,
-            text=_read_file(file, settings.encoding, key),
-            title=re.sub(r"[_\s-]+", " ", stem_of(Path(name))),
-            is_markdown=suffix_of(file) in MARKDOWN,
+    if listing.unread:
+        warn_once(
+            f"{root}: not reading {count_types(listing.unread)}. If they have text that the "
+            "documents lack, convert them to Markdown."
         )
+    files = files[: source.limit]
+    failures = []
+    for file in files:
+        try:
+            yield _read_document(file, root, settings.encoding, key)
+        except ValueError as error:
+            # One scan should not stop a whole folder. A text file can always be repaired.
+            failures.append(error)
+            if suffix_of(file) in TEXTS or len(failures) == len(files):
+                raise
+    for failure in failures:
+        warn_once(f"Skipping {failure}")
 
 
-def first_lines(file: Path) -> list[str]:
-    """Return the lines with text at the start of a file, or none if it cannot be read."""
-    with suppress(OSError, ValueError), open_text(file, DEFAULT) as stream:
-        return [line for line in stream.read(1 << 16).splitlines() if line.strip()]
-    return []
-
-
-def _all_files(source: Source) -> list[Path]:
-    if not isinstance(source, FileSource):
-        return []
-    name = resolve_path(source.path)
-    matches = [name] if os.path.lexists(name) else glob.glob(name, recursive=True)  # noqa: PTH207 - the pattern is absolute
-    seen: set[Path] = set()
-    return [file for match in sorted(matches) for file in _walk(Path(match), seen)]
-
-
-def _walk(path: Path, seen: set[Path]) -> Iterator[Path]:
-    """Yield the visible files at or below a path, each once even if links lead to it."""
-    if (real := Path(os.path.realpath(path))) in seen:
-        return
-    seen.add(real)
-    if not path.is_dir():
-        yield path
-        return
-    try:
-        is_our_output = (path / "config.yaml").exists() and (path / "FORMAT").exists()
-        entries = [] if is_our_output else sorted(path.iterdir())
-    except OSError as error:
-        raise ValueError(f"{path}: cannot be read: {error.strerror}") from None
-    for entry in entries:
-        if not entry.name.startswith((".", "~$")) and entry.name not in _TOOL_FOLDERS:
-            yield from _walk(entry, seen)
-
-
-def _is_table(file: Path) -> bool:
-    """Return whether a file is a spreadsheet's export, rather than prose with a few tabs."""
-    lines = first_lines(file) if suffix_of(file) == ".txt" else []
-    num_rows = sum(bool(re.search(r"[\w\"?]\t", line)) for line in lines)
-    return 2 * num_rows > len(lines) or (num_rows > 0 and _has_rows(file))
-
-
-def _has_rows(file: Path) -> bool:
-    """Return whether a file has a dataset's fields, unlike the settings of a documentation site."""
-    with suppress(ValueError):
-        for row in islice(read_rows(file), 1):
-            names = {str(name).strip().casefold() for name in row.values} - {"label"}
-            return not names.isdisjoint((*EXAMPLE_FIELDS, *COLUMNS))
-    return False
+def _read_document(file: Path, root: Path, encoding: str | None, key: str) -> Document:
+    path = Path(_UNDECODED.sub("?", str(file.relative_to(root))))
+    suffix = suffix_of(file)
+    title = ""
+    if suffix in TEXTS:
+        text = _read_file(file, encoding, key)
+    elif suffix in HTML:
+        try:
+            title, text = read_page(_read_file(file, encoding, key))
+        except RecursionError:
+            raise ValueError(f"{file}: is nested too deeply. Convert it to Markdown.") from None
+    else:
+        text = convert(file)
+    names = [title, *(re.sub(r"[_\s-]+", " ", n) for n in [stem_of(path), *path.parts[-2::-1]])]
+    return Document(
+        name=str(path),
+        text=text,
+        title=next((name for name in names if not GENERIC_NAME.fullmatch(name)), names[1]),
+        is_markdown=suffix in MARKDOWN or suffix not in TEXTS,
+        is_pdf=suffix == ".pdf",
+    )
 
 
 def _read_file(file: Path, encoding: str | None, key: str) -> str:
@@ -143,9 +113,11 @@ def _read_file(file: Path, encoding: str | None, key: str) -> str:
             text = stream.read(DEFAULT.size + 1)
         if len(text) > DEFAULT.size:
             raise ValueError(f"{file}: is larger than {DEFAULT.size >> 20} MiB. Split it.")
+        if suffix_of(file) in HTML:
+            encoding = _declared_encoding(text) or encoding
         if encoding and _UNDECODED.search(text):
             text = text.encode(errors="surrogateescape").decode(encoding)
-    except (OSError, UnicodeError) as error:
+    except (OSError, UnicodeError, LookupError) as error:
         raise ValueError(f"{file}: cannot be read: {error}") from None
     if "\0" in text:
         raise ValueError(f"{file}: expected text, but found binary data.")
@@ -156,6 +128,13 @@ def _read_file(file: Path, encoding: str | None, key: str) -> str:
             f"in {key}encoding=cp1252."
         )
     return text.rstrip("\x1a")  # DOS tools end a file with it.
+
+
+def _declared_encoding(html: str) -> str | None:
+    """Return the legacy encoding that a page names, extended as browsers extend it."""
+    name = EncodingDetector.find_declared_encoding(html, is_html=True) or ""
+    supersets = {"iso-8859-1": "cp1252", "gb2312": "gb18030", "shift_jis": "cp932"}
+    return None if name.startswith("utf") else supersets.get(name, name)
 
 
 def _read_column(source: RowsSource, column: str | None, key: str) -> Iterator[Document]:

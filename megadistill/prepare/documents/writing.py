@@ -65,7 +65,7 @@ def write(directory: Path, arguments: WriteArguments) -> None:
     corpus = TypeAdapter(Corpus).validate_json(arguments.records.path.read_bytes())
     tasks = part_of(corpus.tasks, arguments.part, arguments.of)
     key_of = RowNamer(arguments)
-    labels = [{KEY: key_of(corpus.passages[t.passage].text, t.sentence, t.attempt)} for t in tasks]
+    labels = [{KEY: key_of(*_inputs(corpus, task))} for task in tasks]
     blocks = Blocks(directory, COLUMNS, labels, size=arguments.block)
     if not (missing := blocks.missing()):
         return
@@ -78,6 +78,13 @@ def write(directory: Path, arguments: WriteArguments) -> None:
         for start in range(0, len(missing), wave):
             for position, row in writer.rows({p: tasks[p] for p in missing[start : start + wave]}):
                 blocks.add(position, row)
+
+
+def _inputs(corpus: Corpus, task: Task) -> list[str | int]:
+    """List what identifies a task's row. Plain prose keeps the rows that version 0.5 wrote."""
+    passage = corpus.passages[task.passage]
+    fact = [passage.sentences[task.sentence]] if passage.facts else []
+    return [passage.text, task.sentence, task.attempt, *fact]
 
 
 def _engine_settings(

@@ -1,0 +1,185 @@
+"""Parses Markdown or plain text into a flat list of blocks, with markdown-it."""
+
+import re
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass, replace
+from functools import cache
+from typing import Literal
+
+from markdown_it import MarkdownIt
+from markdown_it.rules_block import StateBlock
+from markdown_it.token import Token
+from markdown_it.tree import SyntaxTreeNode
+
+from megadistill.prepare.documents.html_pages import to_markdown
+from megadistill.prepare.documents.sentences import is_finished
+
+MAX_HEADING_BYTES = 200
+"""A longer heading is read as a paragraph, since it is usually one with a rule below it."""
+
+_HTML = re.compile(
+    r"<!--|</?(?:[abipu]|blockquote|body|br|center|code|d[dlt]|details|div|em|fig(?:ure|caption)"
+    r"|font|h[1-6r]|html|img|kbd|li|mark|[ou]l|picture|pre|script|section|small|span|strong|style"
+    r"|su[bp]|summary|svg|table)(?=[\s/>])",
+    re.IGNORECASE,
+)
+"""Other words in angle brackets are kept, because they may be placeholders or XML."""
+_TABLE_START = re.compile(r"(?:<\w[^<>]*>\s*)*<table[\s>]", re.IGNORECASE)
+_TYPED_MARKER = re.compile(
+    r"(?:[•◦▪■●○‣·・➢\uf0b7\uf0a7]|(?:\(?(?:[a-z]|[ivx]{2,4})\)|\(\d{1,2}\)|[a-h]\.|\u2013)(?=\s)"
+    r"|[(\uff08]?[一二三四五六七八九十]{1,3}[)\uff09、]|\uff08?\d{1,2}[\uff09、]|[①-⑳])\s*"
+)
+"""The list markers that Markdown does not know."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Block:
+    """A heading, a paragraph, a code block, a table, or a rule or comment between them."""
+
+    kind: Literal["heading", "prose", "code", "table", "break"]
+    text: str = ""
+    level: int = 0
+    """A heading's level."""
+    depth: int = 0
+    """The number of lists that it is in."""
+    marker: str = ""
+    """The bullet or number, with its space, if it opens a list item."""
+    rows: Sequence[Sequence[str]] = ()
+    """A table's cells. The first row is the header."""
+
+
+def parse_blocks(text: str, *, is_markdown: bool) -> list[Block]:
+    """List a text's blocks, without images, comments and HTML tags."""
+    tokens = _parser(is_markdown).parse(text)
+    for token in tokens:
+        if token.type == "inline":
+            children = token.children or []
+            tags = (child.content for child in children if child.type == "html_inline")
+            if any(map(_TABLE_START.match, tags)) and "</table>" in token.content.lower():
+                token.meta["html"] = token.content
+            token.content = _inline_text(children)
+            token.children = None
+    return list(_blocks(SyntaxTreeNode(tokens)))
+
+
+@cache
+def _parser(is_markdown: bool) -> MarkdownIt:
+    # Asterisks and underscores stay as they are, since they may be part of a formula or a name.
+    parser = MarkdownIt("js-default", {"html": True})
+    parser.disable(["emphasis", "strikethrough", "text_join"])
+    parser.block.ruler.before("table", "html_table", _html_table, {"alt": ["paragraph"]})
+    parser.validateLink = lambda url: True  # type: ignore[method-assign]
+    return parser if is_markdown else parser.disable(["code", "escape"])
+
+
+def _html_table(state: StateBlock, start: int, end: int, silent: bool) -> bool:
+    """Read an HTML table as one block. CommonMark would end it at its first blank line."""
+    position = state.bMarks[start] + state.tShift[start]
+    if state.is_code_block(start) or not _TABLE_START.match(state.src, position):
+        return False
+    num_open = 0
+    for number in range(start, end):
+        line = state.src[state.bMarks[number] : state.eMarks[number]].lower()
+        num_open += line.count("<table") - line.count("</table")
+        if num_open <= 0 and "</table" in line:
+            if not silent:
+                state.line = number + 1
+                token = state.push("html_block", "", 0)
+                token.content = state.getLines(start, state.line, state.blkIndent, True)
+            return True
+    return False
+
+
+def _blocks(node: SyntaxTreeNode) -> Iterator[Block]:
+    match node.type:
+        case "heading" if 0 < len(node[0].content.encode()) <= MAX_HEADING_BYTES:
+            text = re.sub(r"\A\*\*([^*]+)\*\*\Z", r"\1", " ".join(node[0].content.split()))
+            yield Block(kind="heading", text=text, level=int(node.tag[1]))
+        case "inline" | "html_block":
+            yield from _text_blocks(node)
+        case "fence" | "code_block":
+            fence = node.markup or "```"
+            yield Block(kind="code", text=f"{fence}{node.info}\n{node.content.rstrip()}\n{fence}")
+        case "table":
+            rows = [row.children for part in node.children for row in part.children]
+            cells = [[" ".join(cell[0].content.split()) for cell in row] for row in rows]
+            yield Block(kind="table", rows=cells)
+        case "hr":
+            yield Block(kind="break")
+        case "list_item":
+            yield from _item_blocks(node)
+        case _:
+            for child in node.children:
+                yield from _blocks(child)
+
+
+def _item_blocks(item: SyntaxTreeNode) -> Iterator[Block]:
+    marker = f"{item.info}{item.markup} "
+    blocks = [block for child in item.children for block in _blocks(child)]
+    if not blocks and item.info:  # A number such as "1998." on its own line.
+        yield Block(kind="prose", text=marker.strip())
+    for block in blocks:
+        kind = "prose" if block.kind == "heading" else block.kind
+        yield replace(block, kind=kind, depth=block.depth + 1, marker=marker + block.marker)
+        marker = ""
+
+
+def _text_blocks(node: SyntaxTreeNode) -> list[Block]:
+    if "html" in node.meta or (node.type == "html_block" and _HTML.search(node.content)):
+        markdown = to_markdown(node.meta.get("html", node.content))
+        return parse_blocks(markdown, is_markdown=True) or [Block(kind="break")]
+    return list(_paragraphs([line.strip() for line in node.content.split("\n") if line.strip()]))
+
+
+def _paragraphs(lines: Sequence[str]) -> Iterator[Block]:
+    """Split a paragraph at typed list items, and into the bare lines that follow a colon."""
+    last_stop = max((n for n, line in enumerate(lines) if is_finished(line)), default=-1)
+    parts: list[tuple[str, list[str]]] = []
+    is_list = False
+    for number, line in enumerate(lines):
+        has_colon = line.endswith((":", "\uff1a"))
+        if (marker := _TYPED_MARKER.match(line)) and line[marker.end() :]:
+            parts.append((marker[0], [line[marker.end() :]]))
+            is_list = False
+        elif is_list and not has_colon:
+            parts.append(("- ", [line]))
+        elif not parts or (parts[-1][0] and has_colon and not line[0].islower()):
+            parts.append(("", [line]))
+        else:
+            parts[-1][1].append(line)
+        is_list = is_list or (has_colon and number > last_stop)
+    for bullet, part in parts:
+        yield Block(kind="prose", text="\n".join(part), marker=bullet, depth=int(bool(bullet)))
+
+
+def _inline_text(tokens: Sequence[Token]) -> str:
+    parts: list[str] = []
+    start = 0
+    for token in tokens:
+        if token.type == "link_open":
+            start = len(parts)
+        parts.append(_token_text(token))
+        if token.type == "link_close":
+            label = "".join(parts[start:]).strip()
+            target = str(tokens[start].attrs["href"])
+            if label and target.startswith("http") and not label.startswith("http"):
+                parts[-1] = f" ({target})"
+    text = re.sub(r"<svg\b.*?</svg>", "", "".join(parts), flags=re.DOTALL)
+    return text.strip()
+
+
+def _token_text(token: Token) -> str:
+    match token.type:
+        case "image":
+            return ""
+        case "softbreak" | "hardbreak":
+            return "\n"
+        case "code_inline":
+            return f"{token.markup}{token.content}{token.markup}"
+        case "html_inline" if tag := _HTML.match(token.content):
+            replacements = {"<br": "\n", "<li": "\n", "<p": "\n", "<sup": "^"}
+            return token.content if "svg" in tag[0] else replacements.get(tag[0].lower(), "")
+        case "text_special" if token.info == "escape" and token.content in "\\(){}[],;":
+            return token.markup  # It is more often LaTeX or a path.
+        case _:
+            return token.content

@@ -1,0 +1,152 @@
+"""Converts HTML to Markdown with markdownify, and spells out the merged cells of tables."""
+
+import re
+import warnings
+from itertools import takewhile
+
+from bs4 import BeautifulSoup, Tag, UnusualUsageWarning
+from bs4.element import PreformattedString
+from markdownify import MarkdownConverter
+
+MAX_COLUMN_SPAN = 100
+_INVISIBLE = "head, script, style, template, noscript, svg, img, video, iframe, select, del, s"
+_NAVIGATION = (
+    "nav, [role=navigation], [role=search], [role=contentinfo], a.headerlink, .mw-editsection, "
+    "footer:not(main footer, article footer, section footer, blockquote footer)"
+)
+_BLOCKS = ("address", "aside", "center", "dd", "details", "figure", "footer", "header", "summary")
+"""Elements that markdownify does not turn into paragraphs."""
+
+
+def read_page(html: str) -> tuple[str, str]:
+    """Return a page's title, and its content without the site's navigation."""
+    soup = _parse(html)
+    title = soup.select_one("head > title")
+    for element in soup.select(_NAVIGATION):
+        element.extract()
+    mains = soup.select("main, [role=main]")
+    content = mains[0] if len(mains) == 1 else soup
+    for text in content.find_all(string=True):
+        if not isinstance(text, PreformattedString) and not text.find_parent(["pre", "code"]):
+            # Unlike the HTML inside a Markdown file, a page has no Markdown between its tags.
+            text.replace_with(re.sub(r"\A( ?)([#>])", r"\1\\\2", re.sub(r"\s+", " ", text)))
+    return " ".join(title.get_text().split()) if title else "", _convert(content)
+
+
+def to_markdown(html: str) -> str:
+    """Convert the HTML that is embedded in a Markdown file."""
+    return _convert(_parse(html))
+
+
+class _Converter(MarkdownConverter):
+    def escape(self, text: str, parent_tags: set[str]) -> str:
+        return text.replace("<", r"\<")
+
+    def convert_sup(self, el: Tag, text: str, parent_tags: set[str]) -> str:
+        return f"^{text}" if re.match(r"[-+\u2212]?\d", text) else text
+
+    def convert_dt(self, el: Tag, text: str, parent_tags: set[str]) -> str:
+        return f"\n\n{_as_lead_in(text)}\n\n"
+
+    def convert_table(self, el: Tag, text: str, parent_tags: set[str]) -> str:
+        rows = _grid(el)
+        captions = [self._cell(el.caption)] if el.caption else []
+        while len(rows) > 1 and _is_banner(rows[0]):
+            captions.append(self._cell(rows.pop(0)[0]))
+        count = _header_rows(rows)
+        names = [
+            " ".join(dict.fromkeys(map(self._cell, column[:count])))
+            for column in zip(*rows, strict=True)
+        ]
+        groups: list[tuple[str, list[list[str]]]] = [("", [])]
+        for row in rows[count:]:
+            if _is_banner(row):
+                groups.append((self._cell(row[0]), []))
+            else:
+                groups[-1][1].append(list(map(self._cell, row)))
+        parts = []
+        for label, body in groups:
+            lines = (f"| {' | '.join(row)} |" for row in [names, ["-"] * len(names), *body])
+            lead_in = _as_lead_in(", ".join(filter(None, [*captions, label])))
+            parts += [lead_in, "\n".join(lines)] if body or len(groups) == 1 else [label]
+        return "\n\n".join(["", *parts, ""])
+
+    def _cell(self, cell: Tag | None) -> str:
+        if cell is None:
+            return ""
+        text = self.process_tag(cell, parent_tags=set())  # type: ignore[attr-defined]
+        return " ".join(text.split()).replace("|", r"\|")
+
+
+def _parse(html: str) -> BeautifulSoup:
+    with warnings.catch_warnings(action="ignore", category=UnusualUsageWarning):
+        return BeautifulSoup(html, "lxml")
+
+
+def _convert(root: Tag) -> str:
+    for icon in root.select("td img[alt], td svg[aria-label]"):  # It may be a cell's check mark.
+        if (cell := icon.find_parent("td")) and not cell.get_text().strip():
+            icon.replace_with(str(icon.get("alt") or icon.get("aria-label") or ""))
+    declarations = [node for node in root.descendants if isinstance(node, PreformattedString)]
+    for node in [*root.select(_INVISIBLE), *declarations]:
+        node.extract()
+    for table in filter(_is_layout, root.select("table")):
+        parts = [part for part in table.select("tr, td, th") if part.find_parent("table") is table]
+        for part in [table, *parts]:
+            part.name = "div"
+    for element in root.find_all(_BLOCKS):
+        element.name = "div"
+    converter = _Converter(heading_style="atx", bullets="-", strip=["a", "tr", "td", "th"])
+    return converter.convert_soup(root).strip()
+
+
+def _is_layout(table: Tag) -> bool:
+    """Return whether a table only positions its content on the page."""
+    return len(table.select("tr:has(td, th)")) < 2 or bool(table.select_one("table, td h1, td h2"))
+
+
+def _grid(table: Tag) -> list[list[Tag | None]]:
+    """Return rows of equal length, with a merged cell in every position that it covers."""
+    elements = table.select("tr")
+    rows: list[dict[int, Tag]] = [{} for _ in elements]
+    for index, element in enumerate(elements):
+        column = 0
+        for cell in element.find_all(["td", "th"]):
+            while column in rows[index]:
+                column += 1
+            columns = range(column, column + min(_span(cell, "colspan"), MAX_COLUMN_SPAN))
+            for row in rows[index : index + _span(cell, "rowspan")]:
+                row.update(dict.fromkeys(columns, cell))
+    width = 1 + max(column for row in rows for column in row)
+    return [[row.get(column) for column in range(width)] for row in rows if row]
+
+
+def _span(cell: Tag, attribute: str) -> int:
+    number = re.search(r"[1-9]\d{0,5}", str(cell.get(attribute)))
+    return int(number[0]) if number else 1
+
+
+def _is_banner(row: list[Tag | None]) -> bool:
+    return len(row) > 1 and all(cell is row[0] for cell in row)
+
+
+def _header_rows(rows: list[list[Tag | None]]) -> int:
+    """Count the rows that name the columns. Converters and Word often do not mark them."""
+    if marked := len(list(takewhile(_is_header, rows[:-1]))):
+        return marked
+    cells = [cell for cell in rows[0] if cell]
+    if [cell.name for cell in cells] == ["th", "td"]:  # Each row is a name and its value.
+        return 0
+    if len(rows) > 2 and len(set(map(id, rows[1]))) > len(set(map(id, rows[0]))):
+        return min(len(rows) - 1, max(2, *(_span(cell, "rowspan") for cell in cells)))
+    return 1
+
+
+def _is_header(row: list[Tag | None]) -> bool:
+    cells = (cell for cell in row if cell and cell.get_text().strip())
+    return not _is_banner(row) and all(c.name == "th" or c.find_parent("thead") for c in cells)
+
+
+def _as_lead_in(text: str) -> str:
+    text = " ".join(text.split())
+    return f"{text}:" if text and text.rstrip("*")[-1:] not in ":?\uff1a\uff1f" else text
