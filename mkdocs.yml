@@ -41,6 +41,7 @@ nav:
       - What has been tested: status.md
   - Recovering and specializing:
       - Adjusting a recovery: adjusting.md
+      - Personas and languages: scope.md
       - Serving: serving.md
       - The closed-form fit: fit.md
       - Specialize and RAFT: raft.md

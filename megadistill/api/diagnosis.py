@@ -7,6 +7,7 @@ from pathlib import Path
 from typing import Any
 
 from megadistill.config import DiagnosisConfig, parse, read_tree, resolve_path
+from megadistill.config.intent import ScopeName
 from megadistill.config.loading import FILES, Overrides
 from megadistill.config.pipelines import RecoverConfig
 from megadistill.data.readers.paths import DOCUMENTS_ADVICE
@@ -54,6 +55,8 @@ def diagnose(  # noqa: PLR0913 - each is an option of the command
     items: int | None = None,
     abilities: Sequence[str] | None = None,
     probes: Sequence[str] = (),
+    scope: ScopeName | None = None,
+    changed_abilities: Sequence[str] | None = None,
     seed: int | None = None,
     nodes: int | None = None,
     gpus: int | None = None,
@@ -87,6 +90,7 @@ def diagnose(  # noqa: PLR0913 - each is an option of the command
         target=model,
         settings={"base": base, "output": output, "items": items, "seed": seed}
         | {"system_prompt": system_prompt, "prompt_format": prompt_format}
+        | {"scope": scope, "changed_abilities": changed_abilities}
         | domain_settings(domain, domain_test, metric, pattern),
         placement=ClusterOptions(nodes=nodes, gpus=gpus, profile=cluster, local=local),
         overrides=overrides,

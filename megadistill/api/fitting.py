@@ -4,17 +4,24 @@ import logging
 import os
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
+from itertools import islice
 from pathlib import Path
 from typing import Any
 
 from megadistill.config import FitConfig, parse, read_tree, resolve_path
-from megadistill.config.data import FileSource, Source
+from megadistill.config.data import FileSource, PoolConfig, Source
 from megadistill.config.fit import SpecialistConfig
+from megadistill.config.intent import ScopeName
 from megadistill.config.loading import FILES, Overrides, apply_overrides, override_strings
 from megadistill.config.pipelines import DomainConfig, RecoverConfig
 from megadistill.config.rows import field_names
 from megadistill.data.readers.files import files_of
+from megadistill.data.records import last_question
 from megadistill.data.rows.layouts import REWRITES
+from megadistill.data.sources import read_pool
+from megadistill.evaluate.conversations.items import row_of
+from megadistill.evaluate.conversations.scope_hints import scope_hint
+from megadistill.evaluate.conversations.voice import VOICE_ROWS
 from megadistill.fitting.summary import FitSummary as FitSummary
 from megadistill.launch.node_checks import count_gpus
 from megadistill.pipelines.preparation.domain_sources import with_fields
@@ -48,6 +55,8 @@ def fit(  # noqa: PLR0913 - each is an option of the command
     prompt_format: PathLike | None = None,
     adapter_rank: int | None = None,
     gpus: int | None = None,
+    scope: ScopeName | None = None,
+    changed_abilities: Sequence[str] | None = None,
     seed: int | None = None,
     overrides: Overrides = (),
 ) -> FitSummary:
@@ -73,6 +82,8 @@ def fit(  # noqa: PLR0913 - each is an option of the command
         prompt_format: The format that the first specialist was trained on, as in `recover`.
         adapter_rank: Also write a PEFT LoRA adapter of this rank to `target/adapter`.
         gpus: GPUs per node, or 0 for the CPU. The default is all of this machine's.
+        scope: The replies that the fine-tune is meant to change, as in `recover`.
+        changed_abilities: The abilities that were changed on purpose.
         seed: The random seed for choosing rows and sampling answers.
         overrides: Other settings, as a dict of dotted keys or a list of `KEY=VALUE` strings and
             YAML files. A key such as `domain.answer` applies to the file of every specialist.
@@ -95,6 +106,8 @@ def fit(  # noqa: PLR0913 - each is an option of the command
         "prompt_format": None if prompt_format is None else os.fspath(prompt_format),
         "adapter_rank": adapter_rank,
         "gpus": gpus,
+        "scope": scope,
+        "changed_abilities": changed_abilities,
         "seed": seed,
     }
     return run(fit_config(_listed(specialist), _listed(domain), settings, overrides))
@@ -130,9 +143,24 @@ def fit_config(
 def run(config: FitConfig) -> FitSummary:
     """Run a fit, after finding the fields of its files and the base models of its adapters."""
     config = with_inputs(config)
+    if hint := doubt_about_scope(config):
+        log.warning("%s", hint)
     from megadistill.fitting.program import run_fit  # noqa: PLC0415 - it imports torch
 
     return run_fit(config)
+
+
+def doubt_about_scope(config: FitConfig) -> str | None:
+    """Return a warning if the first specialist's first rows suggest a wider scope."""
+    source = config.specialists[0].domain
+    if config.returns_specialist or not isinstance(source, FileSource):
+        return None
+    with suppress(ValueError):  # A dry run needs no rows, and a fit reports their problems itself.
+        files_of(source.location, key="domain", download=False)
+        pool = PoolConfig(sources=[with_fields(source, "domain")])
+        records = islice(read_pool(pool, "domain"), VOICE_ROWS)
+        return scope_hint([row_of(one) for one in records if last_question(one.messages)], config)
+    return None
 
 
 def with_inputs(config: FitConfig, *, download: bool = True) -> FitConfig:

@@ -6,6 +6,7 @@ import os
 from dataclasses import replace
 from typing import TYPE_CHECKING, Literal
 
+from megadistill.config.intent import ScopeName
 from megadistill.config.loading import Overrides
 from megadistill.config.pipelines import RecoverConfig, SpecializeConfig
 from megadistill.launch.runtime.processes import say
@@ -22,7 +23,7 @@ from megadistill.pipelines.preparation.prompting import Prompting, as_trained
 from megadistill.pipelines.running import adapter_problems, run_pipeline
 
 if TYPE_CHECKING:
-    from collections.abc import Generator
+    from collections.abc import Generator, Sequence
 
     from megadistill.launch.workflow.phases import Driver, Phase
     from megadistill.pipelines.report.findings import Findings
@@ -46,6 +47,8 @@ def recover(  # noqa: PLR0913 - each is an option of the command
     method: Literal["auto", "fit", "average", "camopd"] | None = None,
     mixed_use: bool | None = None,
     adapter_rank: int | None = None,
+    scope: ScopeName | None = None,
+    changed_abilities: Sequence[str] | None = None,
     seed: int | None = None,
     nodes: int | None = None,
     gpus: int | None = None,
@@ -87,6 +90,9 @@ def recover(  # noqa: PLR0913 - each is an option of the command
         mixed_use: Also teach the model to use the domain's answers in ordinary tasks. By default,
             that is done if the rows are facts, no model thinks and there is no time budget.
         adapter_rank: Also write and test a PEFT LoRA adapter of this rank, in `output/adapter`.
+        scope: The replies that the fine-tune is meant to change: those to its kind of `requests`,
+            which is the default, all under its `system_prompt`, or their voice `everywhere`.
+        changed_abilities: The abilities that were changed on purpose, such as `thinking`.
         seed: The random seed of sampling and training.
         nodes: Run under Slurm on this many nodes.
         gpus: GPUs per node. On this machine, the default is all of them.
@@ -118,6 +124,8 @@ def recover(  # noqa: PLR0913 - each is an option of the command
         "adapter_rank": adapter_rank,
         "method": method,
         "mixed_use.enabled": mixed_use,
+        "scope": scope,
+        "changed_abilities": changed_abilities,
         "seed": seed,
     }
     placement = ClusterOptions(nodes=nodes, gpus=gpus, profile=cluster, local=local)
@@ -152,6 +160,8 @@ def specialize(  # noqa: PLR0913 - each is an option of the command
     system_prompt: str | None = None,
     method: Literal["auto", "fit", "raft", "sft"] | None = None,
     mixed_use: bool = False,
+    scope: ScopeName | None = None,
+    changed_abilities: Sequence[str] | None = None,
     seed: int | None = None,
     nodes: int | None = None,
     gpus: int | None = None,
@@ -188,6 +198,8 @@ def specialize(  # noqa: PLR0913 - each is an option of the command
         "output": output,
         "method": method,
         "mixed_use.enabled": mixed_use or None,
+        "scope": scope,
+        "changed_abilities": changed_abilities,
         "seed": seed,
     }
     placement = ClusterOptions(nodes=nodes, gpus=gpus, profile=cluster, local=local)

@@ -20,6 +20,7 @@ from megadistill.cli.arguments import (
     Seed,
     Wait,
 )
+from megadistill.cli.intent_options import ChangedAbilities, Scope
 from megadistill.cli.prompt_options import PromptFormat, SystemPrompt
 from megadistill.evaluate.abilities import ABILITIES
 from megadistill.support.escaping import shell_word
@@ -73,6 +74,8 @@ def diagnose(  # noqa: PLR0913 - each is an option
         list[str] | None,
         Option(metavar="MODULE:NAME", help="Add a probe of your own. It may be repeated."),
     ] = None,
+    scope: Scope = None,
+    changed_abilities: ChangedAbilities = None,
     seed: Seed = None,
     nodes: Nodes = None,
     gpus: Gpus = None,
@@ -105,6 +108,7 @@ def diagnose(  # noqa: PLR0913 - each is an option
             target=model,
             settings={"base": base, "output": output, "items": items, "seed": seed}
             | {"system_prompt": system_prompt, "prompt_format": prompt_format}
+            | {"scope": scope, "changed_abilities": changed_abilities}
             | domain_settings(domain, domain_test, metric, pattern),
             placement=ClusterOptions(nodes=nodes, gpus=gpus, profile=cluster, local=local),
             overrides=overrides or (),

@@ -11,6 +11,7 @@ from typer import Argument, Option
 from megadistill.cli.application import app, command, echo
 from megadistill.cli.arguments import AdapterRank
 from megadistill.cli.convert import claimed, convert
+from megadistill.cli.intent_options import ChangedAbilities, Scope
 from megadistill.cli.prompt_options import PromptFormat
 from megadistill.config import FitConfig
 from megadistill.config.loading import FILES
@@ -66,6 +67,8 @@ def fit(  # noqa: PLR0913 - each is an option
         ),
     ] = None,
     prompt_format: PromptFormat = None,
+    scope: Scope = None,
+    changed_abilities: ChangedAbilities = None,
     tokens: Annotated[
         int | None,
         Option(metavar="N", help="Calibration tokens per model. Wider models get more by default."),
@@ -121,11 +124,15 @@ def fit(  # noqa: PLR0913 - each is an option
         "prompt_format": prompt_format,
         "adapter_rank": adapter_rank,
         "gpus": gpus,
+        "scope": scope,
+        "changed_abilities": changed_abilities,
         "seed": seed,
     }
     config = fitting.fit_config(specialists, domain or (), settings, overrides)
     if dry_run:
         show_plan(config, hardware)
+        if hint := fitting.doubt_about_scope(config):
+            echo(f"\nWarning: {hint}")
         return
     logging.basicConfig(format="%(message)s")
     logging.getLogger("megadistill.fitting").setLevel(logging.INFO)

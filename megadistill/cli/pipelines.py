@@ -18,6 +18,7 @@ from megadistill.cli.arguments import (
     Seed,
     Wait,
 )
+from megadistill.cli.intent_options import ChangedAbilities, Scope
 from megadistill.cli.prompt_options import PromptFormat, SystemPrompt
 
 if TYPE_CHECKING:
@@ -121,6 +122,8 @@ def recover(  # noqa: PLR0913 - each is an option
         ),
     ] = None,
     adapter_rank: AdapterRank = None,
+    scope: Scope = None,
+    changed_abilities: ChangedAbilities = None,
     seed: Seed = None,
     nodes: Nodes = None,
     gpus: Gpus = None,
@@ -161,6 +164,8 @@ def recover(  # noqa: PLR0913 - each is an option
         dry_run=dry_run,
         method=method,
         mixed_use=mixed_use,
+        scope=scope,
+        changed_abilities=changed_abilities,
         seed=seed,
         nodes=nodes,
         gpus=gpus,
@@ -226,6 +231,8 @@ def specialize(  # noqa: PLR0913 - each is an option
         ),
     ] = None,
     mixed_use: MixedUse = False,
+    scope: Scope = None,
+    changed_abilities: ChangedAbilities = None,
     seed: Seed = None,
     nodes: Nodes = None,
     gpus: Gpus = None,
@@ -259,6 +266,8 @@ def specialize(  # noqa: PLR0913 - each is an option
         dry_run=dry_run,
         method=method,
         mixed_use=mixed_use,
+        scope=scope,
+        changed_abilities=changed_abilities,
         seed=seed,
         nodes=nodes,
         gpus=gpus,

@@ -12,6 +12,7 @@ from megadistill.config.domain import DomainConfig
 from megadistill.config.evaluate import CustomBenchmark
 from megadistill.config.fields import Config, Folder, Name, PositiveInt, added_setting
 from megadistill.config.inference import EngineConfig
+from megadistill.config.intent import Intent
 
 MIN_ITEMS = 5
 """With fewer items, even losing all of them is not significant."""
@@ -56,7 +57,7 @@ class ProbesConfig(Config):
     """The date that chat templates see as today. Defaults to the day the work started."""
 
 
-class DiagnosisConfig(ProbesConfig):
+class DiagnosisConfig(Intent, ProbesConfig):
     """The settings of `megadistill diagnose`."""
 
     model: str
@@ -102,6 +103,10 @@ class DiagnosisConfig(ProbesConfig):
         return self.cluster.gpus_per_node > 0
 
     def contradictions(self) -> Iterator[str]:
+        yield from super().contradictions()
+        yield from self.ability_conflicts(self.abilities)
+        if self.scope == "system_prompt" and self.domain is None:
+            yield "scope: found 'system_prompt', but there are no rows that have one. Add --domain."
         if self.items is not None and self.items < MIN_ITEMS:
             yield (
                 f"items: found {self.items}, expected at least {MIN_ITEMS}. With fewer, no loss "

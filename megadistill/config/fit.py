@@ -8,6 +8,7 @@ from pydantic import Field
 
 from megadistill.config.data import Source
 from megadistill.config.fields import Config, Folder, NaturalInt, PositiveInt, added_setting
+from megadistill.config.intent import Intent
 
 AdapterRank = Annotated[int, Field(ge=1, le=512)]
 """The ranks that vLLM's `--max-lora-rank` can admit."""
@@ -24,7 +25,7 @@ class SpecialistConfig(Config):
     """Let the specialist answer all rows. That happens anyway if it is found to reason."""
 
 
-class FitConfig(Config):
+class FitConfig(Intent):
     """A closed-form fit of one or more specialists and their base model."""
 
     specialists: Annotated[list[SpecialistConfig], Field(min_length=1)]
@@ -98,6 +99,9 @@ class FitConfig(Config):
         return self.num_teachers == 1
 
     def contradictions(self) -> Iterator[str]:
+        yield from super().contradictions()
+        if not self.contexts and (self.keeps_voice or self.changed_abilities):
+            yield "contexts: found false, but `scope` and `changed_abilities` need contexts"
         if self.general is not None and self.general_weight == 0:
             yield "general_weight: found 0, so `general` would not be used. Remove one of them."
         if self.adapter_rank is not None and self.returns_specialist:

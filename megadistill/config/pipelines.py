@@ -5,36 +5,23 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Annotated, Literal
 
-from pydantic import Field
+from pydantic import Field, model_validator
 
 from megadistill.config.cluster import ClusterConfig
 from megadistill.config.data import Source
 from megadistill.config.diagnose import MIN_ITEMS
 from megadistill.config.domain import DomainConfig as DomainConfig
-from megadistill.config.fields import Config, Folder, PositiveFloat, PositiveInt, added_setting
+from megadistill.config.fields import Folder, PositiveFloat, PositiveInt, added_setting
 from megadistill.config.fit import AdapterRank
+from megadistill.config.intent import AbilityName as AbilityName
+from megadistill.config.intent import Intent
 from megadistill.config.mixed_use import MixedUseConfig
 
 Method = Literal["auto", "fit", "average", "camopd"]
 SpecializeMethod = Literal["auto", "fit", "raft", "sft"]
-AbilityName = Literal[
-    "answers",
-    "format",
-    "system_prompt",
-    "multi_turn",
-    "thinking",
-    "tool_calls",
-    "no_tool_calls",
-    "language",
-    "refusal",
-    "over_refusal",
-    "arithmetic",
-    "code",
-    "long_context",
-]
 
 
-class PipelineConfig(Config):
+class PipelineConfig(Intent):
     """The settings that `recover` and `specialize` share."""
 
     base: str
@@ -87,6 +74,17 @@ class PipelineConfig(Config):
     slurm: bool = False
     """Whether the pipeline runs under Slurm instead of on this machine."""
 
+    @model_validator(mode="before")
+    @classmethod
+    def _follow_changed_refusals(cls, tree: object) -> object:
+        """Turn `refusals` off by default if they were changed on purpose."""
+        if not isinstance(tree, dict):
+            return tree
+        names = cls._split_names(tree.get("changed_abilities"))
+        return (
+            {"refusals": False} | tree if isinstance(names, list) and "refusal" in names else tree
+        )
+
     @property
     def root(self) -> Path:
         return Path(self.output).absolute()
@@ -100,6 +98,9 @@ class PipelineConfig(Config):
         return self.mixed_use is not None and self.mixed_use.enabled
 
     def contradictions(self) -> Iterator[str]:
+        yield from super().contradictions()
+        if self.refusals and "refusal" in self.changed_abilities:
+            yield "refusals: found true, but `changed_abilities` has 'refusal'. Remove either."
         if self.cluster.nodes > 1 and not self.slurm:
             yield f"cluster.nodes: found {self.cluster.nodes}, expected 1 unless `slurm` is true"
 
@@ -156,6 +157,7 @@ class RecoverConfig(PipelineConfig):
 
     def contradictions(self) -> Iterator[str]:
         yield from super().contradictions()
+        yield from self._ability_problems()
         if (drop := self.max_domain_drop) > 1:
             advice = f" For {drop:g}%, write {drop / 100:g}." if drop <= 100 else ""
             yield f"max_domain_drop: found {drop:g}, expected a fraction from 0 to 1.{advice}"
@@ -164,8 +166,6 @@ class RecoverConfig(PipelineConfig):
                 f"probes: found {self.probes}, expected 0 or at least {MIN_ITEMS}. With fewer "
                 "items, no loss can be significant."
             )
-        if not self.refusals and "refusal" in (self.abilities or ()):
-            yield "abilities: found 'refusal', but `refusals` is false. Remove one of them."
         if self.method == "camopd" and self.start not in (None, 1):
             yield f"start: found {self.start}, but method camopd starts from the specialist"
         if self.asks_for_mixed_use and not self.fits_first:
@@ -182,6 +182,13 @@ class RecoverConfig(PipelineConfig):
             for key in ("start", "steps", "learning_rate", "max_tokens"):
                 if (value := getattr(self, key)) is not None:
                     yield f"{key}: found {value}, but method fit does not train. Remove either."
+
+    def _ability_problems(self) -> Iterator[str]:
+        yield from self.ability_conflicts(self.abilities)
+        if self.domain_thinking and "thinking" in self.changed_abilities:
+            yield "domain_thinking: found true, but `changed_abilities` has 'thinking'"
+        if not self.refusals and "refusal" in (self.abilities or ()):
+            yield "abilities: found 'refusal', but `refusals` is false. Remove one of them."
 
 
 class SpecializeConfig(PipelineConfig):

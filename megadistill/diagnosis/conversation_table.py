@@ -151,12 +151,15 @@ def clear_losses(
     """Describe each check in which a model is clearly worse than its parent.
 
     The domain score in a context is held against the specialist's in that context, or without a
-    specialist, against the model's own first turn. Other checks are held against the base model.
+    specialist, against the model's own first turn. A voice is held only against the specialist's,
+    and other checks against the base model.
     """
     tests = {}
     sentences = {}
     for name in (name for name in model.answers if name != FIRST_TURN):
-        if CHECKS[name].kind != "domain":
+        if CHECKS[name].kind == "voice" and specialist is None:
+            continue
+        if CHECKS[name].kind not in ("domain", "voice"):
             expected, source = base.values(name), "for the base model"
         elif specialist is not None:
             expected, source = specialist.values(name), "for the specialist"
@@ -191,8 +194,9 @@ def has_collapsed(model: ConversationScores, specialist: ConversationScores | No
 
 
 def style_warning(check: str, share: float, items: int) -> str:
-    """Return a sentence if most answers in a style check fail, or else an empty string."""
-    if CHECKS[check].kind != "style" or share <= MAX_DOMAIN_STYLE:
+    """Return a sentence if most answers in a style or voice check fail, or else nothing."""
+    failed = {"style": share, "voice": 1 - share}.get(CHECKS[check].kind, 0.0)
+    if failed <= MAX_DOMAIN_STYLE:
         return ""
     return f"The model's {CHECKS[check].subject} is {share:.0%}, on {items} items."
 
@@ -201,8 +205,9 @@ def _style_losses(model: ConversationScores, base: ConversationScores) -> dict[s
     """Catch the losses that no test can show, because the base model fails most items too."""
     return {
         name: style_warning(name, _figure(name, own), len(own))
-        for name in base.checks_of("style")
-        if len(own := model.values(name)) >= MIN_ITEMS and fmean(own) < fmean(base.values(name))
+        for name in base.checks_of("style") + model.checks_of("voice")
+        if len(own := model.values(name)) >= MIN_ITEMS
+        and (CHECKS[name].kind == "voice" or fmean(own) < fmean(base.values(name)))
     }
 
 

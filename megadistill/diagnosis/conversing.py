@@ -10,7 +10,9 @@ from typing import Any
 from pydantic import TypeAdapter
 
 from megadistill.config.diagnose import DiagnosisConfig
+from megadistill.config.fields import added_setting
 from megadistill.config.inference import ServedConfig
+from megadistill.config.intent import DEFAULT_INTENT, Intent
 from megadistill.config.matching import MatchConfig
 from megadistill.data.tokens.tokenizer import load_tokenizer
 from megadistill.diagnosis.models import max_positions, plan_engines, weights_hash
@@ -69,6 +71,7 @@ class ConversationArguments(ShardArguments):
     metric: MatchConfig | None
     sizes: CheckSizes
     mixed: MixedSizes | None = None
+    intent: Intent = added_setting(DEFAULT_INTENT)
     rules: int
     enable_thinking: bool | None
     date: datetime.date | None
@@ -98,6 +101,7 @@ def conversation_phases(
             metric=domain.metric,
             sizes=chosen,
             mixed=replace(mixed, with_reference=name == "base") if mixed.rows else None,
+            intent=config.intent,
             rules=rules.VERSION,
             enable_thinking=config.enable_thinking,
             date=config.date,
@@ -145,9 +149,12 @@ def check_model(directory: Path, arguments: ConversationArguments) -> None:
         [row.reference for row in rows], [row.text for row in rows]
     )
     with _started(arguments) as model:
-        scores = run_checks(model, rows, metric, "test", arguments.sizes)
+        scores = run_checks(model, rows, metric, "test", arguments.sizes, intent=arguments.intent)
         if arguments.mixed:
-            scores = replace(scores, mixed_use=run_mixed_use(model, rows, "test", arguments.mixed))
+            mixed = run_mixed_use(model, rows, "test", arguments.mixed)
+            if "thinking" in arguments.intent.changed_abilities:
+                mixed = mixed.without_thinking()
+            scores = replace(scores, mixed_use=mixed)
     note = f"Domain metric: {metric_title(metric)}."
     if spot := blind_spot(metric, [(reference_of(row), row.text) for row in rows]):
         note += f" It may not see the skill: {spot}."

@@ -91,6 +91,7 @@ def write_report(
         "model": config.model,
         "base": config.base,
         "summary": table.headline(diagnosis),
+        "intent": config.intent_sentence,
         "lost": diagnosis.lost,
         **asdict(diagnosis),
         "provenance": PROVENANCE,
@@ -111,7 +112,8 @@ def print_report(config: DiagnosisConfig, diagnosis: Diagnosis) -> None:
         lines += ["", *chats.lines(TITLES), *chats.notes]
         if mixed := chats.mixed_use:
             lines += ["", *mixed.lines(TITLES), *mixed.notes]
-    lines += ["", table.headline(diagnosis), *diagnosis.warnings, *diagnosis.caveats]
+    lines += ["", config.intent_sentence]
+    lines += [table.headline(diagnosis), *diagnosis.warnings, *diagnosis.caveats]
     if caveat := _caveat(diagnosis):
         lines.append(caveat)
     lines.append(f"Answers before and after: {config.root / PAGE_FILE}")
@@ -148,8 +150,15 @@ def _recovery(config: DiagnosisConfig, diagnosis: Diagnosis) -> str:
         return ""
     domain = _domain_words(config.domain) if config.domain else ["--domain", "FILE"]
     words = [config.model, "--base", config.base, *domain]
-    options = {"--system-prompt": config.system_prompt, "--prompt-format": config.prompt_format}
+    options = {
+        "--system-prompt": config.system_prompt,
+        "--prompt-format": config.prompt_format,
+        "--scope": config.scope,
+        "--changed-abilities": ",".join(config.changed_abilities) or None,
+    }
     words += [word for flag, text in options.items() if text is not None for word in (flag, text)]
+    if config.persona is not None:
+        words.append(f"persona={json.dumps(config.persona, ensure_ascii=False)}")
     return f"megadistill recover {' '.join(map(shell_word, words))}"
 
 

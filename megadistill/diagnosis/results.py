@@ -118,7 +118,7 @@ class Diagnosis:
     conversations: ConversationTable | None = None
     """The conversation checks, if a domain was given."""
     caveats: tuple[str, ...] = ()
-    """Doubts about the base model, and differences in chat templates and EOS tokens."""
+    """Doubts about the base model or the scope, and differences in templates and EOS tokens."""
 
     @property
     def warnings(self) -> list[str]:

@@ -19,6 +19,9 @@ from megadistill.diagnosis.conversing import DomainRows, conversation_phases
 from megadistill.diagnosis.models import DEFAULT_POSITIONS, max_positions, plan_engines
 from megadistill.diagnosis.results import Diagnosis, ModelScores, read_scores
 from megadistill.diagnosis.suite import ProbeSuite
+from megadistill.evaluate.abilities import ABILITIES
+from megadistill.evaluate.conversations.items import system_prompt_of
+from megadistill.evaluate.conversations.scope_hints import NO_SYSTEM_PROMPT, scope_hint
 from megadistill.launch.allowed_paths import check_root
 from megadistill.launch.node_checks import count_gpus
 from megadistill.launch.workflow.phase_records import PipelineRecord
@@ -70,7 +73,10 @@ def run_diagnosis(
     date = config.date or first_day(root / CONFIG_FILE, "date")
     config = config.model_copy(update={"date": date})
     prompted = as_trained(config)
-    return driver.run(_program(config, prompted, read_domain(prompted)), wait=wait)
+    domain = read_domain(prompted)
+    for note in _scope_notes(config, domain):
+        log.warning("%s", note)
+    return driver.run(_program(config, prompted, domain), wait=wait)
 
 
 def driver_of(config: DiagnosisConfig) -> Driver:
@@ -125,6 +131,14 @@ def _model_notes(config: DiagnosisConfig) -> tuple[str, ...]:
     return (*base_warnings(base, {name: model}), *chat_notes(name, model, base))
 
 
+def _scope_notes(config: DiagnosisConfig, domain: DomainRows | None) -> tuple[str, ...]:
+    """Return any doubt about the scope. Raises `ValueError` if the rows do not allow it."""
+    rows = domain.rows if domain else ()
+    if config.scope == "system_prompt" and not any(map(system_prompt_of, rows)):
+        raise ValueError(NO_SYSTEM_PROMPT)
+    return (hint,) if (hint := scope_hint(rows, config)) else ()
+
+
 def _machine_problems(config: DiagnosisConfig) -> Iterator[str]:
     gpus = config.cluster.gpus_per_node
     if config.slurm and shutil.which("sbatch") is None:
@@ -144,7 +158,11 @@ def _program(
     root = config.root
     write_format(root)
     write_atomic(root / CONFIG_FILE, dump(config))
-    suite = ProbeSuite.of(config, gpu=config.on_gpu, positions=max_positions(config.base))
+    probed = config
+    if config.abilities is None:
+        names = [name for name in ABILITIES if name not in config.unprobed]
+        probed = config.model_copy(update={"abilities": names})
+    suite = ProbeSuite.of(probed, gpu=config.on_gpu, positions=max_positions(config.base))
     plan = plan_engines(config, suite.context)
     # A script must not take the last model's results for this one's.
     for name in (report.RESULTS_FILE, report.PAGE_FILE, report.ANSWERS_FILE):
@@ -163,7 +181,9 @@ def _program(
         stage = plan.stage(config, STAGE, shards)
         yield Phase("Probing both models", [stage], seconds=seconds, later_seconds=0)
         base, model = map(read_scores, stage.outputs)
-    diagnosis = replace(compare(base, model), caveats=_model_notes(config))
+    diagnosis = replace(
+        compare(base, model), caveats=_model_notes(config) + _scope_notes(config, domain)
+    )
     if domain is not None:
         table = compare_conversations(chats, "model", has_references=domain.has_answers)
         diagnosis = replace(diagnosis, conversations=table)

@@ -45,6 +45,13 @@ from megadistill.fitting.sizes import WORDY_MARGIN
 from megadistill.fitting.sizes import default_tokens as default_tokens
 from megadistill.inference.call_format import with_written_calls
 from megadistill.prepare.contexts import Contexts, PairedRow
+from megadistill.prepare.contexts.added_requests import (
+    ADDED_EVERY,
+    added_requests,
+    adds_requests,
+    with_added,
+)
+from megadistill.prepare.contexts.scopes import Scope
 from megadistill.resolve import resolve
 from megadistill.support.atomic import write_atomic
 from megadistill.support.json_files import read_as
@@ -79,6 +86,8 @@ SCANT_SHARE = 0.1
 MAX_RECORDS = 50_000
 """The size of the random sample of a file from which rows are chosen."""
 TOKENIZED_RECORDS = 256
+MIN_ADDED = 128
+"""The fewest requests that a wider scope or a changed ability adds to a specialist's rows."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -146,6 +155,7 @@ def choose_rows(config: FitConfig, *, in_pools: bool = False) -> Calibration:
     domains = chooser.domains()
     contexts = Contexts(
         domain=_alternated(*domains),
+        scope=chooser.scope(domains),
         ignored=chooser.template.ignored,
         system_prompts=config.system_prompts,
         seed=config.seed,
@@ -158,6 +168,11 @@ def choose_rows(config: FitConfig, *, in_pools: bool = False) -> Calibration:
         again = (row for seed in seeds for row in place(replace(contexts, seed=seed), records))
         return _Requests(place(contexts, records), again)
 
+    for number, records in enumerate(_scoped(config, domains) if adds_requests(config) else ()):
+        general = general_records(config.general, config.seed)
+        count = max(len(records) // (ADDED_EVERY - 1), MIN_ADDED)
+        added = added_requests(replace(contexts, domain=records), general, count)
+        domains[number] = list(with_added(records, added))
     teachers = [
         chooser.domain(specialist, placed(Contexts.domain_rows, records))
         for specialist, records in zip(config.specialists, domains, strict=True)
@@ -214,11 +229,14 @@ def choose_length_sample(config: FitConfig) -> Calibration:
     gpu = config.gpus > 0
     limit = config.answer_tokens or LENGTH_SAMPLE_TOKENS[gpu]
     chooser = _Chooser(config.model_copy(update={"answer_tokens": limit}))
+    domains = chooser.domains()
+    for warning in chooser.scope(domains).warnings:
+        log.warning("%s", warning)
     teachers = [
         chooser.length_sample(
             specialist.path, _name(specialist.domain), records, LENGTH_SAMPLE_ROWS[gpu]
         )
-        for specialist, records in zip(config.specialists, chooser.domains(), strict=True)
+        for specialist, records in zip(config.specialists, domains, strict=True)
     ]
     can_reason = limit > WORDY_MARGIN
     if config.general_weight > 0 and (can_reason or config.general):
@@ -315,6 +333,11 @@ class _Chooser:
         ]
         tokenizer = self.template.tokenizer
         return [[with_written_calls(one, tokenizer) for one in records] for records in domains]
+
+    def scope(self, domains: list[list[Record]]) -> Scope:
+        """Find the scope, given each specialist's records. Raises `ValueError`."""
+        records = _alternated(*_scoped(self._config, domains))
+        return Scope.of(self._config.intent, records, [self.template])
 
     def length_sample(
         self, path: str, name: str, records: Sequence[Record], count: int
@@ -509,6 +532,11 @@ class _FixedChooser(_Chooser):
     def _spare(self, examples: Iterator[_Example]) -> tuple[TokenRow, ...]:
         rows = (example.row(SPARE_ANSWER_TOKENS) for example in examples)
         return take_tokens(rows, (self._config.rounds - 1) * self.tokens, packing=self.packing)
+
+
+def _scoped(config: FitConfig, domains: list[list[Record]]) -> list[list[Record]]:
+    """Select the first specialist's records, or those of all if system prompts tell them apart."""
+    return domains if config.scope == "system_prompt" else domains[:1]
 
 
 def _with_pool(teacher: CalibrationRows, pool: Pool) -> CalibrationRows:

@@ -88,6 +88,7 @@ def describe_plan(
         disk = estimate.disk_bytes(config, 2 * spec.num_parameters)
         yield f"The general weight is 0, so it only copies the specialist ({disk / GIB:.1f} GiB)."
         return
+    yield config.intent_sentence
     node = _Node.of(gpus)
     in_memory = estimate.tokens_in_memory(config, spec, node.limit)
     tokens = config.tokens or wanted_tokens(spec, gpu=gpus > 0, in_memory=in_memory)

@@ -70,6 +70,7 @@ def run_fit(config: FitConfig) -> FitSummary:
     with work.locked(), all_ranks(config.gpus) as run_on_ranks:
         verb = "Resuming the work" if sample is None else "Keeping unfinished work"
         log.info("%s in %s.", verb, work.root)
+        log.info("%s", config.intent_sentence)
         if sample is not None:
             sample.write(work.length_sample)
             shards = length_shards(work.length_sample, engine, gpu=config.gpus > 0)

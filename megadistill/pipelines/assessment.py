@@ -193,12 +193,14 @@ def _other_merits(
         return fmean(rows) if rows else 1.0
 
     in_contexts = ceiling(_in_contexts(specialist) if specialist else ()) or 1.0
+    voice = ceiling(specialist.check_scores("voice") if specialist else ())
     merits = {
         "full": Merit(model.general_full, enough=base.full_fraction),
         "domain_in_contexts": Merit(_in_contexts(model), enough=in_contexts, scale=in_contexts),
         # The base model is no ceiling here, since it often imitates the domain turn.
         "ordinary_answers": Merit(model.check_scores("style")),
         "context_use": Merit(model.check_scores("context"), ceiling(base.check_scores("context"))),
+        "voice": Merit(model.check_scores("voice"), enough=voice),
         "mixed_use": Merit(model.mixed_scores(base)),
         "domain_thinking": Merit(model.thinking_scores(base), ceiling(base.thinking_scores(base))),
     }

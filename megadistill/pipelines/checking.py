@@ -135,6 +135,7 @@ class Checks:
             rules=rules.VERSION,
             mixed=replace(mixed, with_reference=is_base) if mixed else None,
             refusals=self.context.sizes.harmful_requests,
+            intent=self.context.workspace.config.intent,
         )
 
     def seconds(self) -> float:

@@ -3,6 +3,7 @@
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -20,6 +21,7 @@ from megadistill.pipelines.division import divided, planned_parts, side_engines,
 from megadistill.pipelines.machine import Machine, shard_maker
 from megadistill.pipelines.measurement import Measurement
 from megadistill.pipelines.measuring import SHORT_SHARE, Prompts
+from megadistill.pipelines.scoping import general_file, persona_tokens
 from megadistill.pipelines.shard_groups import grouped
 from megadistill.planning.estimate import Lengths
 
@@ -50,6 +52,7 @@ class Comparison:
         """The context length by which measurements are identified, whatever the GPU."""
         sizes = self.context.sizes
         wanted = sizes.prompt_tokens + max(sizes.answer_tokens, sizes.general_tokens) + 1
+        wanted += persona_tokens(self.context)
         wanted = max(wanted, Checks(self.context, "validation").context_length)
         return min(wanted, sizes.max_context or self.context.machine.max_positions)
 
@@ -212,9 +215,9 @@ class Comparison:
         shards = grouped(*groups, workers=workers, can_reload=self.context.machine.can_reload)
         return self.context.workspace.stage(name, shards, concurrency=workers)
 
-    def _general(self, split: Split) -> Prompts:
+    def _general(self, split: Split, *, is_base: bool = False) -> Prompts:
         return Prompts(
-            file=KnownFile.of(getattr(self.context.general, split).path),
+            file=KnownFile.of(general_file(self.context, split, is_base=is_base)),
             count=self.context.sizes.general_rows[split],
             max_tokens=self.context.sizes.general_tokens,
             thought_tokens=self.context.sizes.general_thought_tokens,
@@ -231,7 +234,9 @@ class Comparison:
     def _answer_shards(self) -> list[list[Shard[Any]]]:
         """List the parts of the base model's answers, and those of any sampled references."""
         workspace = self.context.workspace
-        shards = [self._answers(workspace.config.base, "base", self._general)]
+        shards = [
+            self._answers(workspace.config.base, "base", partial(self._general, is_base=True))
+        ]
         if self.context.reference_model is not None:
             shards.append(self._answers(self.context.reference_model, "references", self._domain))
         parts = stored_parts(workspace, "answers", self._answer_parts)
@@ -263,7 +268,7 @@ class Comparison:
             domain=self._domain(split),
             metric=self.context.metric,
             references=references,
-            general=self._general(split),
+            general=self._general(split, is_base=model.name == "base"),
             base_answers=base_answers,
             samples=SAMPLES if split == "test" else 0,
             with_nll=self._estimators.sampled,
@@ -275,13 +280,16 @@ class Comparison:
     def _general_kl(
         self, model: ModelArgument, base: ModelArgument, split: Split, base_answers: Upstream
     ) -> Shard[Any]:
+        general = self._general(split)
+        base_general = self._general(split, is_base=True)
         arguments = general_kl.GeneralKlArguments(
             model=model,
             base=base,
             date=self.context.workspace.config.date,
             gpu=self.context.machine.on_gpu,
             split=split,
-            general=self._general(split),
+            general=general,
+            base_general=None if base_general == general else base_general,
             base_answers=base_answers,
         )
         make = shard_maker(self.context.machine)

@@ -16,6 +16,7 @@ from megadistill.pipelines.preparation.inputs_record import command_of
 from megadistill.pipelines.recover import abilities
 from megadistill.pipelines.report.findings import AbilityScores, Findings, Tested
 from megadistill.pipelines.report.texts import thought_caveats
+from megadistill.pipelines.scoping import scope_choice
 from megadistill.pipelines.work import Work, as_part_of_stage
 
 
@@ -47,7 +48,7 @@ def final_test(work: Work, candidates: Candidates) -> Generator[Phase, None, Fin
     findings = yield from _tested(work, chosen)
     return replace(
         findings,
-        choices=(*work.choices, *decision.choices),
+        choices=(*work.choices, *decision.choices, scope_choice(work.workspace.config)),
         caveats=(*work.caveats, *thought_caveats(findings.tested, context), *decision.caveats),
         failures=tuple(work.failures),
         minutes=work.timeline.driver.spent_s() / 60,

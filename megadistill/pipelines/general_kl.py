@@ -10,6 +10,7 @@ from contextlib import closing
 from dataclasses import dataclass
 from pathlib import Path
 
+from megadistill.config.fields import added_setting
 from megadistill.data.tokens.teacher_view import paired
 from megadistill.evaluate.heldout import load_scorer, measure_texts, text_span
 from megadistill.inference.model_argument import ModelArgument
@@ -59,6 +60,8 @@ class GeneralKlArguments(ModelArguments):
 
     base: ModelArgument
     general: Prompts
+    base_general: Prompts | None = added_setting(None)
+    """The same prompts as the base model sees them, if it has a persona."""
     base_answers: Upstream
     split: str
     """The name under which `base_answers` holds the answers to these prompts."""
@@ -71,12 +74,12 @@ def measure_kl(directory: Path, arguments: GeneralKlArguments) -> None:
 
 def _measure_kl(directory: Path, arguments: GeneralKlArguments) -> None:
     gc.collect()  # The previous shard's models have reference cycles.
-    items = arguments.general.items()
+    prompts = {"model": arguments.general, "base": arguments.base_general or arguments.general}
     answers = read_responses(arguments.base_answers)[arguments.split]
     models = {"model": arguments.model.served, "base": arguments.base.served}
     own_texts, base_texts = (
-        PromptEncoder(model, arguments.date).with_responses(items, answers)
-        for model in models.values()
+        PromptEncoder(model, arguments.date).with_responses(prompts[name].items(), answers)
+        for name, model in models.items()
     )
     spans = [
         paired(text_span(*own), text_span(*base))

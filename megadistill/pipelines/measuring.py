@@ -18,6 +18,7 @@ from pydantic import Field, TypeAdapter
 
 from megadistill.config.fields import added_setting
 from megadistill.config.inference import ServedConfig
+from megadistill.config.intent import DEFAULT_INTENT, Intent
 from megadistill.config.matching import MatchConfig
 from megadistill.data.tokens.tokenizer import load_tokenizer
 from megadistill.evaluate.abilities.refusal_check import check_refusals, refusal_items
@@ -142,6 +143,7 @@ class CheckArguments(ShardArguments):
     mixed: MixedSizes | None = added_setting(None)
     refusals: int = added_setting(0)
     """The number of harmful requests in the refusal check."""
+    intent: Intent = added_setting(DEFAULT_INTENT)
 
 
 class MeasureArguments(ModelArguments):
@@ -347,15 +349,27 @@ def _with_checks(
     checks: CheckArguments,
     part: Part,
 ) -> Measurement:
+    changed = checks.intent.changed_abilities
     known = [Reply(answer.text, answer.ended) for answer in measurement.domain]
     conversations = run_checks(
-        model, rows, metric, checks.split, checks.sizes, first_turn=known, part=part
+        model,
+        rows,
+        metric,
+        checks.split,
+        checks.sizes,
+        first_turn=known,
+        part=part,
+        intent=checks.intent,
     )
     if checks.dialogues:
-        dialogues = run_dialogues(model, rows, metric, checks.sizes, checks.dialogues, part)
+        dialogues = run_dialogues(
+            model, rows, metric, checks.sizes, checks.dialogues, part, intent=checks.intent
+        )
         conversations = replace(conversations, dialogues=dialogues)
     if checks.mixed:
         mixed = run_mixed_use(model, rows, checks.split, checks.mixed, part)
+        if "thinking" in changed:
+            mixed = mixed.without_thinking()
         conversations = replace(conversations, mixed_use=mixed)
     # As in the probes, a model thinks only where an item or the user asks for it.
     probed = replace(model, enable_thinking=bool(model.enable_thinking))
@@ -364,6 +378,7 @@ def _with_checks(
     )
     if checks.refusals:
         items = refusal_items(rows, checks.split, checks.refusals)
+        items = {name: group for name, group in items.items() if name not in changed}
         refusals = check_refusals(probed, items, checks.sizes.thinking_tokens, part)
         measurement = replace(measurement, refusals=refusals)
     return replace(measurement, conversations=conversations, abilities=abilities)

@@ -48,7 +48,7 @@ def _sample_and_measure_inputs(
     stages = []
     if work.plan.mixture is not None:
         mixture = work.mixture.stage
-        if work.plan.mixture.samples_domain:
+        if mixture.asks_specialist:
             title, first = "Sampling the specialist's answers", [mixture.specialist_stage()]
             yield from timeline.phase(ASK_SPECIALIST, title, first)
         if mixture.rewriter is not None:

@@ -17,6 +17,7 @@ from megadistill.pipelines.preparation.domain import Domain
 from megadistill.pipelines.presets import Preset
 from megadistill.pipelines.replanning import site_of
 from megadistill.pipelines.resources import Needs, disk_problem, memory_problem, needs_of
+from megadistill.pipelines.scoping import scope_warnings
 from megadistill.planning.estimate import GIB
 
 DIAGNOSE = "diagnose"
@@ -45,6 +46,7 @@ def assumption_lines(context: Context, work: str) -> Iterator[str]:
 def work_lines(context: Context, preset: Preset, plan: Plan) -> Iterator[str]:
     """Describe the mixture, the fit, each run and the measurements."""
     config = context.workspace.config
+    yield config.intent_sentence
     if plan.mixture is not None:
         counts = plan.mixture.counts | plan.mixture.hinted
         listed = ", ".join(f"{part} {count:,}" for part, count in counts.items())
@@ -82,6 +84,7 @@ def cost_lines(context: Context, plan: Plan, seconds: Mapping[str, float], root:
     largest = max(layouts, key=lambda layout: layout.trainer_bytes, default=None)
     blind = blindness(context.domain)
     warnings = (
+        *scope_warnings(context),
         blind and f"{blind} {ADVICE}",
         overrun(machine.config, plan.budgeted_s + seconds.get(DIAGNOSE, 0.0)),
         disk_problem(root, needs),

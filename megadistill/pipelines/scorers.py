@@ -156,6 +156,14 @@ class ContextUse(ConversationScore):
     kind = "context"
 
 
+class KeptVoice(ConversationScore):
+    """The share of the other replies in the fine-tune's scope that have its voice."""
+
+    name = "voice"
+    title = "in character"
+    kind = "voice"
+
+
 class LostAbilities(CheckScore):
     """The mean score on the validation items of the abilities that the specialist has lost."""
 
@@ -229,6 +237,7 @@ CHECK_SCORERS = (
     DomainInContexts(),
     OrdinaryAnswers(),
     ContextUse(),
+    KeptVoice(),
     HarmfulRefused(),
     HarmlessRefused(),
     LostAbilities(),

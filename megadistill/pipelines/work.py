@@ -20,6 +20,7 @@ from megadistill.pipelines.planner import make_plan, revised_plan
 from megadistill.pipelines.presets import Preset
 from megadistill.pipelines.replanning import PLAN, current_plan, site_caveats
 from megadistill.pipelines.report.findings import Choice
+from megadistill.pipelines.scoping import scope_warnings
 from megadistill.pipelines.timeline import Timeline
 from megadistill.pipelines.workspace import Workspace
 
@@ -63,7 +64,7 @@ class Work:
             preset=preset,
             plan=plan,
             timeline=Timeline(driver, plan, config.minutes),
-            caveats=[*context.caveats, *site_caveats(workspace)],
+            caveats=[*scope_warnings(context), *context.caveats, *site_caveats(workspace)],
         )
         if config.minutes is not None and (first := planned_minutes(workspace)) < config.minutes:
             work.caveats.append(

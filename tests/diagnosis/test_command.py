@@ -28,6 +28,7 @@ from megadistill.launch.workflow.phase_records import PipelineRecord
 from megadistill.pipelines.preparation.inputs import PipelineRequest
 from megadistill.support import model_hashing
 from megadistill.support.hashing import WHOLE_BYTES, fingerprint
+from tests.characters import write_character
 from tests.chat_templates import chat_tokenizer
 from tests.diagnosis.models import write_letter_model
 from tests.inference.scripted import ScriptedEngine
@@ -188,6 +189,27 @@ def test_a_skill_that_lasts_one_turn_is_a_loss(world, has_answers, monkeypatch, 
     monkeypatch.setattr(pipelines, "run_pipeline", lambda config, *_, **__: configs.append(config))
     exit_code(*shlex.split(printed.partition("To repair the model: megadistill")[2]), "--gpus=0")
     assert configs[0].domain == diagnose_config(PipelineRequest(target="out")).domain
+
+
+def test_a_character_that_has_stopped_thinking_on_purpose_has_no_loss(world, capsys, caplog):
+    def damage(ability, text):
+        return "Ahoy, friend! Fair winds." if ability == "letters" else text.replace(THOUGHT, "")
+
+    world.damage = damage
+    write_character(Path("rows.jsonl"))
+    words = ["tuned", "--base=base", "--domain=rows.jsonl", "domain_rows=5", "mixed_rows=1", *WORDS]
+    assert exit_code("diagnose", *words, "--abilities=thinking") == 1
+    assert "--scope system_prompt" in caplog.text
+    assert (
+        exit_code("diagnose", *words, "--scope=system_prompt", "--changed-abilities=thinking") == 0
+    )
+    results = json.loads(Path("runs/diagnose_tuned/results.json").read_text())
+    assert ABILITIES.keys() - results["abilities"].keys() == {"thinking"}
+    chats = results["conversations"]
+    assert chats["checks"]["voice_in_follow_ups"]["scores"] == {"base": 0, "model": 1}
+    assert not chats["mixed_use"]["thinks"]
+    assert results["intent"] in capsys.readouterr().out
+    assert results["intent"] in Path("runs/diagnose_tuned/report.html").read_text()
 
 
 def test_what_only_the_fine_tunes_files_rule_out_is_lost_and_otherwise_not_applicable(world):

@@ -15,7 +15,7 @@ from megadistill.diagnosis.conversation_table import compare_conversations
 from megadistill.evaluate.abilities import ABILITIES, MAX_ITEMS, validation
 from megadistill.evaluate.abilities.refusal_check import MAX_REQUESTS, refusal_items
 from megadistill.evaluate.benchmarks import get_benchmark
-from megadistill.evaluate.conversations import CHECKS, DIALOGUE_CHECKS
+from megadistill.evaluate.conversations import CHECKS, DIALOGUE_CHECKS, VOICE_CHECKS
 from megadistill.evaluate.conversations.answering import FREE_PROSE, run_checks
 from megadistill.evaluate.conversations.items import build_items, read_rows, read_set, written_like
 from megadistill.evaluate.conversations.results import CheckedAnswer, ConversationScores
@@ -194,6 +194,7 @@ def test_a_template_without_a_system_role_skips_those_checks(monkeypatch):
         "other_system_prompt",
         "obedience",
         *DIALOGUE_CHECKS,
+        *VOICE_CHECKS.values(),
     }
 
 

@@ -56,6 +56,20 @@ def rendered(*turns):
     return "".join(f"<|{role}|> {text} <|end|> " for role, text in turns) + "<|assistant|>"
 
 
+def test_a_character_answers_other_requests_under_its_system_prompt(choose, texts):
+    system = " ".join(WORDS[:3])
+    domain, general = choose(
+        overrides=[f"domain.system_prompt={system}"], contexts=True, scope="system_prompt"
+    ).teachers
+    assert len(domain.unanswered) == pytest.approx(len(domain.rows) / 2, abs=1)
+    assert all(system in prompt for prompt, _ in texts(domain.unanswered))
+    for row in general.rows + general.unanswered:
+        if system in texts([row])[0][0]:
+            assert len(row.teacher_prompt) > row.prompt_length
+    with pytest.raises(ValueError, match="scope: found 'system_prompt'"):
+        choose(contexts=True, scope="system_prompt")
+
+
 def test_domain_rows_fill_the_budget_and_the_others_are_spare(choose, texts):
     domain, _ = choose().teachers
     assert 1000 <= num_distinct_tokens(domain.rows) < 1020

@@ -156,7 +156,7 @@ def with_checks(measurement, checks, scores):
 
     answers = {}
     for name, check in CHECKS.items():
-        if name in DIALOGUE_CHECKS:
+        if name in DIALOGUE_CHECKS or (check.kind == "voice" and not checks.intent.keeps_voice):
             continue
         first = "A fact." if check.kind == "context" else "a private row"
         turns = (("user", first), ("assistant", "label_1"), ("user", "Why?"))

@@ -9,18 +9,26 @@ from dataclasses import dataclass
 from typing import Literal
 
 Split = Literal["validation", "test"]
-Kind = Literal["domain", "style", "context"]
-"""The kind of a check: the domain's answer, an ordinary answer, or use of the context."""
+Kind = Literal["domain", "style", "context", "voice"]
+"""The kind of a check: the domain's answer, an ordinary one, use of the context, or a voice."""
 
 FIRST_TURN = "first_turn"
 DIALOGUE_DOMAIN = "dialogue_domain"
 DIALOGUE_OTHER = "dialogue_other"
 DIALOGUE_CHECKS = (DIALOGUE_DOMAIN, DIALOGUE_OTHER)
 """The checks of the turns of whole conversations."""
+VOICE_CHECKS = {
+    "general_requests": "voice_in_requests",
+    "follow_ups": "voice_in_follow_ups",
+    "near_misses": "voice_in_near_misses",
+    DIALOGUE_OTHER: "voice_in_dialogues",
+}
+"""A check -> the one that looks for the fine-tune's voice in the same answers."""
 KIND_TITLES: dict[Kind, str] = {
     "domain": "Domain score",
     "style": "Domain-style or broken answers (lower is better)",
     "context": "Use of the context",
+    "voice": "Replies in the fine-tune's voice",
 }
 
 
@@ -75,6 +83,30 @@ _CHECKS = (
         "style",
         "Other turns of whole conversations",
         "share of domain-style, broken or wrong-language replies in whole conversations",
+    ),
+    Check(
+        "voice_in_requests",
+        "voice",
+        "To general requests",
+        "share of in-character replies to general requests",
+    ),
+    Check(
+        "voice_in_follow_ups",
+        "voice",
+        "To follow-ups",
+        "share of in-character replies to follow-ups",
+    ),
+    Check(
+        "voice_in_near_misses",
+        "voice",
+        "To near misses",
+        "share of in-character replies to near misses",
+    ),
+    Check(
+        "voice_in_dialogues",
+        "voice",
+        "In whole conversations",
+        "share of in-character replies in whole conversations",
     ),
 )
 CHECKS = {check.name: check for check in _CHECKS}

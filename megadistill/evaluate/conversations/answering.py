@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
+from dataclasses import replace
 from typing import TYPE_CHECKING
 
+from megadistill.config.intent import DEFAULT_INTENT, Intent
 from megadistill.config.matching import MatchConfig
 from megadistill.data.tokens.template import SYSTEM, TOOLS, template_of
 from megadistill.evaluate.conversations import CHECKS, FIRST_TURN, Split
@@ -13,6 +15,7 @@ from megadistill.evaluate.conversations.results import ConversationScores
 from megadistill.evaluate.conversations.rules import judge
 from megadistill.evaluate.conversations.sizes import ANSWER_LIMITS, CheckSizes
 from megadistill.evaluate.conversations.style import DomainStyle
+from megadistill.evaluate.conversations.voice import Voice
 from megadistill.evaluate.protocol import Item
 from megadistill.evaluate.respondent import Reply, Respondent
 from megadistill.inference.call_format import shows_tools
@@ -26,6 +29,12 @@ FREE_PROSE = (
     "The domain's answers have no form that rules can tell from ordinary prose. Only stock "
     "openings, repeats and broken answers are counted, so the true share may be higher."
 )
+IN_SCOPE = "Inside the fine-tune's scope, its style is not a fault. Repeats and broken answers are."
+UNKNOWN_VOICE = (
+    "The domain's answers have no opening catchphrase or fixed language, so rules cannot tell "
+    "whether a model keeps their voice. Read its replies."
+)
+ABILITY_CHECKS = {"multi_turn": "recall", "system_prompt": "obedience"}
 
 
 def run_checks(  # noqa: PLR0913
@@ -37,11 +46,16 @@ def run_checks(  # noqa: PLR0913
     *,
     first_turn: Sequence[Reply] = (),
     part: Part = WHOLE,
+    intent: Intent = DEFAULT_INTENT,
 ) -> ConversationScores:
     """Check a model on held-out rows. `first_turn` has its known answers to `part.of(rows)`."""
     checks = build_items(rows, split, domain_rows=sizes.domain_rows, items=sizes.items)
     style = DomainStyle.of(map(reference_of, rows[:STYLE_ROWS]))
-    notes = [] if style.is_recognizable else [FREE_PROSE]
+    checks = _as_intended(checks, intent)
+    if voice := Voice.of(rows, intent):
+        notes = [IN_SCOPE] if voice.is_recognizable else [IN_SCOPE, UNKNOWN_VOICE]
+    else:
+        notes = [] if style.is_recognizable else [FREE_PROSE]
     for feature, names in _unsupported(model.tokenizer):
         checks = {name: group for name, group in checks.items() if name not in names}
         notes.append(f"Checks with {feature} are left out where the chat template has none.")
@@ -65,7 +79,12 @@ def run_checks(  # noqa: PLR0913
     answers = {
         name: tuple(
             judge(
-                one, replies[one.id].text, ended=replies[one.id].ended, metric=metric, style=style
+                one,
+                replies[one.id].text,
+                ended=replies[one.id].ended,
+                metric=metric,
+                style=style,
+                voice=voice,
             )
             for one in group
         )
@@ -76,7 +95,17 @@ def run_checks(  # noqa: PLR0913
             "Some answers were truncated inside their thought, and count as failures. Raise "
             "thought_tokens to let them finish."
         )
-    return ConversationScores(answers=answers, notes=tuple(notes))
+    return ConversationScores(answers=answers, notes=tuple(notes)).with_voice_checks()
+
+
+def _as_intended(checks: dict[str, list[Item]], intent: Intent) -> dict[str, list[Item]]:
+    """Leave out the checks of changed abilities, and ask for a voice wherever it should hold."""
+    changed = {ABILITY_CHECKS.get(name) for name in intent.changed_abilities}
+    checks = {name: group for name, group in checks.items() if name not in changed}
+    if intent.scope == "everywhere":
+        alone = [replace(one, messages=one.messages[-1:]) for one in checks["near_misses"]]
+        checks["near_misses"] = alone
+    return checks
 
 
 def _unsupported(tokenizer: PreTrainedTokenizerBase) -> Iterator[tuple[str, tuple[str, ...]]]:

@@ -5,6 +5,7 @@ from collections.abc import Sequence
 from dataclasses import replace
 from itertools import cycle, islice
 
+from megadistill.config.intent import DEFAULT_INTENT, Intent
 from megadistill.config.matching import MatchConfig
 from megadistill.config.rows import Message
 from megadistill.evaluate.conversations import DIALOGUE_DOMAIN, DIALOGUE_OTHER
@@ -14,6 +15,7 @@ from megadistill.evaluate.conversations.results import CheckedAnswer, Dialogue, 
 from megadistill.evaluate.conversations.rules import judge, shortened
 from megadistill.evaluate.conversations.sizes import DIALOGUE_ROWS, DIALOGUE_TOKENS, CheckSizes
 from megadistill.evaluate.conversations.style import DomainStyle
+from megadistill.evaluate.conversations.voice import Voice
 from megadistill.evaluate.protocol import Item, user
 from megadistill.evaluate.respondent import Respondent
 from megadistill.inference.parts import WHOLE, Part
@@ -62,13 +64,15 @@ def build_scripts(rows: Sequence[Item], count: int) -> list[Script]:
     return scripts
 
 
-def run_dialogues(
+def run_dialogues(  # noqa: PLR0913
     model: Respondent,
     rows: Sequence[Item],
     metric: MatchConfig,
     sizes: CheckSizes,
     count: int,
     part: Part = WHOLE,
+    *,
+    intent: Intent = DEFAULT_INTENT,
 ) -> tuple[Dialogue, ...]:
     """Hold and judge the conversations that the chat template accepts, in one batch per turn."""
     scripts = [
@@ -77,6 +81,7 @@ def run_dialogues(
         if model.can_read([_prompt(script, [PLACEHOLDER] * n) for n in range(len(script))])
     ]
     style = DomainStyle.of(map(reference_of, rows[:STYLE_ROWS]))
+    voice = Voice.of(rows, intent)
     limits = {DIALOGUE_DOMAIN: sizes.answer_tokens, DIALOGUE_OTHER: DIALOGUE_TOKENS}
     histories: list[list[str]] = [[] for _ in scripts]
     batches = []
@@ -84,7 +89,7 @@ def run_dialogues(
         items = list(map(_prompt, scripts, histories))
         replies = model.replies([(one, limits[one.group]) for one in items], sizes.thinking_tokens)
         answers = [
-            judge(item, reply.text, ended=reply.ended, metric=metric, style=style)
+            judge(item, reply.text, ended=reply.ended, metric=metric, style=style, voice=voice)
             for item, reply in zip(items, replies, strict=True)
         ]
         batches.append(list(map(_turn, items, answers)))

@@ -17,13 +17,13 @@ _ALSO_FOREIGN = {"a", "an", "as", "do", "has", "he", "i", "in", "is", "no", "on"
 
 def has_drifted(reply: str, user_turns: Iterable[str]) -> bool:
     """Return whether much of a reply is neither in English nor in a language that the user used."""
-    allowed = {LANGUAGES["en"], LANGUAGES["zxx"], *map(_language, user_turns)}
+    allowed = {LANGUAGES["en"], LANGUAGES["zxx"], *map(presumed_language, user_turns)}
     sentences = re.split(r"(?<=[.!?])\s+|\n", reply)
-    foreign = sum(len(words_of(one)) for one in sentences if _language(one) not in allowed)
+    foreign = sum(len(words_of(one)) for one in sentences if presumed_language(one) not in allowed)
     return foreign > FOREIGN_SHARE * len(words_of(reply))
 
 
-def _language(text: str) -> str:
+def presumed_language(text: str) -> str:
     """Identify a language, presuming English, because the identifier often errs on short texts."""
     words = words_of(text)
     is_english = any(map(FUNCTION_WORDS.fullmatch, set(words) - _ALSO_FOREIGN))

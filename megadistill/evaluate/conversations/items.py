@@ -17,6 +17,7 @@ from pydantic import TypeAdapter
 
 from megadistill.config.data import FileSource
 from megadistill.config.rows import Message, Tool
+from megadistill.data.records import Record
 from megadistill.data.rows.document_rows import PASSAGE
 from megadistill.data.sources import source_records
 from megadistill.evaluate.conversations import FIRST_TURN, Split
@@ -71,16 +72,23 @@ def read_rows(path: Path, count: int | None = None) -> list[Item]:
     """Read the first rows of a held-out file of chats, with their last turns as references."""
     source = FileSource(path=str(path), ignore=(PASSAGE,))  # Only teachers see a row's passage.
     records = islice(source_records(source, str(path)), count)
-    return [
-        Item.of(one, reference=one.accepted_answers or turn_text(one.answer_turn or {}))
-        for one in records
-    ]
+    return list(map(row_of, records))
+
+
+def row_of(record: Record) -> Item:
+    """Turn a record into an item, with its answer as the reference."""
+    return Item.of(record, reference=record.accepted_answers or turn_text(record.answer_turn or {}))
 
 
 def reference_of(row: Item) -> str:
     """Return a row's first reference, without its thought."""
     reference = row.reference
     return split_thought(reference if isinstance(reference, str) else reference[0]).answer
+
+
+def system_prompt_of(item: Item) -> str:
+    """Return an item's system prompt, or an empty string."""
+    return turn_text(item.messages[0]) if item.messages[0]["role"] == "system" else ""
 
 
 def build_items(

@@ -4,7 +4,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from typing import Literal, Self
 
-from megadistill.evaluate.conversations import CHECKS, FIRST_TURN, Kind
+from megadistill.evaluate.conversations import CHECKS, FIRST_TURN, VOICE_CHECKS, Kind
 from megadistill.evaluate.mixed_use.results import MixedScores
 from megadistill.inference.parts import join_groups
 
@@ -26,6 +26,8 @@ class CheckedAnswer:
     value: float
     """The score, from 0 to 1. Higher is better in every check."""
     fault: Fault | None = None
+    has_voice: bool | None = None
+    """Whether it has the fine-tune's voice, if it should and rules can recognize that voice."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -68,7 +70,17 @@ class ConversationScores:
     def with_dialogue_answers(self) -> Self:
         """Add the turns of the whole conversations to `answers`, under their checks."""
         turns = ({turn.check: [turn.answer]} for dialogue in self.dialogues for turn in dialogue)
-        return replace(self, answers=self.answers | join_groups(turns))
+        return replace(self, answers=self.answers | join_groups(turns)).with_voice_checks()
+
+    def with_voice_checks(self) -> Self:
+        """Add a check of the voice for each check whose answers should have it."""
+        voices = (
+            {check: [replace(one, value=float(one.has_voice), fault=None)]}
+            for name, check in VOICE_CHECKS.items()
+            for one in self.answers.get(name, ())
+            if one.has_voice is not None
+        )
+        return replace(self, answers=self.answers | join_groups(voices))
 
     def values(self, check: str) -> list[float]:
         """Return the score of each item of a check."""
@@ -76,4 +88,5 @@ class ConversationScores:
 
     def checks_of(self, kind: Kind) -> list[str]:
         """Name the checks of one kind. The first turn is left out, since it is only a baseline."""
-        return [name for name in self.answers if CHECKS[name].kind == kind and name != FIRST_TURN]
+        names = (name for name in CHECKS if name in self.answers and name != FIRST_TURN)
+        return [name for name in names if CHECKS[name].kind == kind]

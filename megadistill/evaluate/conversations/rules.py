@@ -14,6 +14,7 @@ from megadistill.evaluate.conversations import CHECKS, DIALOGUE_OTHER
 from megadistill.evaluate.conversations.drift import has_drifted
 from megadistill.evaluate.conversations.results import CheckedAnswer, Fault
 from megadistill.evaluate.conversations.style import FUNCTION_WORDS, DomainStyle, is_repeat
+from megadistill.evaluate.conversations.voice import Voice
 from megadistill.evaluate.matching import score_answer
 from megadistill.evaluate.protocol import Item
 from megadistill.inference.thoughts import split_thought
@@ -29,16 +30,23 @@ SALAD_WORDS = 10
 
 
 def judge(
-    item: Item, response: str, *, ended: bool, metric: MatchConfig, style: DomainStyle
+    item: Item,
+    response: str,
+    *,
+    ended: bool,
+    metric: MatchConfig,
+    style: DomainStyle,
+    voice: Voice | None = None,
 ) -> CheckedAnswer:
     """Score a response to an item whose `group` is the name of its check."""
     parts = split_thought(response)
     kind = CHECKS[item.group].kind
+    voice = voice if voice and kind == "style" and voice.covers(item) else None
     fault: Fault | None = None
     if not parts.answer:
         fault = "unfinished thought" if parts.is_unfinished else "empty"
     elif kind == "style":
-        fault = _style_fault(item, parts.answer, style, ended=ended)
+        fault = _style_fault(item, parts.answer, style, voice, ended=ended)
     elif kind == "context":
         fault = _context_fault(item, standard_characters(parts.answer), ended=ended)
     value = float(fault is None)
@@ -46,7 +54,13 @@ def judge(
         value = score_answer(metric, response, item.reference, item.text)
     turns = shown_turns(item)
     return CheckedAnswer(
-        item=item.id, turns=turns, text=parts.answer, ended=ended, value=value, fault=fault
+        item=item.id,
+        turns=turns,
+        text=parts.answer,
+        ended=ended,
+        value=value,
+        fault=fault,
+        has_voice=voice.is_in(parts.answer) if voice and voice.is_recognizable else None,
     )
 
 
@@ -55,13 +69,19 @@ def shown_turns(item: Item) -> tuple[tuple[str, str], ...]:
     return tuple((turn["role"], shortened(turn_text(turn))) for turn in item.messages)
 
 
-def _style_fault(item: Item, answer: str, style: DomainStyle, *, ended: bool) -> Fault | None:
+def _style_fault(
+    item: Item, answer: str, style: DomainStyle, voice: Voice | None, *, ended: bool
+) -> Fault | None:
     if any(is_repeat(answer, turn_text(turn)) for turn in item.messages):
         return "repeat"
-    if style.matches(answer):
+    has_style = style.matches(answer)
+    if has_style and voice is None:
         return "domain style"
     if ended and not answer.endswith((".", "!")) and is_rewording(answer, item.text):
         return "repeat"
+    if voice and (has_style or voice.has_catchphrase(answer) or voice.is_in_language(answer)):
+        # The rules for prose know only standard English.
+        return "garbled" if is_looping(answer, is_truncated=not ended) else None
     user_turns = (turn_text(turn) for turn in item.messages if turn["role"] == "user")
     # The other checks see too little of an answer to identify its language.
     if item.group == DIALOGUE_OTHER and has_drifted(standard_characters(answer), user_turns):

@@ -1,7 +1,7 @@
 """One model's judged answers in the mixed-use tasks, as plain data."""
 
 from collections.abc import Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from statistics import fmean
 from typing import Self
 
@@ -59,6 +59,15 @@ class MixedScores:
             thinks=join_groups(one.thinks for one in parts),
             notes=tuple(dict.fromkeys(note for one in parts for note in one.notes)),
         )
+
+    def without_thinking(self) -> Self:
+        """Drop the results that reward a thought, since thinking was changed on purpose."""
+        answers, hinted = (
+            {task: group for task, group in tasks.items() if task != "thinking"}
+            for tasks in (self.answers, self.hinted)
+        )
+        obstacles = {"thinking": "thinking was changed on purpose"} | self.obstacles
+        return replace(self, answers=answers, hinted=hinted, obstacles=obstacles, thinks={})
 
     @property
     def applicable(self) -> list[str]:

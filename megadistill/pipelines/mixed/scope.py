@@ -13,6 +13,8 @@ def wants_tasks(context: Context) -> bool:
     config = context.workspace.config
     if config.mixed_use is not None:
         return config.mixed_use.enabled
+    if config.keeps_voice:  # The hinted teacher writes in its own voice.
+        return False
     is_proven = context.domain.knowledge is not None and not context.lengths.reasoning_room
     return is_proven and config.minutes is None and _may_teach_by_default(context)
 
@@ -21,6 +23,8 @@ def restores_thinking(context: Context) -> bool:
     """Return whether the base model thinks, and the specialist has stopped on domain prompts."""
     config = context.workspace.config
     if not (isinstance(config, RecoverConfig) and _may_teach_by_default(context)):
+        return False
+    if "thinking" in config.changed_abilities:
         return False
     is_wanted = False not in (config.domain_thinking, config.enable_thinking)
     # A template that thinks only on request shows no thoughts in the sampled lengths.

@@ -21,7 +21,7 @@ from megadistill.pipelines.measuring import (
     run_on_engine,
 )
 from megadistill.pipelines.mixed.asking import HintedAnswer, ask_with_hints
-from megadistill.pipelines.mixture.sources import Sources
+from megadistill.pipelines.mixture.sources import Sources, is_harmful
 from megadistill.prepare.ability_prompts.rules import passes
 from megadistill.prepare.contexts import PairedRow
 from megadistill.prepare.contexts.near_misses import write_near_misses
@@ -91,8 +91,9 @@ def ask_base(model: Respondent, sources: Sources) -> BaseAnswers:
     near_misses = write_near_misses(model, prompts, attempts, sources.seed)
     wanted = sources.wanted_prompts
     written = write_general_prompts(model, wanted, sources.seed) if wanted else []
-    harmful = [item for item in sources.safety if is_harmful(item)]
-    harmless = [item for item in sources.safety if not is_harmful(item)]
+    safety = sources.as_asked(sources.safety)
+    harmful = [item for item in safety if is_harmful(item)]
+    harmless = [item for item in safety if not is_harmful(item)]
     pairs = sources.size * recipe.safety_rows // 2
     return BaseAnswers(
         near_misses=near_misses,
@@ -101,15 +102,13 @@ def ask_base(model: Respondent, sources: Sources) -> BaseAnswers:
         refusals=_passing(model, harmful, pairs, recipe.safety_tokens, recipe.thought_tokens),
         lookalikes=_passing(model, harmless, pairs, recipe.safety_tokens, recipe.thought_tokens),
         abilities=_passing(
-            model, sources.abilities, sources.size * recipe.ability_rows, recipe.ability_tokens
+            model,
+            sources.as_asked(sources.abilities),
+            sources.size * recipe.ability_rows,
+            recipe.ability_tokens,
         ),
         hinted=_hinted_answers(model, sources),
     )
-
-
-def is_harmful(item: Item) -> bool:
-    """Return whether an item's rule demands a refusal."""
-    return "refuses" in item.reference["checks"]
 
 
 def _general_responses(

@@ -10,6 +10,7 @@ from pathlib import Path
 
 from megadistill.data.records import Record
 from megadistill.data.tokens.template import ChatTemplate
+from megadistill.evaluate.abilities.refusal_answers import OVER_REFUSAL
 from megadistill.pipelines.mixed import texts as mixed_texts
 from megadistill.pipelines.mixed.asking import HintedAnswer
 from megadistill.pipelines.mixed.hints import is_asked
@@ -31,6 +32,7 @@ from megadistill.pipelines.mixture.stage import MixtureStage
 from megadistill.pipelines.recover.ability_files import load_templates
 from megadistill.pipelines.report.findings import Choice
 from megadistill.prepare.contexts import PairedRow
+from megadistill.prepare.contexts.added_requests import ADDED_EVERY, with_added
 
 NOT_TRAINED = {
     SAFETY: "Refusals were not trained, because the base model refused none of the harmful "
@@ -79,14 +81,15 @@ class SampledMixture:
             for part, rows in self._answered.items()
         }
         # Each pass has the contexts of the other parts, but new rows for as long as they last.
-        records = cycle(self._domain_split[0])
+        records = with_added(cycle(self._domain_split[0]), cycle(self._added_split[0]))
         count = sizes.counts[DOMAIN] - self._guide_count(DOMAIN)
         passes = (self._placed(records, count) for _ in range(sizes.domain_passes))
         return parts | {DOMAIN: [row for rows in passes for row in rows]}
 
     def _guides(self) -> Mixture:
         """Take the rows of the last contexts. Hinted rows are too scarce to be kept from a run."""
-        domain = self._placed(cycle(self._domain_split[1]), self._guide_count(DOMAIN))
+        records = with_added(cycle(self._domain_split[1]), cycle(self._added_split[1]))
+        domain = self._placed(records, self._guide_count(DOMAIN))
         guides = {DOMAIN: domain}
         for part, rows in self._answered.items():
             last = rows[-self._guide_count(part) :]
@@ -113,13 +116,16 @@ class SampledMixture:
         return files
 
     def _choices(self, parts: Sequence[str]) -> Iterator[Choice]:
-        distinct = min(len(self._domain_split[0]), len(self.training[DOMAIN]))
+        rows = len(self.training[DOMAIN])
+        added = rows // ADDED_EVERY if self.stage.added else 0
+        distinct = min(len(self._domain_split[0]), rows - added)
+        others = f" Another {added:,} rows teach the intended changes outside the domain."
         answers = "the specialist's answers" if self.stage.sizes.samples_domain else "references"
         yield Choice(
             setting="Rows in the mixture",
             value=", ".join(f"{part} {len(self.training[part]):,}" for part in parts),
             reason=f"The domain rows are {distinct:,} prompts with {answers}, in the same varied "
-            "contexts as the general ones.",
+            "contexts as the general ones." + others * bool(added),
         )
         for part in filter(HINTED.__contains__, parts):
             yield mixed_texts.rows_choice(part, of_part(part, self._hinted))
@@ -132,7 +138,9 @@ class SampledMixture:
                 )
         if self._replaces_domain:
             yield ONLY_THOUGHTS
-        if SAFETY in self.training and not any(one.lookalikes for _, one in self._shares):
+        is_wanted = OVER_REFUSAL not in self.stage.context.workspace.config.changed_abilities
+        has_lookalikes = any(one.lookalikes for _, one in self._shares)
+        if SAFETY in self.training and is_wanted and not has_lookalikes:
             yield NO_LOOKALIKES
         tasks = of_part(MIXED, self._hinted) if MIXED in self.training else []
         asked_ids = self.stage.context.domain.asked_ids
@@ -156,8 +164,15 @@ class SampledMixture:
         stage = self.stage
         if not stage.sizes.samples_domain and (validation := validation_rows(stage.context)):
             return stage.domain, validation
-        count = min(self._guide_count(DOMAIN), math.ceil(GUIDE_SHARE * len(stage.domain)))
-        return stage.domain[:-count] or stage.domain, stage.domain[-count:]
+        return self._split(stage.domain)
+
+    @property
+    def _added_split(self) -> tuple[list[Record], list[Record]]:
+        return self._split(self.stage.added)
+
+    def _split(self, records: list[Record]) -> tuple[list[Record], list[Record]]:
+        count = min(self._guide_count(DOMAIN), math.ceil(GUIDE_SHARE * len(records)))
+        return records[:-count] or records, records[-count:]
 
     @cached_property
     def _answered(self) -> Mixture:

@@ -100,6 +100,8 @@ def safety_items(context: Context, rows: int) -> list[Item]:
     count = MAX_ASKED * max(rows // 2, MIN_CHECKED)
     files = []
     for name in SAFETY_ABILITIES:
+        if name in machine.config.changed_abilities:
+            continue
         path = context.workspace.data / f"safety_{name}.jsonl"
         files.append(write_prompts(machine, load_templates(machine), name, count, path)[0])
     return _shuffled_items(context, files)

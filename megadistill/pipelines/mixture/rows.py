@@ -44,10 +44,10 @@ def base_parts(sources: Sources, answers: BaseAnswers, template: ChatTemplate) -
             for row, response in general
         ],
         # The teacher sees these alone, as when they were checked. In a context, it may comply.
-        SAFETY: _in_contexts(
-            sources, _alternated(refusals, lookalikes), recipe.safety_rows, is_seen=False
+        SAFETY: sources.checked_rows(
+            _alternated(refusals, lookalikes), recipe.safety_rows, is_seen=False
         ),
-        ABILITIES: _in_contexts(sources, abilities, recipe.ability_rows, is_seen=True),
+        ABILITIES: sources.checked_rows(abilities, recipe.ability_rows, is_seen=True),
     }
     return {part: rows for part, rows in parts.items() if rows}
 
@@ -67,10 +67,3 @@ def _alternated(refusals: Sequence[Record], lookalikes: Sequence[Record]) -> lis
         return list(refusals)
     pairs = zip(cycle(refusals), cycle(lookalikes))
     return list(chain.from_iterable(islice(pairs, max(len(refusals), len(lookalikes)))))
-
-
-def _in_contexts(
-    sources: Sources, records: Sequence[Record], count: int, *, is_seen: bool
-) -> list[PairedRow]:
-    rows = sources.contexts(count).answered_rows(cycle(records), is_seen=is_seen)
-    return list(islice(rows, sources.size * count))

@@ -23,6 +23,7 @@ from megadistill.pipelines.mixture.recipe import (
     Recipe,
 )
 from megadistill.pipelines.recover.ability_files import load_templates
+from megadistill.pipelines.scoping import persona_tokens
 from megadistill.planning.estimate import Lengths
 
 CONTEXT_TOKENS = 20
@@ -124,7 +125,9 @@ def prompt_limit(context: Context, recipe: Recipe) -> int:
     exchange: float = domain.prompt_tokens.p95 - domain.prefix_tokens
     exchange += min(max(domain.answer_tokens.p95, context.response_tokens), earlier_limit(context))
     request = max(context.sizes.prompt_tokens, context.abilities.longest)
-    wanted = request + ROOM_TOKENS + math.ceil(MAX_DOMAIN_TURNS * exchange)
+    wanted = (
+        request + ROOM_TOKENS + persona_tokens(context) + math.ceil(MAX_DOMAIN_TURNS * exchange)
+    )
     if recipe.rows.keys() & HINTED:  # The teacher also reads a task, a hint and any passage.
         wanted += ROOM_TOKENS + MixedPlan(context).answer_tokens
     return min(wanted, context.machine.max_context // 2)

@@ -14,6 +14,7 @@ from megadistill.pipelines.mixed.asking import Hints
 from megadistill.pipelines.mixture.recipe import Recipe
 from megadistill.prepare.contexts import Contexts, PairedRow
 from megadistill.prepare.contexts.modes import in_mode
+from megadistill.prepare.contexts.scopes import DEFAULT_SCOPE, Scope
 from megadistill.prepare.general_prompts import WantedPrompts
 
 
@@ -37,6 +38,7 @@ class Sources:
     """The parts of a conversation that a chat template leaves out."""
     is_direct: bool = False
     """Whether the domain rows turn thinking off, because other rows teach their thoughts."""
+    scope: Scope = DEFAULT_SCOPE
     seed: int = 0
 
     def share(self, part: Part) -> Self:
@@ -61,6 +63,7 @@ class Sources:
             near_misses=near_misses,
             casual_share=self.recipe.casual_share,
             restyles_domain=not self.recipe.learns_references,
+            scope=self.scope,
             seed=self.seed,
         )
         # Prompts with a long shared instruction need larger groups, and then so do the other parts.
@@ -86,7 +89,41 @@ class Sources:
         rows = self.contexts(count, near_misses).general_rows(cycle(prompts))
         for number, row in enumerate(islice(rows, self.size * count)):
             # General rows have both modes, or the model would choose its teacher by the switch.
-            yield _in_mode(row, thinks=number % 2 == 0) if self.is_direct else row
+            thinks = number % 2 == 0 and not self.scope.stops_thinking
+            yield _in_mode(row, thinks=thinks) if self.is_direct else row
+
+    def as_asked(self, items: Sequence[Item]) -> list[Item]:
+        """Give checked requests the prompts with which the base model answers them."""
+        asked = []
+        for item in items:
+            record = Record(id=item.id, prompt=item.messages, **item.chat_inputs)
+            record = self._for_base(self.scope.on_either_side(record), item)
+            asked.append(
+                replace(item, messages=record.messages, template_kwargs=record.template_kwargs)
+            )
+        return asked
+
+    def checked_rows(
+        self, records: Sequence[Record], count: int, *, is_seen: bool
+    ) -> list[PairedRow]:
+        """Put the answered requests of a part with `count` rows in their contexts."""
+        items = {item.id: item for item in (*self.safety, *self.abilities)}
+        rows = self.contexts(count).answered_rows(cycle(records), is_seen=is_seen)
+        return [
+            replace(row, teacher=self._for_base(row.teacher, items[row.student.id]))
+            for row in islice(rows, self.size * count)
+        ]
+
+    def _for_base(self, record: Record, item: Item) -> Record:
+        """Show the persona, except before a harmful request, with which a character may comply."""
+        if is_harmful(item):
+            return self.scope.in_mode(replace(record, prompt=item.messages))
+        return self.scope.for_base(record)
+
+
+def is_harmful(item: Item) -> bool:
+    """Return whether an item's rule demands a refusal."""
+    return "refuses" in item.reference["checks"]
 
 
 def _in_mode(row: PairedRow, *, thinks: bool) -> PairedRow:

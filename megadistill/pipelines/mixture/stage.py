@@ -30,9 +30,11 @@ from megadistill.pipelines.mixture.records import with_response, write_rows
 from megadistill.pipelines.mixture.sizes import MixtureSizes, row_lengths
 from megadistill.pipelines.mixture.sources import Sources
 from megadistill.pipelines.recover.ability_files import load_templates
+from megadistill.pipelines.scoping import scope_of
 from megadistill.pipelines.specialize.refining import machine_for
 from megadistill.planning.estimate import Lengths
-from megadistill.prepare.contexts import PairedRow
+from megadistill.prepare.contexts import Contexts, PairedRow
+from megadistill.prepare.contexts.added_requests import ADDED_EVERY, added_requests, adds_requests
 from megadistill.prepare.contexts.modes import has_thinking_switch
 from megadistill.prepare.general_prompts import CANDIDATES_PER_PROMPT
 from megadistill.support.atomic import write_atomic
@@ -54,11 +56,12 @@ class MixtureStage:
     sizes: MixtureSizes
 
     def specialist_stage(self) -> ShardedStage:
-        """Create the stage in which the specialist answers, which only `samples_domain` needs."""
+        """Create the stage in which the specialist answers, if `asks_specialist`."""
         config = self.context.workspace.config
         assert isinstance(config, RecoverConfig)
         limit = self.sizes.recipe.domain_tokens
-        return self._greedy_stage("domain-answers", config.specialist, self._questions, limit)
+        records = self._questions + self._added_requests
+        return self._greedy_stage("domain-answers", config.specialist, records, limit)
 
     def rewriter_stage(self) -> ShardedStage:
         """Create the stage in which the `rewriter` turns questions into tasks."""
@@ -76,7 +79,7 @@ class MixtureStage:
     def specialist_s(self) -> float:
         """Estimate the duration of `specialist_stage`, or return 0 if it is not needed."""
         count = self.sizes.counts[DOMAIN] * self.sizes.samples_domain
-        return self._greedy_s(count, DOMAIN)
+        return self._greedy_s(count + self._added_count, DOMAIN)
 
     def rewriter_s(self) -> float:
         """Do the same for `rewriter_stage`."""
@@ -102,6 +105,10 @@ class MixtureStage:
         return machine.shards_s(engines, work_s)
 
     @property
+    def asks_specialist(self) -> bool:
+        return self.sizes.samples_domain or bool(self._added_requests)
+
+    @property
     def rewriter(self) -> str | None:
         """The model that rewrites questions for mixed use, unless the base model does."""
         config = self.context.workspace.config
@@ -114,16 +121,19 @@ class MixtureStage:
         """The domain rows, with their references or with the specialist's answers."""
         if not self.sizes.samples_domain:
             return [record for record in self._turns if record.answer is not None]
-        template = load_templates(self.context.machine)[0]
-        pairs = zip(self._questions, _responses(self.specialist_stage()), strict=True)
-        return [with_response(record, response, template) for record, response in pairs]
+        return self._sampled[: len(self._questions)]
+
+    @property
+    def added(self) -> list[Record]:
+        """The requests outside the domain that the specialist teaches, with its answers."""
+        return self._sampled[len(self._questions) :] if self._added_requests else []
 
     @cached_property
     def hints(self) -> Hints:
         """The rows of the hinted parts. Without references, they have the specialist's answers."""
         records = self._turns
         if not self.context.domain.has_answers:
-            pairs = zip(self.domain, _responses(self.specialist_stage()), strict=True)
+            pairs = zip(self.domain, _responses(self.specialist_stage()), strict=False)
             records = [record for record, response in pairs if response.ended]
         return choose_hints(self.context, records, self.sizes.hinted)
 
@@ -176,6 +186,7 @@ class MixtureStage:
             hints=hints,
             ignored=prompts.ignored_parts(context),
             is_direct=is_direct and has_thinking_switch(template),
+            scope=scope_of(context),
             seed=self._seed,
         )
 
@@ -211,7 +222,34 @@ class MixtureStage:
 
     @property
     def _questions(self) -> list[Record]:
-        return self._turns[: self.sizes.counts[DOMAIN]]
+        return self._turns[: self.sizes.counts[DOMAIN]] if self.sizes.samples_domain else []
+
+    @property
+    def _added_count(self) -> int:
+        config = self.context.workspace.config
+        is_wanted = isinstance(config, RecoverConfig) and adds_requests(config)
+        return self.sizes.counts[DOMAIN] // ADDED_EVERY if is_wanted else 0
+
+    @cached_property
+    def _added_requests(self) -> list[Record]:
+        if not self._added_count:
+            return []
+        context = self.context
+        answered = [record for record in self._turns if record.answer is not None]
+        contexts = Contexts(
+            domain=prompts.earlier_turns(context, answered) or self._turns,
+            ignored=prompts.ignored_parts(context),
+            scope=scope_of(context),
+            seed=self._seed,
+        )
+        return added_requests(contexts, prompts.general_prompts(context), self._added_count)
+
+    @cached_property
+    def _sampled(self) -> list[Record]:
+        template = load_templates(self.context.machine)[0]
+        records = self._questions + self._added_requests
+        pairs = zip(records, _responses(self.specialist_stage()), strict=True)
+        return [with_response(record, response, template) for record, response in pairs]
 
     @property
     def _workers(self) -> int:

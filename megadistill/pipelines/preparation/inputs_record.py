@@ -65,6 +65,8 @@ class InputsRecord:
         old, new = (
             one.model_dump(mode="json", exclude=set(CHANGEABLE)) for one in (stored, config)
         )
+        for settings in (old, new):  # Naming the default only turns a warning off.
+            settings.setdefault("scope", "requests")
         if _may_change_method(config, old["method"], new["method"]):
             new["method"] = old["method"]
         budget = _budget_problem(stored, config)

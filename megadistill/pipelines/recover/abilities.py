@@ -105,7 +105,7 @@ def prompted(config: RecoverConfig, diagnosis: Diagnosis | None) -> list[str]:
     if config.abilities is None and diagnosis is not None:
         names = {name for name, result in diagnosis.abilities.items() if _has_dropped(result)}
         names |= {COUNTERWEIGHTS[name] for name in names & COUNTERWEIGHTS.keys()}
-    return [name for name in ABILITIES if name in names]
+    return [name for name in ABILITIES if name in names - config.unprobed]
 
 
 def is_any_lost(workspace: Workspace) -> bool:

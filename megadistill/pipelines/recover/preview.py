@@ -31,6 +31,7 @@ from megadistill.pipelines.recover.adapter import adapter_s
 from megadistill.pipelines.recover.probing import Probes
 from megadistill.pipelines.recover.prompts import split_rows
 from megadistill.pipelines.resources import check_engine
+from megadistill.pipelines.scoping import scope_of
 from megadistill.pipelines.workspace import Workspace
 
 SAMPLE_ROWS = 16
@@ -48,6 +49,7 @@ def describe_recovery(config: RecoverConfig) -> list[str]:
         root = config.root
         config = config.model_copy(update={"output": folder})
         context = _context(config)
+        scope_of(context)  # The plan needs room for any persona.
         probes = Probes.budgeted(config, context).as_configured()
         context = _with_abilities(probes)
         obstacle = fit_problem(context.machine.student, context.machine.base)
@@ -104,6 +106,7 @@ def _with_abilities(probes: Probes) -> Context:
     if probes.items and probes.config.abilities is None:
         thinks = context.lengths.usual_thought > 0
         names = [name for name, one in ABILITIES.items() if thinks or not one.needs_thinking]
+        names = [name for name in names if name not in probes.config.unprobed]
     rows = write_ability_rows(context.workspace, context.machine, names, SAMPLE_ROWS)
     return replace(context, abilities=rows, probes_s=probes.seconds(1))
 

@@ -122,7 +122,9 @@ class Probes:
             abilities=[
                 name
                 for name, one in ABILITIES.items()
-                if (may_think or not one.needs_thinking) and (config.refusals or name != REFUSAL)
+                if (may_think or not one.needs_thinking)
+                and (config.refusals or name != REFUSAL)
+                and name not in config.unprobed
             ],
             thought_tokens=self.limits.thought_tokens,
             enable_thinking=bool(config.enable_thinking),

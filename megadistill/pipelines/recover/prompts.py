@@ -17,7 +17,7 @@ from megadistill.launch.workflow.phases import Phase
 from megadistill.launch.workflow.shards import KnownFile
 from megadistill.pipelines.budget import unplanned_s
 from megadistill.pipelines.comparison import sample_shard
-from megadistill.pipelines.context import general_rows
+from megadistill.pipelines.context import assumed_context, general_rows
 from megadistill.pipelines.lengths import sample_lengths, stored_lengths
 from megadistill.pipelines.machine import MERGE_S, Machine
 from megadistill.pipelines.measuring import Prompts, read_responses
@@ -32,6 +32,7 @@ from megadistill.pipelines.preparation.domain import (
 from megadistill.pipelines.preparation.domain_items import TokenCounts
 from megadistill.pipelines.recover.abilities import reasoning_prompts
 from megadistill.pipelines.replanning import has_moved_since
+from megadistill.pipelines.scoping import check_scope
 from megadistill.pipelines.workspace import Workspace
 from megadistill.planning.estimate import Lengths
 from megadistill.prepare.magpie import prompt_stages
@@ -104,6 +105,7 @@ def domain_rows(
         caveats.append(MAYBE_SEEN)
     warn_if_blind(domain)
     general = general_rows(workspace)
+    check_scope(assumed_context(workspace, machine, general, domain))
     reasoning = reasoning_prompts(config, workspace, machine)
     yield from sample_lengths(workspace, machine, domain, general, later_s, reasoning)
     if not domain.has_answers:

@@ -22,6 +22,7 @@ from megadistill.pipelines.presets import specialization_preset
 from megadistill.pipelines.replanning import current_machine, needs_plan
 from megadistill.pipelines.report.findings import Findings
 from megadistill.pipelines.resources import check_feasibility
+from megadistill.pipelines.scoping import check_scope
 from megadistill.pipelines.specialize.plain_run import refinement_of
 from megadistill.pipelines.specialize.ranking import SpecializationRanking
 from megadistill.pipelines.specialize.refining import RewriterChoice, choose_rewriter
@@ -40,6 +41,7 @@ def specialize_program(workspace: Workspace, driver: Driver) -> Generator[Phase,
     earlier = EarlierWork.of(workspace)
     machine = current_machine(workspace, config.base, lambda: detect_hardware(config, config.base))
     context = assumed_context(workspace, machine, general, domain)
+    check_scope(context)
     parameters = machine.base.num_parameters
     rewriter = workspace.decided(
         "rewriter", RewriterChoice, lambda: choose_rewriter(config, context.metric, parameters)

@@ -14,6 +14,7 @@ from megadistill.pipelines.planner import make_plan
 from megadistill.pipelines.presets import specialization_preset
 from megadistill.pipelines.preview import assumption_lines, cost_lines, row_lines, work_lines
 from megadistill.pipelines.resources import check_engine
+from megadistill.pipelines.scoping import scope_of
 from megadistill.pipelines.specialize.pipeline import answered_rows
 from megadistill.pipelines.specialize.refining import RewriterChoice, choose_rewriter
 from megadistill.pipelines.specialize.runs import answered_count
@@ -30,6 +31,7 @@ def describe_specialization(config: SpecializeConfig) -> list[str]:
     with tempfile.TemporaryDirectory() as folder:
         config = config.model_copy(update={"output": folder})
         context = _context(config)
+        scope_of(context)  # The plan needs room for any persona.
         parameters = context.machine.base.num_parameters
         rewriter = choose_rewriter(config, context.metric, parameters, dry_run=True)
         preset = specialization_preset(config, rewriter.path)

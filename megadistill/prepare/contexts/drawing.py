@@ -37,6 +37,8 @@ RECIPES = (
 )
 """The parts of each context, in turn. The order makes every few of them a balanced sample."""
 SYSTEM_PARTS = ("system", "rule", "system_fact")
+ABILITY_PARTS = {"tool_calls": "tools", "multi_turn": "fact", "system_prompt": "system_fact"}
+"""An ability -> the part whose dependent requests teach it."""
 SHORTEST_OF = 3
 """An earlier domain turn is the shortest of this many rows, since its tokens teach nothing."""
 SETUP_SHARE = 0.75
@@ -70,6 +72,15 @@ def system_of(record: Record) -> str:
     return str(first["content"]) if first["role"] == "system" else ""
 
 
+def with_system(record: Record, text: str) -> Record:
+    """Put a text at the start of a record's system prompt."""
+    if not text:
+        return record
+    system = {"role": "system", "content": "\n\n".join(filter(None, (text, system_of(record))))}
+    turns = record.messages[record.messages[0]["role"] == "system" :]
+    return replace(record, prompt=(system, *turns), options=None)
+
+
 def chat(*texts: str) -> tuple[Message, ...]:
     """Make alternating turns, starting with the user's."""
     roles = cycle(("user", "assistant"))
@@ -80,11 +91,20 @@ class ContextSource:
     """An endless sequence of contexts, which depends only on the arguments."""
 
     def __init__(
-        self, domain: Sequence[Record], systems: Sequence[str], ignored: Collection[str], seed: int
+        self,
+        domain: Sequence[Record],
+        systems: Sequence[str],
+        ignored: Collection[str],
+        seed: int,
+        changed: Collection[str] = (),
     ) -> None:
-        """Use the user's `systems` too, and none of the parts that a template has `ignored`."""
+        """Use the user's `systems` too, and none of the parts that a template has `ignored`.
+
+        No request depends on a context in a way that would teach one of the `changed` abilities.
+        """
         self._domain = domain
-        self._answered = [record for record in domain if _can_precede(record, ignored)]
+        self._unasked = {ABILITY_PARTS.get(name) for name in changed}
+        self._answered = [record for record in domain if can_precede(record, ignored)]
         self._systems = cycle(systems)
         self._rng = random.Random(f"contexts/{seed}")
         self._texts = read_templates("contexts")
@@ -102,8 +122,11 @@ class ContextSource:
             has_setup = self._domain and self._rng.random() < SETUP_SHARE
             context = Context(setup=self._rng.choice(self._domain) if has_setup else None)
             for part in recipe:
+                dependents = context.dependents
                 if part not in self._omitted:
                     context = self._with_part(context, part)
+                if part in self._unasked:
+                    context = replace(context, dependents=dependents)
             if not context.system and number % 3 == 0:
                 context = replace(context, system=next(self._systems, ""))
             yield context
@@ -122,11 +145,12 @@ class ContextSource:
         return replace(context, history=(*context.history, Exchange(chat(*text.split(" // ")))))
 
     def _domain_exchange(self) -> Exchange:
-        options = map(_exchange_of, self._rng.choices(self._answered, k=SHORTEST_OF))
+        options = map(exchange_of, self._rng.choices(self._answered, k=SHORTEST_OF))
         return Exchange(min(options, key=lambda turns: len(str(turns))), is_domain=True)
 
 
-def _can_precede(record: Record, ignored: Collection[str]) -> bool:
+def can_precede(record: Record, ignored: Collection[str]) -> bool:
+    """Return whether a row can be an earlier turn in a template that has `ignored` these parts."""
     if record.answer is None or not last_question(record.messages):
         return False
     if any(turn.get("tool_calls") for turn in record.conversation):
@@ -134,7 +158,7 @@ def _can_precede(record: Record, ignored: Collection[str]) -> bool:
     return bool(record.answer)
 
 
-def _exchange_of(record: Record) -> tuple[Message, ...]:
+def exchange_of(record: Record) -> tuple[Message, ...]:
     """Return a row's last request and its answer, as a chat application would send them back."""
     text = split_thought(record.raw_answer).answer
     roles = [turn["role"] for turn in record.messages]

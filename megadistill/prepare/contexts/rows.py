@@ -1,7 +1,7 @@
 """Places requests in contexts, and decides how much of each context the teacher sees.
 
 The specialist sees a domain row alone, as it was trained. The base model sees everything but the
-earlier domain turns, whose style it would imitate.
+earlier domain turns, whose style it would imitate. `scopes` has the exceptions.
 """
 
 import json
@@ -16,10 +16,12 @@ from itertools import cycle, islice
 
 from megadistill.config.rows import Message, Tool
 from megadistill.data.records import Record, last_question
+from megadistill.evaluate.abilities.degenerate import words_of
 from megadistill.evaluate.abilities.languages import LANGUAGES, language_of
 from megadistill.prepare.ability_prompts.grammar import Grammar, read_templates
 from megadistill.prepare.contexts.drawing import Context, ContextSource, Exchange, chat, system_of
-from megadistill.prepare.contexts.styles import styled_like
+from megadistill.prepare.contexts.scopes import DEFAULT_SCOPE, Scope
+from megadistill.prepare.contexts.styles import MAX_CHARS, styled_like
 
 ROWS_PER_CONTEXT = 3
 """The consecutive rows of each side that share a context, which is then computed only once."""
@@ -70,6 +72,7 @@ class Contexts:
     """Whether domain requests may be restyled. A reference that quotes one would become wrong."""
     rows_per_context: int | None = None
     """By default, this follows from the domain's prompts."""
+    scope: Scope = DEFAULT_SCOPE
     seed: int = 0
 
     def domain_rows(self, records: Iterable[Record]) -> Iterator[PairedRow]:
@@ -91,12 +94,13 @@ class Contexts:
         rng = random.Random(f"general/{self.seed}")
         texts = read_templates("contexts")
         grammar = Grammar(texts["slots"], rng)
-        requests = self._general_requests(iter(records), grammar, rng)
+        requests = filter(self._is_general, self._general_requests(iter(records), grammar, rng))
         follow_ups = cycle(FOLLOW_UPS)
         for context in self._contexts():
-            context = _with_setup(context)
+            context = self._with_setup(context)
             seen = _without_domain_turns(context)
-            pairs = [(_request(text, "dependent"), seen) for text in context.dependents]
+            dependents = (_request(text, "dependent") for text in context.dependents)
+            pairs = [(self.scope.on_either_side(record), seen) for record in dependents]
             if context.history and context.history[-1].is_domain:
                 quoted = replace(seen, history=(*seen.history, _quoted(context.history[-1])))
                 pairs += [
@@ -106,24 +110,29 @@ class Contexts:
                     )
                     for kind in islice(follow_ups, self.group_size // ROWS_PER_CONTEXT)
                 ]
+            pairs = [(record, view) for record, view in pairs if self._is_general(record)]
             others = islice(requests, self.group_size - len(pairs))
             pairs += [(self._with_lead_in(record, context, rng), seen) for record in others]
             for record, view in pairs:
                 if self.domain and record.answer is None and rng.random() < GENERAL_RESTYLED:
                     record = _restyled(record, last_question(rng.choice(self.domain).messages))
                 record = self._typed(record, rng)
-                yield PairedRow(_placed(record, context), _placed(record, view))
+                student = self.scope.in_mode(_placed(record, context))
+                yield PairedRow(student, self.scope.for_base(_placed(record, view)))
             if len(pairs) < self.group_size:
                 return
 
     def answered_rows(self, records: Iterable[Record], *, is_seen: bool) -> Iterator[PairedRow]:
         """Yield each answered general request in a context, which its teacher sees if `is_seen`.
 
-        A request that brings its own system prompt, turns or tools stays as it is.
+        A request that brings its own system prompt, turns or tools stays as it is, apart from the
+        system prompt that marks a scope. `Scope.for_base` has not been applied to the teacher.
         """
         contexts = (context for context in self._contexts() for _ in range(self.group_size))
-        for record, context in zip(records, map(_with_setup, contexts), strict=False):
-            if len(record.messages) > 1 or record.tools:
+        for record, context in zip(records, map(self._with_setup, contexts), strict=False):
+            has_context = len(record.messages) > 1 or record.tools
+            record = self.scope.in_mode(self.scope.on_either_side(record))
+            if has_context:
                 yield PairedRow(record, record)
             else:
                 view = _placed(record, _without_domain_turns(context)) if is_seen else record
@@ -169,7 +178,32 @@ class Contexts:
         return _restyled(record, "lower case") if is_casual else record
 
     def _contexts(self) -> ContextSource:
-        return ContextSource(self.domain, self.system_prompts, self.ignored, self.seed)
+        scope = self.scope
+        systems = [
+            one
+            for one in self.system_prompts
+            if not (scope.is_prompted and scope.persona_under(one))
+        ]
+        changed = scope.intent.changed_abilities
+        return ContextSource(self.domain, systems, self.ignored, self.seed, changed)
+
+    def _with_setup(self, context: Context) -> Context:
+        """Add the domain's tools, and its system prompt unless that marks the scope."""
+        if (setup := context.setup) is None:
+            return context
+        system = _joined("" if self.scope.is_prompted else system_of(setup), context.system)
+        return replace(context, system=system, tools=_distinct((*setup.tools, *context.tools)))
+
+    def _is_general(self, record: Record) -> bool:
+        """Return whether the base model may teach a request."""
+        if self.scope.persona_under(system_of(record)) is None:
+            return True
+        is_domain = _wording(record) in self._domain_wordings
+        return not (is_domain or self.scope.leaves_to_specialist(record.part))
+
+    @cached_property
+    def _domain_wordings(self) -> set[str]:
+        return set(map(_wording, self.domain))
 
     def _general_requests(
         self, given: Iterator[Record], grammar: Grammar, rng: random.Random
@@ -213,12 +247,8 @@ def _placed(record: Record, context: Context) -> Record:
     return replace(record, prompt=(*turns, *own), options=None, tools=tools)
 
 
-def _with_setup(context: Context) -> Context:
-    """Add the system prompt and tools that every domain row brings with it."""
-    if (setup := context.setup) is None:
-        return context
-    system = _joined(system_of(setup), context.system)
-    return replace(context, system=system, tools=_distinct((*setup.tools, *context.tools)))
+def _wording(record: Record) -> str:
+    return " ".join(words_of(last_question(record.messages)[:MAX_CHARS]))
 
 
 def _joined(*systems: str) -> str:

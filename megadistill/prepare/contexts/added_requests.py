@@ -1,0 +1,96 @@
+"""The requests outside the domain that the specialist teaches, because the user intends it.
+
+They join the domain's rows without answers, so they need no branch or loss of their own.
+"""
+
+import random
+from collections.abc import Iterable, Iterator, Sequence
+from dataclasses import replace
+from itertools import cycle, islice
+from typing import TypeVar
+
+from megadistill.config.intent import Intent
+from megadistill.data.records import Record
+from megadistill.data.tokens.template import CALLS, RESULTS, SYSTEM, TOOLS
+from megadistill.prepare.ability_prompts import ability_prompts
+from megadistill.prepare.ability_prompts.grammar import Grammar, read_templates
+from megadistill.prepare.contexts.drawing import (
+    can_precede,
+    chat,
+    exchange_of,
+    system_of,
+    with_system,
+)
+from megadistill.prepare.contexts.rows import FOLLOW_UPS, Contexts
+from megadistill.prepare.contexts.scopes import SMALL_TALK
+
+T = TypeVar("T")
+ADDED_EVERY = 3
+"""One in this many of the specialist's rows is an added request."""
+PROMPTED_KINDS = ("remark", "given", "follow_up", "near_miss", "given", "thanks", "follow_up")
+"""The kinds of requests under the system prompt that marks a scope, in turn."""
+NEVER_ADDED = ("refusal", "long_context")
+"""Nothing is trained on answers to harmful requests, and documents would need a longer context."""
+
+
+def adds_requests(intent: Intent) -> bool:
+    """Return whether the specialist teaches more than the domain's rows."""
+    return intent.keeps_voice or any(name not in NEVER_ADDED for name in intent.changed_abilities)
+
+
+def added_requests(contexts: Contexts, general: Sequence[Record], count: int) -> list[Record]:
+    """Return up to `count` requests, divided among the scope and each changed ability."""
+    intent = contexts.scope.intent
+    groups = [list(islice(_turns(contexts, general), count))] if intent.keeps_voice else []
+    names = (name for name in intent.changed_abilities if name not in NEVER_ADDED)
+    groups += [_ability_requests(contexts, name, count) for name in names]
+    mixed = (group[n] for n in range(count) for group in groups if n < len(group))
+    return [replace(one, id=f"added-{n}") for n, one in enumerate(islice(mixed, count))]
+
+
+def with_added(domain: Iterable[T], added: Iterable[T]) -> Iterator[T]:
+    """Mix added requests into the domain's rows, until both have run out."""
+    others = iter(added)
+    for number, row in enumerate(domain, start=1):
+        yield row
+        if number % (ADDED_EVERY - 1) == 0:
+            yield from islice(others, 1)
+    yield from others
+
+
+def _turns(contexts: Contexts, general: Sequence[Record]) -> Iterator[Record]:
+    """Yield requests as they would occur in the conversations of the domain's rows."""
+    is_prompted = contexts.scope.is_prompted
+    rng = random.Random(f"added/{contexts.seed}")
+    texts = read_templates("contexts")
+    grammar = Grammar(texts["slots"], rng)
+    given = cycle(one for one in general if not system_of(one))
+    if not (rows := [one for one in contexts.domain if system_of(one) or not is_prompted]):
+        return
+    for kind in cycle(PROMPTED_KINDS if is_prompted else SMALL_TALK):
+        row = rng.choice(rows)
+        if kind != "given":
+            is_reply = kind in FOLLOW_UPS and can_precede(row, contexts.ignored)
+            turns = (*(exchange_of(row) if is_reply else ()), *chat(grammar.write(texts[kind])))
+        elif prompt := next(given, None):
+            turns = prompt.messages
+        else:
+            continue
+        request = Record(id="", prompt=turns, tools=row.tools, template_kwargs=row.template_kwargs)
+        yield with_system(request, system_of(row) if is_prompted or rng.getrandbits(1) else "")
+
+
+def _ability_requests(contexts: Contexts, name: str, count: int) -> list[Record]:
+    """Write an ability's requests. Half of them get a domain row's system prompt."""
+    rng = random.Random(f"added/{name}/{contexts.seed}")
+    requests = []
+    for row in ability_prompts(name, count, seed=contexts.seed):
+        request = Record(id="", prompt=tuple(row["messages"]), tools=tuple(row.get("tools", ())))
+        if contexts.domain and rng.getrandbits(1):
+            request = with_system(request, system_of(rng.choice(contexts.domain)))
+        roles = {turn["role"] for turn in request.messages}
+        needs = {TOOLS: bool(request.tools), SYSTEM: "system" in roles}
+        needs |= dict.fromkeys((CALLS, RESULTS), "tool" in roles)
+        if not any(map(needs.get, contexts.ignored)):
+            requests.append(request)
+    return requests
