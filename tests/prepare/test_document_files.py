@@ -115,6 +115,13 @@ def test_an_unreadable_file_is_an_error_alone_and_a_warning_among_others(
     assert name in caplog.text
 
 
+@pytest.mark.parametrize("name", ["deep.md", "deep.html"])
+def test_tags_that_are_nested_too_deeply_are_reported(tmp_path, name):
+    write_files(tmp_path, {name: "<div>" * sys.getrecursionlimit() + FACT})
+    with pytest.raises(ValueError, match=f"{name}.*nested"):
+        read(tmp_path)
+
+
 def test_a_missing_converter_is_named(tmp_path, monkeypatch):
     monkeypatch.setitem(sys.modules, "pdf_inspector", None)
     (tmp_path / "a.pdf").touch()

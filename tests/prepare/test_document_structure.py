@@ -108,6 +108,19 @@ def test_every_item_of_a_long_list_has_its_lead_in(lead_in, item):
     assert passages[-1].sentences[-1] == "Dogs travel for free."
 
 
+@pytest.mark.parametrize(
+    ("text", "last"),
+    [
+        ("禁止携带：\n1.汽油；\n2.刀具。", "禁止携带： 2.刀具。"),
+        ("Das ist an Bord verboten.\n\n- Benzin.\n- Gas.", "Das ist an Bord verboten. Gas."),
+        ("You must not:\n\n4.1 fish; or\n\n4.2 swim.", "You must not: 4.2 swim."),
+        ("**How long?**\nOne hour\n**Where to?**\nThe isle", "**Where to?** The isle"),
+    ],
+)
+def test_the_last_entry_has_its_lead_in_however_it_is_punctuated(text, last):
+    assert facts(text)[-1] == last
+
+
 def test_a_nested_item_has_only_its_own_parents():
     text = "On board:\n- allowed:\n  - bicycles\n- forbidden:\n  - stoves\n\nAshore:\n- tents"
     expected = ["On board: allowed: bicycles", "On board: forbidden: stoves", "Ashore: tents"]
@@ -120,6 +133,7 @@ def test_a_nested_item_has_only_its_own_parents():
         "### {}\n{}\n",
         "*{}* {}\n\n",
         "{}\n{}\n",
+        "Q. {}\nA. {}\n",
         "1. {}\n\n{}\n\n",
         "- Q: {}\n- A: {}\n",
         "**Question:** {}\n**Answer:** {}\n",
@@ -160,12 +174,16 @@ def test_the_merged_cells_of_an_html_table_are_read_as_pandas_reads_them(wrapper
     ("table", "expected"),
     [
         ("<table><tr><th>Hull<td>steel<tr><th>Crew<td>9</table>", ["Hull: steel", "Crew: 9"]),
+        (
+            "| Ship | Crew |\n|-|-|\n| Tarn | 9 |\n\n---\n\n| Mere | 7 |\n|-|-|",
+            ["Ship: Tarn; Crew: 9", "Ship: Mere; Crew: 7"],
+        ),
         ("| Length | 40 m |\n|-|-|\n| Crew | 9 |", ["Length: 40 m", "Crew: 9"]),
         ("| | 2023 | 2024 |\n|-|-|-|\n| Trips | | 70 |", ["Trips; 2024: 70"]),
         ("| # | Ship | Crew |\n|-|-|-|\n| 1 | Tarn | 9 |", ["#: 1; Ship: Tarn; Crew: 9"]),
         (
             "| Allowed | Banned |\n|-|-|\n| dogs | fuel |\n| | stoves |",
-            ["Allowed: dogs; Banned: fuel", "Banned: stoves"],
+            ["Allowed: dogs", "Banned: fuel", "Banned: stoves"],
         ),
         (
             "<table><caption>Fleet</caption><tr><th>Ship<th>Deck<tr><td colspan=2>Retired"
@@ -256,6 +274,7 @@ def test_every_passage_names_its_document(name, headings, title):
         "\n\f",
         "\n\n12\n\n\fTimetable\n",
         "\n12\n\f",
+        "\n\nTarn Lines · Page 3 of 9\n\n",
         "\n\n- 12 -\n\n",
         "\nSeite 2 von 9\n\nTarn Lines\n\n",
         "\n\n© Tarn Lines Ltd.\n\n-----\n\n",
@@ -288,6 +307,7 @@ def test_running_lines_are_kept_once_and_similar_facts_are_all_kept():
             "The evening ferry has a bronze pro-\n\n3\n\fpeller.",
             "The evening ferry has a bronze propeller.",
         ),
+        ("A self-\nrighting boat", "A self-righting boat"),
         ("渡轮每天早\n上出发。", "渡轮每天早上出发。"),
     ],
 )

@@ -30,6 +30,8 @@ _TYPED_MARKER = re.compile(
     r"|[(\uff08]?[一二三四五六七八九十]{1,3}[)\uff09、]|\uff08?\d{1,2}[\uff09、]|[①-⑳])\s*"
 )
 """The list markers that Markdown does not know."""
+_CLAUSE_NUMBER = re.compile(r"\d{1,2}(?:(?:\.\d{1,2})+\.? |\.(?!\d))")
+"""A marker only after a colon or another item, since a wrapped line may also start like this."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -138,7 +140,10 @@ def _paragraphs(lines: Sequence[str]) -> Iterator[Block]:
     is_list = False
     for number, line in enumerate(lines):
         has_colon = line.endswith((":", "\uff1a"))
-        if (marker := _TYPED_MARKER.match(line)) and line[marker.end() :]:
+        marker = _TYPED_MARKER.match(line)
+        if parts and (lines[number - 1][-1] in ":\uff1a" or _CLAUSE_NUMBER.match(parts[-1][0])):
+            marker = marker or _CLAUSE_NUMBER.match(line)
+        if marker and line[marker.end() :]:
             parts.append((marker[0], [line[marker.end() :]]))
             is_list = False
         elif is_list and not has_colon:

@@ -34,8 +34,13 @@ class Corpus:
         num_documents = 0
         for document in read_documents(source, settings, key):
             num_documents += 1
-            for passage in split_document(document, settings.passage_bytes):
-                by_text.setdefault(passage.text, passage)
+            try:
+                for passage in split_document(document, settings.passage_bytes):
+                    by_text.setdefault(passage.text, passage)
+            except RecursionError:
+                raise ValueError(
+                    f"{document.name}: its HTML is nested too deeply. Close its open tags."
+                ) from None
         passages = [passage for passage in by_text.values() if passage.sentences]
         if not passages:
             name = source.location.name if source.location else "source"

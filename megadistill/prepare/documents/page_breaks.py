@@ -8,6 +8,7 @@ from dataclasses import replace
 from megadistill.evaluate.answers.text import UNSPACED
 from megadistill.prepare.documents.blocks import Block
 from megadistill.prepare.documents.sentences import is_finished
+from megadistill.prepare.documents.tables import VALUE
 
 MARGIN_LINES = 2
 """The lines at each end of a page that may be its header or footer."""
@@ -20,6 +21,7 @@ MIN_PROSE_BYTES = 25
 _PAGE_LABEL = (
     r"[-=\[ ]{0,9}(?:page|seite|p[aá]gina|strona|стр\.|страница) \d+"
     r"(?: ?(?:/|of|von|sur|de|di|из) ?\d+)?[-=\] ]{0,9}"
+    r"|\w.{0,60} [-|·•\u2013 ] +page \d+ of \d+"
     r"|[-\u2013\u2014] ?\d+ ?[-\u2013\u2014]|第 ?\d+ ?[页頁](?:\W*共 ?\d+ ?[页頁])?"
 )
 _FENCED = re.compile(r"^ *(?P<fence>```)(?s:.*?)^ *```", re.MULTILINE)
@@ -28,6 +30,7 @@ _LABELED_BREAK = re.compile(
 )
 _PAGE_NUMBER = re.compile(r"\d{1,3}(?: ?(?:/|of) ?\d+)?")
 _WORD = r"[^\W\d_]+"
+_PREFIXES = ("self", "well", "half")
 _CONJUNCTIONS = ("and", "or", "to", "und", "oder", "bzw", "och", "og")
 """The words before which a hyphen stands for the end of a compound, as in "pre- and postwar"."""
 
@@ -58,7 +61,7 @@ def without_margins(text: str) -> str:
 
 
 def rejoined(blocks: Sequence[Block], *, is_pdf: bool) -> list[Block]:
-    """Join interrupted sentences and hyphenated words, and drop the breaks.
+    """Join interrupted sentences, tables and words, and drop the breaks.
 
     The PDF converter marks neither page breaks nor the ends of lines.
     """
@@ -67,7 +70,7 @@ def rejoined(blocks: Sequence[Block], *, is_pdf: bool) -> list[Block]:
     broken = re.compile(rf"\b({_WORD})[-\u2010¬]{space}(?=({_WORD}))")
     whole = re.sub(broken.pattern + _WORD, " ", text)
     words = {*re.findall(_WORD, whole), *re.findall(rf"\b(?=({_WORD}-{_WORD}))", whole)}
-    repaired = []
+    repaired: list[Block] = []
     for block in _joined_paragraphs(blocks, is_pdf):
         if block.kind == "prose":
             text = broken.sub(
@@ -76,6 +79,8 @@ def rejoined(blocks: Sequence[Block], *, is_pdf: bool) -> list[Block]:
             text = re.sub(rf"(?<=[{UNSPACED}])\n(?=[{UNSPACED}])(?!\w{{1,8}}\uff1a)", "", text)
             text = re.sub(r"(?<=\w-)\n(?=\w)", "", text)  # A number's hyphen stays.
             repaired.append(replace(block, text=text))
+        elif repaired and _continues_table(repaired[-1], block):
+            repaired[-1] = replace(repaired[-1], rows=[*repaired[-1].rows, *block.rows])
         elif block.kind != "break":
             repaired.append(block)
     return repaired
@@ -144,6 +149,17 @@ def _goes_on(block: Block, text: str, is_pdf: bool) -> bool:
     return not text[0].isupper() or bool(is_cut) or is_prose
 
 
+def _continues_table(table: Block, block: Block) -> bool:
+    """Return whether a block's header has its numbers where a table's last row has them."""
+    if not (table.rows and block.rows):
+        return False
+    header, last, first = (
+        [bool(VALUE.match(cell)) for cell in row]
+        for row in (table.rows[0], table.rows[-1], block.rows[0])
+    )
+    return any(first) and first == last and first != header
+
+
 def _is_label(text: str) -> bool:
     """Return whether a text may be the header or footer of a page."""
     lines = text.split("\n")
@@ -163,4 +179,5 @@ def _joint(start: str, end: str, words: set[str]) -> str:
         return "- "
     are_words = min(len(start), len(end)) > 3 and {start.lower(), end.lower()} <= words
     is_compound = are_words or f"{start}-{end}".lower() in words or len(start) == 1
+    is_compound = is_compound or (start.lower() in _PREFIXES and len(end) > 4)
     return "-" if is_compound or start[-1].isupper() != end[0].isupper() else ""

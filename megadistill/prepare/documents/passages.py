@@ -18,6 +18,7 @@ from megadistill.prepare.documents.sentences import (
 from megadistill.prepare.documents.tables import table_pieces
 
 MAX_LEAD_IN_BYTES = 500
+MAX_PHRASE_WORDS = 6
 MAX_ANSWER_SENTENCES = 3
 """How far a question reaches within its own paragraph, where it may be rhetorical."""
 _POINTS_AHEAD = re.compile(
@@ -25,6 +26,7 @@ _POINTS_AHEAD = re.compile(
 )
 _LABEL = re.compile(r"[:\uff1a][*_]*\Z|\A\*\*[^*]*[^*.!\u3002]\*\*\Z")
 """A text that ends with a colon, or a bold line that serves as a heading."""
+_ITEM_END = re.compile(r"[;\uff1b](?: \w{1,4})?\Z")
 _ANSWER = re.compile(r"\A\**(?:A|Answer|答) ?\d*\**[:\uff1a]\**\s*")
 
 
@@ -66,8 +68,8 @@ class _LeadIn:
     def words_for(self, block: Block) -> str:
         """Return the words to put before a block's facts, or none if those stand on their own."""
         if not self.is_incomplete and not _POINTS_AHEAD.search(self.text):
-            is_fragment = block.kind == "prose" and block.depth and not is_finished(block.text)
-            if not is_fragment and (is_finished(self.text) or not block.depth):
+            needs_it = _is_fragment(block) or not is_finished(self.text)
+            if not (block.depth and needs_it):
                 return ""
         text = re.sub(r"\A\*\*([^*]+)\*\*", r"\1", self.text)
         return text if is_finished(text) or _LABEL.search(text) else f"{text}:"
@@ -112,16 +114,16 @@ def _section_pieces(section: Section, limit: int) -> Iterator[Piece]:
             yield _introduced(piece, block, lead_ins)
         # Paragraphs without a stop that follow a colon are a list without bullets.
         is_listed = previous and previous.is_incomplete and sentences and not depth
-        previous = own or (previous if is_listed and _are_fragments(block, following) else None)
+        goes_on = _ITEM_END.search(block.text) or (_is_fragment(block) and _is_fragment(following))
+        previous = own or (previous if is_listed and goes_on else None)
 
 
-def _are_fragments(*blocks: Block | None) -> bool:
-    return all(
-        block
-        and block.kind == "prose"
-        and not (is_finished(block.text) or _LABEL.search(block.text))
-        for block in blocks
-    )
+def _is_fragment(block: Block | None) -> bool:
+    """Return whether a block is a phrase, and neither a sentence nor a label."""
+    if block is None or block.kind != "prose" or _LABEL.search(block.text):
+        return False
+    is_short_item = block.depth > 0 and len(block.text.split()) <= MAX_PHRASE_WORDS
+    return is_short_item or block.text[0].islower() or not is_finished(block.text)
 
 
 def _lead_in(block: Block, sentences: Sequence[str], following: Block | None) -> _LeadIn | None:

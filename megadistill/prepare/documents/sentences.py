@@ -22,14 +22,14 @@ _CLOSERS = r"[\"'\u201d\u2019\u00bb\u300d)*_]*(?:\[\^?[\w ]{1,16}\])*"
 _OTHER_STOPS = rf"{FULL_STOPS}\uff01\uff1f\u061f"
 _CANDIDATE = re.compile(
     rf"(?<!\.)[.!?]{_CLOSERS}\s+|[{_OTHER_STOPS}](?:[\u300d\u201d]|\*\*(?=\s))?\s*"
-    r"|\n(?=\**[^\W\d_][\w ]{0,30}(?:\**:\** |\uff1a))"
+    r"|\n(?=\**[^\W\d_][\w ]{0,30}(?:\**:\** |\uff1a)|[QA]\. |\*\*.*[?\uff1f]\*\*)"
 )
-"""A stop, or the line break before a `Name: value` line."""
+"""A stop, or the line break before a `Name: value` line or an FAQ's entry."""
 _FINISHED = re.compile(rf"[.!?{_OTHER_STOPS}]{_CLOSERS}\s*\Z")
 _QUESTION = re.compile(r"[?\uff1f\u061f][*_\s]*\Z|\A\W*(?:Q|Question|问) ?\d*\**[:\uff1a]")
 _ABBREVIATION = re.compile(
     r"[^\W\d_\u0900-\uffff]|(?:[B-DF-HJ-NP-TV-XZ]|[b-df-hj-np-tv-xz]{2})[b-df-hj-np-tv-xz]+"
-    r"|(?i:app?rox|[ie][nx][ck]l|esp|resp|max|env|gem|им|пос|просп)"
+    r"|[A-Z][a-z]|(?i:app?rox|[ie][nx][ck]l|esp|resp|max|env|gem|им|пос|просп)"
 )
 """What sentencex misses: initials, words without a vowel, and a few that are common in manuals."""
 _BEFORE_NUMBER = re.compile(r"[^\W\d_]{1,6}\.\s+[-+~#(§$€£¥]?(?:[A-Z]{1,3}[- ]?)?\d")

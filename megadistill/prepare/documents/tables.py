@@ -9,8 +9,10 @@ from megadistill.prepare.documents.pieces import Fact, Piece, fitting
 MAX_KEY_COLUMNS = 3
 MAX_KEY_BYTES = 200
 """A longer cell is a fact of its own, and does not identify its row."""
-_VALUE = re.compile(r"\W?(?!(?:19|20)\d\d\b)\d")
+VALUE = re.compile(r"\W?(?!(?:19|20)\d\d\b)\d")
 """A number other than a year, which is unlikely to name a column."""
+_LIST_NAME = re.compile(r"(?i)dos?|pros|advantages|(?:.* )?(?:allowed|covered|included|permitted)")
+"""The first header of a table whose two columns are separate lists."""
 
 
 def table_pieces(table: Sequence[Sequence[str]], limit: int) -> Iterator[Piece]:
@@ -18,7 +20,7 @@ def table_pieces(table: Sequence[Sequence[str]], limit: int) -> Iterator[Piece]:
     names, *rows = [[re.sub(r"\A\*\*([^*]+)\*\*\Z", r"\1", cell) for cell in row] for row in table]
     if not any(names) and len(names) > 2 and len(rows) > 1:  # Converters add an empty header.
         names = rows.pop(0)
-    is_pair = len(names) == 2 and (names[0].endswith(":") or _VALUE.match(names[1]))
+    is_pair = len(names) == 2 and (names[0].endswith(":") or VALUE.match(names[1]))
     if is_pair or not rows or max(len(name.encode()) for name in names) > limit:
         rows.insert(0, names)
         names = [""] * len(names)
@@ -26,7 +28,7 @@ def table_pieces(table: Sequence[Sequence[str]], limit: int) -> Iterator[Piece]:
         if not row[0] and len(row) > 2 and all(row[1:]):  # Markdown cannot merge cells.
             row[0] = above[0]
     header = _line(names) + _line(["-"] * len(names)) if any(names) else ""
-    num_keys = _key_columns(rows)
+    num_keys = 0 if len(names) == 2 and _LIST_NAME.fullmatch(names[0]) else _key_columns(rows)
     has_header = False
     for row in rows:
         facts = list(_facts(names, row, num_keys, limit))
