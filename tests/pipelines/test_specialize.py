@@ -26,6 +26,7 @@ from megadistill.pipelines.workspace import Workspace
 from megadistill.planning.hardware import GPUS
 from megadistill.prepare.contexts.drawing import chat
 from megadistill.rundir import RunDir
+from tests.characters import SYSTEM, write_character
 from tests.chat_templates import chat_tokenizer
 from tests.launch.in_process import shards_in_process
 from tests.pipelines.hinted_teacher import FACTS
@@ -367,6 +368,17 @@ def test_a_tiny_budget_warns_and_more_minutes_continue_its_run(bench, caplog):
     bench.run(minutes=10.5)
     assert bench.config("conversations").minutes == pytest.approx(first.minutes + 10)
     assert "mixture" not in bench.started
+
+
+def test_a_character_is_learned_from_its_rows_while_the_base_model_teaches_without_thoughts(bench):
+    bench.use_shape(SMALL, chat_tokenizer("qwen3"))
+    write_character(bench.folder / "input.jsonl")
+    bench.run(scope="system_prompt", changed_abilities="thinking")
+    pools = trainer_pools(bench.config("conversations"))
+    assert all(one.answer.startswith("Ahoy") for one in pools["domain"].train)
+    assert not any(SYSTEM in str(one.messages) for one in pools["general"].train)
+    for one in bench.measured:
+        assert one.general.items()[0].template_kwargs["enable_thinking"] is False
 
 
 def test_rows_without_answers_fail_before_any_work(bench):
