@@ -158,7 +158,7 @@ def specialize(  # noqa: PLR0913 - each is an option of the command
     metric: str | None = None,
     pattern: str | None = None,
     system_prompt: str | None = None,
-    method: Literal["auto", "fit", "raft", "sft"] | None = None,
+    method: Literal["auto", "fit", "raft", "sft", "all"] | None = None,
     mixed_use: bool = False,
     scope: ScopeName | None = None,
     changed_abilities: Sequence[str] | None = None,
@@ -185,7 +185,7 @@ def specialize(  # noqa: PLR0913 - each is an option of the command
         output: The directory of all results. The default is `runs/specialize_NAME`.
         method: `auto`, the default, learns the answers while distilling from the base model. `fit`
             trains with SFT, and then fits that model and the base model. `raft` and `sft` train
-            only on the domain, without refusals.
+            only on the domain, without refusals. `all` compares these three.
     """
     settings = {
         "domain.source": file_source(data),

@@ -223,11 +223,11 @@ def specialize(  # noqa: PLR0913 - each is an option
         str | None, Option(metavar="TEXT", help="A system prompt for the rows that have none.")
     ] = None,
     method: Annotated[
-        Literal["auto", "fit", "raft", "sft"] | None,
+        Literal["auto", "fit", "raft", "sft", "all"] | None,
         Option(
             help="auto, the default, learns the answers while distilling from BASE. fit trains "
             "with SFT, and then fits that model and BASE. raft and sft train only on your rows, "
-            "without refusals."
+            "without refusals. all compares these three."
         ),
     ] = None,
     mixed_use: MixedUse = False,

@@ -92,7 +92,7 @@ class EarlierWork:
     def remaining(self, preset: Preset) -> Preset:
         """Return the work that is left. Call it after `current_machine`."""
         config = self.workspace.config
-        if isinstance(config, SpecializeConfig) and config.method == "auto" and not config.rewriter:
+        if isinstance(config, SpecializeConfig) and not config.asks_for_raft:
             preset = specialization_preset(config, None)  # `auto` used to choose its own rewriter.
         if self.inventory is None:
             return preset
@@ -102,8 +102,8 @@ class EarlierWork:
         if inventory.is_tested and has_progress:
             return Preset(start="earlier", run=None, has_rivals=True)
         preset = replace(preset, run=preset.run and inventory.run, has_rivals=bool(kinds))
-        if preset.plain in kinds:
-            preset = replace(preset, plain=None, rewriter=None)
+        if kinds.intersection(preset.plain):
+            preset = replace(preset, plain=(), rewriter=None)
         has_start = "fit" in kinds if preset.needs_fit else has_progress or preset.start in kinds
         return replace(preset, start="earlier", start_share=None) if has_start else preset
 

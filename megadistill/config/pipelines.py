@@ -18,7 +18,7 @@ from megadistill.config.intent import Intent
 from megadistill.config.mixed_use import MixedUseConfig
 
 Method = Literal["auto", "fit", "average", "camopd"]
-SpecializeMethod = Literal["auto", "fit", "raft", "sft"]
+SpecializeMethod = Literal["auto", "fit", "raft", "sft", "all"]
 
 
 class PipelineConfig(Intent):
@@ -199,7 +199,8 @@ class SpecializeConfig(PipelineConfig):
     method: SpecializeMethod = "auto"
     """`auto` learns the answers while the base model teaches general requests and refusals. `fit`
     trains with SFT, and then fits that model and the base model. `raft` and `sft` train only on the
-    domain, so they measure refusals but train none.
+    domain, so they measure refusals but train none. `all` makes and compares the models of `sft`,
+    `fit` and `raft`.
     """
     refine: bool = True
     """Whether RAFT may train on rewritten answers. Turn it off if their wording must be kept."""
@@ -207,6 +208,10 @@ class SpecializeConfig(PipelineConfig):
     """The model that rewrites the answers, written like a run's `student.path`. Setting it selects
     RAFT, whose default is the base model if it has at least 1.5B parameters, and otherwise none.
     """
+
+    @property
+    def asks_for_raft(self) -> bool:
+        return self.method in ("raft", "all") or self.rewriter is not None
 
     def contradictions(self) -> Iterator[str]:
         yield from super().contradictions()

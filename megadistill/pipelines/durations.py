@@ -42,11 +42,13 @@ def with_durations(plan: Plan, context: Context, preset: Preset) -> Plan:
         REWRITE: mixture.rewriter_s() if mixture else 0.0,
         SAMPLE: _sampling_s(context, plan, mixture, inputs),
     }
-    if preset.rewriter is not None:
-        seconds[REFINE] = refining_s(machine, preset.rewriter, context.domain, plan.refined_rows)
     runs = {train_key(name): run_s(machine, run, run.steps) for name, run in plan.runs.items()}
-    if preset.plain is not None:
-        seconds[train_key(preset.plain)] = runs[train_key(preset.plain)]
+    for method in preset.plain:
+        if method == "raft" and preset.rewriter is not None:
+            seconds[REFINE] = refining_s(
+                machine, preset.rewriter, context.domain, plan.refined_rows
+            )
+        seconds[train_key(method)] = runs[train_key(method)]
     seconds |= {FIT: has_fit * fit_s(machine, plan.fit_tokens), **runs}
     made = has_average + has_fit + KEPT_PER_RUN * len(plan.runs) if plan.split != "test" else 1
     seconds[VALIDATE] = comparison.measure_s(max(1, made), plan.split, with_base=False)

@@ -73,10 +73,12 @@ def _make_models(work: Work) -> Generator[Phase, None, None]:
             say(f"  {choice.setting}: {choice.value}.")
         for caveat in files.caveats:
             work.warn(caveat)
-    if preset.plain is not None:
-        yield from train_plain(work, preset.plain)
+    for method in preset.plain[:1]:
+        yield from train_plain(work, method)
     given = input_models(config)["specialist" if isinstance(config, RecoverConfig) else "base"]
     start = (work.latest if given.kind == "base" or preset.start == "earlier" else None) or given
+    for method in preset.plain[1:]:  # No later work starts from these.
+        yield from train_plain(work, method)
     with work.continuing_after_failure():  # A rerun could not give a begun run another start.
         start = yield from merges.make_start(work, start)
         yield from _train_runs(work, start)

@@ -105,8 +105,8 @@ class _Planner:
     context: Context
     preset: Preset
     old: Plan | None = None
-    _layouts: dict[RunStyle | int, TrainingLayout] = field(default_factory=dict)
-    """The layouts found so far: by style on the mixture, and by batch size for a plain run."""
+    _layouts: dict[RunStyle | tuple[str, int], TrainingLayout] = field(default_factory=dict)
+    """The layouts found so far: by style on the mixture, or by method and batch size."""
     _problems: dict[RunStyle, str] = field(default_factory=dict)
     """The reason for each style that has no layout."""
 
@@ -144,7 +144,7 @@ class _Planner:
         context, preset = self.context, self.preset
         is_recovery = isinstance(self._config, RecoverConfig)
         # Under a budget, a plain run needs the time more than the fit after it does.
-        is_shared = preset.plain is not None and runs[preset.plain].is_timed
+        is_shared = any(runs[method].is_timed for method in preset.plain)
         tokens = fit_tokens(context.machine, scale / 2 if is_shared else scale, context.lengths)
         affords_validation = scale >= VALIDATION_SCALE
         if any(run.is_timed for run in runs.values()):
@@ -210,14 +210,12 @@ class _Planner:
         """Plan each run with all the steps that it can use."""
         preset = self.preset
         runs: dict[str, RunPlan] = {}
-        if preset.plain is not None:
-            batch_size, steps = plain_runs.size_of(preset.plain, self.context, max(scale, 1))
-            if batch_size not in self._layouts:
-                self._layouts[batch_size] = plain_runs.layout(
-                    preset.plain, self.context, batch_size
-                )
-            run = self._run(self._layouts[batch_size], self._config.steps, steps)
-            runs[preset.plain] = replace(run, batch_size=batch_size)
+        for method in preset.plain:
+            batch_size, steps = plain_runs.size_of(method, self.context, max(scale, 1))
+            if (key := (method, batch_size)) not in self._layouts:
+                self._layouts[key] = plain_runs.layout(method, self.context, batch_size)
+            run = self._run(self._layouts[key], self._config.steps, steps)
+            runs[method] = replace(run, batch_size=batch_size)
         for name, way in preset.runs(self._config).items():
             try:
                 runs[name] = self._mixture_run(name, way, scale)

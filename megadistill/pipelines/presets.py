@@ -8,7 +8,7 @@ from megadistill.config.pipelines import PipelineConfig, RecoverConfig, Speciali
 
 Start = Literal["given", "fit", "average", "earlier"]
 """The model from which the mixture is trained. `given` is the specialist, the base model or the
-result of the plain run, and `earlier` is a model that an earlier version has left.
+result of the first plain run, and `earlier` is a model that an earlier version has left.
 """
 PlainMethod = Literal["raft", "sft"]
 RUN = "conversations"
@@ -20,10 +20,10 @@ START_SHARE = 0.75
 class Preset:
     """The work that a method asks for. A plan may still leave out a fit that does not pay."""
 
-    plain: PlainMethod | None = None
-    """A run on the domain rows alone, which comes first."""
+    plain: tuple[PlainMethod, ...] = ()
+    """The runs on the domain rows alone, which come before all other work."""
     rewriter: str | None = None
-    """The model that refines that run's answers."""
+    """The model that refines RAFT's answers."""
     start: Start = "given"
     start_share: float | None = None
     """The specialist's share, if the start is a weight average."""
@@ -58,11 +58,15 @@ def recovery_preset(config: RecoverConfig, fit_problem: str | None) -> Preset:
 def specialization_preset(config: SpecializeConfig, rewriter: str | None) -> Preset:
     """Look up a method. Only RAFT trains on refined answers, so a `rewriter` selects it."""
     run = RUN if config.asks_for_mixed_use else None
+    if config.method == "all":
+        return Preset(
+            plain=("sft", "raft"), rewriter=rewriter, start="fit", needs_fit=True, run=run
+        )
     if config.method == "raft" or rewriter is not None:
-        return Preset(plain="raft", rewriter=rewriter, run=run)
+        return Preset(plain=("raft",), rewriter=rewriter, run=run)
     if config.method == "fit":
-        return Preset(plain="sft", start="fit", needs_fit=True, run=run)
-    return Preset(plain="sft", run=run) if config.method == "sft" else Preset()
+        return Preset(plain=("sft",), start="fit", needs_fit=True, run=run)
+    return Preset(plain=("sft",), run=run) if config.method == "sft" else Preset()
 
 
 def cannot_fit(problem: str) -> ValueError:

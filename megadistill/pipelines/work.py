@@ -57,7 +57,7 @@ class Work:
             lambda: make_plan(context, preset, spent_s),
             lambda old: revised_plan(context, preset, old, spent_s),
         )
-        if preset.run is None and preset.plain is None and plan.runs:  # The user has given them up.
+        if preset.run is None and not preset.plain and plan.runs:  # The user has given them up.
             plan = with_durations(replace(plan, runs={}, start=preset.start), context, preset)
         work = cls(
             context=replace(context, sizes=plan.sizes),

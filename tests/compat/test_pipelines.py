@@ -261,7 +261,7 @@ def test_an_unused_config_and_rewriter_do_not_steer_the_new_work(version, name, 
     workspace = Workspace(load(SpecializeConfig, OUTPUT / "config.yaml"))
     stored = workspace.config_file("sft").read_text()
     preset = specialization_preset(workspace.config, rewriter=workspace.config.base)
-    assert preset.plain == "raft"
+    assert preset.plain == ("raft",)
     assert EarlierWork.of(workspace).remaining(preset) == Preset()
     assert not workspace.config_file("sft").exists()
     assert (OUTPUT / "configs/sft.yaml.earlier-1").read_text() == stored

@@ -28,6 +28,7 @@ from megadistill.prepare.contexts.drawing import chat
 from megadistill.rundir import RunDir
 from tests.characters import SYSTEM, write_character
 from tests.chat_templates import chat_tokenizer
+from tests.compat.support import archived
 from tests.launch.in_process import shards_in_process
 from tests.pipelines.hinted_teacher import FACTS
 from tests.pipelines.simulation import LARGE, SMALL, TWO_CORES, StoppedError, drive, on
@@ -203,6 +204,19 @@ def test_a_method_does_only_its_own_work(bench, method, stages, tested):
     outcome = deliver(bench.workspace, findings)
     assert (outcome.returned, list(outcome.models)) == (tested[-1], ["base", *tested])
     assert ("RAFT" in outcome.summary) == (method == "raft")
+    assert ("trains no refusals" in outcome.verdict) == (method in ("sft", "raft"))
+
+
+def test_the_method_all_has_the_result_keys_of_the_released_default(bench, monkeypatch):
+    monkeypatch.setattr("megadistill.pipelines.delivery.results_page", lambda *_: "")
+    findings = bench.run(method="all", minutes=10)
+    outcome = deliver(bench.workspace, findings)
+    released = json.loads(archived("0.5-pipelines")["specialize/finished/results.json"][0])
+    assert list(outcome.models) == list(released["models"]) == ["base", "sft", "fit", "raft"]
+    assert outcome.headlines.keys() >= released["headlines"].keys()
+    assert outcome.headlines["domain_difference"].figure.value == pytest.approx(0.6 - 0.8)
+    fitted, _ = Calibration.read(bench.fitted[0].calibration.path).teachers
+    assert fitted.path == findings.tested["sft"].path
 
 
 @pytest.mark.parametrize(

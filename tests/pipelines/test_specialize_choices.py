@@ -71,18 +71,18 @@ def test_the_batch_and_the_steps_follow_from_the_rows(rows, cap, gpus, expected)
 @pytest.mark.parametrize(
     ("changes", "plain", "start"),
     [
-        ({"method": "auto"}, None, "given"),
-        ({"method": "auto", "rewriter": "org/large"}, "raft", "given"),
-        ({"method": "raft", "refine": False}, "raft", "given"),
-        ({"method": "sft"}, "sft", "given"),
-        ({"method": "fit"}, "sft", "fit"),
+        ({"method": "auto"}, (), "given"),
+        ({"method": "auto", "rewriter": "org/large"}, ("raft",), "given"),
+        ({"method": "raft", "refine": False}, ("raft",), "given"),
+        ({"method": "sft"}, ("sft",), "given"),
+        ({"method": "fit"}, ("sft",), "fit"),
     ],
 )
 def test_only_auto_and_mixed_use_train_on_the_mixture(changes, plain, start, mixed_use):
     config = settings(**changes, mixed_use=mixed_use)
     preset = specialization_preset(config, choose_rewriter(config, F1, 3 * 10**9).path)
     assert (preset.plain, preset.start, preset.rewriter) == (plain, start, config.rewriter)
-    assert len(preset.runs(config)) == (plain is None or mixed_use is not None)
+    assert len(preset.runs(config)) == (not plain or mixed_use is not None)
 
 
 def test_only_a_large_base_model_rewrites_its_own_answers(monkeypatch):

@@ -46,7 +46,7 @@ def specialize_program(workspace: Workspace, driver: Driver) -> Generator[Phase,
     rewriter = workspace.decided(
         "rewriter", RewriterChoice, lambda: choose_rewriter(config, context.metric, parameters)
     )
-    if rewriter.path is None and (config.method == "raft" or config.rewriter):
+    if rewriter.path is None and config.asks_for_raft:
         say(f"The answers are not refined. {rewriter.reason}")
     preset = earlier.remaining(specialization_preset(config, rewriter.path))
     if needs_plan(workspace):

@@ -63,7 +63,7 @@ def train_plain(work: Work, method: PlainMethod) -> Generator[Phase, None, None]
 
 def refinement_of(work: Work) -> Refinement | None:
     """Plan to rewrite the answers that RAFT will see. Raises `ValueError` if a model is missing."""
-    if work.preset.plain is None or work.preset.rewriter is None:
+    if work.preset.rewriter is None:
         return None
     count = work.plan.refined_rows
     sample = work.workspace.data / "domain_train_sample.jsonl"

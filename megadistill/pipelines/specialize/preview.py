@@ -72,5 +72,5 @@ def _domain_lines(
     yield f"Training sees {seen:,} domain rows ({seen / answered_count(context):.2f} epochs)."
     if plan.refined_rows:
         yield f"{rewriter.path} rewrites {plan.refined_rows:,} answers for RAFT."
-    elif "raft" in plan.runs or config.rewriter:
+    elif config.asks_for_raft:
         yield f"The answers are not refined. {rewriter.reason}"

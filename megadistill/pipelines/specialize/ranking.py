@@ -107,6 +107,8 @@ class SpecializationRanking(Ranking):
         made = {key: one for key, one in finalists.items() if key != "base"}
         returned = self.winner(finalists)
         sentences = [verdict(finalists, returned, self.split), self.metric_doubt]
+        if returned in ("sft", "raft") and context.workspace.config.refusals:
+            sentences.append(texts.NO_REFUSALS.format(METHOD_TITLES[returned]))
         if returned is None:
             sentences.append(training_advice(context.workspace))
             sentences += [texts.OTHER_MODE] if texts.validates_in_another_mode(context) else []

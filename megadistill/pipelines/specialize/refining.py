@@ -77,7 +77,7 @@ def choose_rewriter(
 
     A dry run does not download the weights of the encoder that checks the rewrites.
     """
-    if config.method != "raft" and config.rewriter is None:
+    if not config.asks_for_raft:
         return RewriterChoice(None, "Only RAFT trains on refined answers.")
     if not config.refine:
         return RewriterChoice(None, "It was turned off with `refine`.")

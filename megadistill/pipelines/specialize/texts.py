@@ -20,6 +20,9 @@ from megadistill.pipelines.specialize.refining import Refined, RewriterChoice
 from megadistill.pipelines.specialize.runs import answered_count, row_limit, turns_per_row
 
 INSPECTED_ROWS = 16
+NO_REFUSALS = (
+    "{} is a baseline that trains no refusals of harmful requests. The default method trains them."
+)
 OTHER_MODE = (
     "Answers without a thought are trained with thinking off, which teaches no empty thought. The "
     "model is scored with thinking on, where it may show less of what it learned, and plain SFT "
