@@ -147,11 +147,6 @@ class RecoverConfig(PipelineConfig):
     """
 
     @property
-    def asks_for_teaching(self) -> bool:
-        """Whether mixed use or thinking was explicitly requested."""
-        return self.asks_for_mixed_use or self.domain_thinking is True
-
-    @property
     def fits_first(self) -> bool:
         return self.method in ("auto", "fit") and self.start is None
 
@@ -168,15 +163,10 @@ class RecoverConfig(PipelineConfig):
             )
         if self.method == "camopd" and self.start not in (None, 1):
             yield f"start: found {self.start}, but method camopd starts from the specialist"
-        if self.asks_for_mixed_use and not self.fits_first:
+        if self.asks_for_mixed_use and self.method == "camopd":
             yield (
-                "mixed_use: is taught after a fit, but `start` and the methods average and camopd "
-                "make none. Use method auto. For CaMOPD's schedule, add 'mixed_use.ways=[camopd]'."
-            )
-        if self.adapter_rank is not None and not self.fits_first:
-            yield (
-                "adapter_rank: needs the rows of a fit, but `start` and the methods average and "
-                "camopd make none. Use method auto or fit."
+                "mixed_use: needs a third branch, but method camopd has only the paper's two. Use "
+                "method auto. For CaMOPD's schedule, add 'mixed_use.ways=[camopd]'."
             )
         if self.method == "fit":
             for key in ("start", "steps", "learning_rate", "max_tokens"):

@@ -1,6 +1,7 @@
 """The shared context of `recover` and `specialize`: the directory, machine and rows."""
 
 from dataclasses import dataclass, replace
+from functools import partial
 
 from megadistill.config.matching import MatchConfig
 from megadistill.data.tokens.tokenizer import load_tokenizer
@@ -8,7 +9,8 @@ from megadistill.pipelines.ability_rows import NO_ABILITIES, AbilityRows
 from megadistill.pipelines.comparison_sizes import NO_LENGTHS, ComparisonSizes
 from megadistill.pipelines.lengths import SampledLengths
 from megadistill.pipelines.machine import Machine
-from megadistill.pipelines.preparation.domain import Domain, prepare_general
+from megadistill.pipelines.preparation.domain import WANTED_ROWS, Domain, prepare_general
+from megadistill.pipelines.preparation.general_prompts import with_packaged_prompts
 from megadistill.pipelines.workspace import Workspace
 
 
@@ -52,17 +54,17 @@ class Context:
 
 def general_rows(workspace: Workspace) -> Domain:
     """Split the user's general prompts, or else hold out the packaged ones."""
+    return workspace.decided("general", Domain, lambda: _split_general(workspace))
+
+
+def _split_general(workspace: Workspace) -> Domain:
     config = workspace.config
-    return workspace.decided(
-        "general",
-        Domain,
-        lambda: prepare_general(
-            config.general,
-            load_tokenizer(config.base),
-            workspace.data,
-            enable_thinking=config.enable_thinking,
-        ),
-    )
+    tokenizer = load_tokenizer(config.base)
+    split = partial(prepare_general, enable_thinking=config.enable_thinking)
+    own = split(config.general, tokenizer, workspace.data)
+    if config.general is None or min(own.validation.count, own.test.count) >= WANTED_ROWS:
+        return own
+    return with_packaged_prompts(own, split(None, tokenizer, workspace.data / "packaged"))
 
 
 def assumed_context(

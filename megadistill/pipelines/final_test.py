@@ -15,7 +15,7 @@ from megadistill.pipelines.plan import TEST
 from megadistill.pipelines.preparation.inputs_record import command_of
 from megadistill.pipelines.recover import abilities
 from megadistill.pipelines.report.findings import AbilityScores, Findings, Tested
-from megadistill.pipelines.report.texts import thought_caveats
+from megadistill.pipelines.report.texts import NO_MEMORY, thought_caveats
 from megadistill.pipelines.scoping import scope_choice
 from megadistill.pipelines.work import Work, as_part_of_stage
 
@@ -27,6 +27,7 @@ def final_test(work: Work, candidates: Candidates) -> Generator[Phase, None, Fin
     metric = metric_title(context.metric)
     if not context.domain.has_answers:
         metric = f"Agreement with the specialist ({metric.lower()})"
+    untrained = [NO_MEMORY] if work.plan.left_out and ranking.obstacle() is None else []
     chosen = Findings(
         command=command_of(type(work.workspace.config)),
         tested={
@@ -35,14 +36,14 @@ def final_test(work: Work, candidates: Candidates) -> Generator[Phase, None, Fin
         },
         returned=decision.returned,
         closest=decision.closest,
-        verdict=decision.verdict,
+        verdict=" ".join([decision.verdict.rstrip(), *untrained]),
         metric=metric,
         fact_questions=context.domain.fact_questions,
         metric_doubt=ranking.metric_doubt if "specialist" in decision.finalists else None,
         candidates=tuple(candidates.measured),
         candidate_split=work.plan.split,
         min_domain_score=ranking.min_domain_score,
-        warnings=tuple(decision.warnings),
+        warnings=(*untrained, *decision.warnings),
         split=work.plan.split,
     )
     findings = yield from _tested(work, chosen)

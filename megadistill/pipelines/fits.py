@@ -28,10 +28,11 @@ from megadistill.fitting.estimate import (
     scratch_seconds,
 )
 from megadistill.fitting.rows import count_tokens
-from megadistill.fitting.scratch import activation_limit, scratch_directory
+from megadistill.fitting.scratch import activation_limit, scratch_directory, scratch_problem
 from megadistill.fitting.sizes import (
     ANSWER_TOKENS,
     USUAL_ANSWER,
+    USUAL_PROMPT,
     default_tokens,
     gpu_tokens,
     thought_factor,
@@ -59,6 +60,8 @@ TOKEN_FACTORS = (0.5, 4.0)
 """The range of the factor by which a time budget scales the default number of tokens."""
 USEFUL_FACTOR = 2
 """That factor without a budget. A mixture's rows have fewer answer tokens than those of `fit`."""
+FEWEST_ANSWERS = 256
+"""The answers per model for which a fit on GPUs uses scratch space. It is too slow for more."""
 HOST_SHARE = 0.7
 """The fraction of a node's memory beyond which no more tokens are added."""
 
@@ -117,22 +120,27 @@ def fit_tokens(machine: Machine, scale: float, lengths: SampledLengths = NO_LENG
     factor *= thought_factor(_answer_tokens(machine, lengths), gpu=machine.on_gpu)
     factor = min(max(factor, TOKEN_FACTORS[0]), TOKEN_FACTORS[1])
     checked = min(factor, 1)  # The check of the memory allows for this.
+    needed = checked
     default = default_tokens(machine.student)
     if machine.on_gpu:
         # The square lets the shortest budgets reach the few tokens that the solver needs.
         share = min(scale**2, math.sqrt(scale), TOKEN_FACTORS[1])
         response = max(lengths.response_mean, lengths.general.mean + USUAL_ANSWER)
         wanted = gpu_tokens(machine.student, response)
+        needed = min(factor, FEWEST_ANSWERS * (USUAL_PROMPT + response) / default)
         raised = min(share * wanted, _tokens_in_memory(machine))
         factor = max(factor, raised / default)
-    limit = HOST_SHARE * (machine.host_memory or math.inf)
-    # Scratch space is too slow for tokens that the solver does not need.
-    while factor > checked and (
-        fit_host_bytes(machine, factor * default) > limit
-        or fit_scratch_bytes(machine, factor * default) > 0
-    ):
+    while factor > checked and not _has_room(machine, factor * default, may_spill=factor <= needed):
         factor = max(checked, 0.9 * factor)
     return round(factor * default)
+
+
+def _has_room(machine: Machine, tokens: float, *, may_spill: bool) -> bool:
+    if fit_host_bytes(machine, tokens) > HOST_SHARE * (machine.host_memory or math.inf):
+        return False
+    if not (spilled := fit_scratch_bytes(machine, tokens)):
+        return True
+    return may_spill and (machine.config.slurm or scratch_problem(spilled) is None)
 
 
 def pays_before_run(machine: Machine, tokens: int) -> bool:

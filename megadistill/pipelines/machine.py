@@ -12,6 +12,7 @@ from megadistill.config.loading import apply_overrides
 from megadistill.config.pipelines import PipelineConfig
 from megadistill.convert.families import ModelSpec, read_spec
 from megadistill.fitting.scratch import usable_memory
+from megadistill.inference.model_argument import ModelArgument
 from megadistill.inference.staging import ShardMaker
 from megadistill.launch.layout import Layout, NodePlan
 from megadistill.pipelines.defaults import CPU_DEFAULTS, GPU_DEFAULTS, Defaults
@@ -263,6 +264,12 @@ class Machine:
             extra_body={} if thinking is None else variables,
         )
 
+    def model_argument(self, name: str, path: str, context: int) -> ModelArgument:
+        """Describe it for a shard, whose key must stay the same on a GPU with less room."""
+        model = ModelArgument.of(name, self.served(path, context))
+        identity = model.identity | {"context": min(context, self.max_positions)}
+        return model.model_copy(update={"identity": identity})
+
     def generation_s(self, count: int, lengths: Lengths, engines: int = 1) -> float:
         """Estimate the time in which `engines` engines answer `count` prompts between them."""
         if not count:
@@ -326,18 +333,18 @@ class Machine:
     def _alternatives(
         self, has_engines: bool, *, may_adapt: bool
     ) -> Iterator[list[dict[str, Any]]]:
-        """Yield groups of settings to search for a layout, from the fastest to the most frugal."""
+        """Yield the settings to compare: first for training all weights, and then for adapters."""
         cluster = self.config.cluster
         size = {
             "cluster.nodes": cluster.nodes,
             "cluster.gpus_per_node": cluster.gpus_per_node,
             "cluster.rollout_nodes": 0,
         }
+        placements: list[dict[str, Any]] = [{}]
+        if has_engines and self.on_gpu:
+            placements += (COLOCATED | {"rollout.memory_fraction": f} for f in COLOCATED_FRACTIONS)
         for adapters in [{}, ADAPTERS] if may_adapt else [{}]:
-            yield [size | adapters]
-            if has_engines and self.on_gpu:
-                shares = ({"rollout.memory_fraction": one} for one in COLOCATED_FRACTIONS)
-                yield [size | adapters | COLOCATED | share for share in shares]
+            yield [size | adapters | placement for placement in placements]
 
     def _job(self, config: RunConfig, lengths: Lengths, hardware: Hardware) -> PlannedJob:
         teachers = {

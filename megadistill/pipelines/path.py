@@ -90,8 +90,6 @@ def _train_runs(work: Work, start: Model) -> Generator[Phase, None, None]:
     for name in work.preset.runs(work.workspace.config):
         if name in work.plan.runs:
             yield from train_on_mixture(work, name, start)
-        else:
-            work.warn(f"The run `{name}` is left out. {work.plan.memory_problem}")
 
 
 def _measure_models(work: Work, candidates: Candidates) -> Generator[Phase, None, None]:

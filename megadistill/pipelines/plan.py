@@ -58,6 +58,8 @@ class Plan:
     """The specialist's share of the weight average that is a start or a baseline, if any."""
     refined_rows: int
     runs: dict[str, RunPlan]
+    left_out: tuple[str, ...] = ()
+    """The runs that the method has, but for which this hardware lacks memory."""
     memory_problem: str = ""
     """Why a run is left out, or cannot turn on-policy."""
     seconds: dict[str, float] = field(default_factory=dict)

@@ -59,7 +59,11 @@ BASELINE_SHARE = 0.5
 
 def make_plan(context: Context, preset: Preset, spent_s: float = 0.0) -> Plan:
     """Plan the most work that fits in the budget. Raises `ValueError` if no model can be made."""
-    return _Planner(context, preset).plan(spent_s)
+    plan = _Planner(context, preset).plan(spent_s)
+    if not plan.runs and preset.start == "fit" and not preset.needs_fit:
+        with suppress(ValueError):  # Adapters on the specialist need no copy of it as a teacher.
+            return _Planner(context, replace(preset, start="given")).plan(spent_s)
+    return plan
 
 
 def revised_plan(context: Context, preset: Preset, old: Plan, spent_s: float) -> Plan:
@@ -76,6 +80,10 @@ def revised_plan(context: Context, preset: Preset, old: Plan, spent_s: float) ->
     if not workspace.config_file("benchmarks").exists():
         ifeval = {key: getattr(new.sizes, key) for key in ("ifeval_prompts", "ifeval_tokens")}
         sizes = replace(sizes, **ifeval)
+    if new.runs and not old.runs and _lacks_parts(old.mixture, context):
+        fresh = make_plan(context, preset, spent_s)
+        plan = replace(fresh, sizes=sizes, split=old.split, average_share=old.average_share)
+        return with_durations(plan, context, preset)
     runs = finished | new.runs
     done = [train_key(name) for name in finished]
     done += [ASK_SPECIALIST, REWRITE, SAMPLE] if has_output(workspace, "measure") else []
@@ -88,11 +96,17 @@ def revised_plan(context: Context, preset: Preset, old: Plan, spent_s: float) ->
         start=old.start if runs else new.start,
         fit_tokens=old.fit_tokens if FIT in done else min(old.fit_tokens, most_tokens),
         runs=runs,
+        left_out=tuple(name for name in new.left_out if name not in finished),
         memory_problem=new.memory_problem,
     )
     plan = with_durations(plan, context, preset)
     # The timeline compares these with the time that they took on the old hardware.
     return replace(plan, seconds=plan.seconds | {key: old.seconds[key] for key in done})
+
+
+def _lacks_parts(mixture: MixtureSizes | None, context: Context) -> bool:
+    """Return whether a mixture was sampled only for a fit, and a run needs more kinds of rows."""
+    return mixture is not None and mixture.recipe.rows.keys() < recipe_for(context).rows.keys()
 
 
 def has_output(workspace: Workspace, stage: str) -> bool:
@@ -164,6 +178,7 @@ class _Planner:
             average_share=share,
             refined_rows=min(refined, plain_runs.answered_count(context)),
             runs=runs,
+            left_out=tuple(name for name in preset.runs(self._config) if name not in runs),
             memory_problem=next(reversed(self._problems.values()), ""),
         )
         return with_durations(plan, context, preset)
@@ -276,8 +291,11 @@ class _Planner:
         if style in self._problems:
             raise ValueError(self._problems[style])
         if style not in self._layouts:
+            start = self.old.start if self.old else self._start(is_trained=True)
+            is_teacher = start == "given" and not self.preset.plain
+            run = MixtureRun(self.context, self._recipe, style)
             try:
-                self._layouts[style] = MixtureRun(self.context, self._recipe, style).layout()
+                self._layouts[style] = run.layout(starts_from_teacher=is_teacher)
             except ValueError as error:
                 self._problems[style] = str(error)
                 raise

@@ -12,6 +12,7 @@ import psutil
 
 from megadistill.compat.formats import CURRENT_FORMAT
 from megadistill.config.pipelines import PipelineConfig
+from megadistill.launch.node_checks import count_gpus
 from megadistill.launch.runtime.processes import say
 from megadistill.pipelines.machine import DetectedHardware, Machine, gpu_of
 from megadistill.pipelines.workspace import Workspace
@@ -96,6 +97,20 @@ def current_machine(
 def needs_plan(workspace: Workspace) -> bool:
     """Return whether the pipeline has no plan for the hardware that it now has."""
     return not workspace.has_decided(PLAN) or has_moved_since(workspace, PLAN)
+
+
+def has_other_hardware(workspace: Workspace) -> bool:
+    """Return whether the plan is for other hardware. Losing all GPUs does not count."""
+    config = workspace.config
+    sites = workspace.decision(SITES, Sites)
+    stored = workspace.decision("machine", DetectedHardware)
+    assert sites is not None
+    assert stored is not None
+    has_gpus = config.on_gpu and (config.slurm or count_gpus() > 0)
+    if not (has_gpus or stored.hardware.cores):
+        return False
+    site = site_of(config, is_legacy=is_legacy_work(workspace))
+    return site != sites.names[sites.planned.get(PLAN, 0)]
 
 
 def current_plan(

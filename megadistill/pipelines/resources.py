@@ -53,6 +53,8 @@ def check_feasibility(context: Context, preset: Preset) -> None:
         if too_short := overrun(workspace.config, plan.budgeted_s):
             log.warning("%s", too_short)
     check_resources(context.machine, needs_of(context, plan))
+    if not plan.runs and plan.left_out:
+        log.warning("Nothing will be trained on this hardware. %s", plan.memory_problem)
 
 
 def needs_of(context: Context, plan: Plan) -> Needs:

@@ -1,7 +1,8 @@
 """The settings that all training runs of a pipeline share, and the files that hold them."""
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from copy import deepcopy
+from itertools import count, takewhile
 from pathlib import Path
 from typing import Any
 
@@ -14,7 +15,8 @@ from megadistill.pipelines.config_edits import generated, revise
 from megadistill.pipelines.machine import CPU_SEQUENCES, Machine, TrainingLayout
 from megadistill.pipelines.replanning import has_moved_since, note_site
 from megadistill.pipelines.workspace import Workspace
-from megadistill.rundir import drop_checkpoint
+from megadistill.run_result import RunResult
+from megadistill.rundir import RunDir, drop_checkpoint
 from megadistill.support.atomic import write_atomic
 from megadistill.support.user_files import move, unused_path
 
@@ -32,6 +34,8 @@ LAYOUT_KEYS = (
 """The settings of a layout, which may change while a run is in progress."""
 SIZE_KEYS = ("batch.size", "device", "precision", "rollout.max_tokens", "student.lora")
 """The settings that a layout was chosen for, which may not."""
+MIN_TIME_SHARE = 0.1
+"""The share of its minutes that a run gets on new hardware, even if it had used nearly all."""
 
 
 def run_tree(
@@ -87,10 +91,11 @@ def training_stage(
     name = tree["name"]
     usage = f"To try other settings: megadistill train configs/{name}.yaml name=mine KEY=VALUE"
     header = f"{comment}\n{usage}"
+    current = _continuing(workspace, complete)
     is_new = not workspace.config_file(name).exists()
     if not is_new:
-        _extend(workspace, name, complete)
-    stage = workspace.training(workspace.editable(RunConfig, name, complete, header))
+        _extend(workspace, name, current)
+    stage = workspace.training(workspace.editable(RunConfig, name, current, header))
     if (
         stage.config.minutes
         and stage.run.read_progress().done
@@ -98,14 +103,48 @@ def training_stage(
     ):
         stage.begin()  # This reopens the run.
     if is_new:
-        revise(workspace, name, complete, complete)
+        revise(workspace, name, current, current)
     elif stage.is_done or workspace.has_finished(name) or stage.may_be_queued():
         return stage
     else:
         _update(workspace, stage, complete)
-        stage = workspace.training(workspace.editable(RunConfig, name, complete, header))
+        stage = workspace.training(workspace.editable(RunConfig, name, current, header))
     note_site(workspace, name)
     return stage
+
+
+def inherited_models(workspace: Workspace, name: str) -> list[Path]:
+    """Return the best step of each part of a run that a change of hardware has ended, in order."""
+    return [path for path, _ in _earlier_parts(workspace, name)]
+
+
+def _earlier_parts(workspace: Workspace, name: str) -> Iterator[tuple[Path, RunResult]]:
+    paths = (workspace.runs / f"{name}.earlier-{number}" for number in count(1))
+    for path in takewhile(Path.exists, paths):
+        result = RunDir(path).read_result() or RunResult()
+        if (
+            result.kept
+            and has_improved(result)
+            and (best := path / str(result.kept[0].path)).exists()
+        ):
+            yield best, result
+
+
+def _continuing(workspace: Workspace, tree: Mapping[str, Any]) -> Mapping[str, Any]:
+    """Start a run from the best step of its earlier parts, with the minutes that they have left."""
+    if not (parts := list(_earlier_parts(workspace, tree["name"]))):
+        return tree
+    settings: dict[str, Any] = {"student.path": str(parts[-1][0])}
+    if minutes := tree.get("minutes"):
+        left = minutes - sum(result.seconds for _, result in parts) / 60
+        settings["minutes"] = round(max(left, MIN_TIME_SHARE * minutes), 2)
+    return apply_overrides(tree, settings)
+
+
+def has_improved(result: RunResult) -> bool:
+    """Return False if the guide shows that no step is better than the untrained student."""
+    first = result.validations[0].guide if result.validations else None
+    return first is None or any(one.guide is not None and one.guide < first for one in result.kept)
 
 
 def _extend(workspace: Workspace, name: str, new: Mapping[str, Any]) -> None:
@@ -125,15 +164,17 @@ def _update(workspace: Workspace, stage: Gang, new: Mapping[str, Any]) -> None:
     if old is None or (has_begun and not has_moved):
         return
     if has_begun and _select(old, SIZE_KEYS) == _select(new, SIZE_KEYS):
-        new = apply_overrides(_without(old, LAYOUT_KEYS), _select(new, LAYOUT_KEYS))
-    elif has_begun:
+        layout = _select(new, LAYOUT_KEYS)
+        revise(workspace, name, old, apply_overrides(_without(old, LAYOUT_KEYS), layout))
+        return
+    if has_begun:
         earlier = unused_path(stage.run.path.with_name(f"{name}.earlier"))
         move(stage.run.path, earlier)
         say(
-            f"{name}: starts again, because this hardware needs other settings than the run began "
-            f"with. The unfinished run is moved to {earlier}."
+            f"{name}: this hardware needs other settings than the run began with, so it is moved "
+            f"to {earlier}. A new run continues from its best step, if it has one."
         )
-    revise(workspace, name, old, new)
+    revise(workspace, name, old, _continuing(workspace, new))
 
 
 def _select(tree: Mapping[str, Any], keys: Sequence[str]) -> dict[str, Any]:

@@ -20,11 +20,13 @@ from megadistill.pipelines.preparation.checks import input_problems, machine_pro
 from megadistill.pipelines.preparation.domain_documents import documents_domain
 from megadistill.pipelines.preparation.inputs_record import (
     CONFIG_FILE,
+    PLAN_FILE,
     RECORD_FILE,
     REVISABLE,
     InputsRecord,
     command_of,
     input_hashes,
+    lacks_runs,
     read_record,
 )
 from megadistill.pipelines.report.findings import Findings
@@ -124,10 +126,20 @@ def _is_up_to_date(config: PipelineConfig, record: InputsRecord) -> bool:
         return False
     if record.settings["output"] != config.output:
         return True  # Copying may have changed the times, and a copy cannot be resumed.
-    if not Outcome.read(config.root).is_complete:
+    if not Outcome.read(config.root).is_complete or _may_add_runs(config):
         return False
     inputs = [config.root / RECORD_FILE, *config.root.glob("configs/*.yaml")]
+    inputs += config.root.glob(PLAN_FILE)
     return all(file.stat().st_mtime_ns <= results.stat().st_mtime_ns for file in inputs)
+
+
+def _may_add_runs(config: PipelineConfig) -> bool:
+    """Return whether a run was left out, and there is now other hardware to try it on."""
+    if not lacks_runs(config):
+        return False
+    from megadistill.pipelines.replanning import has_other_hardware  # noqa: PLC0415 - slow import
+
+    return has_other_hardware(Workspace(config))
 
 
 def _has_results(root: Path) -> bool:

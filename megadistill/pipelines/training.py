@@ -20,7 +20,12 @@ from megadistill.pipelines.plan import MIN_STEPS, train_key
 from megadistill.pipelines.rates import distillation_rate, learning_rate
 from megadistill.pipelines.report.findings import CandidateKind
 from megadistill.pipelines.report.texts import run_choices
-from megadistill.pipelines.run_configs import drop_checkpoints, training_stage
+from megadistill.pipelines.run_configs import (
+    drop_checkpoints,
+    has_improved,
+    inherited_models,
+    training_stage,
+)
 from megadistill.pipelines.work import Work
 from megadistill.run_result import RunResult, Validation
 from megadistill.rundir import step_of
@@ -108,6 +113,7 @@ def train(
         step = step_of(path)
         earlier = Model(f"{label}, as exported at step {step}", kind, str(path))
         work.fallbacks[f"{run.name}-export-{step}"] = earlier
+    start = _add_inherited(work, run.name, label, kind) or start
     if not (paths := _exports(run, result)):
         if not any(model is start or model.kind != "average" for model in work.models.values()):
             raise ValueError(f"{work.failures[-1]}\n{RESUME}")
@@ -118,6 +124,17 @@ def train(
             return
     for step, path in reversed(paths.items()):
         work.models[f"{run.name}-step-{step}"] = Model(f"{label}, step {step}", kind, str(path))
+
+
+def _add_inherited(work: Work, name: str, label: str, kind: CandidateKind) -> Model | None:
+    """Add the run's results on earlier hardware, and return the one from which it has continued."""
+    model = None
+    for number, path in enumerate(inherited_models(work.workspace, name), start=1):
+        model = Model(f"{label}, before move {number}", kind, str(path))
+        work.models[f"{name}-earlier-{number}"] = model
+        if work.plan.split == "test":  # Only the last model is measured at first.
+            work.fallbacks[f"{name}-before-move-{number}"] = model
+    return model
 
 
 def _exports(run: Gang, result: RunResult) -> dict[int, Path]:
@@ -139,12 +156,6 @@ def best_steps(result: RunResult, metrics: Iterable[str]) -> list[Validation]:
     kept = result.kept
     others = sorted(kept[1:], key=lambda one: sum(one.metrics.get(key, 0) for key in losses))
     return [*kept[:1], *others][:KEPT_PER_RUN]
-
-
-def has_improved(result: RunResult) -> bool:
-    """Return False if the guide shows that no step is better than the untrained student."""
-    first = result.validations[0].guide if result.validations else None
-    return first is None or any(one.guide is not None and one.guide < first for one in result.kept)
 
 
 def _time_limits(work: Work, name: str) -> dict[str, Any]:

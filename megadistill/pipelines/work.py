@@ -20,6 +20,7 @@ from megadistill.pipelines.planner import make_plan, revised_plan
 from megadistill.pipelines.presets import Preset
 from megadistill.pipelines.replanning import PLAN, current_plan, site_caveats
 from megadistill.pipelines.report.findings import Choice
+from megadistill.pipelines.resources import check_resources, needs_of
 from megadistill.pipelines.scoping import scope_warnings
 from megadistill.pipelines.timeline import Timeline
 from megadistill.pipelines.workspace import Workspace
@@ -57,8 +58,8 @@ class Work:
             lambda: make_plan(context, preset, spent_s),
             lambda old: revised_plan(context, preset, old, spent_s),
         )
-        if preset.run is None and not preset.plain and plan.runs:  # The user has given them up.
-            plan = with_durations(replace(plan, runs={}, start=preset.start), context, preset)
+        if preset.run is None and not preset.plain and (plan.runs or plan.left_out):
+            plan = _without_training(plan, context, preset)
         work = cls(
             context=replace(context, sizes=plan.sizes),
             preset=preset,
@@ -71,6 +72,8 @@ class Work:
                 f"The work was planned for --minutes {first:g}. The added minutes went to "
                 "training, on the same rows. A new --output would plan for the whole budget."
             )
+        for name in plan.left_out:
+            work.warn(f"The run `{name}` is left out. {plan.memory_problem}")
         work.warn_if_late(plan.budgeted_s)
         if config.minutes is not None and plan.extra_s:
             work.warn(f"ifeval={config.ifeval} adds about {duration(plan.extra_s)} to the budget.")
@@ -108,6 +111,14 @@ class Work:
             yield
         except StageFailedError as error:
             self.failures.append(str(error))
+
+
+def _without_training(old: Plan, context: Context, preset: Preset) -> Plan:
+    """Drop the runs that the user has given up. Raises `ValueError` if a new fit lacks memory."""
+    plan = with_durations(replace(old, runs={}, left_out=(), start=preset.start), context, preset)
+    if plan.start != old.start:
+        check_resources(context.machine, needs_of(context, plan))
+    return plan
 
 
 @contextmanager

@@ -15,11 +15,12 @@ import pytest
 import megadistill
 from megadistill.compat.format_5_pipelines import EarlierWork
 from megadistill.compat.formats import CURRENT_FORMAT, read_format
-from megadistill.config import SpecializeConfig, load
+from megadistill.config import RecoverConfig, SpecializeConfig, load
 from megadistill.launch.workflow.shards import load_entry
 from megadistill.pipelines import comparison, delivery
 from megadistill.pipelines.preparation.inputs_record import RECORD_FILE
 from megadistill.pipelines.presets import Preset, specialization_preset
+from megadistill.pipelines.report.texts import training_advice
 from megadistill.pipelines.workspace import Workspace
 from megadistill.rundir import RunDir
 from tests.compat.simulated_pipelines import INPUTS, OUTPUT, SCENARIOS, run, simulated
@@ -279,3 +280,13 @@ def test_a_queued_job_finds_its_shard_function_and_arguments(version):
         _, arguments_type = load_entry(call["entry"])
         arguments = arguments_type.model_validate(call["arguments"])
         assert_includes(arguments.model_dump(mode="json"), call["arguments"], call["entry"])
+
+
+@pytest.mark.parametrize(("version", "name"), [("0.5", "recover")])
+def test_the_advice_on_more_training_knows_that_an_earlier_version_has_trained(
+    version, name, scenario
+):
+    restore(version, name, "report")
+    assert run(scenario)[0] == 0
+    workspace = Workspace(load(RecoverConfig, OUTPUT / "config.yaml"))
+    assert "earlier version made these models" in training_advice(workspace)

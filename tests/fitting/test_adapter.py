@@ -209,7 +209,7 @@ def test_what_vllm_cannot_serve_is_rejected_before_any_work(chat, tmp_path, caps
         ([*fit, "--adapter-rank", "8", "--general-weight", "0"], "general_weight"),
         ([*recover, "--adapter-rank", "8"], "<diagnosis>"),
         ([*recover, "--adapter-rank", "8", "--dry-run"], "<diagnosis>"),
-        ([*recover, "--adapter-rank", "8", "--method", "camopd"], "camopd"),
+        ([*recover, "--adapter-rank", "8", "--method", "camopd"], "<diagnosis>"),
     ):
         assert run_cli(*map(str, words)) == 2
         assert message in capsys.readouterr().err.partition("adapter_rank: ")[2]

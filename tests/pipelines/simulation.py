@@ -301,7 +301,10 @@ class Simulation:
             self._write_model(run.path / path if path else run.export)
         ending = Ending.of(config, last, "deadline" if config.minutes else "steps")
         if config.may_end_early:
-            run.write_result(RunResult(validations=tuple(validations), ending=ending))
+            seconds = 60 * (config.minutes or 0)
+            run.write_result(
+                RunResult(validations=tuple(validations), ending=ending, seconds=seconds)
+            )
         run.write_progress({"step": last, "steps": last, "done": True})
 
     def _write_model(self, path):

@@ -1,11 +1,14 @@
 """The base model writes general prompts if a mixture would repeat the packaged ones too often."""
 
+import json
 from collections import Counter
 from dataclasses import replace
 
 import pytest
 
+from megadistill.config.data import FileSource
 from megadistill.data.records import Record, last_question
+from megadistill.data.sources import source_records
 from megadistill.data.tokens.template import TOOLS, template_of
 from megadistill.evaluate.benchmarks import read_questions
 from megadistill.evaluate.respondent import Respondent
@@ -98,6 +101,32 @@ def test_prompts_are_planned_only_if_the_packaged_ones_are_too_few(
     assert sum(one.count for one in wanted) == plan.mixture.written_prompts > 500
     assert len(wanted[0].excluded) >= context.general.validation.count + context.general.test.count
     assert stage.base_s() > MixtureStage(context, replace(plan.mixture, written_prompts=0)).base_s()
-    for name, value in {"minutes": 1, "general": {"kind": "packaged", "name": "medical"}}.items():
-        changed = settings | {name: value} | ({"steps": 5} if name == "minutes" else {})
-        assert planned(changed, tmp_path / name)[1].mixture.written_prompts == 0
+    assert (
+        planned(settings | {"minutes": 1, "steps": 5}, tmp_path / "short")[
+            1
+        ].mixture.written_prompts
+        == 0
+    )
+
+
+def test_a_few_general_prompts_replace_neither_the_written_nor_the_held_out_ones(
+    recover_settings, tmp_path
+):
+    def prompts(rows):
+        return [
+            last_question(one.messages) for one in source_records(FileSource(path=str(rows.path)))
+        ]
+
+    settings = recover_settings | {"steps": 1000}
+    default, without = planned(settings, tmp_path / "without")
+    packaged = prompts(default.general.test)
+    own = [*(f"my task {n}" for n in range(40)), *packaged[:10]]
+    file = tmp_path / "general.jsonl"
+    file.write_text("".join(json.dumps({"prompt": text}) + "\n" for text in own))
+    context, plan = planned(settings | {"general": {"kind": "file", "path": str(file)}}, tmp_path)
+    trained, tested = prompts(context.general.train), prompts(context.general.test)
+    assert plan.mixture.written_prompts == without.mixture.written_prompts - len(trained)
+    assert [text in own for text in tested[:4]] == [True, False, True, False]
+    assert len(tested) == context.general.test.count
+    assert set(tested) > set(packaged[10:])
+    assert not set(tested) & set(trained)

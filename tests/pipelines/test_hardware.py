@@ -3,6 +3,8 @@
 import json
 import re
 import shutil
+from dataclasses import replace
+from pathlib import Path
 from types import SimpleNamespace
 from unittest import mock
 
@@ -16,8 +18,9 @@ from megadistill.launch.layout import layout
 from megadistill.launch.workflow.run_stage import Gang
 from megadistill.pipelines import machine, replanning
 from megadistill.pipelines.defaults import GPU_DEFAULTS, MAX_STRETCH
-from megadistill.pipelines.fits import fit_host_bytes, fit_tokens
+from megadistill.pipelines.fits import fit_host_bytes, fit_scratch_bytes, fit_tokens
 from megadistill.pipelines.machine import spec_of
+from megadistill.pipelines.mixture.stage import MixtureStage
 from megadistill.pipelines.plan import FIT, SAMPLE, VALIDATE, Plan
 from megadistill.pipelines.planner import revised_plan
 from megadistill.pipelines.presets import RUN, recovery_preset
@@ -402,3 +405,70 @@ def test_a_run_that_moves_keeps_its_deadline_and_finished_phases_their_estimates
     assert (second.started[0], second.runs[RUN].minutes) == (RUN, minutes)
     assert (new[SAMPLE], new[FIT]) == (old[SAMPLE], old[FIT])
     assert new[VALIDATE] < old[VALIDATE]
+
+
+def test_more_minutes_on_gpus_continue_from_the_best_step_on_cpus(simulate_recover):
+    _, before = simulate_recover({"minutes": 20})
+    simulation, after = simulate_recover({"minutes": 30} | on(1, 1))
+    run = simulation.runs[RUN]
+    assert (run.device, run.minutes) == ("cuda", pytest.approx(10))
+    assert Path(run.student.path, "model.safetensors").read_text() == returned_path(before)
+    assert Path(returned_path(after)).is_relative_to(simulation.workspace.runs / RUN)
+    again = simulate_recover({"minutes": 35} | on(1, 1))[0].runs[RUN]
+    assert (again.student, again.minutes) == (run.student, pytest.approx(15))
+
+
+def test_a_fit_that_replaces_the_training_is_checked_for_memory(simulate_recover, large):
+    settings = large | with_memory(on(1, 1), memory_gib=128) | {"minutes": 1}
+    interrupt(simulate_recover, settings, "mixture")
+    too_large = mock.patch("megadistill.pipelines.resources.fit_host_bytes", return_value=2**40)
+    with too_large, pytest.raises(ValueError, match="fit needs 1024 GiB"):
+        simulate_recover(settings | {"method": "fit"})
+
+
+def test_a_gpu_with_less_room_samples_no_mixture_again(large, tmp_path):
+    context, plan = planned(large | on(1, 1) | {"method": "fit"}, tmp_path)
+    sizes = replace(plan.mixture, size=4, context_length=8000, samples_domain=True)
+    small = replace(context.machine, hardware=replace(context.machine.hardware, memory=22e9))
+    assert small.max_context < sizes.context_length
+    stages = [MixtureStage(one, sizes) for one in (context, replace(context, machine=small))]
+    assert len({one.specialist_stage().shards[0].key for one in stages}) == 1
+    stages = [replace(one, sizes=replace(sizes, samples_domain=False)) for one in stages]
+    assert len({one.base_stage().shards[0].key for one in stages}) == 1
+
+
+def test_adapters_on_a_fit_are_planned_with_both_teachers_on_the_host(large, tmp_path):
+    on_fit, on_specialist = (
+        planned(large | on(1, 1) | start, tmp_path)[1].runs[RUN].layout
+        for start in ({}, {"start": 1})
+    )
+    assert on_fit.has_adapters
+    assert on_fit.host_bytes - on_specialist.host_bytes > 0.99 * WEIGHTS_8B
+
+
+def test_engines_are_colocated_if_that_is_faster_although_a_split_fits(
+    large, tmp_path, monkeypatch
+):
+    best = planned(large | on(1, 8), tmp_path)[1].runs[RUN].layout
+    monkeypatch.setattr(machine, "COLOCATED_FRACTIONS", ())
+    split = planned(large | on(1, 8), tmp_path)[1].runs[RUN].layout
+    assert [one.overrides["rollout.placement"] for one in (best, split)] == ["colocated", "split"]
+    assert best.step_s < split.step_s
+
+
+def test_a_small_host_spills_a_fit_instead_of_reading_only_a_few_thoughts(large, tmp_path):
+    settings = large | with_memory(on(1, 1), memory_gib=62) | {"method": "fit"}
+    context, plan = planned(settings | {"thought_tokens": 4 * 1500}, tmp_path)
+    assert plan.fit_tokens > 256 * 1500
+    assert fit_scratch_bytes(context.machine, plan.fit_tokens) > 0
+    assert fit_scratch_bytes(context.machine, fit_tokens(context.machine, scale=1.0)) == 0
+
+
+def test_a_run_that_better_hardware_adds_gets_the_rows_that_the_fit_lacked(
+    recover_settings, tmp_path
+):
+    with mock.patch.object(machine, "quickest", return_value=None):
+        context, old = planned(recover_settings | {"mixed_use": {}}, tmp_path)
+    assert (old.left_out, old.mixture.hinted) == ((RUN,), {})
+    new = revised_plan(context, recovery_preset(context.workspace.config, None), old, 0.0)
+    assert (new.left_out, list(new.mixture.hinted), new.sizes) == ((), ["mixed"], old.sizes)

@@ -188,3 +188,15 @@ def test_a_specialist_that_stopped_thinking_gets_thoughts_before_its_own_answers
         assert modes(run, "general") == {True, False}
     else:  # Nothing could tell the model when to answer directly.
         assert "domain" not in run.algorithm.branches
+
+
+def test_mixed_use_and_an_adapter_need_no_fit(recover_settings, tmp_path):
+    settings = settings_of(
+        recover_settings, tmp_path, method="average", mixed_use={}, adapter_rank=8
+    )
+    simulation = Taught(settings)
+    assert simulation.run().adapter is not None
+    assert "mixed" in simulation.runs["conversations"].algorithm.branches
+    assert "fit" not in simulation.started
+    with pytest.raises(ValueError, match=r"mixed_use: .*camopd"):
+        parse(RecoverConfig, settings | {"method": "camopd"})

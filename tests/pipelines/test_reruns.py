@@ -139,3 +139,16 @@ def test_inputs_that_leave_nothing_to_do_get_a_report_but_no_model(options, spec
     assert reason in outcome.report.read_text()
     assert not (OUTPUT / "model").exists()
     assert recover(options) == (1, [])
+
+
+@pytest.mark.usefixtures("without_charts")
+def test_a_run_that_lacked_memory_is_reported_and_larger_hardware_adds_it(caplog):
+    with mock.patch("megadistill.pipelines.machine.quickest", return_value=None):
+        assert recover()[0] == 0
+    assert "Nothing will be trained" in caplog.text
+    assert "lack of memory" in Outcome.read(OUTPUT).verdict
+    assert recover() == (0, [])
+    with simulated(Scenario(RECOVER, memory_gib=64)) as stages:
+        assert run_cli(f"recover {OUTPUT}") == 0
+    assert stages == ["conversations", "measure-models", "test"]
+    assert "memory" not in Outcome.read(OUTPUT).verdict

@@ -56,9 +56,8 @@ def general_prompts(context: Context) -> list[Record]:
 
 def missing_prompts(context: Context, rows: int) -> int:
     """Count the prompts that the base model must write for this many general rows."""
-    if context.workspace.config.general is not None:
-        return 0
-    return max(0, math.ceil(GIVEN_SHARE * rows / MAX_REPEATS) - _packaged_count())
+    given = _packaged_count() + context.general.train.count
+    return max(0, math.ceil(GIVEN_SHARE * rows / MAX_REPEATS) - given)
 
 
 def wanted_prompts(context: Context, count: int) -> WantedPrompts | None:

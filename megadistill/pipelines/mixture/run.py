@@ -58,10 +58,12 @@ class MixtureRun:
     recipe: Recipe
     style: RunStyle
 
-    def layout(self) -> TrainingLayout:
+    def layout(self, *, starts_from_teacher: bool) -> TrainingLayout:
         """Find the layout for the run's last steps. Raises `ValueError` if none fits in memory."""
         files = dict.fromkeys(self.recipe.rows, self.context.domain.train.path)
         tree = self.tree(files, files)
+        if not starts_from_teacher:  # No teacher can then share the weights of a LoRA student.
+            tree["student"]["path"] = "start"
         for branch in tree["algorithm"].get("branches", {}).values():
             branch.get("fixed", {}).pop("warmup", None)
         lengths = self._mean_lengths()

@@ -11,7 +11,6 @@ from pydantic import TypeAdapter
 
 from megadistill.config.pipelines import RecoverConfig, SpecializeConfig
 from megadistill.data.records import Record
-from megadistill.inference.model_argument import ModelArgument
 from megadistill.inference.parts import Part
 from megadistill.launch.workflow.shards import KnownFile, Shard
 from megadistill.launch.workflow.stages import ShardedStage
@@ -68,7 +67,9 @@ class MixtureStage:
         assert self.rewriter is not None
         hints = self.hints
         requests = [request for _, request in hints.rewrite_requests(self._seed)]
-        limit = hints.answer_tokens + hints.thought_tokens
+        limit = self.context.workspace.decided(  # Other hardware would choose another.
+            self.file("rewrite-limit").stem, int, lambda: hints.answer_tokens + hints.thought_tokens
+        )
         return self._greedy_stage("mixed-rewrites", self.rewriter, requests, limit)
 
     def base_stage(self) -> ShardedStage:
@@ -146,8 +147,7 @@ class MixtureStage:
     @cached_property
     def _base_shards(self) -> list[Shard[Any]]:
         machine, engines = self.context.machine, self.sizes.base_engines
-        served = machine.served(machine.config.base, self.sizes.context_length)
-        model = ModelArgument.of("base", served)
+        model = machine.model_argument("base", machine.config.base, self.sizes.context_length)
         shards = []
         for index in range(engines):
             if not (file := self.file(f"sources-{index}", ".json")).exists():
@@ -196,7 +196,7 @@ class MixtureStage:
         machine = machine_for(self.context.machine, path)
         if not (file := self.file(f"{name}-prompts")).exists():
             write_rows(file, (PairedRow(replace(one, answer=None), one) for one in records))
-        model = ModelArgument.of("writer", machine.served(path, self.sizes.context_length))
+        model = machine.model_argument("writer", path, self.sizes.context_length)
         asked = Prompts(file=KnownFile.of(file), count=len(records), max_tokens=max_tokens)
         arguments = measuring.LengthProbeArguments(
             model=model,

@@ -34,6 +34,7 @@ from megadistill.support.json_files import read_as, read_json
 Command = Literal["recover", "specialize"]
 CONFIG_FILE = "config.yaml"
 RECORD_FILE = "inputs.json"
+PLAN_FILE = "decisions/path.json"
 REVISABLE = frozenset(("adapter_rank", "ifeval", "max_domain_drop", "minutes", "probes"))
 """The settings whose change makes finished work choose and test its models again."""
 CHANGEABLE = REVISABLE | {"cluster", "slurm"}
@@ -142,10 +143,18 @@ def _documents_hash(files: list[Path]) -> str:
 
 def planned_runs(config: PipelineConfig) -> dict[str, bool]:
     """Name the stored plan's runs in order, each with whether it ends at a deadline."""
-    plan = read_json(config.root / "decisions" / "path.json")
-    if plan is None or (isinstance(config, RecoverConfig) and config.method == "fit"):
+    return {name: run["is_timed"] for name, run in _training_plan(config).get("runs", {}).items()}
+
+
+def lacks_runs(config: PipelineConfig) -> bool:
+    """Return whether the stored plan leaves out a run for lack of memory."""
+    return bool(_training_plan(config).get("left_out"))
+
+
+def _training_plan(config: PipelineConfig) -> dict[str, Any]:
+    if isinstance(config, RecoverConfig) and config.method == "fit":
         return {}
-    return {name: run["is_timed"] for name, run in plan["runs"].items()}
+    return read_json(config.root / PLAN_FILE) or {}
 
 
 def takes_more_minutes(config: PipelineConfig) -> bool:

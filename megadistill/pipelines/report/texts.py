@@ -3,10 +3,15 @@
 from collections.abc import Iterator, Mapping, Sequence
 
 from megadistill.config import RunConfig
+from megadistill.config.pipelines import RecoverConfig
 from megadistill.fitting.summary import FitSummary
 from megadistill.inference.thoughts import split_thought
 from megadistill.pipelines.context import Context
-from megadistill.pipelines.preparation.inputs_record import planned_runs, takes_more_minutes
+from megadistill.pipelines.preparation.inputs_record import (
+    lacks_runs,
+    planned_runs,
+    takes_more_minutes,
+)
 from megadistill.pipelines.ranking import Scorer
 from megadistill.pipelines.report.findings import Candidate, Choice, Tested
 from megadistill.pipelines.scorers import CheckScore
@@ -15,6 +20,10 @@ from megadistill.run_result import REASONS, RunResult
 from megadistill.rundir import RunDir
 
 NOT_MERGED = "The two models cannot be merged, so they are only distilled."
+NO_MEMORY = (
+    "A training run was left out for lack of memory, so what it teaches may be missing, such as "
+    "refusals, thinking or mixed use. To add it, run the command again on larger hardware."
+)
 CUT_SHARE = 0.1
 """The share of unfinished thoughts above which the report mentions them."""
 
@@ -22,8 +31,12 @@ CUT_SHARE = 0.1
 def training_advice(workspace: Workspace) -> str:
     """Say how this work could get more training."""
     config = workspace.config
+    if isinstance(config, RecoverConfig) and config.method == "fit":
+        return "The method `fit` does not train. For that, use --method auto and another --output."
+    if lacks_runs(config):
+        return ""  # The verdict ends with `NO_MEMORY`.
     if not (runs := planned_runs(config)):
-        return "Nothing was trained. That needs --method auto, another --output and enough memory."
+        return "An earlier version made these models. To train new ones, choose another --output."
     if not RunDir(workspace.runs / next(iter(runs))).read_progress().done:
         return "The training did not finish. Run the same command again to retry it."
     if takes_more_minutes(config):
