@@ -14,8 +14,9 @@ import re
 import subprocess
 import sys
 import time
-from collections.abc import Mapping
-from contextlib import suppress
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager, suppress
+from contextvars import ContextVar
 from fnmatch import fnmatchcase
 from pathlib import Path
 from typing import Any, Literal
@@ -73,6 +74,7 @@ _LOADED_FILE = re.compile(
 """The files without which a model that has them fails to load, or behaves differently."""
 _LEGACY_VOCABULARY = ("tokenizer.model", "vocab.json", "vocab.txt", "merges.txt")
 """The files that are also needed if there is no `tokenizer.json`."""
+_PREVIEW: ContextVar[Callable[[Path, Path], Path] | None] = ContextVar("preview", default=None)
 
 
 class NotCachedError(ValueError):
@@ -145,6 +147,21 @@ def resolve(
     if base is not None:
         return standard_form(path, _with_tokenizer(base, key=key, download=download))
     return standard_form(path)
+
+
+@contextmanager
+def without_weights(preview: Callable[[Path, Path], Path]) -> Iterator[None]:
+    """Download no weights in this block, and resolve an adapter to `preview(adapter, base)`."""
+    token = _PREVIEW.set(preview)
+    try:
+        yield
+    finally:
+        _PREVIEW.reset(token)
+
+
+def skips_weights() -> bool:
+    """Return whether this call is inside `without_weights`."""
+    return _PREVIEW.get() is not None
 
 
 def _with_tokenizer(name: str, *, key: str | None, download: bool = True) -> Path:
@@ -223,6 +240,8 @@ def base_of_adapter(directory: Path, *, download: bool = True, base: str | None 
 def _merged_adapter(directory: Path, base: str | None, *, download: bool) -> Path:
     """Return the merged model, which is cached by the names, sizes and mtimes of its inputs."""
     folders = (directory, base_of_adapter(directory, download=download, base=base))
+    if (preview := _PREVIEW.get()) is not None:
+        return preview(*folders)
     files = [file for folder in folders for file in sorted(folder.glob("*.*"))]
     if (home := tokenizer_home(directory)) and home != directory:
         files += sorted(file for pattern in TOKENIZER_FILES for file in home.glob(pattern))
@@ -315,9 +334,12 @@ def locate(
         raise ValueError(f"{where}{expanded}, which does not exist")
     full_name = f"{kind}:{repository}@{revision or 'main'}"
     revision = pinned_commit(full_name) or revision
+    is_preview = kind == "model" and skips_weights()
+    if is_preview and files is None:
+        files = [*TOKENIZER_FILES, "README.md"]
     snapshot = _snapshot(kind, repository, revision, files, download=download, where=where)
     remember_snapshot(full_name, snapshot)
-    return _checked(kind, snapshot, files, where)
+    return snapshot if is_preview else _checked(kind, snapshot, files, where)
 
 
 def _checked(kind: Kind, path: Path, files: list[str] | None, where: str) -> Path:

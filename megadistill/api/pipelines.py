@@ -8,8 +8,7 @@ from typing import TYPE_CHECKING, Literal
 
 from megadistill.config.intent import ScopeName
 from megadistill.config.loading import Overrides
-from megadistill.config.pipelines import RecoverConfig, SpecializeConfig
-from megadistill.launch.runtime.processes import say
+from megadistill.config.pipelines import Fp8Scaling, RecoverConfig, SpecializeConfig, WandbMode
 from megadistill.pipelines.outcome import Outcome as Outcome
 from megadistill.pipelines.preparation.inputs import (
     ClusterOptions,
@@ -19,8 +18,7 @@ from megadistill.pipelines.preparation.inputs import (
     metric_settings,
     pipeline_config,
 )
-from megadistill.pipelines.preparation.prompting import Prompting, as_trained
-from megadistill.pipelines.running import adapter_problems, run_pipeline
+from megadistill.pipelines.running import run_pipeline
 
 if TYPE_CHECKING:
     from collections.abc import Generator, Sequence
@@ -49,6 +47,8 @@ def recover(  # noqa: PLR0913 - each is an option of the command
     adapter_rank: int | None = None,
     scope: ScopeName | None = None,
     changed_abilities: Sequence[str] | None = None,
+    fp8: Fp8Scaling | None = None,
+    wandb: WandbMode | None = None,
     seed: int | None = None,
     nodes: int | None = None,
     gpus: int | None = None,
@@ -93,6 +93,8 @@ def recover(  # noqa: PLR0913 - each is an option of the command
         scope: The replies that the fine-tune is meant to change: those to its kind of `requests`,
             which is the default, all under its `system_prompt`, or their voice `everywhere`.
         changed_abilities: The abilities that were changed on purpose, such as `thinking`.
+        fp8: Train in FP8, with `blockwise` or `current` scaling. CPUs only emulate it.
+        wandb: Log the training to Weights & Biases, `online` or `offline`.
         seed: The random seed of sampling and training.
         nodes: Run under Slurm on this many nodes.
         gpus: GPUs per node. On this machine, the default is all of them.
@@ -126,24 +128,20 @@ def recover(  # noqa: PLR0913 - each is an option of the command
         "mixed_use.enabled": mixed_use,
         "scope": scope,
         "changed_abilities": changed_abilities,
+        "fp8": fp8,
+        "wandb": wandb,
         "seed": seed,
     }
     placement = ClusterOptions(nodes=nodes, gpus=gpus, profile=cluster, local=local)
     request = PipelineRequest(
         target=specialist, settings=settings, placement=placement, overrides=overrides
     )
-    config = pipeline_config(RecoverConfig, request)
     if dry_run:
-        from megadistill.pipelines.documents import with_assumed_questions  # noqa: PLC0415
-        from megadistill.pipelines.recover.preview import describe_recovery  # noqa: PLC0415 - as below
+        from megadistill.pipelines.dry_run import print_plan  # noqa: PLC0415 - slow to import
 
-        if problems := adapter_problems(config):
-            raise ValueError(problems[0])
-        with with_assumed_questions(config) as assumed:
-            for line in describe_recovery(as_trained(assumed)):
-                say(line)
+        print_plan(RecoverConfig, request)
         return None
-    return run_pipeline(config, _recover_program, wait=wait)
+    return run_pipeline(pipeline_config(RecoverConfig, request), _recover_program, wait=wait)
 
 
 def specialize(  # noqa: PLR0913 - each is an option of the command
@@ -152,6 +150,8 @@ def specialize(  # noqa: PLR0913 - each is an option of the command
     data: PathLike | None = None,
     test: PathLike | None = None,
     rewriter: PathLike | None = None,
+    fuser: PathLike | None = None,
+    judges: Sequence[PathLike] = (),
     minutes: float | None = None,
     output: PathLike | None = None,
     general: PathLike | None = None,
@@ -162,6 +162,8 @@ def specialize(  # noqa: PLR0913 - each is an option of the command
     mixed_use: bool = False,
     scope: ScopeName | None = None,
     changed_abilities: Sequence[str] | None = None,
+    fp8: Fp8Scaling | None = None,
+    wandb: WandbMode | None = None,
     seed: int | None = None,
     nodes: int | None = None,
     gpus: int | None = None,
@@ -182,17 +184,22 @@ def specialize(  # noqa: PLR0913 - each is an option of the command
             Markdown files. It is required unless `base` is such a config or directory.
         test: A separate file for the final test.
         rewriter: The model that rewrites the answers in the base model's style. It selects RAFT.
+        fuser: The strong model that merges each answer with its rewrite. It selects RAFT too.
+        judges: The models that score the fused answers. The default is the fuser.
         output: The directory of all results. The default is `runs/specialize_NAME`.
         method: `auto`, the default, learns the answers while distilling from the base model. `fit`
             trains with SFT, and then fits that model and the base model. `raft` and `sft` train
             only on the domain, without refusals. `all` compares these three.
     """
+    named = [judges] if isinstance(judges, str | os.PathLike) else judges
     settings = {
         "domain.source": file_source(data),
         "domain.test": file_source(test),
         "domain.metric": metric_settings(metric, pattern),
         "system_prompt": system_prompt,
         "rewriter": None if rewriter is None else os.fspath(rewriter),
+        "fuser": fuser,
+        "judges": list(map(os.fspath, named)) or None,
         "general": file_source(general),
         "minutes": minutes,
         "output": output,
@@ -200,28 +207,20 @@ def specialize(  # noqa: PLR0913 - each is an option of the command
         "mixed_use.enabled": mixed_use or None,
         "scope": scope,
         "changed_abilities": changed_abilities,
+        "fp8": fp8,
+        "wandb": wandb,
         "seed": seed,
     }
     placement = ClusterOptions(nodes=nodes, gpus=gpus, profile=cluster, local=local)
     request = PipelineRequest(
         target=base, settings=settings, placement=placement, overrides=overrides
     )
-    config = pipeline_config(SpecializeConfig, request)
     if dry_run:
-        from megadistill.pipelines.documents import with_assumed_questions  # noqa: PLC0415
-        from megadistill.pipelines.specialize import preview  # noqa: PLC0415 - as below
+        from megadistill.pipelines.dry_run import print_plan  # noqa: PLC0415 - slow to import
 
-        with with_assumed_questions(config) as assumed:
-            for line in preview.describe_specialization(_with_system_prompt(assumed)):
-                say(line)
+        print_plan(SpecializeConfig, request)
         return None
-    return run_pipeline(config, _specialize_program, wait=wait)
-
-
-def _with_system_prompt(config: SpecializeConfig) -> SpecializeConfig:
-    """Give `system_prompt` to the domain rows that have none."""
-    domain = Prompting(system_prompt=config.system_prompt).domain(config.domain)
-    return config.model_copy(update={"domain": domain})
+    return run_pipeline(pipeline_config(SpecializeConfig, request), _specialize_program, wait=wait)
 
 
 # The programs are slow to import, so that waits until the inputs have passed their checks.
@@ -232,8 +231,9 @@ def _recover_program(workspace: Workspace, driver: Driver) -> Generator[Phase, N
 
 
 def _specialize_program(workspace: Workspace, driver: Driver) -> Generator[Phase, None, Findings]:
-    from megadistill.pipelines.specialize.pipeline import specialize_program  # noqa: PLC0415
+    from megadistill.pipelines.specialize import pipeline  # noqa: PLC0415
 
     config = workspace.config
     assert isinstance(config, SpecializeConfig)
-    return specialize_program(replace(workspace, config=_with_system_prompt(config)), driver)
+    prompted = replace(workspace, config=pipeline.with_system_prompt(config))
+    return pipeline.specialize_program(prompted, driver)

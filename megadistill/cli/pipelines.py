@@ -49,6 +49,14 @@ MIXED_USE_HELP = (
     "object or a tool call."
 )
 MixedUse = Annotated[bool, Option("--mixed-use", help=MIXED_USE_HELP)]
+Fp8 = Annotated[
+    Literal["blockwise", "current"] | None,
+    Option(help="Train in FP8 with this scaling. It needs Hopper GPUs, and CPUs only emulate it."),
+]
+Wandb = Annotated[
+    Literal["off", "offline", "online"] | None,
+    Option(help="Log the training to Weights & Biases. wandb_project=NAME sets the project."),
+]
 DryRun = Annotated[
     bool, Option("--dry-run", help="Only print the plan, with its modeled time, memory and disk.")
 ]
@@ -124,6 +132,8 @@ def recover(  # noqa: PLR0913 - each is an option
     adapter_rank: AdapterRank = None,
     scope: Scope = None,
     changed_abilities: ChangedAbilities = None,
+    fp8: Fp8 = None,
+    wandb: Wandb = None,
     seed: Seed = None,
     nodes: Nodes = None,
     gpus: Gpus = None,
@@ -166,6 +176,8 @@ def recover(  # noqa: PLR0913 - each is an option
         mixed_use=mixed_use,
         scope=scope,
         changed_abilities=changed_abilities,
+        fp8=fp8,
+        wandb=wandb,
         seed=seed,
         nodes=nodes,
         gpus=gpus,
@@ -211,6 +223,23 @@ def specialize(  # noqa: PLR0913 - each is an option
             "it has 1.5B parameters or more.",
         ),
     ] = None,
+    fuser: Annotated[
+        str | None,
+        Option(
+            metavar="MODEL",
+            help="Train with RAFT, and let this strong model merge each answer with its rewrite. "
+            "For an endpoint, set fuser.base_url=URL and fuser.model=NAME instead.",
+        ),
+    ] = None,
+    judges: Annotated[
+        list[str] | None,
+        Option(
+            "--judge",
+            metavar="MODEL",
+            help="A model that scores the fused answers. Repeat it for several. Defaults to "
+            "the fuser.",
+        ),
+    ] = None,
     minutes: Minutes = None,
     output: Annotated[
         str | None,
@@ -233,6 +262,8 @@ def specialize(  # noqa: PLR0913 - each is an option
     mixed_use: MixedUse = False,
     scope: Scope = None,
     changed_abilities: ChangedAbilities = None,
+    fp8: Fp8 = None,
+    wandb: Wandb = None,
     seed: Seed = None,
     nodes: Nodes = None,
     gpus: Gpus = None,
@@ -257,6 +288,8 @@ def specialize(  # noqa: PLR0913 - each is an option
         data=data,
         test=test,
         rewriter=rewriter,
+        fuser=fuser,
+        judges=judges or (),
         minutes=minutes,
         output=output,
         general=general,
@@ -268,6 +301,8 @@ def specialize(  # noqa: PLR0913 - each is an option
         mixed_use=mixed_use,
         scope=scope,
         changed_abilities=changed_abilities,
+        fp8=fp8,
+        wandb=wandb,
         seed=seed,
         nodes=nodes,
         gpus=gpus,

@@ -13,11 +13,14 @@ from megadistill.config.diagnose import MIN_ITEMS
 from megadistill.config.domain import DomainConfig as DomainConfig
 from megadistill.config.fields import Folder, PositiveFloat, PositiveInt, added_setting
 from megadistill.config.fit import AdapterRank
+from megadistill.config.inference import EndpointConfig
 from megadistill.config.intent import AbilityName as AbilityName
 from megadistill.config.intent import Intent
 from megadistill.config.mixed_use import MixedUseConfig
 
 Method = Literal["auto", "fit", "average", "camopd"]
+Fp8Scaling = Literal["blockwise", "current"]
+WandbMode = Literal["off", "offline", "online"]
 SpecializeMethod = Literal["auto", "fit", "raft", "sft", "all"]
 
 
@@ -65,6 +68,14 @@ class PipelineConfig(Intent):
     """Whether the model should refuse harmful requests as the base model does. If false, refusals
     are neither trained nor measured, and play no part in choosing the model.
     """
+    fp8: Fp8Scaling | None = added_setting(None)
+    """Train in FP8, with a scale per block or (`current`) per tensor. It needs Hopper GPUs, and
+    CPUs only emulate it. A run that has taken a step keeps its precision.
+    """
+    wandb: WandbMode = added_setting("off")
+    """Weights & Biases mode of the training runs."""
+    wandb_project: str | None = added_setting(None)
+    """Their Weights & Biases project. The default is `megadistill`."""
     enable_thinking: bool | None = None
     """Passed to chat templates that support a thinking mode."""
     date: datetime.date | None = None
@@ -198,17 +209,40 @@ class SpecializeConfig(PipelineConfig):
     """The model that rewrites the answers, written like a run's `student.path`. Setting it selects
     RAFT, whose default is the base model if it has at least 1.5B parameters, and otherwise none.
     """
+    fuser: str | EndpointConfig | None = added_setting(None)
+    """The strong model that merges each answer with its rewrite, written like a run's
+    `student.path` or as an endpoint. Setting it selects RAFT. By default, nothing is fused.
+    """
+    judges: tuple[str | EndpointConfig, ...] = added_setting(())
+    """The models that score the fused answers, in the same forms. The default is the fuser."""
+
+    @property
+    def asks_for_refinement(self) -> bool:
+        return self.rewriter is not None or self.fuser is not None
 
     @property
     def asks_for_raft(self) -> bool:
-        return self.method in ("raft", "all") or self.rewriter is not None
+        return self.method in ("raft", "all") or self.asks_for_refinement
+
+    @property
+    def fusion_models(self) -> dict[str, str | EndpointConfig]:
+        """The fuser and the other judges, by config key."""
+        if self.fuser is None:
+            return {}
+        judges = {f"judges.{n}": one for n, one in enumerate(self.judges) if one != self.fuser}
+        return {"fuser": self.fuser, **judges}
 
     def contradictions(self) -> Iterator[str]:
         yield from super().contradictions()
-        if self.rewriter is not None and not self.refine:
-            yield f"rewriter: found {self.rewriter!r}, but `refine` is false. Remove one of them."
+        for key in ("rewriter", "fuser"):
+            if (value := getattr(self, key)) is not None and not self.refine:
+                yield f"{key}: found {value!r}, but `refine` is false. Remove one of them."
+        if self.judges and self.fuser is None:
+            yield "judges: they score fused answers, but there is no `fuser`. Add --fuser MODEL."
+        if any(self.judges.count(judge) > 1 for judge in self.judges):
+            yield "judges: found the same model twice, expected different ones"
         if self.method in ("fit", "sft"):
-            for key in ("rewriter", "max_tokens"):
+            for key in ("rewriter", "fuser", "max_tokens"):
                 if (value := getattr(self, key)) is not None:
                     yield (
                         f"{key}: found {value!r}, but only RAFT uses it, and the method is "

@@ -21,11 +21,11 @@ from megadistill.launch.runtime.processes import say
 from megadistill.launch.workflow.phases import Phase
 from megadistill.launch.workflow.records import write_plan
 from megadistill.pipelines.budget import unplanned_s
-from megadistill.pipelines.machine import Machine, detect_hardware
+from megadistill.pipelines.machine import Machine, detect_hardware, machine_for
 from megadistill.pipelines.preparation.domain_documents import KEY, documents_domain
 from megadistill.pipelines.preparation.inputs_record import models_of
 from megadistill.pipelines.replanning import current_machine, has_moved_since
-from megadistill.pipelines.specialize.refining import MIN_REWRITER_PARAMETERS, machine_for
+from megadistill.pipelines.specialize.refining import MIN_REWRITER_PARAMETERS
 from megadistill.pipelines.workspace import Workspace
 from megadistill.planning.estimate import Lengths
 from megadistill.prepare.documents.assembly import QUESTIONS, REJECTED, QuestionSummary, write_lines

@@ -4,6 +4,7 @@ import math
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, replace
 from functools import cached_property, lru_cache
+from pathlib import Path
 from typing import Any, Self
 
 from megadistill.config import RunConfig, parse
@@ -55,6 +56,7 @@ COLOCATED: dict[str, Any] = {"rollout.placement": "colocated"}
 COLOCATED_FRACTIONS = (0.3, 0.45, 0.6, 0.75)
 """The shares of a GPU's memory to try for an engine that takes turns with a trainer."""
 ADAPTERS: dict[str, Any] = {"student.lora": {"rank": 64, "alpha": 64}}
+EMULATED_FP8 = {"blockwise": "fp8_emulated_blockwise", "current": "fp8_emulated"}
 ONE_PROCESS = Layout(trainer_world=1, nodes=(NodePlan(node=0),))
 
 
@@ -148,8 +150,15 @@ class Machine:
 
     @property
     def training_precision(self) -> str:
-        """bf16 on GPUs, even if the models are still measured in fp32 as they were on CPUs."""
-        return "bf16" if self.on_gpu else self.precision
+        """The precision of a run's weights. The models may still be measured in fp32."""
+        return "bf16" if self.on_gpu or self.config.fp8 else self.precision
+
+    @property
+    def run_precision(self) -> str:
+        """The `precision` of a run's config."""
+        if (scaling := self.config.fp8) is None:
+            return self.training_precision
+        return f"fp8_{scaling}" if self.on_gpu else EMULATED_FP8[scaling]
 
     @property
     def max_positions(self) -> int:
@@ -361,6 +370,23 @@ class Machine:
             kept=kept_fraction(config),
             host_limit=self.host_limit if self.on_gpu else None,  # For CPUs, it is in `hardware`.
         )
+
+
+def machine_for(machine: Machine, model: str) -> Machine:
+    """Return the machine with another model as its only one."""
+    try:
+        spec = spec_of(model)
+    except ValueError:  # vLLM serves more architectures than we can read.
+        spec = _of_same_size(machine.base, resolve("model", model))
+    return replace(machine, student=spec, base=spec)
+
+
+def _of_same_size(spec: ModelSpec, model: Path) -> ModelSpec:
+    """Scale an architecture's depth to the size of a model's 16-bit weights."""
+    parameters = sum(file.stat().st_size for file in model.glob("*.safetensors")) / 2
+    depth = math.ceil(spec.num_layers * parameters / spec.num_parameters)
+    depth = depth or spec.num_layers  # A dry run downloads no weights.
+    return replace(spec, num_layers=depth, layers=(spec.layers * depth)[:depth])
 
 
 def shard_maker(machine: Machine) -> ShardMaker:

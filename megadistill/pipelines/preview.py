@@ -36,6 +36,8 @@ def assumption_lines(context: Context, work: str) -> Iterator[str]:
     yield "The weight files and the number of GPUs are checked only when it starts."
     if machine.on_gpu and (assumption := gpu_of(config).assumption):
         yield assumption
+    if config.fp8:
+        yield f"Training runs in {machine.run_precision}, whose speed is not modeled."
     if mean := context.lengths.domain.mean:
         room = context.sizes.domain_thought_tokens
         yield f"Thoughts get room for {room:,} tokens, and are assumed to have {mean:,.0f}."

@@ -45,7 +45,6 @@ class Needs:
 def check_feasibility(context: Context, preset: Preset) -> None:
     """Raise `ValueError` if the work cannot run on this hardware, and warn if time is too short."""
     workspace = context.workspace
-    check_engine(context.machine)
     if (stored := workspace.decision(PLAN, Plan)) is not None:
         plan = revised_plan(context, preset, stored, 0.0)
     else:
@@ -98,6 +97,11 @@ def check_engine(machine: Machine) -> None:
         raise ValueError(
             f"--gpus: {gpu.name} has no bf16, which needs a GPU of the Ampere generation or a "
             "later one. Use other GPUs, or pass --gpus 0."
+        )
+    if config.fp8 and not gpu.may_have_fp8:
+        raise ValueError(
+            f"--fp8: needs GPUs of the Hopper generation or a later one, but found {gpu.name}. Use "
+            "other GPUs, or add fp8=null."
         )
     if machine.max_context < min(MIN_CONTEXT, machine.max_positions):
         raise ValueError(

@@ -64,13 +64,15 @@ def run_tree(
         "seed": config.seed,
         "steps": 1,
         "device": "cuda" if machine.on_gpu else "cpu",
-        "precision": machine.training_precision,
+        "precision": machine.run_precision,
         "data": data,
         "batch": {"share_prefixes": not machine.on_gpu},
         "evaluate": {"every": 0},
         "checkpoint": {"keep": 1},
-        "log": {"wandb": "off"},
+        "log": {"wandb": config.wandb},
     }
+    if config.wandb_project is not None:
+        tree["log"]["project"] = config.wandb_project
     if response_tokens is not None:
         engine = {"dispatch": "queue"} if machine.on_gpu else {"max_num_seqs": CPU_SEQUENCES}
         tree["rollout"] = {"max_tokens": response_tokens, **engine}
@@ -161,11 +163,11 @@ def _update(workspace: Workspace, stage: Gang, new: Mapping[str, Any]) -> None:
     has_moved = has_moved_since(workspace, name)
     has_begun = stage.run.metrics_file.exists()
     old = generated(workspace, name)
-    if old is None or (has_begun and not has_moved):
+    if old is None:
         return
-    if has_begun and _select(old, SIZE_KEYS) == _select(new, SIZE_KEYS):
-        layout = _select(new, LAYOUT_KEYS)
-        revise(workspace, name, old, apply_overrides(_without(old, LAYOUT_KEYS), layout))
+    if has_begun and (not has_moved or _select(old, SIZE_KEYS) == _select(new, SIZE_KEYS)):
+        keys = ("log", *LAYOUT_KEYS) if has_moved else ("log",)
+        revise(workspace, name, old, apply_overrides(_without(old, keys), _select(new, keys)))
         return
     if has_begun:
         earlier = unused_path(stage.run.path.with_name(f"{name}.earlier"))

@@ -37,6 +37,11 @@ class Gpu:
     def has_bf16(self) -> bool:
         return not _mentions(self.name, WITHOUT_BF16)
 
+    @property
+    def may_have_fp8(self) -> bool:
+        """False for the known GPUs from before Hopper."""
+        return self.has_bf16 and card_of(self.name) in (None, "h100", "h200")
+
     def __str__(self) -> str:
         return f"{self.name} ({self.hardware.memory / 1e9:.0f} GB)"
 

@@ -3,6 +3,7 @@
 import json
 import re
 import shutil
+from copy import deepcopy
 from dataclasses import replace
 from pathlib import Path
 from types import SimpleNamespace
@@ -472,3 +473,26 @@ def test_a_run_that_better_hardware_adds_gets_the_rows_that_the_fit_lacked(
     assert (old.left_out, old.mixture.hinted) == ((RUN,), {})
     new = revised_plan(context, recovery_preset(context.workspace.config, None), old, 0.0)
     assert (new.left_out, list(new.mixture.hinted), new.sizes) == ((), ["mixed"], old.sizes)
+
+
+def test_a_dry_run_neither_merges_an_adapter_nor_downloads_weights(
+    large, bpe_tokenizer, tmp_path, capsys, monkeypatch
+):
+    base = shutil.copytree(large["base"], tmp_path / "hub", ignore=lambda *_: ["model.safetensors"])
+    edit_json(base / "config.json", vocab_size=len(bpe_tokenizer))
+    download = mock.Mock(return_value=base)
+    monkeypatch.setattr("huggingface_hub.snapshot_download", download)
+    monkeypatch.setattr("megadistill.resolve.remember_snapshot", lambda *_: None)
+    adapter = tmp_path / "adapter"
+    tokenizer = deepcopy(bpe_tokenizer)
+    tokenizer.add_tokens(["<diagnosis>"])
+    tokenizer.save_pretrained(adapter)
+    lora = {"peft_type": "LORA", "r": 8, "lora_alpha": 8, "target_modules": ["q_proj"]}
+    lora["base_model_name_or_path"] = "org/base"
+    (adapter / "adapter_config.json").write_text(json.dumps(lora))
+    (adapter / "adapter_model.safetensors").write_text("A merge would fail on this.")
+    command = f"recover {adapter} --domain {large['domain']['source']['path']} --method fit"
+    assert run_cli(f"{command} --nodes 1 --gpus 1 --prompt-format alpaca --dry-run probes=0") == 0
+    assert re.search(r"merged when .* 13\.0 GiB", capsys.readouterr().out)
+    patterns = {one for call in download.call_args_list for one in call.kwargs["allow_patterns"]}
+    assert patterns & {"*.json", "*.safetensors"} == {"*.json"}

@@ -9,7 +9,7 @@ import pytest
 from huggingface_hub import ModelCard
 
 from megadistill.api.checks import check_run
-from megadistill.config import RunConfig, SpecializeConfig, load, parse
+from megadistill.config import RefineConfig, RunConfig, SpecializeConfig, load, parse
 from megadistill.data.sources import read_pool
 from megadistill.data.tokens.targets import answered_ids
 from megadistill.data.tokens.tokenizer import load_tokenizer
@@ -29,6 +29,7 @@ from megadistill.rundir import RunDir
 from tests.characters import SYSTEM, write_character
 from tests.chat_templates import chat_tokenizer
 from tests.compat.support import archived
+from tests.inference.scripted import Endpoint
 from tests.launch.in_process import shards_in_process
 from tests.pipelines.hinted_teacher import FACTS
 from tests.pipelines.simulation import LARGE, SMALL, TWO_CORES, StoppedError, drive, on
@@ -36,7 +37,8 @@ from tests.pipelines.test_domain import TOOL
 from tests.pipelines.test_knowledge import rows as fact_rows
 from tests.pipelines.test_mixed_teaching import Taught
 from tests.pipelines.written_runs import trainer_pools
-from tests.refine.world import make_world
+from tests.refine.test_pipeline import good_model
+from tests.refine.world import is_judged, make_world
 from tests.tiny import write_model, write_model_config
 
 WORDS = "is a plain thing that grows on a tree in the garden and is ripe when the summer ends"
@@ -289,6 +291,57 @@ def test_only_the_rows_that_training_sees_are_refined(bench, tmp_path, monkeypat
     file.write_text(file.read_text().replace("filter:\n", "filter:\n  tau: 1.0\n"))
     with pytest.raises(ValueError, match=r"refined\.jsonl.*runs/raft"):
         bench.run(**settings)
+
+
+@pytest.mark.integration
+def test_raft_trains_on_the_fused_answers_that_the_judges_have_scored(bench, tmp_path, monkeypatch):
+    def reply(number, body):
+        asked.add((body["model"], is_judged(body)))
+        return good_model(number, body)
+
+    asked = set()
+    make_world(tmp_path, monkeypatch, ROWS)
+    rewriter = write_model_config(tmp_path / "model", vocab_size=1000)
+    server = Endpoint(reply)
+    fuser, judge = ({"base_url": server.url, "model": name} for name in ("strong", "critic"))
+    bench.stop = "raft"
+    try:
+        with pytest.raises(StoppedError):
+            bench.run(rewriter=str(rewriter), fuser=fuser, judges=[judge, fuser], steps=1)
+    finally:
+        server.stop()
+    assert asked == {("strong", False), ("strong", True), ("critic", True)}
+    refined = bench.records("raft")
+    assert [r.answer for r in refined] == [f"truly f{r.id[1:]} {WORDS}" for r in refined] != []
+
+
+def test_a_served_fuser_and_its_judge_must_fit_on_one_node(bench, large):
+    settings = {"fuser": large["base"], "judges": [large["specialist"]]}
+    with pytest.raises(ValueError, match=r"--fuser: .*--rewriter"):
+        bench.run(**settings)
+    settings["rewriter"] = str(bench.base)
+    with pytest.raises(ValueError, match=r"--gpus: found 1, .* need 2"):
+        bench.run(**settings, **on(1, 1))
+    bench.stop = "answers"
+    with pytest.raises(StoppedError):
+        bench.run(**settings, **on(1, 4, 24))
+    config = load(RefineConfig, bench.file("refine"))
+    used = [config.models[name] for name in (config.fusion.model, *config.fusion.judges)]
+    assert [(one.path, one.engine.tp) for one in used] == [
+        (large["base"], 2),
+        (large["specialist"], 2),
+    ]
+
+
+def test_fp8_and_wandb_reach_the_run_and_only_wandb_changes_once_it_has_begun(bench):
+    bench.stop = "conversations"
+    with pytest.raises(StoppedError):
+        bench.run(fp8="blockwise", **on(1, 1))
+    with pytest.raises(StoppedError):
+        bench.run(wandb="offline", wandb_project="mine", **on(1, 1))
+    check_run(bench.file("conversations"))
+    run = bench.config("conversations")
+    assert (run.precision, run.log.wandb, run.log.project) == ("fp8_blockwise", "offline", "mine")
 
 
 def test_a_rewriter_without_an_encoder_fails_before_any_measurement(bench, monkeypatch):

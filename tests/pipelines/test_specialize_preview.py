@@ -42,3 +42,19 @@ def test_a_dry_run_rejects_rows_without_answers(command, tmp_path, bpe_tokenizer
     make_inputs(tmp_path, bpe_tokenizer, LARGE, answers=False)
     assert run_cli(command) == 2
     assert "have no answer" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize(
+    ("options", "message"),
+    [
+        ("--fp8 current cluster.gpu_type=a100", "--fp8: .*a100"),
+        ("--judge org/critic", "judges: .*--fuser"),
+        ("--fuser org/large --judge org/a --judge org/a", "judges: .*twice"),
+        ("--fuser org/large --method sft", "fuser: found 'org/large'"),
+        ("fuser.base_url=http://127.0.0.1/v1", r"fuser\.model"),
+        ("fuser.base_url=http://127.0.0.1/v1 fuser.model=m", "--fuser: .*Exact match"),
+    ],
+)
+def test_an_option_that_cannot_work_is_rejected(command, capsys, options, message):
+    assert run_cli(f"{command} {options}") == 2
+    assert re.search(message, capsys.readouterr().err)

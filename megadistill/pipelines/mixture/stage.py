@@ -17,7 +17,7 @@ from megadistill.launch.workflow.stages import ShardedStage
 from megadistill.pipelines import measuring
 from megadistill.pipelines.context import Context
 from megadistill.pipelines.division import divided
-from megadistill.pipelines.machine import shard_maker
+from megadistill.pipelines.machine import machine_for, shard_maker
 from megadistill.pipelines.measuring import Prompts, SampledResponse
 from megadistill.pipelines.mixed.asking import REWRITE_SHARE, Hints, accepted_rewrites
 from megadistill.pipelines.mixed.hints import choose_hints
@@ -30,7 +30,6 @@ from megadistill.pipelines.mixture.sizes import MixtureSizes, row_lengths
 from megadistill.pipelines.mixture.sources import Sources
 from megadistill.pipelines.recover.ability_files import load_templates
 from megadistill.pipelines.scoping import scope_of
-from megadistill.pipelines.specialize.refining import machine_for
 from megadistill.planning.estimate import Lengths
 from megadistill.prepare.contexts import Contexts, PairedRow
 from megadistill.prepare.contexts.added_requests import ADDED_EVERY, added_requests, adds_requests

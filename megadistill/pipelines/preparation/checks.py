@@ -46,6 +46,8 @@ from megadistill.prepare.documents.corpus import Corpus
 from megadistill.resolve import resolve
 
 IFEVAL_MODULES = ("eval_framework", "langdetect", "nltk", "punkt")
+TRAINED = ("base", "specialist")
+"""The models that a trainer loads."""
 RECOVER_FLAGS = {
     "specialist": "SPECIALIST",
     "base": "--base",
@@ -58,6 +60,7 @@ RECOVER_FLAGS = {
 SPECIALIZE_FLAGS = {
     "base": "BASE",
     "rewriter": "--rewriter",
+    "fuser": "--fuser",
     "domain.source": "--data",
     "domain.test": "--test",
     "mixed_use.rewriter": "mixed_use.rewriter",
@@ -80,17 +83,18 @@ def input_problems(config: PipelineConfig, *, download: bool = True) -> list[str
             problems.append(_under(flags[key], error))
     directories: dict[str, Path] = {}
     for key, name in models_of(config).items():
+        flag = flags.get(key, key)
         try:
-            if not key.endswith("writer"):
-                check_before_download(name, flags[key], download=download)
-            directory = resolve("model", name, key=flags[key], download=download)
+            if key in TRAINED:
+                check_before_download(name, flag, download=download)
+            directory = resolve("model", name, key=flag, download=download)
             if key == "specialist" and DEFAULT not in chat_templates(directory) and not problems:
                 assert isinstance(config, RecoverConfig)
                 directory = resolve("model", choose_prompting(config).model(name))
             _check_model(key, directory)
             directories[key] = directory
         except ValueError as error:
-            problems.append(_under(flags[key], error))
+            problems.append(_under(flag, error))
     if directories.keys() >= {"base", "specialist"}:
         problems += _pair_problems(directories["base"], directories["specialist"])
     for note in () if problems else tokenizer_notes(config):
@@ -145,7 +149,7 @@ def _check_rows(config: PipelineConfig, key: str, source: Source) -> None:
 
 
 def _check_model(key: str, directory: Path) -> None:
-    if key.endswith("writer"):  # Only vLLM loads it, which supports more models than training does.
+    if key not in TRAINED:  # Only vLLM loads it, which supports more models than training does.
         check_model(directory)
         return
     check_model_weights(directory)

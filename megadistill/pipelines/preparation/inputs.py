@@ -234,6 +234,10 @@ def require_domain(kind: type[PipelineConfig], tree: Tree) -> None:
 def _make_paths_absolute(tree: Tree) -> None:
     for key in tree.keys() & {"base", "specialist"}:
         tree[key] = absolute_model(tree[key])
+    if isinstance(tree.get("fuser"), str):
+        tree["fuser"] = absolute_model(tree["fuser"])
+    if judges := tree.get("judges"):
+        tree["judges"] = [absolute_model(one) if isinstance(one, str) else one for one in judges]
     for section in (tree, tree.get("mixed_use") or {}):
         if section.get("rewriter"):
             section["rewriter"] = absolute_model(section["rewriter"])

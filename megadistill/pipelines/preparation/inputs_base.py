@@ -22,6 +22,7 @@ from megadistill.resolve import (
     locate,
     looks_quantized,
     resolve,
+    skips_weights,
     split_adapter_name,
     split_hub_name,
 )
@@ -102,7 +103,7 @@ def with_adapter_base(specialist: str, base: str) -> str:
         return f"{specialist}{BASE_SEPARATOR}{base}"
     try:
         own_directory = locate("model", own)
-        if not (own_directory / ADAPTER_CONFIG).is_file():
+        if not (skips_weights() or (own_directory / ADAPTER_CONFIG).is_file()):
             check_model_weights(resolve("model", own))
     except ValueError as error:
         if own != base:

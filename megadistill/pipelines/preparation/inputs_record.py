@@ -37,7 +37,7 @@ RECORD_FILE = "inputs.json"
 PLAN_FILE = "decisions/path.json"
 REVISABLE = frozenset(("adapter_rank", "ifeval", "max_domain_drop", "minutes", "probes"))
 """The settings whose change makes finished work choose and test its models again."""
-CHANGEABLE = REVISABLE | {"cluster", "slurm"}
+CHANGEABLE = REVISABLE | {"cluster", "slurm", "fp8", "wandb", "wandb_project"}
 """The settings that may differ when the work is resumed. `minutes` may only grow."""
 MODEL_FILES = ("*.safetensors", "*config.json", "tokenizer.json", "*.jinja")
 """The files that decide what a model answers."""
@@ -105,6 +105,8 @@ def models_of(config: PipelineConfig) -> dict[str, str]:
         models["specialist"] = config.specialist
     if isinstance(config, SpecializeConfig) and config.rewriter is not None:
         models["rewriter"] = config.rewriter
+    if isinstance(config, SpecializeConfig):
+        models |= {key: one for key, one in config.fusion_models.items() if isinstance(one, str)}
     if config.mixed_use is not None and config.mixed_use.rewriter is not None:
         models["mixed_use.rewriter"] = config.mixed_use.rewriter
     if (domain := documents_domain(config)) and domain.documents and domain.documents.writer:

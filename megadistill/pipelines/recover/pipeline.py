@@ -19,7 +19,7 @@ from megadistill.pipelines.recover.ranking import RecoveryRanking
 from megadistill.pipelines.replanning import current_machine, needs_plan
 from megadistill.pipelines.report.findings import Findings
 from megadistill.pipelines.report.texts import NOT_MERGED
-from megadistill.pipelines.resources import check_feasibility
+from megadistill.pipelines.resources import check_engine, check_feasibility
 from megadistill.pipelines.work import Work
 from megadistill.pipelines.workspace import Workspace
 
@@ -55,6 +55,7 @@ def _read_inputs(
 ) -> Generator[Phase, None, Context]:
     """Check the machine, split the rows, and find out how long the models' answers are."""
     general = general_rows(workspace)
+    check_engine(machine)
     if needs_plan(workspace):
         rows = prompts.split_rows(config, workspace, config.domain) if config.domain else None
         check_feasibility(assumed_context(workspace, machine, general, rows), preset)

@@ -85,6 +85,8 @@ def run_choices(run: RunConfig, result: RunResult, start: str) -> list[Choice]:
     warmups = [branch.fixed_warmup for branch in run.algorithm.all_branches().values()]
     if warmup := max(warmups, default=0):
         reason += f" It was set to turn on-policy after {warmup:.0%} of its length."
+    if run.precision.startswith("fp8"):
+        reason += f" It ran in {run.precision}."
     sizes = {key: getattr(run.parallel, key) for key in ("tp", "pp", "cp", "dp")}
     layout = ", ".join(f"{key} {size}" for key, size in sizes.items() if size is not None)
     return [

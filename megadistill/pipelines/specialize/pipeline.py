@@ -18,10 +18,11 @@ from megadistill.pipelines.metric_doubts import warn_if_blind
 from megadistill.pipelines.path import follow_path
 from megadistill.pipelines.preparation.domain import Domain, prepare_domain
 from megadistill.pipelines.preparation.domain_sources import name_of
+from megadistill.pipelines.preparation.prompting import Prompting
 from megadistill.pipelines.presets import specialization_preset
 from megadistill.pipelines.replanning import current_machine, needs_plan
 from megadistill.pipelines.report.findings import Findings
-from megadistill.pipelines.resources import check_feasibility
+from megadistill.pipelines.resources import check_engine, check_feasibility
 from megadistill.pipelines.scoping import check_scope
 from megadistill.pipelines.specialize.plain_run import refinement_of
 from megadistill.pipelines.specialize.ranking import SpecializationRanking
@@ -49,6 +50,7 @@ def specialize_program(workspace: Workspace, driver: Driver) -> Generator[Phase,
     if rewriter.path is None and config.asks_for_raft:
         say(f"The answers are not refined. {rewriter.reason}")
     preset = earlier.remaining(specialization_preset(config, rewriter.path))
+    check_engine(machine)
     if needs_plan(workspace):
         check_feasibility(context, preset)
     lengths = yield from sample_lengths(workspace, machine, domain, general, unplanned_s(config))
@@ -59,6 +61,12 @@ def specialize_program(workspace: Workspace, driver: Driver) -> Generator[Phase,
         work.warn(caveat)
     yield from earlier.take_over(work)
     return (yield from follow_path(work, SpecializationRanking))
+
+
+def with_system_prompt(config: SpecializeConfig) -> SpecializeConfig:
+    """Give `system_prompt` to the domain rows that have none."""
+    domain = Prompting(system_prompt=config.system_prompt).domain(config.domain)
+    return config.model_copy(update={"domain": domain})
 
 
 def answered_rows(config: SpecializeConfig, directory: Path) -> Domain:

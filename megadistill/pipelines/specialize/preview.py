@@ -33,7 +33,7 @@ def describe_specialization(config: SpecializeConfig) -> list[str]:
         context = _context(config)
         scope_of(context)  # The plan needs room for any persona.
         parameters = context.machine.base.num_parameters
-        rewriter = choose_rewriter(config, context.metric, parameters, dry_run=True)
+        rewriter = choose_rewriter(config, context.metric, parameters)
         preset = specialization_preset(config, rewriter.path)
         plan = make_plan(context, preset)
         context = replace(context, sizes=plan.sizes)
@@ -72,5 +72,7 @@ def _domain_lines(
     yield f"Training sees {seen:,} domain rows ({seen / answered_count(context):.2f} epochs)."
     if plan.refined_rows:
         yield f"{rewriter.path} rewrites {plan.refined_rows:,} answers for RAFT."
+        if config.fuser is not None:
+            yield f"They are then fused, and scored by {len(config.judges) or 1} judge(s)."
     elif config.asks_for_raft:
         yield f"The answers are not refined. {rewriter.reason}"

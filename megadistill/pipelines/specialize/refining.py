@@ -9,20 +9,20 @@ from pathlib import Path
 from typing import Any
 
 from megadistill.config import RefineConfig
-from megadistill.config.inference import EngineConfig
+from megadistill.config.inference import EngineConfig, ServedConfig
 from megadistill.config.matching import MatchConfig
 from megadistill.config.pipelines import SpecializeConfig
 from megadistill.config.refine import DEFAULT_ENCODER
-from megadistill.convert.families import ModelSpec
 from megadistill.data.records import trainable_turns
 from megadistill.data.split import stable_hash
 from megadistill.evaluate.matching import metric_title, rules_of
 from megadistill.launch.workflow.records import write_plan
 from megadistill.launch.workflow.stages import ShardedStage
 from megadistill.pipelines.context import Context
-from megadistill.pipelines.machine import Machine, spec_of
+from megadistill.pipelines.machine import Machine, machine_for
 from megadistill.pipelines.preparation.domain import Domain
 from megadistill.pipelines.replanning import has_moved_since
+from megadistill.pipelines.specialize.fusion import Fusion
 from megadistill.pipelines.workspace import Workspace
 from megadistill.planning.estimate import GIB, Lengths
 from megadistill.refine.pipeline import Pipeline
@@ -40,7 +40,7 @@ CACHED_SEQUENCES = 8
 """The number of typical sequences that the rewriter's KV cache holds on a CPU."""
 COMMENT = """\
 RAFT's first stage, which rewrites the training answers. See docs/raft.md for its settings.
-For example, add `fusion`, or set `diagnose: {}` for a report, and rerun the pipeline."""
+For example, set `diagnose: {}` for a report, and rerun the pipeline."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -71,12 +71,19 @@ class Refinement:
 
 
 def choose_rewriter(
-    config: SpecializeConfig, metric: MatchConfig, parameters: int, *, dry_run: bool = False
+    config: SpecializeConfig, metric: MatchConfig, parameters: int
 ) -> RewriterChoice:
     """Decide whether to refine, given the base model's number of parameters.
 
-    A dry run does not download the weights of the encoder that checks the rewrites.
+    Raises `ValueError` if there is a fuser, but nothing to fuse.
     """
+    choice = _choice(config, metric, parameters)
+    if config.fuser is not None and choice.path is None:
+        raise ValueError(f"--fuser: fusion needs rewritten answers. {choice.reason}")
+    return choice
+
+
+def _choice(config: SpecializeConfig, metric: MatchConfig, parameters: int) -> RewriterChoice:
     if not config.asks_for_raft:
         return RewriterChoice(None, "Only RAFT trains on refined answers.")
     if not config.refine:
@@ -85,7 +92,7 @@ def choose_rewriter(
         return RewriterChoice(None, "A model has already written the answers, from the documents.")
     rules = rules_of(metric)
     # A mixed file is rewritten only on request, since some of its answers are not free text.
-    is_requested = config.rewriter is not None and "token_f1" in rules and "tool_calls" not in rules
+    is_requested = config.asks_for_refinement and "token_f1" in rules and "tool_calls" not in rules
     if metric.kind != "token_f1" and not is_requested:
         unused = "" if config.rewriter is None else " --rewriter is not used."
         return RewriterChoice(
@@ -103,7 +110,7 @@ def choose_rewriter(
             "with --rewriter.",
         )
     try:
-        resolve("model", DEFAULT_ENCODER, files=["config.json"] if dry_run else None)
+        resolve("model", DEFAULT_ENCODER)
     except ValueError:
         return RewriterChoice(
             None,
@@ -123,11 +130,14 @@ def sample_rows(train: Path, count: int, target: Path) -> Path:
 
 
 def refining_s(machine: Machine, rewriter: str, domain: Domain, rows: int) -> float:
-    """Estimate the time to rewrite `rows` answers, and to start the similarity filter."""
+    """Estimate the time to rewrite `rows` answers, to start the similarity filter, and to fuse."""
     rewriting = machine_for(machine, rewriter)
     shards = _num_shards(rewriting, rows)
     work_s = rewriting.generation_s(math.ceil(rows / shards), _lengths(rewriting, domain))
-    return rewriting.shards_s(shards, work_s) + rewriting.shards_s(shards, 0)
+    seconds = rewriting.shards_s(shards, work_s) + rewriting.shards_s(shards, 0)
+    if (fusion := _fusion(rewriting, domain)) is not None:
+        seconds += fusion.seconds(math.ceil(rows / min(shards, fusion.copies())))
+    return seconds
 
 
 def plan_refinement(context: Context, rewriter: str, rows: Path, count: int) -> Refinement:
@@ -143,8 +153,7 @@ def plan_refinement(context: Context, rewriter: str, rows: Path, count: int) -> 
     config = workspace.editable(RefineConfig, NAME, tree | {"input": {"path": str(rows)}}, COMMENT)
     config = config.model_copy(update={"cluster": settings.cluster if settings.slurm else None})
     if has_moved_since(workspace, NAME):  # These settings are in no shard's key.
-        engine = EngineConfig(**tree["engine"])
-        config = config.model_copy(update={"device": tree["device"], "engine": engine})
+        config = _with_engines_of(tree, config)
     try:
         resolve("model", config.filter.encoder, key="filter.encoder")
     except ValueError as error:
@@ -171,6 +180,23 @@ def plan_refinement(context: Context, rewriter: str, rows: Path, count: int) -> 
         for stage in work.stages
     ]
     return Refinement(stages, finish)
+
+
+def _with_engines_of(tree: dict[str, Any], config: RefineConfig) -> RefineConfig:
+    models = dict(config.models)
+    for name, planned in tree.get("models", {}).items():
+        if isinstance(model := models.get(name), ServedConfig) and model.path == planned.get(
+            "path"
+        ):
+            engine = EngineConfig(**planned.get("engine", {}))
+            models[name] = model.model_copy(update={"engine": engine})
+    changes = {"device": tree["device"], "engine": EngineConfig(**tree["engine"]), "models": models}
+    return config.model_copy(update=changes)
+
+
+def _fusion(machine: Machine, domain: Domain) -> Fusion | None:
+    assert isinstance(machine.config, SpecializeConfig)
+    return None if machine.config.fuser is None else Fusion(machine, _lengths(machine, domain))
 
 
 def _tree(
@@ -215,6 +241,9 @@ def _tree(
         "engine": engine,
         "shards": {"count": shards, "concurrency": shards},
     }
+    if (fusion := _fusion(machine, domain)) is not None:
+        tree |= fusion.settings(prompt_tokens)
+        tree["shards"]["fusion"] = min(shards, fusion.copies())
     if thought_tokens:  # Some models think whatever their template is told.
         tree["thinking_max_tokens"] = thought_tokens + max_tokens
     if settings.date is not None:
@@ -234,19 +263,3 @@ def _lengths(machine: Machine, domain: Domain) -> Lengths:
 
 def _num_shards(machine: Machine, rows: int) -> int:
     return min(machine.workers, math.ceil(rows / ROWS_PER_SHARD))
-
-
-def machine_for(machine: Machine, rewriter: str) -> Machine:
-    """Return the machine with the rewriter as its only model."""
-    try:
-        spec = spec_of(rewriter)
-    except ValueError:  # vLLM serves more architectures than we can read.
-        spec = _of_same_size(machine.base, resolve("model", rewriter))
-    return replace(machine, student=spec, base=spec)
-
-
-def _of_same_size(spec: ModelSpec, model: Path) -> ModelSpec:
-    """Scale an architecture's depth to the size of a model's 16-bit weights."""
-    parameters = sum(file.stat().st_size for file in model.glob("*.safetensors")) / 2
-    depth = math.ceil(spec.num_layers * parameters / spec.num_parameters)
-    return replace(spec, num_layers=depth, layers=(spec.layers * depth)[:depth])

@@ -38,8 +38,9 @@ def refinement_choice(rewriter: RewriterChoice, refined: Refined | None) -> Choi
         return Choice(setting="Refinement", value=value, reason=rewriter.reason)
     reason = f"{rewriter.reason} An answer stays as it is unless its rewrite passes the filter."
     if not refined.is_fused:
-        reason += " The paper's fusion step, which needs a strong model and judges, is left out."
+        reason += " The paper's fusion step is left out, because there is no --fuser."
     value = f"{refined.num_changed:,} of {refined.num_rows:,} answers rewritten"
+    value += ", with fusion" * refined.is_fused
     return Choice(setting="Refinement", value=value, reason=reason)
 
 

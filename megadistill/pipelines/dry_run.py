@@ -1,0 +1,45 @@
+"""`--dry-run`, which prints a pipeline's plan without downloading or merging any weights."""
+
+import tempfile
+from pathlib import Path
+
+from megadistill.config import cache_dir
+from megadistill.config.pipelines import PipelineConfig, RecoverConfig, SpecializeConfig
+from megadistill.convert.families import read_spec
+from megadistill.convert.peft_previews import MergePreviews
+from megadistill.launch.runtime.processes import say
+from megadistill.pipelines.documents import with_assumed_questions
+from megadistill.pipelines.preparation.inputs import PipelineRequest, pipeline_config
+from megadistill.pipelines.preparation.prompting import as_trained
+from megadistill.pipelines.recover.preview import describe_recovery
+from megadistill.pipelines.running import adapter_problems
+from megadistill.pipelines.specialize.pipeline import with_system_prompt
+from megadistill.pipelines.specialize.preview import describe_specialization
+from megadistill.planning.estimate import GIB
+from megadistill.resolve import without_weights
+
+
+def print_plan(kind: type[PipelineConfig], request: PipelineRequest) -> None:
+    """Print the plan. Raises `ValueError` if the work cannot run."""
+    with tempfile.TemporaryDirectory() as folder:
+        previews = MergePreviews(Path(folder))
+        with without_weights(previews.of):
+            for line in _plan_lines(pipeline_config(kind, request), Path(folder)):
+                say(line)
+        for adapter, merged in previews.written.items():
+            size_gib = 2 * read_spec(merged).num_parameters / GIB
+            say(
+                f"\nThe adapter {adapter} is checked and merged when the work starts. In 16 bits, "
+                f"that takes another {size_gib:.1f} GiB in {cache_dir()}."
+            )
+
+
+def _plan_lines(config: PipelineConfig, folder: Path) -> list[str]:
+    if problems := adapter_problems(config):
+        raise ValueError(problems[0])
+    if isinstance(config, RecoverConfig):
+        with with_assumed_questions(config) as recovery:
+            return describe_recovery(as_trained(recovery, parent=folder))
+    assert isinstance(config, SpecializeConfig)
+    with with_assumed_questions(config) as specialization:
+        return describe_specialization(with_system_prompt(specialization))
