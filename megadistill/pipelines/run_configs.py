@@ -1,5 +1,6 @@
 """The settings that all training runs of a pipeline share, and the files that hold them."""
 
+import math
 from collections.abc import Iterator, Mapping, Sequence
 from copy import deepcopy
 from itertools import count, takewhile
@@ -153,8 +154,10 @@ def _extend(workspace: Workspace, name: str, new: Mapping[str, Any]) -> None:
     """Raise the limits in a run's config if the pipeline has more minutes for it."""
     old = generated(workspace, name) or {}
     if 0 < old.get("minutes", 0) < new.get("minutes", 0):
-        limits = {key: max(old[key], new[key]) for key in ("minutes", "steps")}
-        revise(workspace, name, old, old | limits)
+        steps = new["steps"]
+        if steps <= old["steps"]:  # They were planned for the larger batches of other hardware.
+            steps = math.ceil(old["steps"] * new["minutes"] / old["minutes"])
+        revise(workspace, name, old, old | {"minutes": new["minutes"], "steps": steps})
 
 
 def _update(workspace: Workspace, stage: Gang, new: Mapping[str, Any]) -> None:

@@ -409,7 +409,8 @@ def test_a_run_that_moves_keeps_its_deadline_and_finished_phases_their_estimates
 
 
 def test_more_minutes_on_gpus_continue_from_the_best_step_on_cpus(simulate_recover):
-    _, before = simulate_recover({"minutes": 20})
+    first, before = simulate_recover({"minutes": 20})
+    (first.workspace.runs / RUN / "metrics.jsonl").touch()
     simulation, after = simulate_recover({"minutes": 30} | on(1, 1))
     run = simulation.runs[RUN]
     assert (run.device, run.minutes) == ("cuda", pytest.approx(10))
@@ -450,9 +451,10 @@ def test_adapters_on_a_fit_are_planned_with_both_teachers_on_the_host(large, tmp
 def test_engines_are_colocated_if_that_is_faster_although_a_split_fits(
     large, tmp_path, monkeypatch
 ):
-    best = planned(large | on(1, 8), tmp_path)[1].runs[RUN].layout
+    settings = large | on(1, 8) | {"thought_tokens": 4000, "method": "camopd"}
+    best = planned(settings, tmp_path)[1].runs[RUN].layout
     monkeypatch.setattr(machine, "COLOCATED_FRACTIONS", ())
-    split = planned(large | on(1, 8), tmp_path)[1].runs[RUN].layout
+    split = planned(settings, tmp_path)[1].runs[RUN].layout
     assert [one.overrides["rollout.placement"] for one in (best, split)] == ["colocated", "split"]
     assert best.step_s < split.step_s
 
