@@ -19,6 +19,7 @@ from megadistill.pipelines.preparation import domain_sources
 from megadistill.pipelines.preparation.domain import Domain
 from megadistill.pipelines.recover import prompts
 from megadistill.pipelines.specialize import pipeline as specialize
+from megadistill.planning.suggest import quickest
 
 FEW_ROWS = 48
 FEW_CONTEXTS = 4
@@ -36,7 +37,14 @@ def reuse_inputs(patch):
     read = _once(calibration.Calibration.read)
     patch.setattr(calibration.Calibration, "read", staticmethod(read))
     patch.setattr(domain_sources, "choose_fields", _once(domain_sources.choose_fields, _path_key))
-    patch.setattr(machine, "quickest", _once(machine.quickest, _layout_key))
+    patch.setattr(machine, "quickest", _once(_quickest, _layout_key))
+
+
+def _quickest(job):
+    """Try only one size of colocated engines on many large GPUs, where each takes a second."""
+    rollout, gpus = job.config.rollout, job.config.cluster.gpus_per_node
+    is_skipped = rollout and rollout.placement == "colocated" and rollout.memory_fraction != 0.6
+    return None if is_skipped and gpus * job.hardware.memory > 600e9 else quickest(job)
 
 
 def write_few_rows(patch):
