@@ -150,6 +150,16 @@ def test_more_minutes_continue_a_run_with_a_deadline(folder):
     torch.testing.assert_close(returned.state_dict(), best.state_dict(), rtol=0, atol=0)
 
 
+@pytest.mark.extended
+def test_the_mixture_trains_in_fp8_and_logs_to_wandb(folder):
+    specialize(folder / "fp8", SMALLEST_PLAN, "steps=4", "--fp8=blockwise", "--wandb=offline")
+    run = RunDir(folder / "fp8" / "runs" / "conversations")
+    assert run.load_config().precision == "fp8_emulated_blockwise"
+    first, *_, last = (one.metrics["domain/nll"] for one in run.read_result().validations)
+    assert last < first
+    assert list(run.path.glob("wandb/offline-run-*/*.wandb"))
+
+
 def test_sft_forgets_what_its_fit_and_the_default_method_keep(folder, fitted, default):
     assert fitted.returned == "fit", fitted.summary
     assert list(fitted.models) == ["base", "sft", "fit"]

@@ -46,6 +46,13 @@ ASKED_PER_ROW = {GENERAL: 1, SAFETY: 2, ABILITIES: 2}
 """The modeled requests for each of the base model's answers that is kept."""
 
 
+@dataclass(frozen=True, slots=True)
+class RewriteLimit:
+    """The length limit of a rewritten question. Other hardware would choose another."""
+
+    tokens: int
+
+
 @dataclass(frozen=True)
 class MixtureStage:
     """The sampling of a mixture. Each of its stages can be created once those above it are done."""
@@ -66,9 +73,9 @@ class MixtureStage:
         assert self.rewriter is not None
         hints = self.hints
         requests = [request for _, request in hints.rewrite_requests(self._seed)]
-        limit = self.context.workspace.decided(  # Other hardware would choose another.
-            self.file("rewrite-limit").stem, int, lambda: hints.answer_tokens + hints.thought_tokens
-        )
+        wanted = RewriteLimit(hints.answer_tokens + hints.thought_tokens)
+        name = self.file("rewrite-limit").stem
+        limit = self.context.workspace.decided(name, RewriteLimit, lambda: wanted).tokens
         return self._greedy_stage("mixed-rewrites", self.rewriter, requests, limit)
 
     def base_stage(self) -> ShardedStage:
