@@ -199,7 +199,7 @@ def specialize(  # noqa: PLR0913 - each is an option of the command
         "system_prompt": system_prompt,
         "rewriter": None if rewriter is None else os.fspath(rewriter),
         "fuser": fuser,
-        "judges": list(map(os.fspath, named)) or None,
+        "judges": [os.fspath(judge) for judge in named] or None,
         "general": file_source(general),
         "minutes": minutes,
         "output": output,
