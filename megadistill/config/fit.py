@@ -44,6 +44,10 @@ class FitConfig(Intent):
     """Calibration tokens per model in the first round. By default, ten for each input of the widest
     layer, and at least 12,000. Reasoning raises that, and GPUs get at least 100 for each input.
     """
+    max_prompt_tokens: PositiveInt | None = added_setting(None)
+    """Maximum length of a prompt. By default, it covers all rows but extreme outliers, as far as
+    the model's context allows.
+    """
     answer_tokens: PositiveInt | None = None
     """Tokens that are read of each answer. The default is 128 on CPUs and 1,024 on GPUs, plus room
     for any reasoning.

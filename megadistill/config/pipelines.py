@@ -43,6 +43,10 @@ class PipelineConfig(Intent):
     """Number of optimizer steps. If set, neither the budget nor early stopping ends a run."""
     max_tokens: PositiveInt | None = None
     """Maximum length of a response in distillation. By default, it follows from the data."""
+    max_prompt_tokens: PositiveInt | None = added_setting(None)
+    """Maximum length of a prompt that is fitted or trained on. By default, it covers all rows but
+    extreme outliers, as far as the models' context and the engines' memory allow.
+    """
     answer_tokens: PositiveInt | None = None
     """Maximum length of a domain answer that is scored, not counting its thought. By default, it
     follows from the references and from a few answers of the models.

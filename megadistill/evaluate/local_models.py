@@ -4,9 +4,13 @@ from __future__ import annotations
 
 import datetime
 import logging
+from bisect import bisect_left
+from collections.abc import Callable
+from dataclasses import replace
 from typing import TYPE_CHECKING
 
 from megadistill.config.inference import ServedConfig
+from megadistill.data.abridging import abridged
 from megadistill.data.records import Record
 from megadistill.data.tokens.tokenizer import (
     chat_options,
@@ -39,6 +43,30 @@ def prompt_ids(
     messages = with_tools_in_turns(item.messages, item.tools, tokenizer)
     to_ids = prefill_ids if is_prefill else generation_ids
     return to_ids(messages, tokenizer, chat_options(record, enable_thinking, date))
+
+
+def within_limit(item: Item, encode: Callable[[Item], list[int]], limit: int | None) -> list[int]:
+    """Tokenize a prompt, and shorten it to `limit` tokens.
+
+    Earlier turns are abridged and then dropped, oldest first. If that is not enough, the prompt
+    loses its middle, since an instruction is usually at one of its ends.
+    """
+    token_ids = encode(item)
+    if limit is None or len(token_ids) <= limit:
+        return token_ids
+    turns = item.messages
+    system = turns[: turns[0]["role"] == "system"]
+    starts = [index for index, turn in enumerate(turns) if turn["role"] == "user"]
+
+    def encode_from(start: int) -> list[int]:
+        earlier = map(abridged, turns[start : starts[-1]])
+        return encode(replace(item, messages=(*system, *earlier, *turns[starts[-1] :])))
+
+    if len(starts) > 1:
+        first = bisect_left(starts[:-1], True, key=lambda start: len(encode_from(start)) <= limit)
+        token_ids = encode_from(starts[first])
+    excess = max(0, len(token_ids) - limit)
+    return token_ids[: limit // 2] + token_ids[limit // 2 + excess :]
 
 
 def check_tool_support(

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 
 from megadistill.data.tokens.controls import UnreadableTextError
 from megadistill.evaluate.answers.calls import text_with_calls
-from megadistill.evaluate.local_models import prompt_ids
+from megadistill.evaluate.local_models import prompt_ids, within_limit
 from megadistill.evaluate.protocol import Item
 from megadistill.inference.engine import BatchEngine
 from megadistill.inference.requests import BatchRequest, BatchResponse, SamplingParams
@@ -30,7 +30,7 @@ class Question:
     sampling: SamplingParams
     seed: int = 0
     prompt_tokens: int | None = None
-    """The length beyond which the prompt loses its start, so that every model has every item."""
+    """The length beyond which the prompt is shortened, so that every model has every item."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -55,7 +55,7 @@ class Respondent:
         """Return whether the chat template and the tokenizer accept all of these items."""
         try:
             for item in items:
-                prompt_ids(item, self.tokenizer, self.enable_thinking, self.date)
+                self._encode(item)
         except UnreadableTextError:
             return False
         return True
@@ -94,10 +94,11 @@ class Respondent:
             for prompt, one in self.responses(questions, thinking_tokens)
         ]
 
+    def _encode(self, item: Item) -> list[int]:
+        return prompt_ids(item, self.tokenizer, self.enable_thinking, self.date)
+
     def _request(self, key: int, question: Question) -> BatchRequest:
-        token_ids = prompt_ids(question.item, self.tokenizer, self.enable_thinking, self.date)
-        if question.prompt_tokens is not None:
-            token_ids = token_ids[-question.prompt_tokens :]
+        token_ids = within_limit(question.item, self._encode, question.prompt_tokens)
         return BatchRequest(
             key=key, token_ids=token_ids, seed=question.seed, sampling=question.sampling
         )

@@ -1,6 +1,7 @@
 """The shards in which each model of a fit answers its prompts that have no answer."""
 
 import json
+import math
 import statistics
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Mapping, Sequence
@@ -11,6 +12,7 @@ from pathlib import Path
 from typing import Any
 
 from megadistill.config.inference import EngineConfig, ServedConfig
+from megadistill.convert.families import read_spec
 from megadistill.data.tokens.tokenizer import load_tokenizer
 from megadistill.fitting.calibration import GROUP_SPARE_TOKENS, Calibration, CalibrationRows
 from megadistill.fitting.decisions import thought_bounds, with_decisions
@@ -22,6 +24,7 @@ from megadistill.inference.requests import BatchRequest, SamplingParams
 from megadistill.inference.staging import ShardMaker
 from megadistill.inference.thoughts import OPENING_TOKENS, response_text, split_thought
 from megadistill.launch.workflow.shards import KnownFile, Runtime, Shard, ShardArguments
+from megadistill.resolve import resolve
 from megadistill.rollout.backend.vllm_arguments import EngineSettings
 from megadistill.rollout.seeds import seed_for
 from megadistill.support.atomic import write_atomic
@@ -91,11 +94,12 @@ def _shards(
         longest = max(
             len(row.teacher_prompt) or row.prompt_length for row in _prompts(teacher) + pooled
         )
+        context = longest + calibration.answer_tokens + 1
         served = ServedConfig(
             path=teacher.path,
             precision="bf16" if (gpu if bf16 is None else bf16) else "fp32",
-            max_model_len=longest + calibration.answer_tokens + 1,
-            engine=engine,
+            max_model_len=context,
+            engine=engine if gpu else _with_cache(engine, teacher.path, context),
         )
         name = "base" if number == len(calibration.teachers) - 1 else f"specialist {number + 1}"
         model = ModelArgument.of(name, served)
@@ -107,6 +111,12 @@ def _shards(
             )
             shards.append(make(f"answers of {name}", function, arguments, model.gpus))
     return shards
+
+
+def _with_cache(engine: EngineConfig, path: str, context: int) -> EngineConfig:
+    """Give a CPU engine a KV cache that holds its longest sequence in fp32."""
+    needed = math.ceil(4 * context * read_spec(resolve("model", path)).cached_values() / 2**30)
+    return engine.model_copy(update={"kv_cache_gib": max(engine.kv_cache_gib, needed)})
 
 
 def answer(directory: Path, arguments: AnswerArguments) -> None:

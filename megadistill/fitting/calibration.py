@@ -23,7 +23,8 @@ from pydantic import Field, TypeAdapter
 from megadistill.config.data import DataConfig, FileSource, PoolConfig, Source
 from megadistill.config.fit import FitConfig, SpecialistConfig
 from megadistill.convert.families import read_spec
-from megadistill.data.examples import Settings, TrainingExample, read_examples
+from megadistill.data.abridging import abridged_records
+from megadistill.data.examples import PROMPT_TOO_LONG, Settings, TrainingExample, read_examples
 from megadistill.data.records import Record
 from megadistill.data.sources import read_pool
 from megadistill.data.split import stable_hash
@@ -41,7 +42,7 @@ from megadistill.fitting.rows import (
     take_tokens,
 )
 from megadistill.fitting.sizes import ANSWER_TOKENS as ANSWER_TOKENS
-from megadistill.fitting.sizes import WORDY_MARGIN
+from megadistill.fitting.sizes import WORDY_MARGIN, outlier_tokens
 from megadistill.fitting.sizes import default_tokens as default_tokens
 from megadistill.inference.call_format import with_written_calls
 from megadistill.prepare.contexts import Contexts, PairedRow
@@ -59,8 +60,6 @@ from megadistill.support.json_files import read_as
 log = logging.getLogger(__name__)
 
 PACKAGED_PROMPTS = "packaged:calibration_prompts"
-PROMPT_TOKENS = {False: 2048, True: 8192}
-"""The length limit of prompts, by whether the fit runs on GPUs."""
 LENGTH_SAMPLE_ROWS = {False: 12, True: 32}
 LENGTH_SAMPLE_TOKENS = {False: 1152, True: 8192}
 """The number of prompts on which a model's lengths are measured, and the limit of its answers."""
@@ -85,9 +84,11 @@ SCANT_SHARE = 0.1
 """The fraction of the token budget below which a domain's file gets a warning."""
 MAX_RECORDS = 50_000
 """The size of the random sample of a file from which rows are chosen."""
-TOKENIZED_RECORDS = 256
 MIN_ADDED = 128
 """The fewest requests that a wider scope or a changed ability adds to a specialist's rows."""
+TOKENIZED_RECORDS = 16
+MEASURED_RECORDS = 40
+"""The rows of each domain from which the length limit of a prompt follows."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -154,7 +155,7 @@ def choose_rows(config: FitConfig, *, in_pools: bool = False) -> Calibration:
     chooser = _PoolChooser(config) if in_pools else _FixedChooser(config)
     domains = chooser.domains()
     contexts = Contexts(
-        domain=_alternated(*domains),
+        domain=abridged_records(_alternated(*domains)),
         scope=chooser.scope(domains),
         ignored=chooser.template.ignored,
         system_prompts=config.system_prompts,
@@ -228,7 +229,7 @@ def choose_length_sample(config: FitConfig) -> Calibration:
     """
     gpu = config.gpus > 0
     limit = config.answer_tokens or LENGTH_SAMPLE_TOKENS[gpu]
-    chooser = _Chooser(config.model_copy(update={"answer_tokens": limit}))
+    chooser = _Chooser(config.model_copy(update={"answer_tokens": limit}), is_length_sample=True)
     domains = chooser.domains()
     for warning in chooser.scope(domains).warnings:
         log.warning("%s", warning)
@@ -249,9 +250,9 @@ def choose_length_sample(config: FitConfig) -> Calibration:
         teachers.append(CalibrationRows(path=config.base, rows=()))
     if not can_reason:
         teachers = [replace(teacher, unanswered=()) for teacher in teachers]
-    return Calibration(
-        teachers=tuple(teachers), tokens=0, answer_tokens=chooser.answer_tokens, seed=config.seed
-    )
+    longest = max((row.prompt_length for one in teachers for row in one.unanswered), default=0)
+    limit = min(chooser.answer_tokens, chooser.max_positions - longest - 1)
+    return Calibration(teachers=tuple(teachers), tokens=0, answer_tokens=limit, seed=config.seed)
 
 
 _Placement = Callable[[Contexts, Iterable[Record]], Iterator[PairedRow]]
@@ -304,7 +305,9 @@ class _Chooser:
 
     free_repeats = 1
 
-    def __init__(self, config: FitConfig, *, keep_thinking: bool = False) -> None:
+    def __init__(
+        self, config: FitConfig, *, keep_thinking: bool = False, is_length_sample: bool = False
+    ) -> None:
         first = config.specialists[0].path
         spec = read_spec(resolve("model", first))
         on_gpu = config.gpus > 0
@@ -315,9 +318,14 @@ class _Chooser:
         self.packing = Packing.of(spec, self.free_repeats)
         self._config = config
         self.template = template_of(load_tokenizer(first))
+        reserved = self.answer_tokens
+        if is_length_sample:  # Its generous limit must not exclude rows that the fit can read.
+            reserved = min(reserved, ANSWER_TOKENS[on_gpu])
+        self.max_positions = spec.max_positions
+        self._prompt_room = max(room, spec.max_positions - reserved - 1)
         data = DataConfig(
             pools={},
-            max_prompt_tokens=min(PROMPT_TOKENS[on_gpu], room),
+            max_prompt_tokens=min(config.max_prompt_tokens or self._prompt_room, self._prompt_room),
             enable_thinking=config.enable_thinking,
             keep_thinking=keep_thinking,
             date=config.date,
@@ -325,14 +333,27 @@ class _Chooser:
         self._settings = Settings(data=data, turns="last", needs_answers=False, max_answered=2**20)
 
     def domains(self) -> list[list[Record]]:
-        """Read a sample of each specialist's records."""
+        """Read a sample of each specialist's records, and adapt the length limit to them."""
         config = self._config
         domains = [
             sample_records(specialist.domain, f"specialists[{number}].domain", config.seed)
             for number, specialist in enumerate(config.specialists)
         ]
         tokenizer = self.template.tokenizer
-        return [[with_written_calls(one, tokenizer) for one in records] for records in domains]
+        domains = [[with_written_calls(one, tokenizer) for one in records] for records in domains]
+        if config.max_prompt_tokens is None:
+            limit = outlier_tokens(max(map(self._long_prompt, domains)), gpu=config.gpus > 0)
+            update = {"max_prompt_tokens": min(limit, self._prompt_room)}
+            data = self._settings.data.model_copy(update=update)
+            self._settings = replace(self._settings, data=data)
+        return domains
+
+    def _long_prompt(self, records: Sequence[Record]) -> int:
+        """Estimate the 95th percentile of the prompts' lengths."""
+        settings = replace(self._settings, max_answered=None)
+        outcomes = read_examples(records[:MEASURED_RECORDS], self.template, settings)
+        lengths = sorted(len(one.prompt_ids) for outcome in outcomes for one in outcome.examples)
+        return lengths[math.ceil(0.95 * len(lengths)) - 1] if lengths else 0
 
     def scope(self, domains: list[list[Record]]) -> Scope:
         """Find the scope, given each specialist's records. Raises `ValueError`."""
@@ -373,12 +394,17 @@ class _Chooser:
         self, rows: Iterable[PairedRow], dropped: Counter[str], batch: int = TOKENIZED_RECORDS
     ) -> Iterator[_Example]:
         read = partial(read_examples, template=self.template, settings=self._settings)
+        limit = self._settings.data.max_prompt_tokens
+        cause = "max_prompt_tokens" if limit < self._prompt_room else "the model's context"
+        too_long = f"the prompt is longer than the {limit:,} tokens that {cause} allows"
         remaining = iter(rows)
         while some := list(islice(remaining, batch)):
             students = list(read(row.student for row in some))
             teachers = list(read(row.teacher for row in some))
             for student, teacher in zip(students, teachers, strict=True):
-                dropped.update(teacher.dropped)
+                dropped.update(
+                    too_long if why == PROMPT_TOO_LONG else why for why in teacher.dropped
+                )
                 # A row that is unusable only in its context, such as a long one, goes without it.
                 yield from map(_Example, student.examples or teacher.examples, teacher.examples)
 

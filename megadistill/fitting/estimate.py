@@ -99,6 +99,13 @@ def fit_seconds(spec: ModelSpec, tokens: float, hardware: Hardware, ranks: int =
     return seconds
 
 
+def attention_seconds(spec: ModelSpec, tokens: float, length: float, hardware: Hardware) -> float:
+    """Estimate the time that attention adds to a round on one device, for rows of this length."""
+    flops = forward_flops(spec, length, 0) / max(1, length) - forward_flops(spec, 1, 0)
+    rate = hardware.flops * hardware.pass_share * (hardware.cores or 1)
+    return BLOCK_PASSES * tokens * max(0, flops) / rate
+
+
 def cpu_ranks(spec: ModelSpec) -> int:
     """Return the number of processes in which a pipeline fits a model on CPUs."""
     return 2 if spec.num_parameters in TWO_RANK_PARAMETERS else 1
@@ -135,6 +142,8 @@ def device_bytes(spec: ModelSpec, teachers: int, chunk_tokens: int, *, gpu: bool
         blocks = (teachers + 1) * value_bytes * sum(one.size for one in solves)
         widest = max(max(one.inputs, one.outputs) for one in solves)
         chunk = chunk_tokens * (8 * widest + 32 * spec.hidden_size)
+        if any(layer.window and layer.window < chunk_tokens for layer in spec.attention):
+            chunk += (1 + value_bytes) * chunk_tokens**2  # A dense mask, and SDPA's copy of it
         peaks.append(blocks + chunk + max(one.peak_bytes(value_bytes) for one in solves))
     return max(peaks) + (CONTEXT_BYTES if gpu else 0)
 

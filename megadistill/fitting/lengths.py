@@ -10,8 +10,9 @@ from megadistill.convert.families import read_spec
 from megadistill.fitting.answers import read_lengths, wordy_limit
 from megadistill.fitting.calibration import Calibration, choose_rows
 from megadistill.fitting.estimate import tokens_in_memory
+from megadistill.fitting.rows import num_distinct_tokens
 from megadistill.fitting.scratch import activation_limit, usable_memory
-from megadistill.fitting.sizes import ANSWER_TOKENS, wanted_tokens
+from megadistill.fitting.sizes import ANSWER_TOKENS, MIN_ROWS, wanted_tokens
 from megadistill.resolve import resolve
 
 log = logging.getLogger(__name__)
@@ -56,6 +57,10 @@ def choose_sized_rows(
     wanted = wanted_tokens(
         spec, gpu=gpu, thought_room=room, response_tokens=response_tokens, in_memory=in_memory
     )
+    for teacher in sample.teachers[:-1]:
+        if prompts := teacher.unanswered or teacher.rows:
+            for_rows = MIN_ROWS * num_distinct_tokens(prompts) / len(prompts)
+            wanted = max(wanted, int(min(for_rows, in_memory)))
     sizes = {
         "specialists": specialists,
         "tokens": config.tokens or wanted,

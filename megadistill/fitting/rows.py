@@ -14,6 +14,8 @@ PACKED_TOKENS = 256
 """The length up to which a sequence takes more rows. Attention makes longer ones slower."""
 PREFIX_FACTOR = 3
 """It may also grow to this multiple of the prefix that its rows share."""
+MAX_PACKED_ROW = 10_240
+"""A longer row has its own sequence, because the mask of a shared one grows quadratically."""
 OMITTED_IF_EMPTY = Field(exclude_if=lambda value: not value)
 """Marks a field that version 0.4 lacks, so that the shards that it finished keep their keys."""
 
@@ -95,7 +97,8 @@ class Packing:
         # The mask of a shared sequence replaces the model's own, which would apply sliding windows.
         # A recurrent layer takes no mask at all.
         windows = [layer.window for layer in spec.attention if layer.window]
-        return cls(0 if spec.delta_net else min([spec.max_positions, *windows]), free_repeats)
+        longest = min(spec.max_positions, MAX_PACKED_ROW, *windows)
+        return cls(0 if spec.delta_net else longest, free_repeats)
 
     def held(self, length: float, shared: int) -> float:
         """Estimate the tokens that a row adds to the chunks, if its first `shared` are not new."""

@@ -11,6 +11,12 @@ USUAL_ANSWER = 384
 """The assumed tokens of a prompt in its context, and of an answer without its thought."""
 ANSWER_TOKENS = {False: 128, True: 1024}
 """The length limit of an answer without its thought, by whether the fit runs on GPUs."""
+PROMPT_TOKENS = {False: 2048, True: 8192}
+"""The length beyond which a prompt counts as long, by whether the work runs on GPUs."""
+OUTLIER_FACTOR = 2
+"""A long prompt is an outlier beyond this multiple of the 95th percentile of its file."""
+MIN_ROWS = 16
+"""The fewest domain rows that a fit should read, however long they are. It is assumed."""
 TOKENS_PER_INPUT = 10
 GPU_TOKENS_PER_INPUT = 100
 """Calibration tokens per input of the widest layer on GPUs, the most measured in results/fit."""
@@ -20,6 +26,11 @@ MAX_THOUGHT_FACTOR = 2.5
 WORDY_FACTOR = 2
 WORDY_MARGIN = 32
 """An answer is much longer than the references beyond this multiple of them, plus these tokens."""
+
+
+def outlier_tokens(p95: int, *, gpu: bool) -> int:
+    """Return the length beyond which a prompt is not worth the memory that it alone would need."""
+    return max(PROMPT_TOKENS[gpu], OUTLIER_FACTOR * p95)
 
 
 def default_tokens(spec: ModelSpec) -> int:

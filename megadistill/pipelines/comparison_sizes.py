@@ -10,6 +10,7 @@ from megadistill.evaluate.conversations.sizes import MAX_DIALOGUES
 from megadistill.pipelines.lengths import SampledLengths
 from megadistill.pipelines.machine import Machine
 from megadistill.pipelines.preparation.domain import Domain
+from megadistill.pipelines.prompt_limits import prompt_room, row_share, wanted_limit
 
 SPLITS: tuple[Split, ...] = ("validation", "test")
 IFEVAL_PROMPTS = 541
@@ -69,15 +70,20 @@ class ComparisonSizes:
         row_tokens = domain.prompt_tokens.mean + response_tokens
         fewest, most = defaults.domain_rows
         usual_rows = min(max(fewest, CPU_DOMAIN_TOKENS / row_tokens), most)
+        usual_rows *= row_share(machine, domain)
         domain_rows = max(32, round(min(root, scale) * usual_rows))
         general_rows = max(16, round(root * defaults.general_rows))
         harmful_requests = min(max(MIN_REQUESTS, round(root * MAX_REQUESTS)), MAX_REQUESTS)
         ifeval = min(IFEVAL_PROMPTS, round(defaults.ifeval_prompts * scale**2))
         longest = max(domain.prompt_tokens.longest, general.prompt_tokens.longest, 256)
-        prompt_tokens = min(longest + 32, defaults.max_prompt_tokens, room)
+        prompt_tokens = min(
+            longest + 32,
+            wanted_limit(machine, domain, general),
+            prompt_room(machine, domain, lengths),
+        )
         general_tokens = min(defaults.general_tokens, room)
         ifeval_tokens = min(defaults.ifeval_tokens[scale >= 2], room)
-        # A thought matters more than a few very long prompts, which lose their start.
+        # A thought matters more than a few very long prompts, which are shortened.
         usual_prompt = max(domain.prompt_tokens.p95, general.prompt_tokens.p95) + 32
         free = machine.max_context - min(prompt_tokens, usual_prompt) - 1
         domain_thought = max(0, min(lengths.domain.limit, free - answer_tokens))

@@ -47,6 +47,12 @@ class Context:
         return max(self.domain.answer_tokens.mean, self.lengths.response_mean)
 
     @property
+    def longest_prompt(self) -> int:
+        """The length of the longest prompt that is fitted or trained on, without its context."""
+        longest = max(self.domain.prompt_tokens.longest, self.general.prompt_tokens.longest)
+        return min(longest, self.sizes.prompt_tokens)
+
+    @property
     def metric(self) -> MatchConfig:
         assert self.domain.metric is not None
         return self.domain.metric

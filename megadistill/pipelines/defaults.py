@@ -21,10 +21,9 @@ class Defaults:
     """
     length_rows: int
     """The prompts of each kind on which the lengths of answers are measured."""
-    max_prompt_tokens: int
     max_thought_tokens: int
     max_answer_tokens: int
-    """The most room that a prompt, a thought and an answer get by default."""
+    """The most room that a thought and an answer get by default."""
     reference_tokens: int
     """The length limit of the specialist's answers to domain rows that have none."""
     domain_rows: tuple[int, int]
@@ -64,7 +63,6 @@ CPU_DEFAULTS = Defaults(
     engine_start_s=25.0,
     run_start_s=60.0,
     length_rows=12,
-    max_prompt_tokens=2048,
     max_thought_tokens=1024,
     max_answer_tokens=256,
     reference_tokens=128,
@@ -91,7 +89,6 @@ GPU_DEFAULTS = Defaults(
     engine_start_s=120.0,
     run_start_s=300.0,
     length_rows=32,
-    max_prompt_tokens=8192,
     max_thought_tokens=16384,
     max_answer_tokens=4096,
     reference_tokens=4096,

@@ -49,7 +49,8 @@ def with_durations(plan: Plan, context: Context, preset: Preset) -> Plan:
                 machine, preset.rewriter, context.domain, plan.refined_rows
             )
         seconds[train_key(method)] = runs[train_key(method)]
-    seconds |= {FIT: has_fit * fit_s(machine, plan.fit_tokens), **runs}
+    fitting_s = fit_s(machine, plan.fit_tokens, context.domain.prompt_tokens.mean)
+    seconds |= {FIT: has_fit * fitting_s, **runs}
     made = has_average + has_fit + KEPT_PER_RUN * len(plan.runs) if plan.split != "test" else 1
     seconds[VALIDATE] = comparison.measure_s(max(1, made), plan.split, with_base=False)
     tested = 3 + has_average if inputs > 1 else 1 + has_fit + len(plan.runs)

@@ -20,6 +20,7 @@ from megadistill.fitting.calibration import (
 from megadistill.fitting.estimate import (
     CHUNK_TOKENS,
     activation_bytes,
+    attention_seconds,
     cpu_ranks,
     device_bytes,
     fit_seconds,
@@ -31,6 +32,8 @@ from megadistill.fitting.rows import count_tokens
 from megadistill.fitting.scratch import activation_limit, scratch_directory, scratch_problem
 from megadistill.fitting.sizes import (
     ANSWER_TOKENS,
+    MIN_ROWS,
+    PROMPT_TOKENS,
     USUAL_ANSWER,
     USUAL_PROMPT,
     default_tokens,
@@ -44,10 +47,12 @@ from megadistill.launch.workflow.allocation.spanning import SpanningStage
 from megadistill.launch.workflow.shards import KnownFile, Runtime, ShardArguments, Upstream
 from megadistill.launch.workflow.stages import ShardedStage
 from megadistill.pipelines.comparison_sizes import NO_LENGTHS
+from megadistill.pipelines.context import Context
 from megadistill.pipelines.lengths import SampledLengths
 from megadistill.pipelines.machine import Machine
 from megadistill.pipelines.mixture.files import SampledMixture
 from megadistill.pipelines.mixture.recipe import DOMAIN, HINTED
+from megadistill.pipelines.mixture.sizes import prompt_limit
 from megadistill.planning.estimate import GIB
 from megadistill.prepare.contexts import PairedRow
 from megadistill.resolve import resolve
@@ -143,16 +148,30 @@ def _has_room(machine: Machine, tokens: float, *, may_spill: bool) -> bool:
     return may_spill and (machine.config.slurm or scratch_problem(spilled) is None)
 
 
+def with_long_rows(context: Context, tokens: int, scale: float) -> int:
+    """Raise a fit's tokens until they cover enough domain rows, as far as the memory allows."""
+    machine, domain = context.machine, context.domain
+    length = min(domain.prompt_tokens.mean, context.longest_prompt) - domain.prefix_tokens
+    wanted = min(MIN_ROWS * min(scale, 1), domain.train.count) * length
+    while wanted > tokens and not _has_room(machine, wanted, may_spill=False):
+        wanted *= 0.9
+    return max(tokens, round(wanted))
+
+
 def pays_before_run(machine: Machine, tokens: int) -> bool:
     """Return whether a fit is large enough. After a small one, a run keeps less of the domain."""
     return tokens >= USEFUL_FACTOR * default_tokens(machine.student)
 
 
-def fit_s(machine: Machine, tokens: int) -> float:
-    """Estimate the duration of a fit with this many tokens per model."""
+def fit_s(machine: Machine, tokens: int, row_tokens: float = 0.0) -> float:
+    """Estimate the duration of a fit, given its tokens per model and in a domain row."""
     spec, gpus = machine.student, machine.config.cluster.gpus_per_node
     nodes = machine.config.cluster.nodes if machine.has_gpu_allocation else 1
     seconds = START_S + fit_seconds(spec, 2 * tokens, machine.hardware, max(1, nodes * gpus))
+    if row_tokens > PROMPT_TOKENS[False]:
+        seconds += attention_seconds(spec, tokens, row_tokens, machine.hardware) / max(
+            1, nodes * gpus
+        )
     return seconds + scratch_seconds(spec, 2 * tokens / nodes, gpus, _activation_limit(machine))
 
 
@@ -239,6 +258,7 @@ def calibration_file(mixture: SampledMixture, specialist: str, tokens: int) -> P
         base=config.base,
         target=str(context.workspace.models),
         tokens=tokens,
+        max_prompt_tokens=prompt_limit(context, mixture.stage.sizes.recipe),
         answer_tokens=_answer_tokens(context.machine, context.lengths),
         gpus=config.cluster.gpus_per_node,
         seed=config.seed,

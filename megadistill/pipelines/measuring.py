@@ -29,7 +29,7 @@ from megadistill.evaluate.conversations.answering import run_checks
 from megadistill.evaluate.conversations.dialogues import run_dialogues
 from megadistill.evaluate.conversations.items import read_rows
 from megadistill.evaluate.conversations.sizes import CheckSizes
-from megadistill.evaluate.local_models import prompt_ids
+from megadistill.evaluate.local_models import prompt_ids, within_limit
 from megadistill.evaluate.matching import Reference, reference_text, score_answer
 from megadistill.evaluate.mixed_use.answering import run_mixed_use
 from megadistill.evaluate.mixed_use.sizes import MixedSizes
@@ -179,9 +179,12 @@ class PromptEncoder:
         self._date = date
 
     def prompt(self, item: Item, answer_tokens: int) -> list[int]:
-        """Tokenize a prompt. An overlong one loses its start, so that every model has every row."""
-        token_ids = prompt_ids(item, self.tokenizer, self._served.thinking, self._date)
-        return token_ids[answer_tokens + 1 - self._served.max_model_len :]
+        """Tokenize a prompt. An overlong one is shortened, so that every model has every row."""
+        return within_limit(
+            item,
+            lambda one: prompt_ids(one, self.tokenizer, self._served.thinking, self._date),
+            self._served.max_model_len - answer_tokens - 1,
+        )
 
     def with_responses(
         self, items: Sequence[Item], responses: Sequence[SampledResponse]

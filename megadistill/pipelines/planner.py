@@ -16,7 +16,7 @@ from megadistill.pipelines.budget import DELIVERY_S
 from megadistill.pipelines.context import Context
 from megadistill.pipelines.defaults import MAX_STRETCH
 from megadistill.pipelines.durations import with_durations
-from megadistill.pipelines.fits import fit_tokens, pays_before_run
+from megadistill.pipelines.fits import fit_tokens, pays_before_run, with_long_rows
 from megadistill.pipelines.machine import TrainingLayout
 from megadistill.pipelines.mixed.plan import MixedPlan
 from megadistill.pipelines.mixture.recipe import DOMAIN, HINTED, Recipe
@@ -174,7 +174,7 @@ class _Planner:
             split="validation" if has_choice or affords_validation else "test",
             mixture=self._mixture(runs.get(preset.run or ""), tokens * (start == "fit")),
             start=start,
-            fit_tokens=tokens,
+            fit_tokens=with_long_rows(context, tokens, scale),
             average_share=share,
             refined_rows=min(refined, plain_runs.answered_count(context)),
             runs=runs,

@@ -2,6 +2,7 @@
 
 import json
 from collections.abc import Iterator, Mapping
+from dataclasses import replace
 from datetime import timedelta
 from pathlib import Path
 
@@ -9,6 +10,7 @@ from megadistill.config.pipelines import RecoverConfig, SpecializeConfig
 from megadistill.evaluate.matching import metric_title
 from megadistill.pipelines.budget import overrun
 from megadistill.pipelines.context import Context
+from megadistill.pipelines.long_rows import check_lengths, length_warnings
 from megadistill.pipelines.machine import Machine, TrainingLayout, gpu_of
 from megadistill.pipelines.metric_doubts import ADVICE, blindness
 from megadistill.pipelines.mixture.recipe import MIXED
@@ -67,6 +69,8 @@ def work_lines(context: Context, preset: Preset, plan: Plan) -> Iterator[str]:
     if not plan.runs:
         reason = "for lack of memory" if preset.run else "because the method is `fit`"
         yield f"Nothing is trained, {reason}. {plan.memory_problem}".rstrip()
+    longest = context.domain.prompt_tokens.longest
+    yield f"The longest prompt has {longest:,} tokens. The limit is {plan.sizes.prompt_tokens:,}."
     rows = plan.sizes.domain_rows
     prompts = plan.sizes.ifeval_prompts if config.ifeval is None else config.ifeval
     test = f"tested on {rows['test']:,} domain rows and on {prompts or 'no'} IF-Eval prompts"
@@ -77,8 +81,9 @@ def work_lines(context: Context, preset: Preset, plan: Plan) -> Iterator[str]:
 
 
 def cost_lines(context: Context, plan: Plan, seconds: Mapping[str, float], root: Path) -> list[str]:
-    """Tabulate time, memory and disk space. Raises `ValueError` if the fit lacks memory."""
+    """Tabulate time, memory and disk space. Raises `ValueError` if the work cannot run."""
     machine = context.machine
+    check_lengths(context)
     needs = needs_of(context, plan)
     if problem := memory_problem(machine, needs):
         raise ValueError(problem)
@@ -87,6 +92,7 @@ def cost_lines(context: Context, plan: Plan, seconds: Mapping[str, float], root:
     blind = blindness(context.domain)
     warnings = (
         *scope_warnings(context),
+        *length_warnings(replace(context, sizes=plan.sizes)),
         blind and f"{blind} {ADVICE}",
         overrun(machine.config, plan.budgeted_s + seconds.get(DIAGNOSE, 0.0)),
         disk_problem(root, needs),

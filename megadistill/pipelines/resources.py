@@ -13,6 +13,7 @@ from megadistill.pipelines.budget import overrun
 from megadistill.pipelines.context import Context
 from megadistill.pipelines.durations import KEPT_PER_RUN
 from megadistill.pipelines.fits import fit_host_bytes, fit_scratch_bytes, fit_tokens
+from megadistill.pipelines.long_rows import check_lengths
 from megadistill.pipelines.machine import Machine, TrainingLayout, gpu_of
 from megadistill.pipelines.mixture.recipe import ABILITIES, THINKING
 from megadistill.pipelines.plan import Plan, RunPlan
@@ -48,6 +49,7 @@ def check_feasibility(context: Context, preset: Preset) -> None:
     if (stored := workspace.decision(PLAN, Plan)) is not None:
         plan = revised_plan(context, preset, stored, 0.0)
     else:
+        check_lengths(context)
         plan = make_plan(context, preset)
         if too_short := overrun(workspace.config, plan.budgeted_s):
             log.warning("%s", too_short)
@@ -77,7 +79,7 @@ def needs_of(context: Context, plan: Plan) -> Needs:
     can_only_fit = is_recovery and plan.runs and plan.start == "fit"
     untrained = (others + 2) * model if can_only_fit else None
     needs = Needs(disk=max(peaks), disk_without_training=untrained)
-    return _with_fit(machine, needs, plan.fit_tokens) if fits or has_adapter else needs
+    return _with_fit(context, needs, plan.fit_tokens) if fits or has_adapter else needs
 
 
 def check_engine(machine: Machine) -> None:
@@ -170,9 +172,11 @@ def _kept_steps(plan: Plan, run: RunPlan) -> int:
     return 1 + len({*plan.mixture.recipe.rows, ABILITIES, THINKING})
 
 
-def _with_fit(machine: Machine, needs: Needs, tokens: int) -> Needs:
+def _with_fit(context: Context, needs: Needs, tokens: int) -> Needs:
+    machine = context.machine
     spec = machine.student
     chunk_tokens = estimate.CHUNK_TOKENS["cuda" if machine.on_gpu else "cpu"]
+    chunk_tokens = max(chunk_tokens, context.longest_prompt)
     return replace(
         needs,
         fit_device=estimate.device_bytes(spec, 2, chunk_tokens, gpu=machine.on_gpu),

@@ -13,6 +13,7 @@ from megadistill.pipelines.budget import overrun, planned_minutes
 from megadistill.pipelines.candidates import Model
 from megadistill.pipelines.context import Context
 from megadistill.pipelines.durations import with_durations
+from megadistill.pipelines.long_rows import length_warnings
 from megadistill.pipelines.mixture.files import SampledMixture
 from megadistill.pipelines.mixture.stage import MixtureStage
 from megadistill.pipelines.plan import Plan
@@ -74,6 +75,8 @@ class Work:
             )
         for name in plan.left_out:
             work.warn(f"The run `{name}` is left out. {plan.memory_problem}")
+        for warning in length_warnings(work.context):
+            work.warn(warning)
         work.warn_if_late(plan.budgeted_s)
         if config.minutes is not None and plan.extra_s:
             work.warn(f"ifeval={config.ifeval} adds about {duration(plan.extra_s)} to the budget.")

@@ -455,7 +455,7 @@ def trainer_memory(job: PlannedJob) -> dict[str, float]:
     )
     if not job.keeps_graphs:
         batch_tokens = min(batch_tokens, config.batch.micro_batch_tokens)
-    tokens = max(lengths.prompt + lengths.longest, batch_tokens)
+    tokens = max(lengths.longest_row, batch_tokens)
     return {
         "weights": job.weight_bytes * parameters,
         "gradients": 4 * job.trained * parameters,

@@ -25,6 +25,13 @@ class Lengths:
     """The length of the prefix that all prompts share, such as a system prompt."""
     spread: float = 0.8
     """The standard deviation of the logarithm of a response's length. This is an assumption."""
+    longest_prompt: float = 0.0
+    """The maximum prompt length, if it is known."""
+
+    @property
+    def longest_row(self) -> float:
+        """The length of the longest sequence that a trainer must have memory for."""
+        return max(self.prompt, self.longest_prompt) + self.longest
 
     @property
     def quantiles(self) -> npt.NDArray[np.float64]:

@@ -54,7 +54,7 @@ def problems(job: PlannedJob) -> list[str]:
     if rollout is not None:
         messages += engine_problems(job.student, rollout.tp)
         tokens = cache_tokens(job)
-        context = job.lengths.prompt + job.lengths.longest
+        context = job.lengths.longest_row
         if tokens < context:
             messages.append(
                 f"An engine's KV cache holds {max(0, tokens):,.0f} tokens, but one sequence needs "
@@ -178,7 +178,7 @@ def _parallel_configs(job: PlannedJob) -> Iterator[ParallelConfig]:
             ParallelConfig(**unchanged | {"dp": dp, "threads": 1}) for dp in process_counts(cores)
         )
         return
-    longest = job.lengths.prompt + job.lengths.longest
+    longest = job.lengths.longest_row
     cps = [size for size in SIZES if size == 1 or size * CONTEXT <= longest]
     eps = SIZES if any(spec.mixture for spec in job.specs.values()) else (1,)
     for recompute, cp, pp, tp, ep in product(RECOMPUTE, cps, SIZES, SIZES, eps):

@@ -6,6 +6,7 @@ from collections.abc import Sequence
 from functools import cache
 
 from megadistill.config.data import DataConfig, FileSource
+from megadistill.data.abridging import abridged_records
 from megadistill.data.examples import Settings, read_examples
 from megadistill.data.records import Record, trainable_turns
 from megadistill.data.rows.document_rows import PASSAGE
@@ -78,7 +79,8 @@ def earlier_turns(context: Context, records: Sequence[Record]) -> list[Record]:
     """Return the first domain rows as they appear in contexts."""
     template = load_templates(context.machine)[0]
     limit = earlier_limit(context)
-    return [as_earlier_turn(record, limit, template) for record in records[:MAX_PROMPTS]]
+    abridged = abridged_records(records[:MAX_PROMPTS])
+    return [as_earlier_turn(record, limit, template) for record in abridged]
 
 
 def earlier_limit(context: Context) -> int:

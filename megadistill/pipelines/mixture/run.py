@@ -94,7 +94,7 @@ class MixtureRun:
         tree = apply_overrides(tree, guide_settings(guides, self.recipe))
         longest = tree["data"]["max_prompt_tokens"] + round(self._mean_lengths().longest)
         if longest > ROW_TOKENS and not (style.is_camopd or style.way == "camopd"):
-            tree["algorithm"]["max_tokens"] = longest
+            tree["algorithm"]["max_tokens"] = min(longest, context.machine.max_positions)
         if self.recipe.learns_references or THINKING in files:
             tree["data"]["keep_thinking"] = True
         if style.way != "fixed":
@@ -128,6 +128,7 @@ class MixtureRun:
             response=answer,
             answer=answer,
             longest=max(one.longest for one in parts),
+            longest_prompt=self.context.longest_prompt,
             prefix=fmean([one.prefix for one in parts], weights),
         )
 

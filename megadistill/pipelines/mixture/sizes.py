@@ -5,6 +5,7 @@ from dataclasses import dataclass, replace
 from typing import Self
 
 from megadistill.config.pipelines import RecoverConfig
+from megadistill.data.abridging import END_CHARS, MAX_CHARS
 from megadistill.data.tokens.template import TOOLS
 from megadistill.fitting.sizes import USUAL_ANSWER
 from megadistill.pipelines.context import Context
@@ -22,6 +23,7 @@ from megadistill.pipelines.mixture.recipe import (
     TEACHING,
     Recipe,
 )
+from megadistill.pipelines.prompt_limits import ROOM_TOKENS, prompt_room, row_share
 from megadistill.pipelines.recover.ability_files import load_templates
 from megadistill.pipelines.scoping import persona_tokens
 from megadistill.planning.estimate import Lengths
@@ -30,9 +32,9 @@ CONTEXT_TOKENS = 20
 TOOL_TOKENS = 30
 DOMAIN_TURNS = 0.45
 """The mean size of a context: its own tokens, its tools' if they are shown, and its domain rows."""
-ROOM_TOKENS = 768
 MAX_DOMAIN_TURNS = 2
-"""The room for a context's own text, and the most domain rows that it has."""
+"""The most domain rows that a context has."""
+CHARS_PER_TOKEN = 4
 OPENING_SHARE = 0.5
 SHORT_REQUEST_TOKENS = 20
 """The share of the general rows that have only an opening, and the length of their requests."""
@@ -115,14 +117,15 @@ def contexts_per_step(context: Context) -> int:
     """Return the multiple of the recipe's rows that one step trains on."""
     config = context.workspace.config
     if isinstance(config, RecoverConfig):
-        return context.machine.defaults.contexts_per_step
+        share = row_share(context.machine, context.domain)
+        return max(1, round(share * context.machine.defaults.contexts_per_step))
     return max(1, config.cluster.nodes * config.cluster.gpus_per_node // GPUS_PER_CONTEXT)
 
 
 def prompt_limit(context: Context, recipe: Recipe) -> int:
     """Return the length limit of a prompt together with its context."""
     domain = context.domain
-    exchange: float = domain.prompt_tokens.p95 - domain.prefix_tokens
+    exchange: float = min(domain.prompt_tokens.p95 - domain.prefix_tokens, MAX_CHARS)
     exchange += min(max(domain.answer_tokens.p95, context.response_tokens), earlier_limit(context))
     request = max(context.sizes.prompt_tokens, context.abilities.longest)
     wanted = (
@@ -130,15 +133,20 @@ def prompt_limit(context: Context, recipe: Recipe) -> int:
     )
     if recipe.rows.keys() & HINTED:  # The teacher also reads a task, a hint and any passage.
         wanted += ROOM_TOKENS + MixedPlan(context).answer_tokens
-    return min(wanted, context.machine.max_context // 2)
+    half = context.machine.max_context // 2
+    room = prompt_room(context.machine, domain, context.lengths)
+    return min(wanted, max(half, min(request, room) + ROOM_TOKENS) if room > half else half)
 
 
 def row_lengths(context: Context, recipe: Recipe) -> dict[str, Lengths]:
     """Estimate the lengths of each part's rows."""
     domain = context.domain
     prefix = min(domain.prefix_tokens, context.general.prefix_tokens)
+    earlier = domain.prompt_tokens.mean - prefix
+    if CHARS_PER_TOKEN * (domain.prompt_tokens.mean - domain.prefix_tokens) > MAX_CHARS:
+        earlier = 2 * END_CHARS / CHARS_PER_TOKEN  # It is abridged.
     added = CONTEXT_TOKENS + DOMAIN_TURNS * (
-        domain.prompt_tokens.mean - prefix + min(domain.answer_tokens.mean, earlier_limit(context))
+        earlier + min(domain.answer_tokens.mean, earlier_limit(context))
     )
     added += 0 if TOOLS in load_templates(context.machine)[0].ignored else TOOL_TOKENS
 

@@ -12,7 +12,7 @@ import json
 import logging
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, field, replace
-from itertools import repeat
+from itertools import accumulate, repeat
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -75,6 +75,8 @@ PART_SEEN = (
 SAMPLE_ROWS = 500
 LONGEST_ROWS = 8
 """Token lengths are measured on a sample, and on the prompts and answers with the most text."""
+SAMPLE_CHARS = 8_000_000
+"""The amount of text at which a sample of long rows ends."""
 TRIAL_ROWS = 8
 """Rows of each set on which the user's own metric is tried before any work."""
 VALIDATION_SEEN = (
@@ -333,7 +335,7 @@ class _Split:
         self._add_test_rows()
         try:
             train, sets = self._sets(train, name)
-            sample = self._sample.records()
+            sample = _affordable(self._sample.records())
             self._check_sizes(train.count, sets)
             prompt_tokens, prefix = self._items.prompt_lengths(
                 sample, self._longest_prompts.records()
@@ -606,7 +608,7 @@ def _fact_split(config: DomainConfig, source: _Input, test: _Input | None) -> _F
         return _FactSplit(source, test)
     if config.knowledge is False or config.heldout_fraction or not source.has_answers:
         return None
-    kind = kind_of(source.sample.records())
+    kind = kind_of(_affordable(source.sample.records()))
     if kind == "skill":
         return None
     if kind == "unsure" and not source.paraphrase:
@@ -617,6 +619,11 @@ def _fact_split(config: DomainConfig, source: _Input, test: _Input | None) -> _F
         log.warning("%s: the rows look like facts, but %s. %s", source.name, obstacle, MAYBE_FACTS)
         return None
     return split
+
+
+def _affordable(sample: Sequence[Record]) -> Sequence[Record]:
+    totals = accumulate(sum(len(turn["content"]) for turn in row.messages) for row in sample)
+    return sample[: max(WANTED_ROWS, sum(total <= SAMPLE_CHARS for total in totals))]
 
 
 def _try_metric(metric: MatchConfig, rows: Sequence[Record]) -> None:

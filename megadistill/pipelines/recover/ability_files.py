@@ -17,7 +17,7 @@ from megadistill.data.tokens.template import ChatTemplate, template_of
 from megadistill.data.tokens.tokenizer import load_tokenizer
 from megadistill.evaluate.abilities import ABILITIES
 from megadistill.evaluate.protocol import Item
-from megadistill.fitting.calibration import PROMPT_TOKENS
+from megadistill.fitting.sizes import PROMPT_TOKENS
 from megadistill.pipelines.ability_rows import AbilityFile, AbilityRows
 from megadistill.pipelines.machine import Machine
 from megadistill.pipelines.preparation.domain_items import TokenCounts

@@ -15,6 +15,7 @@ from megadistill.pipelines.machine import Machine, detect_hardware
 from megadistill.pipelines.mixture.recipe import MIXED
 from megadistill.pipelines.plan import Plan
 from megadistill.pipelines.planner import make_plan
+from megadistill.pipelines.preparation.domain_items import TokenCounts
 from megadistill.pipelines.preparation.model_pair import fit_problem
 from megadistill.pipelines.preparation.tokenizer_checks import tokenizer_notes
 from megadistill.pipelines.presets import recovery_preset
@@ -84,8 +85,11 @@ def _context(config: RecoverConfig) -> Context:
     check_engine(machine)
     general = general_rows(workspace)
     domain = split_rows(config, workspace, config.domain)
-    if not domain.has_answers:  # Assume answers as long as the prompts.
-        domain = replace(domain, answer_tokens=domain.prompt_tokens)
+    if not domain.has_answers:  # Assume answers as long as the prompts, unless those are long.
+        prompts = domain.prompt_tokens
+        usual = TokenCounts.of([machine.defaults.response_tokens], [])
+        is_long = prompts.p95 > machine.defaults.max_answer_tokens
+        domain = replace(domain, answer_tokens=usual if is_long else prompts)
     lengths = assumed_lengths(workspace, machine, domain)
     sizes = ComparisonSizes.of(machine, domain, general, 1.0, lengths)
     return Context(

@@ -21,6 +21,7 @@ from megadistill.launch.workflow.stages import ShardedStage
 from megadistill.pipelines.context import Context
 from megadistill.pipelines.machine import Machine, machine_for
 from megadistill.pipelines.preparation.domain import Domain
+from megadistill.pipelines.prompt_limits import wanted_limit
 from megadistill.pipelines.replanning import has_moved_since
 from megadistill.pipelines.specialize.fusion import Fusion
 from megadistill.pipelines.workspace import Workspace
@@ -212,9 +213,7 @@ def _tree(
     lengths = _lengths(machine, domain)
     max_tokens = round(lengths.longest)
     longest = domain.prompt_tokens.longest + domain.answer_tokens.longest + INSTRUCTION_TOKENS
-    prompt_tokens = min(
-        longest, machine.defaults.max_prompt_tokens, spec.max_positions - max_tokens
-    )
+    prompt_tokens = min(longest, wanted_limit(machine, domain), spec.max_positions - max_tokens)
     engine = machine.engine.model_dump(exclude_defaults=True)
     if not machine.on_gpu:
         tokens = max(

@@ -12,6 +12,7 @@ from megadistill.data.records import trainable_turns
 from megadistill.pipelines.comparison_sizes import ComparisonSizes
 from megadistill.pipelines.context import Context
 from megadistill.pipelines.machine import TrainingLayout
+from megadistill.pipelines.mixture.run import ROW_TOKENS
 from megadistill.pipelines.presets import PlainMethod
 from megadistill.pipelines.run_configs import run_tree
 from megadistill.planning.estimate import Lengths
@@ -119,7 +120,9 @@ def method_tree(method: PlainMethod, context: Context, batch_size: int) -> dict[
 
 def row_limit(context: Context) -> int:
     """Return the limit on a prompt plus its answer. RAFT's teacher reads both, and a response."""
-    return min(8192, context.machine.max_positions - _response_tokens(context) - TEACHER_WORDS)
+    answer = min(context.domain.answer_tokens.longest, ROW_TOKENS // 2)
+    wanted = max(ROW_TOKENS, context.sizes.prompt_tokens + answer)
+    return min(wanted, context.machine.max_positions - _response_tokens(context) - TEACHER_WORDS)
 
 
 def _lengths(context: Context) -> Lengths:
@@ -129,6 +132,7 @@ def _lengths(context: Context) -> Lengths:
         # The responses start out as the base model's, which are longer than most references.
         response=(min(context.response_tokens, limit) + limit) / 2,
         longest=limit,
+        longest_prompt=context.longest_prompt,
         answer=domain.answer_tokens.mean,
         prefix=domain.prefix_tokens,
     )

@@ -62,10 +62,9 @@ def plan_caveats(context: Context, plan: Plan) -> Iterator[str]:
 
 def length_caveats(context: Context, plan: Plan) -> Iterator[str]:
     """Yield what the length limits leave out."""
-    prompts = context.domain.prompt_tokens
     answers = context.domain.answer_tokens
     limit = row_limit(context)
-    if prompts.longest > plan.sizes.prompt_tokens or prompts.longest + answers.longest > limit:
+    if context.longest_prompt + answers.longest > limit:
         yield (
             "Some rows may be too long to train on. A prompt may have "
             f"{plan.sizes.prompt_tokens:,} tokens, and {limit:,} with its answer. A longer chat "
