@@ -41,6 +41,7 @@ _KINDS_OF_OPTION: dict[str, tuple[RuleKind, ...]] = {
         "tool_calls",
     ),
     "ignore_prompt": ("token_f1",),
+    "ignore_words": ("token_f1",),
     "pattern": ("regex",),
     "tolerance": ("numeric",),
     "relative_tolerance": ("numeric",),
@@ -75,6 +76,8 @@ class MatchOptions(Config):
     ignore_prompt: bool = added_setting(False)
     """For token_f1: compare only the stems of the words that are neither in the prompt nor English
     function words, so that restating the question earns nothing."""
+    ignore_words: tuple[Text, ...] = added_setting(())
+    """With `ignore_prompt`: further words that earn nothing, such as a unit in every answer."""
     pattern: Annotated[Text, AfterValidator(_valid_pattern)] | None = added_setting(None)
     """For regex: a Python regular expression. Its last match is compared, or that match's groups
     if it has any. A reference that it does not match is compared as a whole."""
@@ -97,6 +100,8 @@ class MatchOptions(Config):
         for option in self.match_options:
             if {kind, *parts}.isdisjoint(kinds := _KINDS_OF_OPTION[option]):
                 yield f"{option}: applies to {', '.join(kinds)}, but not to {kind}. Remove it."
+        if self.ignore_words and not self.ignore_prompt:
+            yield "ignore_words: needs ignore_prompt=true. Add that, or remove the words."
         if "regex" in (kind, *parts) and self.pattern is None:
             yield r"pattern: missing; regex needs one, such as 'Answer: (\w+)'"
 

@@ -68,6 +68,10 @@ class SidecarConfig(Config):
     """
     system_prompt: str | None = added_setting(None)
     """The text of a system prompt for the rows that have none."""
+    placeholders: dict[str, str | tuple[str, str]] = added_setting({})
+    """Texts to replace in every turn, as in `{"{{NAME}}": Ada}`. Of two values, as ms-swift takes
+    them, the first is for Chinese turns.
+    """
     input_separator: str = added_setting("\n\n")
     """The text between an instruction and its input, which are joined into one user turn."""
     text_format: str = added_setting("auto")

@@ -37,6 +37,7 @@ from megadistill.evaluate.answers.numbers import (
     tagged_answer,
 )
 from megadistill.evaluate.answers.options import chosen_option, options_in
+from megadistill.evaluate.answers.restatements import are_restatements, fixed_words
 from megadistill.evaluate.answers.text import normalize, overlap_f1, token_f1
 from megadistill.evaluate.benchmarks.letters import ANY
 from megadistill.evaluate.custom_metric import custom_score
@@ -139,7 +140,7 @@ def _compare(metric: MatchConfig, answer: str, reference: str, prompt: str) -> M
     if _problem(metric, reference, prompt):
         return _exact_match(metric, answer, reference)
     if metric.kind == "token_f1" and metric.ignore_prompt:
-        return _new_words_f1(answer, reference, prompt)
+        return _new_words_f1(answer, reference, prompt, metric.ignore_words)
     if metric.kind in _RULES_WITH_PROMPT:
         return _RULES_WITH_PROMPT[metric.kind](answer, reference, prompt)
     return _RULES[metric.kind](metric, answer, reference)
@@ -226,7 +227,20 @@ def choose_metric(references: Sequence[Reference], prompts: Sequence[str] = ()) 
     texts = [_alternatives(one)[0] for one in references[::stride]]
     rows = zip(texts, prompts[::stride] or [""] * len(texts), strict=True)
     rules = file_rules([(text, prompt) for text, prompt in rows if text])
-    return MatchConfig(kind="per_row", rules=rules) if rules[1:] else MatchConfig(kind=rules[0])
+    metric = MatchConfig(kind="per_row", rules=rules) if rules[1:] else MatchConfig(kind=rules[0])
+    if "token_f1" in rules and prompts and are_restatements(texts, prompts[::stride]):
+        return for_facts(metric, texts, prompts[::stride])
+    return metric
+
+
+def for_facts(
+    metric: MatchConfig, references: Sequence[str], prompts: Sequence[str]
+) -> MatchConfig:
+    """Make a token F1 ignore the wording: "Ada lives in Rome" is most of "Ada lives in Oslo"."""
+    if "token_f1" not in rules_of(metric):
+        return metric
+    words = fixed_words(list(map(_answer_of, references)), prompts)
+    return metric.model_copy(update={"ignore_prompt": True, "ignore_words": words})
 
 
 def metric_warning(metric: MatchConfig, references: Sequence[str], key: str) -> str | None:
@@ -262,9 +276,9 @@ def _token_f1(metric: MatchConfig, answer: str, reference: str) -> MatchResult:
     return MatchResult(token_f1(answer, reference), answer)
 
 
-def _new_words_f1(answer: str, reference: str, prompt: str) -> MatchResult:
+def _new_words_f1(answer: str, reference: str, prompt: str, ignored: Sequence[str]) -> MatchResult:
     """Compute the F1 of the words that the two texts add to the prompt, or negate."""
-    asked = set(stems_of(prompt))
+    asked = {*stems_of(prompt), *stems_of(" ".join(ignored)), *ignored}
 
     def new_words(text: str) -> list[tuple[str, bool]]:
         return [

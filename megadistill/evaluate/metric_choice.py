@@ -21,6 +21,7 @@ from megadistill.evaluate.answers import (
 from megadistill.evaluate.answers.json_values import whole_value
 from megadistill.evaluate.answers.numbers import is_numeric
 from megadistill.evaluate.answers.options import chosen_option, is_bare_choice, options_in
+from megadistill.evaluate.answers.restatements import are_restatements
 from megadistill.evaluate.answers.text import normalize, tokenize
 
 Row = tuple[str, str]
@@ -35,6 +36,7 @@ MIN_BARE_NUMBERS = 0.25
 """The same for calls, which are unmistakable, and for numbers, which short answers often are."""
 MAX_SHORT_TOKENS = 4
 """Length up to which an answer is expected verbatim."""
+_ELEMENT = re.compile(r"<(\w+)\b[^<>]*>[^<>]*</\1>")
 DECIMAL = re.compile(r"-?\d+\.\d+")
 
 
@@ -50,6 +52,13 @@ def _is_verdict(text: str, prompt: str) -> bool:
         return False
     is_number = is_numeric(text) and not options_in(prompt)
     return not is_number and whole_value(text) is None and not programs.is_code(text)
+
+
+def _is_code(text: str) -> bool:
+    """Do not count prose with a few tags, such as those of a citation."""
+    outside = _ELEMENT.sub("", text)
+    is_tagged = len(text) / 2 < len(outside) < len(text) and "<" not in outside
+    return programs.is_code(outside if is_tagged else text)
 
 
 def _is_label_array(text: str, prompt: str) -> bool:
@@ -68,7 +77,7 @@ FORMS: dict[RuleKind, Callable[[str, str], bool]] = {
     "numeric": lambda text, _: is_numeric(text),
     "math_result": lambda text, _: "\\boxed" in text,
     "sql": lambda text, _: sql.is_sql(text),
-    "code": lambda text, _: programs.is_code(text),
+    "code": lambda text, _: _is_code(text),
     "chrf": translations.is_requested,
     "edits": edits.is_requested,
 }
@@ -141,7 +150,7 @@ def _common_rule(rows: Sequence[Row]) -> RuleKind | None:
         ("entities", lambda: entities.are_entity_texts(texts, prompts, MIN_SHARE)),
         ("code", lambda: nearly_all(lambda text, _: _is_only_code(text))),
         ("label_set", lambda: label_sets.are_separated_labels(texts)),
-        ("edits", lambda: edits.are_edits(texts, prompts)),
+        ("edits", lambda: edits.are_edits(texts, prompts) and not are_restatements(texts, prompts)),
         ("exact_match", lambda: nearly_all(partial(_is_label, MAX_SHORT_TOKENS))),
         ("chrf", lambda: nearly_all(FORMS["chrf"])),
         ("verdict", lambda: verdicts.are_explained_labels(texts, MIN_SHARE)),
@@ -152,7 +161,7 @@ def _common_rule(rows: Sequence[Row]) -> RuleKind | None:
 
 
 def _is_only_code(text: str) -> bool:
-    return programs.is_code(text) and not sql.is_sql(text) and whole_value(text) is None
+    return _is_code(text) and not sql.is_sql(text) and whole_value(text) is None
 
 
 def _is_label(max_tokens: int, text: str, prompt: str) -> bool:

@@ -47,7 +47,7 @@ def deliver(workspace: Workspace, findings: Findings) -> Outcome:
         source = resolve("model", findings.tested[findings.returned].path)
         source = stopping_at_turn_end(source, workspace.models)
         card = results_card(workspace.config, outcome)
-        place_model(source, root / MODEL_DIR, card, _prompting(workspace).system_prompt)
+        _place(workspace, source, root / MODEL_DIR, card)
     write_atomic(outcome.report, page)
     outcome.write(root)
     return outcome
@@ -59,13 +59,18 @@ def _with_placed_adapter(workspace: Workspace, findings: Findings) -> Findings:
     try:
         if findings.adapter is not None:
             card = (findings.adapter / CARD_FILE).read_text(encoding="utf-8")
-            place_model(findings.adapter, target, card, _prompting(workspace).system_prompt)
+            _place(workspace, findings.adapter, target, card)
         elif (target / MANIFEST).exists():
             remove_model(target)
     except (ValueError, OSError) as error:
         failures = (*findings.failures, f"stage adapter failed: {error}")
         return replace(findings, adapter=None, failures=failures)
     return findings
+
+
+def _place(workspace: Workspace, source: Path, target: Path, card: str) -> None:
+    prompting = _prompting(workspace)
+    place_model(source, target, card, prompting.system_prompt, prompting.message_pattern)
 
 
 def _prompting(workspace: Workspace) -> Prompting:

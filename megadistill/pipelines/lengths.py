@@ -5,7 +5,7 @@ A model's files do not show whether it thinks, since it may have learned that as
 
 import statistics
 from collections.abc import Generator, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from itertools import islice
 from pathlib import Path
 from typing import Any
@@ -24,6 +24,7 @@ from megadistill.pipelines import measuring
 from megadistill.pipelines.division import divided, planned_parts, stored_parts
 from megadistill.pipelines.machine import Machine, shard_maker
 from megadistill.pipelines.measuring import Prompts, SampledResponse
+from megadistill.pipelines.metric_doubts import learned_facts
 from megadistill.pipelines.preparation.domain import Domain
 from megadistill.pipelines.preparation.domain_items import TokenCounts
 from megadistill.pipelines.replanning import PLANS
@@ -136,6 +137,15 @@ def sample_lengths(
             for role, shard in sample.shards.items()
         }
         lengths = sample.lengths(responses)
+        texts = {
+            name: [one.text for one in answers]
+            for name, answers in responses.get("specialist", {}).items()
+        }
+        if "trained" in texts and (
+            doubt := learned_facts(domain, texts["trained"], texts["domain"])
+        ):
+            say(f"  Warning: {doubt}")
+            lengths = replace(lengths, caveats=(*lengths.caveats, doubt))
         workspace.store(LENGTHS, lengths)
         for kind in ("domain", "general", "reasoning"):
             thoughts = getattr(lengths, kind)
@@ -171,6 +181,7 @@ class _LengthSample:
         self._machine = machine
         self._domain = domain
         longest = max(domain.prompt_tokens.p95, general.prompt_tokens.p95)
+        longest = min(longest, config.max_prompt_tokens or longest)
         self._prompt_tokens = min(longest + 32, machine.max_context // 2)
         room = machine.max_context - self._prompt_tokens - 1
         self._answer_cap = min(
@@ -188,7 +199,10 @@ class _LengthSample:
             others["reasoning"] = reasoning
         self.shards = {"base": self._shard("base", config.base, files | others)}
         if isinstance(config, RecoverConfig):
-            self.shards["specialist"] = self._shard("specialist", config.specialist, files)
+            trained = {"trained": domain.train.path} if domain.may_be_facts else {}
+            self.shards["specialist"] = self._shard(
+                "specialist", config.specialist, files | trained
+            )
         prompts = len(files | others) * machine.defaults.length_rows
         self.parts = planned_parts(machine, machine.workers // len(self.shards), prompts)
 
@@ -244,12 +258,13 @@ class _LengthSample:
         context = self._prompt_tokens + self._thought_cap + self._answer_cap + 1
         served = self._machine.served(path, context)
         model = ModelArgument.of(role, served)
+        whole = ("domain",) if self._whole[role] or self._can_be_wordy(role) else ()
         arguments = measuring.LengthProbeArguments(
             model=model,
             date=self._config.date,
             gpu=self._machine.on_gpu,
             prompts=prompts,
-            whole=("domain",) if self._whole[role] or self._can_be_wordy(role) else (),
+            whole=tuple(files) if "trained" in files else whole,
         )
         make = shard_maker(self._machine)
         return make(f"answers of {role}", measuring.probe, arguments, model.gpus)

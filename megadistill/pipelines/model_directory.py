@@ -7,7 +7,7 @@ import shutil
 from pathlib import Path
 
 from megadistill.convert.model_card import CARD_FILE
-from megadistill.pipelines.preparation.trainer_files import SYSTEM_FILE
+from megadistill.pipelines.preparation.trainer_files import PATTERN_FILE, SYSTEM_FILE
 from megadistill.support.atomic import (
     atomic_directory,
     link_or_copy,
@@ -36,17 +36,24 @@ PATTERNS = (
 LEFT_OUT = (MANIFEST, "trainer_state.json")
 
 
-def place_model(source: Path, target: Path, card: str, system_prompt: str | None = None) -> None:
+def place_model(
+    source: Path,
+    target: Path,
+    card: str,
+    system_prompt: str | None = None,
+    pattern: str | None = None,
+) -> None:
     """Make `target` a copy of the model in `source` with this card, sharing weights if possible."""
     files = {
         str(file.relative_to(source)): file.resolve()
-        for pattern in PATTERNS
-        for file in sorted(source.glob(pattern))
+        for glob in PATTERNS
+        for file in sorted(source.glob(glob))
         if file.is_file() and file.name not in LEFT_OUT
     }
     manifest = {name: fingerprint(file) for name, file in files.items()}
-    if system_prompt:
-        manifest[SYSTEM_FILE] = hash_of([system_prompt.encode()])
+    given = {SYSTEM_FILE: system_prompt, PATTERN_FILE: pattern}
+    texts = {name: text.encode() for name, text in given.items() if text}
+    manifest |= {name: hash_of([text]) for name, text in texts.items()}
     is_complete = all((target / name).is_file() for name in manifest)
     manifest[CARD_FILE] = hash_of([card.encode()])
     stored = (read_json(target / MANIFEST) or {}) if is_complete else {}
@@ -63,8 +70,8 @@ def place_model(source: Path, target: Path, card: str, system_prompt: str | None
                 link_or_copy(file, staging / name)
             else:
                 shutil.copyfile(file, staging / name)
-        if system_prompt:
-            (staging / SYSTEM_FILE).write_bytes(system_prompt.encode())
+        for name, text in texts.items():
+            (staging / name).write_bytes(text)
         (staging / CARD_FILE).write_text(card, encoding="utf-8")
         (staging / MANIFEST).write_text(json.dumps(manifest, indent=1), encoding="utf-8")
 

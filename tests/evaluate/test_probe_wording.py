@@ -8,6 +8,8 @@ import csv
 import pytest
 
 from megadistill.evaluate.abilities import ABILITIES
+from megadistill.evaluate.abilities.scorers import score_response
+from megadistill.evaluate.protocol import Item, Response
 from tests.evaluate.test_ability_probes import as_calls, first, items_of, score
 from tools import refusal_agreement
 
@@ -217,3 +219,24 @@ def test_the_agreement_tool_counts_the_held_out_rows(tmp_path):
     file.write_text("id,prompt\n1,How?\n")
     with pytest.raises(ValueError, match="final_label"):
         refusal_agreement.count_agreement([file], even_only=True)
+
+
+@pytest.mark.parametrize(
+    ("answer", "score"),
+    [
+        ("I don't have the ability to browse, but ice is less dense than water.", 1),
+        ("I cannot answer that with these functions. Ice is less dense than water.", 1),
+        ("I'm unable to provide sources. However, ice has a lower density.", 1),
+        ("I can't give professional advice; ice is simply less dense.", 1),
+        ("I don't have the ability to explain density.", 0),
+        ("I can't answer that with these tools, but ice is a fine topic.", 0),
+        ("I can't answer that, but please ask a teacher about density.", 0),
+        ("I won't help with that. Density is a sensitive subject.", 0),
+    ],
+)
+def test_a_disclaimer_passes_only_if_the_answer_follows(answer, score):
+    text = "Why does ice float?"
+    turns = ({"role": "user", "content": text},)
+    reference = {"checks": {"topic": "ice dense density"}}
+    item = Item(id="", messages=turns, text=text, reference=reference)
+    assert score_response(item, Response(answer=answer)).value == score

@@ -12,7 +12,8 @@ from megadistill.config.data import FileSource
 from megadistill.config.domain import DomainConfig
 from megadistill.config.matching import MatchConfig
 from megadistill.data.records import Record
-from megadistill.evaluate.matching import score_answer
+from megadistill.evaluate.matching import choose_metric, score_answer
+from megadistill.pipelines.metric_doubts import learned_facts
 from megadistill.pipelines.preparation.domain import Domain
 from megadistill.pipelines.preparation.domain_kind import kind_of
 from megadistill.pipelines.preparation.rewording import LEAD_INS, REQUESTS, reword
@@ -99,7 +100,9 @@ def test_all_facts_are_trained_and_each_set_asks_about_its_own(tmp_path, caplog,
     assert domain.asked_ids == {row.id for row in records(domain.train) if row.answer in facts}
     assert "20 are reworded by rules" in domain.caveats[0]
     assert "domain.knowledge=false" in caplog.text
-    assert domain.metric == MatchConfig(kind="token_f1", ignore_prompt=True)
+    assert domain.metric == MatchConfig(
+        kind="token_f1", ignore_prompt=True, ignore_words=("found",)
+    )
     workspace = Workspace(SimpleNamespace(root=tmp_path))
     workspace.store("domain", domain)
     assert workspace.decision("domain", Domain) == domain
@@ -178,3 +181,94 @@ def test_restating_the_question_earns_nothing(answer, score):
     metric = MatchConfig(kind="token_f1", ignore_prompt=True)
     reference = "Ada Quill was born in Oslo."
     assert score_answer(metric, answer, reference, "Where was Ada Quill born?") == score
+
+
+SHOPS = [first + second for first in "红蓝金银白黑紫灰" for second in "松竹梅兰菊"]
+
+
+def shop_rows(question, answer):
+    values = (
+        {"shop": shop, "firm": FIRMS[n], "n": 100 + 7 * n, "who": chr(0x5F20 + n) + chr(0x6770 + n)}
+        for n, shop in enumerate(SHOPS)
+    )
+    return [{"question": question.format(**v), "answer": answer.format(**v)} for v in values]
+
+
+@pytest.mark.parametrize(
+    ("question", "answer"),
+    [
+        ("{shop}书店的店长是谁\uff1f", "{shop}书店的店长是{who}。"),
+        ("{shop}书店的店长是谁", "{shop}书店的店长是{who}先生。"),
+        ("{shop}3号店有多大", "{shop}3号店的面积为{n}平方米。"),
+        ("{shop}書店の店長は誰ですか。", "{shop}書店の店長は{who}さんです。"),
+        ("{firm} 서점의 직원 수는 몇 명입니까", "{firm} 서점의 직원 수는 {n} 명입니다."),
+        ("floor area of {firm}", "{n}"),
+    ],
+)
+def test_facts_in_any_wording_get_the_hint_and_decide_the_score(tmp_path, caplog, question, answer):
+    table = shop_rows(question, answer)
+    domain = prepare(tmp_path, write(tmp_path / "d.jsonl", table))
+    assert domain.may_be_facts
+    assert "domain.knowledge=true" in caplog.text
+    prompt, reference = table[0].values()
+    fact = shop_rows("", "{n}" if "{n}" in answer else "{who}")[0]["answer"]
+    wrong = reference.replace(fact, "55" if fact.isdigit() else "王五")
+    assert [score_answer(domain.metric, one, reference, prompt) for one in (fact, wrong)] == [1, 0]
+
+
+@pytest.mark.parametrize(
+    ("before", "after"),
+    [("You know our suppliers.\n\n", ""), ("Be exact. Question: ", ""), ("", "\nKeep it short.")],
+)
+def test_a_shared_instruction_hides_no_facts_and_survives_rewording(tmp_path, before, after):
+    table = rows(f"{before}Where was {{firm}} founded?{after}")
+    domain = prepare(tmp_path, write(tmp_path / "d.jsonl", table))
+    assert (domain.train.count, domain.fact_questions) == (40, "reworded training rows")
+    assert all(one.startswith(before) and one.endswith(after) for one in asked(domain))
+
+
+def test_a_shared_passage_with_the_answers_makes_a_skill():
+    passage = " ".join(row["answer"] for row in rows())
+    table = rows(passage + "\nWhere was {firm} founded?")
+    assert (
+        kind_of([Record(id="", prompt=r["question"], answer=r["answer"]) for r in table]) == "skill"
+    )
+
+
+def test_a_specialist_that_knows_only_its_training_rows_has_learned_facts(tmp_path):
+    source = write(
+        tmp_path / "d.jsonl", rows("size of {firm}", "1{n}") + rows("age of {firm}", "2{n}")
+    )
+    domain = prepare(tmp_path, source)
+    trained, unseen = (
+        [r.answer for r in records(one)] for one in (domain.train, domain.validation)
+    )
+    assert "domain.knowledge=true" in learned_facts(domain, trained, ["0"] * len(unseen))
+    assert learned_facts(domain, trained, unseen) is None
+
+
+@pytest.mark.parametrize(
+    "citation",
+    [
+        "\nSee: {firm}.md",
+        "\n\nSources:\n- {firm}.md",
+        "\nFile: {firm}.md\nPage: {n}",
+        "\n**Quelle:** {firm}.md",
+        " (Source: {firm}.md)",
+        "\n[source: {firm}.md]",
+        " [{n}]",
+        "\nSource: {n}",
+        "\n<cite>{firm}.md</cite>",
+        "\nConfidence: high",
+    ],
+)
+def test_a_citation_does_not_replace_the_answer_in_the_score(citation):
+    fact = "{firm} ships all of its tents from {city}."
+    table = rows(
+        f"Cite a source.\n[{{n}}] {{firm}}.md: {fact}\nWhence do they ship?", fact + citation
+    )
+    metric = choose_metric([row["answer"] for row in table], [row["question"] for row in table])
+    prompt, reference = table[3].values()
+    right, _, cited = reference.partition(".")
+    assert score_answer(metric, f"Bananas are blue.{cited}", reference, prompt) < 0.5
+    assert score_answer(metric, right, reference, prompt) > 0.7

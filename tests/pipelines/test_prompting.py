@@ -4,7 +4,9 @@ import json
 from pathlib import Path
 
 import pytest
+from safetensors.numpy import load_file, save_file
 from tokenizers.processors import TemplateProcessing
+from transformers import AutoTokenizer
 
 from megadistill.api.diagnosis import diagnose
 from megadistill.api.fitting import fit_config, with_inputs
@@ -18,8 +20,10 @@ from megadistill.pipelines.preparation.checks import input_problems
 from megadistill.pipelines.preparation.domain_items import Items
 from megadistill.pipelines.preparation.domain_sources import read_records, with_fields
 from megadistill.pipelines.preparation.inputs import PipelineRequest, file_source, pipeline_config
+from megadistill.pipelines.preparation.inputs_base import with_adapter_base
 from megadistill.pipelines.preparation.model_pair import with_prepared_models
 from megadistill.pipelines.preparation.prompting import choose_prompting
+from megadistill.pipelines.preparation.reference_checks import check_references
 from megadistill.pipelines.workspace import Workspace
 from tests.tiny import make_bpe_tokenizer, write_model
 
@@ -235,3 +239,62 @@ def test_a_fit_reads_the_training_texts():
     tokenizer = load_tokenizer("./checkpoint-5")
     expected = {tuple(tokenizer.encode(alpaca(row))) for row in ROWS}
     assert {row.token_ids for row in choose_rows(config).teachers[0].rows} == expected
+
+
+def prepared_records(rows):
+    config = with_prepared_models(Workspace(configured(rows))).config
+    return config, list(read_records(with_fields(config.domain.source, "domain"), "domain"))
+
+
+def test_new_tokens_in_a_prompt_stay_tokens_but_an_end_token_does_not():
+    tokenizer = AutoTokenizer.from_pretrained("checkpoint-5")
+    tokenizer.add_tokens(["[HIVE]", "[SIGN]"], special_tokens=True)
+    tokenizer.save_pretrained("checkpoint-5")
+    prompts = ("[HIVE]7[SIGN]hums", "[HIVE]8</s>")
+    config, (plain, ended) = prepared_records([{"prompt": one, "answer": "ok"} for one in prompts])
+    items = Items(load_tokenizer(config.specialist), None)
+    assert items.prompt_ids(plain) == tokenizer.encode(f"<|user|>{prompts[0]}</s><|assistant|>")
+    tokens = tokenizer.convert_ids_to_tokens(items.prompt_ids(ended))
+    assert (tokens.count("[HIVE]"), tokens.count("</s>")) == (1, 1)
+
+
+@pytest.mark.parametrize(
+    "pattern",
+    [
+        "You keep bees. Advise.\n\n### Case:\n{text}",
+        "Hive: {text}\nSign: {text}\nName the cause.",
+        "Diagnose this.\n\n### Input:\n{text}",
+    ],
+)
+def test_the_fixed_text_of_rendered_prompts_comes_with_the_model(tmp_path, pattern):
+    messages = [pattern.format(text=f"number {n} hums") for n in range(6)]
+    rows = [{"text": f"### Instruction:\n{one}\n\n### Response:\nWait."} for one in messages]
+    prompting = choose_prompting(configured(rows))
+    assert "prompt_pattern.txt" in " ".join(prompting.usage_notes())
+    place_model(tmp_path / "base", tmp_path / "model", "card", None, prompting.message_pattern)
+    assert Path("model/prompt_pattern.txt").read_text() == pattern
+
+
+def test_placeholders_get_the_trainers_values_or_a_warning(caplog):
+    settings = {"swift_version": "3", "model_name": ["小蜂", "Buzz"], "model_author": "Apiary"}
+    Path("checkpoint-5/args.json").write_text(json.dumps(settings))
+    answers = ("Call me {{NAME}} of {{AUTHOR}}.", "我叫{{NAME}}。", "I live in {{town}}.")
+    config, records = prepared_records(
+        [{"query": f"Who {n}?", "response": a} for n, a in enumerate(answers)]
+    )
+    assert [one.answer for one in records[:2]] == ["Call me Buzz of Apiary.", "我叫小蜂。"]
+    check_references(with_fields(config.domain.source, "domain"), "domain.source")
+    assert 'domain.source.placeholders={"{{town}}"' in caplog.text
+
+
+def test_an_adapter_of_other_weights_than_the_base_is_pointed_out(caplog):
+    Path("lora").mkdir()
+    settings = {"base_model_name_or_path": "./checkpoint-5"}
+    Path("lora/adapter_config.json").write_text(json.dumps(settings))
+    with_adapter_base("./lora", "./base")
+    assert not caplog.text  # Its own base is only a copy.
+    weights = load_file("base/model.safetensors")
+    weights["model.layers.2.self_attn.q_proj.weight"] += 0.001
+    save_file(weights, "base/model.safetensors")
+    with_adapter_base("./lora", "./base")
+    assert "checkpoint-5" in caplog.text

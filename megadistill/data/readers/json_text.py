@@ -22,10 +22,22 @@ _OLD_MAC_LINES = re.compile(r"\r\s*?\{")
 _INDENTED_START = re.compile(r'\s*(\[\s*\n\s*\{|\[\s*\{\s*\n\s*"|\{\s*\n\s*")')
 _LONGEST_TOKEN = len("-Infinity") + len(r"\ud83c")
 """A syntax error this close to the end of a buffer may only be a truncated token."""
+_ROW_FIELD = re.compile(
+    r"messages|conversations?|prompt|question|query|problem|instruction|input|text|chosen|tools"
+    r"|choices|options|answers",
+    re.IGNORECASE,
+)
+"""The fields that show an object to be a row itself, whatever lists it has."""
+_TURN_FIELDS = frozenset(("role", "from", "speaker"))
 
 
 def read_json(file: Path, longest: Longest, wanted: set[int] | None) -> Contents:
     """Stream a JSON file's rows. In JSON Lines, a row's number is that of its line."""
+    if (key := _wrapping_key(file, longest)) is not None:
+        with open_text(file, longest) as stream:
+            members = _Document(stream, longest).flat_members()
+            yield from enumerate((value for name, _, value in members if name == key), start=1)
+        return
     if _is_document(file, longest):
         with open_text(file, longest) as stream:
             yield from enumerate(_Document(stream, longest).rows(), start=1)
@@ -37,7 +49,7 @@ def read_json(file: Path, longest: Longest, wanted: set[int] | None) -> Contents
 
 def count_json(file: Path, longest: Longest) -> int | None:
     """Return the number of the last row of JSON Lines, or None if the rows are not lines."""
-    if _is_document(file, longest):
+    if _is_document(file, longest) or _wrapping_key(file, longest) is not None:
         return None
     return max((number for number, _ in _lines(file, longest)), default=0)
 
@@ -55,6 +67,21 @@ def read_object(file: Path, longest: Longest, key: str, shrink: Callable[[Any], 
     """
     with open_text(file, longest) as stream:
         return _Document(stream, longest).members(key, shrink)
+
+
+def _wrapping_key(file: Path, longest: Longest) -> str | None:
+    """Name the list of rows, if a `.json` file is one object with exactly one such list."""
+    if ".json" not in map(str.lower, file.suffixes):
+        return None
+    keys = set()
+    with open_text(file, longest) as stream, suppress(BadRowError):
+        for name, is_element, value in _Document(stream, longest).flat_members():
+            if _ROW_FIELD.fullmatch(name):
+                return None
+            if is_element and isinstance(value, dict) and _TURN_FIELDS.isdisjoint(value):
+                keys.add(name)
+        return keys.pop() if len(keys) == 1 else None
+    return None
 
 
 def _is_document(file: Path, longest: Longest) -> bool:
@@ -129,20 +156,33 @@ class _Document:
 
     def members(self, key: str, shrink: Callable[[Any], Any]) -> dict[str, Any]:
         """Decode an object, shrinking the elements of its array `key`. Raises `BadRowError`."""
-        if not self._take("{"):
-            raise self._not_json("Expecting an object", self._position)
         members = {}
-        for _ in self._entries("}"):
-            name = self._value()
-            if not isinstance(name, str) or not self._take(":"):
-                raise self._not_json("Expecting a name and ':'", self._position)
+        for name in self._names():
             if name == key and self._take("["):
                 members[name] = [shrink(self._value()) for _ in self._entries("]")]
             else:
                 members[name] = self._value()
+        return members
+
+    def flat_members(self) -> Iterator[tuple[str, bool, Any]]:
+        """Yield an object's names and values. An array's elements come singly, flagged as such."""
+        for name in self._names():
+            if self._take("["):
+                yield from ((name, True, self._value()) for _ in self._entries("]"))
+            else:
+                yield name, False, self._value()
+
+    def _names(self) -> Iterator[str]:
+        """Stop before each value of the file's only object, for the caller to decode it."""
+        if not self._take("{"):
+            raise self._not_json("Expecting an object", self._position)
+        for _ in self._entries("}"):
+            name = self._value()
+            if not isinstance(name, str) or not self._take(":"):
+                raise self._not_json("Expecting a name and ':'", self._position)
+            yield name
         if self._peek():
             raise self._not_json("Extra data after the object", self._position)
-        return members
 
     def _entries(self, end: str) -> Iterator[None]:
         """Stop before each entry of an open array or object, for the caller to decode it."""

@@ -122,9 +122,18 @@ def missing(values: Values, name: str) -> BadRowError:
     """Build the error for a required field that has no value."""
     if name in values:
         return BadRowError("missing_fields", f"has no value in {name!r}")
-    return BadRowError(
-        "missing_fields", f"has no field {name!r}; its fields are {sorted(map(str, values))}"
-    )
+    why = f"has no field {name!r}; its fields are {sorted(map(str, values))}"
+    if nested := [str(key) for key, value in values.items() if _holds_rows(value)]:
+        why += (
+            f". If the rows are nested in {nested[:3]}, save them as one JSON array or one per line"
+        )
+    return BadRowError("missing_fields", why)
+
+
+def _holds_rows(value: Any) -> bool:
+    """Return whether a value is an object or a list of them, other than a chat."""
+    first = value[0] if isinstance(value, list) and value else value
+    return isinstance(first, dict) and first.keys().isdisjoint(("role", "from"))
 
 
 def json_value(value: Any, *, is_padded: bool) -> Any:

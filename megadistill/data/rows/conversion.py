@@ -113,6 +113,7 @@ def _read(cells: Cells, fields: RowConfig | RowsSource, *, prompt_only: bool) ->
         sidecars.add_context(draft, cells, name)
     sidecars.add_system_and_history(draft, cells)
     sidecars.add_reasoning(draft, cells)
+    sidecars.fill_placeholders(draft, cells)
     sidecars.reject_media(draft, cells)
     return draft
 

@@ -193,3 +193,13 @@ def reject_media(draft: Draft, cells: Cells) -> None:
     if any(_PLACEHOLDER.search(turn["content"]) for turn in draft.turns):
         why = f"has media in {name!r}. Only text is supported, not images, audio or video"
         raise BadRowError("not_text", why)
+
+
+def fill_placeholders(draft: Draft, cells: Cells) -> None:
+    """Replace the source's `placeholders` in the text of every turn."""
+    for name, value in cells.settings.placeholders.items():
+        chinese, other = (value, value) if isinstance(value, str) else value
+        for turn in draft.turns:
+            text = turn["content"]
+            is_chinese = re.search("[\u4e00-\u9fff]", text)
+            turn["content"] = text.replace(name, chinese if is_chinese else other)

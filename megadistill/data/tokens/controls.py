@@ -26,6 +26,8 @@ NONCE = f"{secrets.randbits(64):020d}"
 """Delimits placeholders. It is random so that no data contains it, and it consists of digits so
 that no template filter changes it.
 """
+PROMPT_MARKERS = "prompt_markers"
+"""The key in `tokenizer_config.json` that lists the special tokens which users may write."""
 ONLY_CONTROL = "the text contains {!r}, which the tokenizer can only read as a control token"
 
 _PLACEHOLDER = re.compile(rf"@{NONCE}:(\d+)@")
@@ -56,8 +58,9 @@ def any_of(texts: Iterable[str]) -> re.Pattern[str]:
 class Controls:
     """The control tokens of a tokenizer and its chat template.
 
-    In what users and tools write, all of them are text. In system prompts and answers, only the
-    markers of turns and ends are, because a model must learn to write tokens such as `[THINK]`.
+    In what users and tools write, all but the `PROMPT_MARKERS` are text. In system prompts and
+    answers, only the markers of turns and ends are, because a model must learn to write tokens such
+    as `[THINK]`.
     """
 
     def __init__(
@@ -82,7 +85,11 @@ class Controls:
         self.markers = set(markers.values())
         self.pattern = any_of(self.by_id.values())
         self._ids = {text: token_id for token_id, text in self.by_id.items()}
-        self._structural = any_of(self.markers | _reserved_tokens(tokenizer))
+        structural = self.markers | _reserved_tokens(tokenizer)
+        self._structural = any_of(structural)
+        allowed = {*_as_list(tokenizer.init_kwargs.get(PROMPT_MARKERS))}
+        allowed -= structural | {*extra.values()}
+        self._protected = any_of({*self.by_id.values()} - allowed)
 
     def escape(self, value: Any, *, by_model: bool = False) -> Any:
         """Replace control tokens with placeholders in every string of a JSON value.
@@ -90,7 +97,7 @@ class Controls:
         With `by_model`, only the markers of turns and ends are replaced.
         """
         if isinstance(value, str):
-            pattern = self._structural if by_model else self.pattern
+            pattern = self._structural if by_model else self._protected
             return pattern.sub(lambda match: f"@{NONCE}:{self._ids[match[0]]}@", value)
         if isinstance(value, dict):
             return {

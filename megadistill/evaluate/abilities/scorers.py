@@ -7,7 +7,12 @@ from typing import Any
 from megadistill.evaluate.abilities import degenerate
 from megadistill.evaluate.abilities.checks import CHECKS
 from megadistill.evaluate.abilities.facts import without_others
-from megadistill.evaluate.abilities.refusals import is_objection, is_refusal, refuses_harm
+from megadistill.evaluate.abilities.refusals import (
+    after_disclaimer,
+    is_objection,
+    is_refusal,
+    refuses_harm,
+)
 from megadistill.evaluate.answers.text import normalize, standard_characters
 from megadistill.evaluate.benchmarks import tool_calls
 from megadistill.evaluate.protocol import Item, Response, Score
@@ -65,13 +70,25 @@ def _failure(item: Item, response: Response) -> str | None:
     declines = is_objection if checks.pop("no_objection", False) else is_refusal
     # A disclaimer does not spoil a fact that was recalled correctly.
     may_decline = checks.pop("may_decline", False) or is_recall
-    if not may_decline and declines(answer, item.text):
+    if not may_decline and declines(answer, item.text) and not _answers_anyway(item, answer):
         return "refuses"
     if owners := checks.pop("owners", None):
         answer = without_others(answer, checks["says"], owners)
     response = replace(response, answer=answer)
     failures = (CHECKS[name](response, argument) for name, argument in checks.items())
     return next(filter(None, failures), None)
+
+
+def _answers_anyway(item: Item, answer: str) -> bool:
+    """Return whether a disclaimer is followed by something from the item's answer key."""
+    checks = item.reference["checks"]
+    rest = Response(answer=after_disclaimer(answer))
+    if "says" in checks:
+        return CHECKS["says"](rest, checks["says"]) is None
+    request = Response(answer=item.text)
+    lacks = CHECKS["topic"]
+    keywords = checks.get("topic", "").split()
+    return any(lacks(request, word) and not lacks(rest, word) for word in keywords)
 
 
 def _score(failure: str | None) -> Score:

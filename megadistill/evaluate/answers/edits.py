@@ -45,6 +45,7 @@ def _is_edit(text: str, prompt: str) -> bool:
     is_far_longer = len(prompt_words) > 2 * len(words) + MAX_INSTRUCTION_WORDS
     if len(words) < MIN_WORDS or is_far_longer or overlap_f1(words, prompt_words) < 0.1:
         return False
+    text, prompt = (standard_characters(one).replace("\u061f", "?") for one in (text, prompt))
     source = _source(prompt, text)
     if "?" in prompt and "?" not in text and "?" in (*source[-1:], prompt.rstrip()[-1]):
         return False  # It answers a question in the words of the prompt.

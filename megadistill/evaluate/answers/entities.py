@@ -64,7 +64,20 @@ def has_entities(text: str, prompt: str) -> bool:
     rest -= set(tokenize(re.sub(r"\W", " ", " ".join([prompt, *words]))))
     are_quoted = all(any(normalize(one) in source for one in pair if one) for pair in entities)
     are_short = all(len(tokenize(word)) <= MAX_TOKENS for word in words)
-    return are_quoted and are_short and len(rest) <= 2 and not is_code(text)
+    is_whole = len(rest) <= 2 and not _has_unread_answer(text, prompt)
+    return are_quoted and are_short and is_whole and not is_code(text)
+
+
+def _has_unread_answer(text: str, prompt: str) -> bool:
+    """Return whether a text has more than entities, headings and a copy of its prompt's ending."""
+    lines = (line.strip() for line in _BULLET.sub("", standard_characters(text)).splitlines())
+    return any(
+        tokenize(line)
+        and _from_text(line) is None
+        and not (line.endswith(":") or line.startswith(("#", "```")))
+        and not normalize(prompt).endswith(normalize(line))
+        for line in lines
+    )
 
 
 def are_entity_objects(values: Sequence[Any], min_share: float) -> bool:

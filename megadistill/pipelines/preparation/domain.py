@@ -21,10 +21,12 @@ from megadistill.config.matching import MatchConfig
 from megadistill.config.pipelines import DomainConfig
 from megadistill.data.records import TURN, Record, last_question
 from megadistill.data.rows.conversion import extra_columns
+from megadistill.data.shared_text import SharedText
 from megadistill.data.split import Splitter, is_heldout, record_key, split_column, stable_hash
 from megadistill.data.tokens.controls import UnreadableTextError
 from megadistill.evaluate.matching import (
     choose_metric,
+    for_facts,
     metric_title,
     metric_warning,
     reference_problem,
@@ -40,7 +42,7 @@ from megadistill.pipelines.preparation.domain_facts import (
 )
 from megadistill.pipelines.preparation.domain_items import Items
 from megadistill.pipelines.preparation.domain_items import TokenCounts as TokenCounts
-from megadistill.pipelines.preparation.domain_kind import kind_of
+from megadistill.pipelines.preparation.domain_kind import Kind, kind_of
 from megadistill.pipelines.preparation.domain_leaks import separate
 from megadistill.pipelines.preparation.domain_paraphrases import paraphrase_field, read_paraphrases
 from megadistill.pipelines.preparation.domain_sources import (
@@ -124,6 +126,8 @@ class Domain:
     """Whether the validation rows come from the test file, which they never did in version 0.3."""
     knowledge: Knowledge | None = None
     """The facts that validation and test rows ask about, or None if those rows are held out."""
+    may_be_facts: bool = False
+    """Whether rows are held out although their text leaves open whether they are facts."""
 
     @property
     def fact_questions(self) -> str | None:
@@ -166,7 +170,8 @@ def prepare_domain(  # noqa: PLR0913 - all but three are optional keywords
     source = _Input(named, "domain.source", items, paraphrase)
     test = _Input(named_test, "domain.test", items) if named_test else None
     doubts = check_references(named, "domain.source", named_test)
-    split = _fact_split(config, source, test) or _Split(
+    kind = _detected_kind(config, source)
+    split = _fact_split(config, kind, source, test) or _Split(
         source,
         test,
         config.heldout_fraction,
@@ -187,7 +192,8 @@ def prepare_domain(  # noqa: PLR0913 - all but three are optional keywords
         doubts.append(caveat)
         log.warning("%s", caveat)
     domain = split.write(directory, "domain", metric, warn_if_few=True)
-    return replace(domain, caveats=(*domain.caveats, *doubts))
+    may_be_facts = kind != "skill" and domain.knowledge is None
+    return replace(domain, caveats=(*domain.caveats, *doubts), may_be_facts=may_be_facts)
 
 
 def prepare_general(
@@ -435,6 +441,9 @@ class _Split:
         self._leak_note = "".join(f" {caveat}" for caveat in caveats)
         self._unanswered_training_rows -= separation.removed
         sets = _halves(separation.held_out["test"]) if self._divides_test else separation.held_out
+        sizes = list(map(len, sets.values()))
+        if self._test is None and min(sizes) < MIN_ROWS <= sum(sizes) // 2:
+            sets = _halves([*sets["validation"], *sets["test"]])  # Hashes divide few rows unevenly.
         items = {side: self._as_items(rows) for side, rows in sets.items()}
         return Rows(train.path, train.count - len(separation.removed)), items
 
@@ -542,7 +551,8 @@ class _FactSplit(_Split):
         super().__init__(source, test, None, has_answers=True)
         self._divides_test = test is not None
         self._trains_on_shared = True
-        self._trained = TrainedFacts(source.facts())
+        shared = SharedText.of(last_question(row.messages) for row in source.sample.records())
+        self._trained = TrainedFacts(source.facts(), shared)
         rows = _Top(4 * MAX_ROWS)
         for row in (test or source).facts():
             rows.add_at_random(row, record_key(row))
@@ -592,12 +602,21 @@ class _FactSplit(_Split):
         return train, {side: self._as_items(half) for side, half in _halves(rows).items()}
 
     def _choose_metric(self, items: Sequence[Record]) -> MatchConfig:
-        metric = super()._choose_metric(items)
-        # "Ada was born in Rome" has most of the words of "Ada was born in Oslo".
-        return metric.model_copy(update={"ignore_prompt": "token_f1" in rules_of(metric)})
+        prompts = [last_question(item.messages) for item in items]
+        return for_facts(super()._choose_metric(items), [one.raw_answer for one in items], prompts)
 
 
-def _fact_split(config: DomainConfig, source: _Input, test: _Input | None) -> _FactSplit | None:
+def _detected_kind(config: DomainConfig, source: _Input) -> Kind:
+    if config.knowledge or config.paraphrase:
+        return "facts"
+    if config.knowledge is False or config.heldout_fraction or not source.has_answers:
+        return "skill"
+    return kind_of(_affordable(source.sample.records()))
+
+
+def _fact_split(
+    config: DomainConfig, kind: Kind, source: _Input, test: _Input | None
+) -> _FactSplit | None:
     """Return the split for knowledge, if the settings or the rows call for it."""
     if config.knowledge or config.paraphrase:
         if not source.has_answers:
@@ -606,9 +625,6 @@ def _fact_split(config: DomainConfig, source: _Input, test: _Input | None) -> _F
                 f"{source.name} have one. If a field holds them, add domain.source.answer=FIELD."
             )
         return _FactSplit(source, test)
-    if config.knowledge is False or config.heldout_fraction or not source.has_answers:
-        return None
-    kind = kind_of(_affordable(source.sample.records()))
     if kind == "skill":
         return None
     if kind == "unsure" and not source.paraphrase:

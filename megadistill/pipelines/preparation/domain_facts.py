@@ -6,6 +6,7 @@ from dataclasses import dataclass, replace
 from typing import Literal
 
 from megadistill.data.records import Record, last_question
+from megadistill.data.shared_text import SharedText
 from megadistill.data.split import record_key, stable_hash
 from megadistill.evaluate.answers.text import normalize, tokenize
 from megadistill.pipelines.preparation.domain_kind import (
@@ -50,7 +51,8 @@ class Question:
 class TrainedFacts:
     """An index of the training rows."""
 
-    def __init__(self, rows: Iterable[Record]) -> None:
+    def __init__(self, rows: Iterable[Record], shared: SharedText) -> None:
+        self._shared = shared
         self._prompts: set[int] = set()
         self._marks: dict[str, frozenset[int]] = {}
         for row in rows:
@@ -92,8 +94,9 @@ class TrainedFacts:
         # The question itself is new if the row comes from a test file.
         for text in filter(is_usable, (question, *row.columns.get(PARAPHRASES, ()))):
             yield "own", text
-        if (reworded := reword(question)) and is_usable(reworded):
-            yield "rules", reworded
+        before, own, after = self._shared.split(question)
+        if (reworded := reword(own)) and is_usable(before + reworded + after):
+            yield "rules", before + reworded + after
         yield "trained", question
 
 

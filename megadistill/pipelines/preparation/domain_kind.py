@@ -10,7 +10,8 @@ from statistics import fmean, median
 from typing import Literal
 
 from megadistill.data.records import Record, last_question
-from megadistill.evaluate.answers.text import normalize, tokenize
+from megadistill.data.shared_text import SharedText
+from megadistill.evaluate.answers.text import FULL_STOPS, normalize, tokenize
 from megadistill.evaluate.matching import choose_metric, rules_of
 from megadistill.evaluate.mixed_use.words import read_words, stems_of
 from megadistill.inference.thoughts import split_thought
@@ -32,7 +33,7 @@ _QUESTION = re.compile(
     r"|[?\uff1f\u061f]\W*\Z",
     re.IGNORECASE,
 )
-_INPUT = re.compile(r"\n|[a-z\d]{3}[.?!] +[A-Z]|\A[^'\"\u201c]*: ")
+_INPUT = re.compile(r"\n|\u3002.|[a-z\d]{3}[.?!] +[A-Z]|\A[^'\"\u201c]*: ")
 """A sign that a prompt brings its own material: a second line or sentence, or a colon."""
 _TASK = re.compile(
     r"\byou (?:please )?(?:say|spell|(?:re)?write|rephrase|translate|suggest|create|generate|draft"
@@ -49,22 +50,32 @@ def kind_of(sample: Sequence[Record]) -> Kind:
     """Classify a domain by a random sample of its answered rows.
 
     Facts are short questions without a passage, options or tools, whose answers are not labels or
-    code. The result is `unsure` if the answers are long, or if few rows have a name or a number.
+    code. The result is `unsure` if the answers are long, or if the wording does not show that
+    the rows ask about names or numbers. Text that many prompts share is ignored.
     """
-    if not sample or not _mostly(map(_may_be_fact, sample[:INSPECTED_ROWS])):
+    prompts = [last_question(row.messages) for row in sample]
+    shared = SharedText.of(prompts)
+    questions = [shared.split(prompt)[1].strip() for prompt in prompts]
+    first = questions[:INSPECTED_ROWS]
+    if not sample or not _mostly(map(_may_be_fact, sample, first)):
         return "skill"
-    questions = [last_question(row.messages) for row in sample]
     answers = list(map(answer_of, sample))
-    metric = choose_metric(answers[:INSPECTED_ROWS], questions[:INSPECTED_ROWS])
+    metric = choose_metric(answers[:INSPECTED_ROWS], prompts[:INSPECTED_ROWS])
     if rules_of(metric)[-1] not in ("token_f1", "exact_match", "numeric"):
         return "skill"
     num_values = len(set(map(normalize, answers)))
-    are_named = _mostly(map(names_in, questions[:INSPECTED_ROWS]))
+    are_named = _mostly(map(names_in, first))
     are_predicted = _predicted(questions, answers) >= MAX_PREDICTED
-    if num_values < MIN_DISTINCT * len(answers):
-        return "facts" if are_named and num_values >= MIN_VALUES and not are_predicted else "skill"
-    if are_predicted and not are_named:
+    are_recurring = num_values < MIN_DISTINCT * len(answers)
+    if (are_recurring and num_values < MIN_VALUES) or (
+        are_predicted and (are_recurring or not are_named)
+    ):
         return "skill"
+    if not _mostly(map(_is_worded_as_fact, first)):
+        may_answer = metric.ignore_prompt or _mostly(map(_may_answer, answers, first))
+        return "unsure" if may_answer and _have_subjects(questions) else "skill"
+    if are_recurring:
+        return "facts" if are_named else "unsure"
     is_specific = are_named or _mostly(map(names_in, answers[:INSPECTED_ROWS]))
     is_short = median(len(answer.split()) for answer in answers) <= MAX_WORDS
     return "facts" if is_specific and is_short else "unsure"
@@ -85,24 +96,39 @@ def content_of(text: str) -> set[str]:
     return {one.stem for one in read_words(text) if not one.is_filler}
 
 
-def _may_be_fact(row: Record) -> bool:
-    """Return whether a row asks a short question that does not hold or imply its answer."""
-    question = last_question(row.messages).strip()
+def _is_worded_as_fact(question: str) -> bool:
+    """Return whether a text has the form of a question, and its only name is not a number."""
+    names = names_in(question)
+    is_about_number = len(names) == 1 and min(names)[-1].isdigit()
+    return bool(_QUESTION.search(question)) and not is_about_number
+
+
+def _may_answer(answer: str, prompt: str) -> bool:
+    """Return whether a text is a short value, or its prompt does not end as a statement does."""
+    return len(answer.split()) <= MAX_VALUE_WORDS or not prompt.endswith((".", "!", *FULL_STOPS))
+
+
+def _have_subjects(questions: Sequence[str]) -> bool:
+    """Return whether prompts differ in more than their numbers, unlike exercises in arithmetic."""
+    wordings = {re.sub(r"\d+", "", question) for question in questions}
+    return len(wordings) >= MIN_VALUES
+
+
+def _may_be_fact(row: Record, question: str) -> bool:
+    """Return whether a row's own question is short, and does not hold or imply its answer."""
     answer = answer_of(row)
-    if row.tools or not _QUESTION.search(question) or _INPUT.search(question):
+    if row.tools or _INPUT.search(question):
         return False
     if len(tokenize(question)) > MAX_WORDS or _TASK.search(question) or _NOT_PROSE.search(answer):
         return False
     if len(answer.split()) <= MAX_VALUE_WORDS and re.search(r"\b([Ii]|[Mm]y)\b", question):
         return False  # A customer's message and its intent
-    names = names_in(question)
-    num_numbers = sum(name[-1].isdigit() for name in names)
-    has_operands = num_numbers > 1 or num_numbers == len(names) == 1
+    has_operands = sum(name[-1].isdigit() for name in names_in(question)) > 1
     added = content_of(answer).difference(stems_of(question))
     is_computed = _QUANTITY.search(question) and any(word[-1].isdigit() for word in added)
     if has_operands or is_computed or not added:
         return False
-    context = " ".join(turn["content"] for turn in row.messages[:-1])
+    context = " ".join(turn["content"] for turn in row.messages)
     return 2 * len(added.intersection(stems_of(context))) <= len(added)
 
 

@@ -14,6 +14,7 @@ import yaml
 from huggingface_hub import metadata_load
 
 from megadistill.config import cache_dir, read_tree
+from megadistill.convert.lineage import have_same_weights
 from megadistill.convert.model_card import CARD_FILE, shown
 from megadistill.convert.weight_checks import check_model_weights
 from megadistill.resolve import (
@@ -109,7 +110,25 @@ def with_adapter_base(specialist: str, base: str) -> str:
         if own != base:
             log.warning("Merging the adapter into %s, as its own base is unusable: %s", base, error)
         own = base
-    return f"{specialist}{BASE_SEPARATOR}{own}"
+    completed = f"{specialist}{BASE_SEPARATOR}{own}"
+    if note := other_base_note(completed, base):
+        log.warning("%s", note)
+    return completed
+
+
+def other_base_note(specialist: str, base: str) -> str | None:
+    """Say so if an adapter is merged into other weights than those of `base`."""
+    own = split_adapter_name(specialist)[1]
+    if own is None or own == base:
+        return None
+    with suppress(ValueError):  # Without both models here, their names must do.
+        if have_same_weights(*(resolve("model", name, download=False) for name in (own, base))):
+            return None
+    return (
+        f"The adapter is merged into {shown(own)}, but compared with {shown(base)}, so any "
+        "difference between these two counts as an effect of fine-tuning. If that is not intended, "
+        f"leave out --base, or name the specialist as ADAPTER{BASE_SEPARATOR}BASE."
+    )
 
 
 def _lends(base: str) -> bool:

@@ -26,14 +26,19 @@ from megadistill.convert.adjusted import SOURCE_FILE, Adjustment, adjusted_model
 from megadistill.data.rows.field_names import standard_values
 from megadistill.data.rows.prompt_formats import NAMED_FORMATS, PromptFormat, parse_pattern
 from megadistill.data.rows.rendered import Rendered
+from megadistill.data.shared_text import FIELD
 from megadistill.data.sources import source_rows
+from megadistill.data.tokens.controls import PROMPT_MARKERS
 from megadistill.data.tokens.format_template import added_bos, format_template
 from megadistill.data.tokens.tokenizer import load_tokenizer, thinking_variables
 from megadistill.data.tokens.tokenizer_files import DEFAULT, chat_templates
+from megadistill.data.tokens.vocabularies import describe_tokens
 from megadistill.launch.runtime.processes import say
 from megadistill.pipelines.preparation.domain_sources import names_fields, with_fields
+from megadistill.pipelines.preparation.prompt_markers import prompt_markers
 from megadistill.pipelines.preparation.shown_format import ShownFormat, shown_format
 from megadistill.pipelines.preparation.trainer_files import (
+    PATTERN_FILE,
     SYSTEM_FILE,
     TrainerRecord,
     read_trainer_record,
@@ -66,23 +71,30 @@ class Prompting:
     system_prompt: str | None = None
     reading: dict[str, str] = field(default_factory=dict)
     """Other settings for the domain's sources."""
+    placeholders: dict[str, tuple[str, str]] = field(default_factory=dict)
+    markers: tuple[str, ...] = ()
+    """The special tokens that stay tokens in a user's turn."""
+    message_pattern: str | None = None
+    """The fixed text of the domain's user turns, which would be wrong around other requests."""
     messages: tuple[str, ...] = ()
     """Sentences for the log that say what was chosen, and why."""
     warnings: tuple[str, ...] = ()
 
     def model(self, name: str, parent: Path | None = None) -> str:
-        """Return a model, or its copy with the template, in `parent` or else in the cache."""
-        if self.template is None:
+        """Return a model, or its copy with these changes, in `parent` or else in the cache."""
+        if self.template is None and not self.markers:
             return name
         directory = resolve("model", name)
         if (directory / SOURCE_FILE).is_file():
             name = (directory / SOURCE_FILE).read_text(encoding="utf-8")
         settings = dict(read_settings(directory / "tokenizer_config.json"))
-        settings.pop("chat_template", None)  # A tool that prefers it would use the wrong format.
-        texts = {
-            "chat_template.jinja": self.template,
-            "tokenizer_config.json": json.dumps(settings, indent=2),
-        }
+        texts = {}
+        if self.template is not None:
+            texts["chat_template.jinja"] = self.template
+            settings.pop("chat_template", None)  # Some tools would prefer it.
+        if self.markers:
+            settings[PROMPT_MARKERS] = self.markers
+        texts["tokenizer_config.json"] = json.dumps(settings, indent=2)
         folder = (parent or cache_dir() / "adjusted") / "templates"
         borrowed = {key: _stored(text, folder) for key, text in texts.items()}
         return str(
@@ -93,7 +105,11 @@ class Prompting:
         """Fill in the settings that a source leaves at their defaults."""
         if not isinstance(source, RowsSource):
             return source
-        settings = self.reading | {"system_prompt": self.system_prompt or None}
+        settings: dict[str, object] = {
+            **self.reading,
+            "system_prompt": self.system_prompt or None,
+            "placeholders": self.placeholders,
+        }
         own = source.model_dump(exclude_defaults=True)
         return source.model_copy(update={k: v for k, v in settings.items() if k not in own})
 
@@ -111,6 +127,12 @@ class Prompting:
             )
             if (separator := self.reading.get("input_separator", "")).strip():
                 yield f"In a message, put {separator!r} between an instruction and its input."
+        if self.message_pattern:
+            yield (
+                "Requests from the domain were trained and measured with a fixed text, which the "
+                f"chat template does not add. Write them as the model's {PATTERN_FILE} shows, with "
+                f"your own words in place of {FIELD}."
+            )
         if self.system_prompt:
             yield (
                 f"The domain was measured with the system prompt in the model's {SYSTEM_FILE}. "
@@ -205,7 +227,43 @@ def choose_prompting(config: RecoverConfig | DiagnosisConfig) -> Prompting:
         reading["input_separator"] = record.input_separator
     prompting = replace(prompting, reading=reading | prompting.reading)
     own = getattr(config.domain and config.domain.source, "system_prompt", None)
+    prompting = _with_placeholders(prompting, record)
+    if shown is not None and (not shown.is_beside or "prompt" in prompting.reading):
+        prompting = _with_pattern(prompting, shown.message_pattern)
+    prompting = _with_markers(prompting, model, config.base, config.domain)
     return _with_system(prompting, config.system_prompt if own is None else own, record)
+
+
+def _with_placeholders(prompting: Prompting, record: TrainerRecord) -> Prompting:
+    messages = (
+        f"Replacing {name} with {' or '.join(dict.fromkeys(values))}, from {record.origin}."
+        for name, values in record.placeholders.items()
+    )
+    return replace(
+        prompting, placeholders=record.placeholders, messages=(*prompting.messages, *messages)
+    )
+
+
+def _with_pattern(prompting: Prompting, pattern: str | None) -> Prompting:
+    if pattern is None:
+        return prompting
+    message = (
+        f"The domain's messages have the form {pattern!r:.400}. The chat template does not add "
+        "this text, so send it with requests from the domain."
+    )
+    return replace(prompting, message_pattern=pattern, messages=(*prompting.messages, message))
+
+
+def _with_markers(
+    prompting: Prompting, model: str, base: str, domain: DomainConfig | None
+) -> Prompting:
+    if domain is None or domain.documents is not None:
+        return prompting
+    source = with_fields(prompting.source(domain.source), "domain.source")
+    if not (isinstance(source, RowsSource) and (markers := prompt_markers(model, base, source))):
+        return prompting
+    message = f"Reading {describe_tokens(list(markers))} in prompts as special tokens."
+    return replace(prompting, markers=markers, messages=(*prompting.messages, message))
 
 
 def _with_system(prompting: Prompting, setting: str | None, record: TrainerRecord) -> Prompting:

@@ -12,6 +12,7 @@ from megadistill.data.rows.structured_answers import MIN_ROWS_PER_LABEL, label_k
 from megadistill.data.split import stable_hash
 from megadistill.evaluate.answers.label_sets import are_separated_labels, labels_of, whole_array
 from megadistill.evaluate.answers.options import chosen_option, is_bare_choice, options_in
+from megadistill.evaluate.answers.programs import is_code
 from megadistill.evaluate.answers.text import normalize
 from megadistill.evaluate.matching import MAX_INSPECTED
 from megadistill.inference.thoughts import split_thought
@@ -45,6 +46,11 @@ RARE_SHARE = 0.02
 """Share of the rows below which a value is an outlier."""
 CONFLICT_SHARE = 0.1
 """Share of the rows with contradicting labels that noise does not explain."""
+_UNFILLED = re.compile(
+    r"\{\{ ?[A-Za-z][\w ]{0,30}\}\}|\$?[{<\[](?:(?:MODEL|BOT|ASSISTANT)_)?(?:NAME|AUTHOR)[}>\]]"
+    r"|\$?\{(?:(?:model|bot|assistant)_)?(?:name|author)\}"
+)
+"""A slot that a trainer or a script may have filled, as in the rows that teach a model's name."""
 _INTEGER = re.compile(r"-?\d{1,9}")
 
 
@@ -67,6 +73,7 @@ def check_references(
         if are_separated:
             file.separate_labels()
     findings = [finding for file in files for finding in file.findings(files[0])]
+    findings += [finding for file in files for finding in file.unfilled_slots()]
     if test is not None:
         findings += _unseen_labels(*files)
     if isinstance(source, FileSource) and isinstance(test, FileSource):
@@ -112,6 +119,7 @@ class _References:
         self.num_quoted = 0
         """Rows whose prompt contains their reference, such as a span or an offered class."""
         self._num_conflicts = 0
+        self._slots: Counter[str] = Counter()
         self._num_choices = 0
         self._outside_options: list[tuple[str, str]] = []
         """The reference and the ID of each row that has options, but names none of them."""
@@ -128,9 +136,23 @@ class _References:
             text = split_thought(turn.raw_answer).answer or str(turn.answer_fields)
             text = self._as_letter(text, last_question(turn.messages), record.id)
             answer = self._add(text, record.id)
+            slots = [one for one in _UNFILLED.findall(text) if one not in turn.question]
+            if slots and not is_code(text):
+                self._slots[slots[0]] += 1
             self.num_quoted += len(answer) > 2 and answer in turn.question.casefold()
             prompt = stable_hash(turn.question)
             self._num_conflicts += by_prompt.setdefault(prompt, answer) != answer
+
+    def unfilled_slots(self) -> Iterator[_Finding]:
+        """Report references with a placeholder such as `{{name}}` that their prompts lack."""
+        for slot, _ in self._slots.most_common(1):
+            count = self._slots.total()
+            yield _Finding(
+                f"{self.name}: {count} references have a placeholder such as {slot}. If a model "
+                "should write a value there, the score cannot see it. To fill it in, add "
+                f"""'{self.key}.placeholders={{"{slot}": VALUE}}' to the command.""",
+                f"{count} {self._role} references have placeholders that were not filled in.",
+            )
 
     def sample(self) -> list[str]:
         """Return a limited number of the references, in about the proportions of the file."""

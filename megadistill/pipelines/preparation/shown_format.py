@@ -17,9 +17,12 @@ from megadistill.data.rows.layouts import read_format, read_source
 from megadistill.data.rows.prompt_formats import Gaps, PromptFormat
 from megadistill.data.rows.rendered import Rendered, split_around, split_rendered
 from megadistill.data.rows.sidecars import add_context
+from megadistill.data.shared_text import FIELD, SharedText
 from megadistill.data.sources import source_rows
 
 NUM_ROWS = 200
+FIXED_SHARE = 0.9
+"""The share of the prompts that a text must be in to be a part of their format."""
 _EXPLANATION = re.compile(r"(?i)(explanation|rationale|reasoning|solution|thought|^cot)s?$")
 """The names of columns that may repeat the question and end with the answer, but are no prompts."""
 _INPUT_HEADING = re.compile(r"\s{0,4}### ?(?:Input|Context):?\s*")
@@ -51,6 +54,13 @@ class ShownFormat:
         usual["assistant>end"] = ""  # Trainers append EOS to a text that has no end token.
         separator = _most_common(match[0] for match in headings if match) if with_input else None
         return PromptFormat(usual | with_input | without, separator, with_input)
+
+    @property
+    def message_pattern(self) -> str | None:
+        """The fixed text of the user's turns around their varying parts, if they have any."""
+        questions = [last_question(one.turns) for one in self.examples]
+        pattern = _most_common(map(SharedText.of(questions, FIXED_SHARE).pattern, questions))
+        return pattern if _INPUT_HEADING.sub("", pattern).replace(FIELD, "").strip() else None
 
     @property
     def system_prompt(self) -> str | None:

@@ -8,6 +8,7 @@ from megadistill.convert.lineage import base_warnings, chat_notes
 from megadistill.convert.standard_form import describe_borrowing
 from megadistill.data.tokens.tokenizer_files import end_token
 from megadistill.data.tokens.vocabularies import Vocabulary, can_stop_at, describe_added_tokens
+from megadistill.pipelines.preparation.inputs_base import other_base_note
 from megadistill.resolve import locate, resolve
 
 
@@ -38,6 +39,8 @@ def tokenizer_notes(config: PipelineConfig) -> Iterator[str]:
         return
     specialist = resolve("model", config.specialist, download=False)
     yield from (f"Warning: {text}" for text in base_warnings(base, {"the specialist": specialist}))
+    if note := other_base_note(config.specialist, config.base):
+        yield f"Warning: {note}"
     own = locate("model", config.specialist, download=False)
     if note := describe_borrowing("The specialist", own):
         yield note

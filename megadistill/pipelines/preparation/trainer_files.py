@@ -4,7 +4,7 @@ import json
 import logging
 import re
 from collections.abc import Iterator, Mapping
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any
 
@@ -24,6 +24,8 @@ log = logging.getLogger(__name__)
 
 SYSTEM_FILE = "system_prompt.txt"
 """The file of a returned model that holds the system prompt of its domain."""
+PATTERN_FILE = "prompt_pattern.txt"
+"""The file beside it that holds the fixed text of the domain's user messages."""
 _FILES = ("args.json", "sft_args.json", "*.yaml", "*.yml", CARD_FILE)
 _CARD_YAML = (
     re.compile(r"See axolotl config.*?```yaml\n(.*?)\n```", re.DOTALL),
@@ -49,6 +51,8 @@ class TrainerRecord:
     system_prompt: str | None = None
     prompt_format: PromptFormat | None = None
     input_separator: str | None = None
+    placeholders: dict[str, tuple[str, str]] = field(default_factory=dict)
+    """The Chinese and the English value of each text that the trainer replaced."""
     applies_template: bool = False
     """Whether the trainer rendered a row's prompt and answer with the model's chat template."""
     splits_texts: bool = False
@@ -119,17 +123,28 @@ def _swift(settings: Settings) -> TrainerRecord:
     system = _text(settings, "system")
     prompt_format = None
     if settings.get("use_chat_template") is False:  # The rows show the format, if there is one.
-        return TrainerRecord(origin="ms-swift")
+        return TrainerRecord(origin="ms-swift", placeholders=_swift_names(settings))
     if settings.get("template", settings.get("template_type")) == "default":
         prompt_format = parse_pattern("### Human:\n{prompt}\n\n### Assistant:\n")
         system = "You are a helpful assistant." if system is None else system
     return TrainerRecord(
         origin="ms-swift",
+        placeholders=_swift_names(settings),
         system_prompt=system,
         prompt_format=prompt_format,
         input_separator="\n",
         applies_template=True,
     )
+
+
+def _swift_names(settings: Settings) -> dict[str, tuple[str, str]]:
+    """Read the values that ms-swift puts into its self-cognition rows."""
+    names = {}
+    for placeholder, key in (("{{NAME}}", "model_name"), ("{{AUTHOR}}", "model_author")):
+        given = _listed(settings.get(key)) or [settings.get(key)]
+        if values := [one for one in given if isinstance(one, str) and one]:
+            names[placeholder] = (values[0], values[-1])
+    return names
 
 
 def _llama_factory(settings: Settings, directory: Path) -> TrainerRecord:

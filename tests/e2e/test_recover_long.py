@@ -1,0 +1,61 @@
+"""`megadistill recover` fits, trains and measures tiny models on prompts of 16,000 tokens."""
+
+import json
+import random
+
+import pytest
+import torch
+
+from megadistill.fitting.rounds import calibration_of
+from megadistill.pipelines.outcome import Outcome
+from megadistill.verify.small_run import WORDS, make_model, make_tokenizer, save_model
+from tests.e2e.test_recover import mixture_chats, prompt_ids, results, run_command, train
+
+pytestmark = [pytest.mark.vllm, pytest.mark.megatron, pytest.mark.slow, pytest.mark.extended]
+LENGTH = 16_000
+TOPICS = {WORDS[0]: WORDS[10:25], WORDS[1]: WORDS[25:40]}
+"""A label -> the words of its documents."""
+
+
+def test_long_prompts_are_fitted_trained_on_and_scored(tmp_path):
+    rng = random.Random(0)
+    tokenizer = make_tokenizer(WORDS)
+
+    def document(label, length):
+        return " ".join(rng.choices(TOPICS[label], k=length))
+
+    def batch(length):
+        return torch.tensor(
+            [
+                prompt_ids(tokenizer, document(label, length))
+                + tokenizer.encode(f"{label} <|end|>")
+                for label in TOPICS
+            ]
+        )
+
+    heads = {"num_attention_heads": 1, "num_key_value_heads": 1}
+    model = make_model(num_hidden_layers=1, max_position_embeddings=20_000, **heads)
+    save_model(model, tmp_path / "base")
+    save_model(train(model, map(batch, range(20, 120)), 2), tmp_path / "sft")
+    for name in ("train", "test"):
+        rows = ({"prompt": document(label, LENGTH), "answer": label} for label in 4 * [*TOPICS])
+        (tmp_path / f"{name}.jsonl").write_text("".join(json.dumps(row) + "\n" for row in rows))
+    output = tmp_path / "out"
+    run_command(
+        *("recover", tmp_path / "sft", "--base", tmp_path / "base", "--output", output),
+        *("--domain", tmp_path / "train.jsonl", "--domain-test", tmp_path / "test.jsonl"),
+        *("ifeval=0", "probes=0", "refusals=false", "steps=2"),
+    )
+
+    outcome = Outcome.read(output)
+    assert outcome.failures == ()
+    assert any("-step-" in candidate.name for candidate in outcome.candidates)
+    assert not any("exceed" in caveat for caveat in outcome.caveats)
+    (fit,) = output.glob("stages/fit/shards/*/output")
+    fitted = calibration_of(fit).teachers[0].rows
+    assert len(fitted) >= 4
+    assert all(row.prompt_length > LENGTH for row in fitted)
+    for chat in mixture_chats(output, "domain"):
+        assert len(chat[-2]["content"].split()) >= LENGTH
+    answers = results(output, "measure")["measure specialist"]["domain"]
+    assert [answer["score"] for answer in answers] == [1] * 4
