@@ -50,7 +50,6 @@ def packaged():
 @pytest.fixture
 def config_of(models, packaged, tmp_path, monkeypatch):
     monkeypatch.setattr(calibration, "general_records", lambda *_: packaged)
-    monkeypatch.setattr(calibration, "TOKENIZED_RECORDS", 16)
 
     def config(rows=60, **settings):
         rows = questions(rows) if isinstance(rows, int) else rows

@@ -1,6 +1,7 @@
 """Finds the special tokens with which a specialist's prompts mark their fields."""
 
 from collections import Counter
+from collections.abc import Iterable
 from contextlib import suppress
 from itertools import islice
 
@@ -11,7 +12,8 @@ from megadistill.data.tokens.template import template_of
 from megadistill.data.tokens.tokenizer import load_tokenizer
 from megadistill.data.tokens.tokenizer_files import TOKENIZER
 from megadistill.data.tokens.vocabularies import Vocabulary
-from megadistill.resolve import resolve
+from megadistill.resolve import locate, resolve
+from megadistill.support.tokenizer_location import tokenizer_home
 
 NUM_ROWS = 2000
 MIN_SHARE = 0.05
@@ -24,19 +26,22 @@ def prompt_markers(model: str, base: str, source: RowsSource) -> tuple[str, ...]
     If the first rows use any of the specialist's new tokens, later rows may use the others.
     """
     with suppress(ValueError):  # The checks of the models and of the rows report it.
-        tokens = set(template_of(load_tokenizer(model)).content_tokens.values())
-        pattern = any_of(tokens)
-        rows = [
-            {
-                token
-                for turn in record.messages
-                if turn["role"] not in ("system", "assistant")
-                for token in pattern.findall(turn["content"])
-            }
-            for record in islice(source_records(source), NUM_ROWS if tokens else 0)
-        ]
-        if counts := Counter(token for row in rows for token in row):
+        home = tokenizer_home(locate("model", model))
+        added = Vocabulary(directory=home, ids={}).added if home else {}
+        if shares := _shares(source, added):
+            tokens = set(template_of(load_tokenizer(model)).content_tokens.values())
             new = tokens - Vocabulary.read(resolve("model", base, files=[TOKENIZER])).ids.keys()
-            common = {token for token, count in counts.items() if count >= MIN_SHARE * len(rows)}
-            return tuple(sorted(common if new.isdisjoint(counts) else common | new))
+            common = {token for token in tokens if shares.get(token, 0) >= MIN_SHARE}
+            return tuple(sorted(common if new.isdisjoint(shares) else common | new))
     return ()
+
+
+def _shares(source: RowsSource, tokens: Iterable[str]) -> dict[str, float]:
+    """Return the share of the first rows in which users or tools write each token, if any do."""
+    pattern = any_of(tokens)
+    records = list(islice(source_records(source), NUM_ROWS))
+    counts: Counter[str] = Counter()
+    for record in records:
+        turns = (turn for turn in record.messages if turn["role"] not in ("system", "assistant"))
+        counts.update({token for turn in turns for token in pattern.findall(turn["content"])})
+    return {token: count / len(records) for token, count in counts.items()}
