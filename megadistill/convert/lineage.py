@@ -140,10 +140,11 @@ def weight_correlation(first: Path, second: Path) -> float | None:
 
 def have_same_weights(first: Path, second: Path) -> bool:
     """Return whether two models' matrices start with the same values, up to rounding to bf16."""
-    return all(
+    pairs = _matrix_pairs(first, second)
+    return bool(pairs) and all(
         a.shape == b.shape
         and np.allclose(a.first_values(MIN_ENTRIES), b.first_values(MIN_ENTRIES), 2**-8, 1e-7)
-        for a, b in _matrix_pairs(first, second)
+        for a, b in pairs
     )
 
 
