@@ -1,14 +1,18 @@
 """What ranks do to check that a loaded checkpoint goes on as if training had never stopped."""
 
+import warnings
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
 import pytest
 import torch
+from megatron.core import dist_checkpointing
 from torch import Tensor
 
 from megadistill.config.schema import Precision
+from megadistill.megatron import checkpoint
+from megadistill.megatron.compat.megatron_call import calls_megatron
 from megadistill.megatron.engine import Engine
 from tests.megatron.ranks import Layout, largest_gap, nll, read_reference, run_config, worst
 from tests.megatron.worlds import renew_world
@@ -92,6 +96,21 @@ def take_over(directory: Path, layout: Layout) -> dict[str, float]:
     engine.close()
     renew_world()
     return worst(gaps)
+
+
+@calls_megatron
+def load_with_megatron(engine, place):
+    """Load a checkpoint with Megatron's own loader and its own form of the optimizer state."""
+    student = engine._student
+    model = checkpoint.model_state(student)
+    metadata = checkpoint._metadata(student)
+    # The loader calls deprecated PyTorch functions.
+    with torch.no_grad(), warnings.catch_warnings(action="ignore"):
+        optimizer = student.optimizer.sharded_state_dict(model, is_loading=True, metadata=metadata)
+        template = {"model": checkpoint._without_extra_state(model), "optimizer": optimizer}
+        state = dist_checkpointing.load(template, place)
+        student.model.load_state_dict(state["model"])
+        student.optimizer.load_state_dict(state["optimizer"])
 
 
 def train(engine: Engine, directory: Path, model_name: str, num_steps: int) -> list[float]:

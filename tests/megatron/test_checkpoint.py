@@ -1,15 +1,14 @@
 """Training resumes exactly from a checkpoint. `test_layout_checkpoints` covers several processes."""
 
-import warnings
 from contextlib import closing
 from pathlib import Path
 
 import pytest
 import torch
-from megatron.core import dist_checkpointing
 from megatron.core.tensor_parallel.random import get_cuda_rng_tracker
 
 from megadistill.megatron import checkpoint
+from megadistill.megatron.checkpoint.saving import RankSavePlan, Saving
 from megadistill.megatron.engine import Engine
 from tests.megatron import resuming, stored_checkpoint
 from tests.megatron.ranks import run_config
@@ -57,14 +56,12 @@ def test_a_checkpoint_of_megatron_core_0_19_continues_as_it_did(tmp_path):
     assert stored_checkpoint.resume(tmp_path, {}) == pytest.approx(expected, abs=1e-5)
 
 
-def test_megatrons_own_loader_reads_our_checkpoint(tmp_path, monkeypatch):
+def test_megatrons_own_loader_reads_our_checkpoint(tmp_path):
     expected = stored_checkpoint.unpack(tmp_path)
     with closing(Engine(run_config(tmp_path / "model", {}))) as engine:
         engine.save(tmp_path / "ours", engine.load(tmp_path / "checkpoint"))
-    monkeypatch.setattr(checkpoint, "read_state", dist_checkpointing.load)
     with closing(Engine(run_config(tmp_path / "model", {}))) as engine:
-        with warnings.catch_warnings(action="ignore"):  # It calls deprecated PyTorch functions.
-            assert engine.load(tmp_path / "ours") == {"step": 2}
+        resuming.load_with_megatron(engine, tmp_path / "ours")
         assert stored_checkpoint.two_steps(engine) == pytest.approx(expected, abs=1e-5)
 
 
@@ -93,3 +90,11 @@ def test_a_failed_checkpoint_write_raises_with_the_cause(models: Path, tmp_path:
     with pytest.raises(OSError, match="could not be written: OSError: no space left on device"):
         engine.await_save(wait=True)
     engine.close()
+
+
+def test_a_killed_writer_is_reported_with_its_signal(tmp_path):
+    plan = RankSavePlan(directory=tmp_path, rank=0, num_ranks=2, items=[], data={})
+    saving = Saving(plan, lambda _: None)  # It waits for the receipt of rank 1.
+    saving._process.kill()
+    with pytest.raises(OSError, match=r"checkpoint .* SIGKILL.* host memory"):
+        saving.is_done(wait=True)

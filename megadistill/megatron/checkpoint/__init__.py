@@ -2,7 +2,6 @@
 
 import json
 from collections.abc import Mapping
-from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -19,10 +18,13 @@ from megatron.core.dist_checkpointing.strategies.fully_parallel import (
 )
 from megatron.core.tensor_parallel.random import get_cuda_rng_tracker
 
-from megadistill.convert.adapters import PART
-from megadistill.megatron.checkpoint.optimizer_state import owned_state
+from megadistill.megatron.checkpoint.optimizer_state import (
+    copy_master_weights,
+    owned_state,
+    settings_state,
+)
 from megadistill.megatron.checkpoint.saving import RankSavePlan
-from megadistill.megatron.checkpoint.shards import StagingStrategy, read_state
+from megadistill.megatron.checkpoint.shards import CheckpointReader, StagingStrategy
 from megadistill.megatron.compat.megatron_call import calls_megatron
 from megadistill.megatron.layers.adapters import sharded_adapters
 from megadistill.megatron.training import Student
@@ -44,10 +46,12 @@ def plan(student: Student, directory: Path, extra: Extra) -> RankSavePlan:
         directory.mkdir(parents=True, exist_ok=True)
     shared = [str(directory), json.dumps(extra)]
     dist.broadcast_object_list(shared, src=0)
-    state = _sharded_state(student, is_loading=False)
-    state["extra"] = shared[1]
+    state = {"model": model_state(student), "extra": shared[1]}
     state["random_states"] = _gather_random_states(student.world)
     strategy = StagingStrategy()
+    if student.optimizer is not None:
+        state["optimizer"] = settings_state(student.optimizer, _metadata(student), is_loading=False)
+        strategy.stage(owned_state(student.optimizer, state["model"]))
     # Data-parallel ranks hold copies of the same weights, so each writes a share of them.
     parallel_strategy = FullyParallelSaveStrategyWrapper(strategy, student.world.groups.dp_cp)
     dist_checkpointing.save(
@@ -75,16 +79,23 @@ def load(student: Student, directory: Path) -> dict[str, Any]:
         raise ValueError(
             f"{directory}: there is no metadata.json, so this is not a Megatron checkpoint."
         )
-    state = read_state(_sharded_state(student, is_loading=True), directory)
-    # A LoRA checkpoint holds only the adapters, and the frozen weights stay as they are.
-    has_adapters = any(PART in name for name in state["model"])
-    student.model.load_state_dict(state["model"], strict=not has_adapters)
+    reader = CheckpointReader(directory)
+    model = model_state(student)
+    reader.check(_without_extra_state(model))  # Ranks with no slice of a tensor must also fail.
+    # Every replica would read the same weights, so those that are trained come from the optimizer.
+    parameters = () if student.optimizer is None else student.model.parameters()
+    trained = {id(parameter) for parameter in parameters if parameter.requires_grad}
+    others = {name: entry for name, entry in model.items() if id(entry.data) not in trained}
+    state = reader.read_state({"model": _without_extra_state(others)})
+    student.model.load_state_dict(state.get("model", {}), strict=False)
     if student.optimizer is not None:
-        with torch.no_grad():
-            # The main parameters are leaf tensors that require gradients, and are written in place.
-            student.optimizer.load_state_dict(state["optimizer"])
+        settings_state(student.optimizer, _metadata(student), is_loading=True)
+        student.optimizer.load_state_dict(state["optimizer"])
         for part in student.optimizer.chained_optimizers:
             _fill_group_defaults(part.optimizer)
+        reader.fill(owned_state(student.optimizer, model))
+        copy_master_weights(student.optimizer)
+        student.parallel_model.start_param_sync(force_sync=True)
     _restore_random_states(student.world, state["random_states"])
     extra: dict[str, Any] = json.loads(state["extra"])
     return extra
@@ -100,23 +111,19 @@ def _fill_group_defaults(optimizer: torch.optim.Optimizer | None) -> None:
             group |= optimizer.defaults | group
 
 
-def _sharded_state(student: Student, *, is_loading: bool) -> ShardedStateDict:
-    metadata = {**_stored_metadata(), "dp_cp_group": student.world.groups.dp_cp}
-    # Megatron-Core 0.21 warns without a version. The keys of our format do not depend on it.
-    metadata["checkpoint_version"] = 3.1
-    model: ShardedStateDict = sharded_adapters(student.model, student.world.groups)
-    if not model:
-        model = student.model.sharded_state_dict(metadata=metadata)
-    if is_loading:
-        model = _without_extra_state(model)
-    if student.optimizer is None:
-        return {"model": model}
-    for part in student.optimizer.chained_optimizers:
-        part.sharded_param_state_fully_reshardable = partial(owned_state, part)
-    optimizer = student.optimizer.sharded_state_dict(
-        model, is_loading=is_loading, metadata=metadata
-    )
-    return {"model": model, "optimizer": optimizer}
+def model_state(student: Student) -> ShardedStateDict:
+    """Return the sharded weights that a checkpoint holds. With LoRA, these are the adapters."""
+    adapters = sharded_adapters(student.model, student.world.groups)
+    return adapters or student.model.sharded_state_dict(metadata=_metadata(student))
+
+
+def _metadata(student: Student) -> dict[str, Any]:
+    return {
+        **_stored_metadata(),
+        "dp_cp_group": student.world.groups.dp_cp,
+        # Megatron-Core 0.21 warns without a version. The keys of our format do not depend on it.
+        "checkpoint_version": 3.1,
+    }
 
 
 def _without_extra_state(model: ShardedStateDict) -> ShardedStateDict:

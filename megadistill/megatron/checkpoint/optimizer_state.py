@@ -1,104 +1,124 @@
-"""The distributed optimizer's state in checkpoint form, without gathering it on every rank.
+"""The distributed optimizer's state in checkpoint form, without gathering it.
 
-Each data-parallel rank owns an equal slice of the flattened fp32 parameters and their two Adam
-moments. Megatron's layout-independent format (`fully_reshardable`) stores them in the parameters'
-shapes. To write it, Megatron copies the full state to every rank several times, and to load it,
-every rank reads everything: up to 96 GB per rank for an 8B student.
+Each data-parallel rank owns an equal slice of every bucket of the flattened fp32 parameters and
+their two Adam moments. GPUs use many buckets, so most large matrices have several owners.
 
-Most parameters, however, belong entirely to one rank, which can write and read them on its own.
-Only those that span a slice boundary are assembled for writing, and read by each of their owners.
+Megatron's layout-independent format (`fully_reshardable`) stores this state in the parameters'
+shapes. To write it, Megatron copies the full state to every rank, and to load it, every rank reads
+everything: up to 96 GB per rank for an 8B student. We keep the format, but divide a rank's slice of
+a parameter into rectangular chunks, which that rank alone writes and reads in place.
 """
 
-from collections.abc import Iterator
+import math
+import operator
+from collections.abc import Iterator, Sequence
 from dataclasses import replace
+from functools import partial
 from typing import Any
 
 import torch
-import torch.distributed as dist
 from megatron.core.dist_checkpointing.dict_utils import nested_values
-from megatron.core.dist_checkpointing.mapping import ShardedStateDict, ShardedTensorFactory
-from megatron.core.dist_checkpointing.utils import extract_sharded_tensors_and_factories
-from megatron.core.optimizer.distrib_optimizer import DistributedOptimizer
+from megatron.core.dist_checkpointing.mapping import (
+    ShardedStateDict,
+    ShardedTensor,
+    ShardedTensorFactory,
+)
+from megatron.core.optimizer import MegatronOptimizer
 from torch import Tensor
 
 KINDS = ("param", "exp_avg", "exp_avg_sq")
 
+Box = tuple[tuple[int, ...], tuple[int, ...]]
+"""The offsets and the shape of a rectangular part of a tensor."""
+
 
 def owned_state(
-    optimizer: DistributedOptimizer, model_state: ShardedStateDict, is_loading: bool, *_: Any
-) -> dict[int, dict[str, Any]]:
-    """Return the sharded state that this rank writes or reads, by parameter index and kind.
+    optimizer: MegatronOptimizer, model_state: ShardedStateDict, kinds: Sequence[str] = KINDS
+) -> Iterator[ShardedTensor]:
+    """Yield views of this rank's optimizer state, under the keys that Megatron gives them."""
+    entries = {id(entry.data): entry for entry in model_state.values()}
+    for parameter, owned, state in _owned_slices(optimizer):
+        for shard, (offsets, shape), elements in _chunks(entries[id(parameter)], owned):
+            offsets_in_shard = (0,) * shard.prepend_axis_num + offsets
+            for kind in kinds:
+                yield replace(
+                    shard,
+                    key=f"optimizer.state.{kind}.{shard.key}",
+                    data=state[kind].detach()[elements].view(shape),
+                    dtype=state[kind].dtype,
+                    local_shape=shape,
+                    global_offset=tuple(map(operator.add, shard.global_offset, offsets_in_shard)),
+                    axis_fragmentations=None,
+                    # The last element numbers the data-parallel copies, and this chunk has none.
+                    replica_id=(*shard.replica_id[:-1], 0),
+                )
 
-    The indices, keys and shapes match Megatron's `sharded_param_state_fully_reshardable`,
-    restricted to this rank's parameters. Collective over the optimizer's data-parallel group.
+
+def boxes(shape: Sequence[int], start: int, end: int) -> Iterator[Box]:
+    """Yield the boxes that make up elements `start:end` of a row-major tensor, in order.
+
+    For a matrix, these are at most the end of a row, some whole rows, and the start of a row.
     """
-    rank = optimizer.data_parallel_group.rank()
-    sharded, _ = extract_sharded_tensors_and_factories(model_state)
-    sharded_by_parameter = {entry.data: entry for entry in nested_values(sharded)}
-    state: dict[int, dict[str, Any]] = {}
-    for number, (parameter, owners) in enumerate(_parameters(optimizer)):
-        if rank not in owners:
-            continue
-        tensors = (
-            _empty_state(parameter) if is_loading else _gather_state(optimizer, parameter, owners)
+    strides = [math.prod(shape[axis + 1 :]) for axis in range(len(shape))]
+    while start < end:
+        offsets = tuple(start // stride % size for stride, size in zip(strides, shape, strict=True))
+        axis = next(
+            axis
+            for axis, stride in enumerate(strides)
+            if start % stride == 0 and start + stride <= end
         )
-        if not tensors:
-            continue
-        model_entry = sharded_by_parameter[parameter]
-        # The last element of a replica ID numbers the data-parallel copies.
-        replica = (*model_entry.replica_id[:-1], list(owners).index(rank))
-        state[number] = {}
-        for kind, flat in tensors.items():
-            changes: dict[str, Any] = {
-                "key": f"optimizer.state.{kind}.{model_entry.key}",
-                "data": flat.view(parameter.shape),
-                "replica_id": replica,
-            }
-            if not isinstance(model_entry, ShardedTensorFactory):
-                changes["dtype"] = flat.dtype
-            state[number][kind] = replace(model_entry, **changes)
-    return state
+        length = min((end - start) // strides[axis], shape[axis] - offsets[axis])
+        yield offsets, (*[1] * axis, length, *shape[axis + 1 :])
+        start += length * strides[axis]
 
 
-def _parameters(optimizer: DistributedOptimizer) -> Iterator[tuple[Tensor, dict[int, int]]]:
-    """Yield each parameter in index order, with the number of elements that each rank owns."""
-    num_ranks = optimizer.data_parallel_group.size()
-    for buffer in optimizer.buffers:
-        for parameter, (start, end, number) in buffer.param_index_map.items():
-            bucket = buffer.buckets[number]
-            share = bucket.grad_data.numel() // num_ranks
-            first, last = ((position - bucket.offset) // share for position in (start, end - 1))
-            owned = {}
-            for rank in range(first, last + 1):
-                low = bucket.offset + rank * share
-                owned[rank] = min(end, low + share) - max(start, low)
-            yield parameter, owned
+def settings_state(
+    optimizer: MegatronOptimizer, metadata: dict[str, Any], *, is_loading: bool
+) -> ShardedStateDict:
+    """Return Megatron's state dict without the tensors: the parameter groups and the step count.
+
+    Afterward, the optimizer's `load_state_dict` also leaves its tensors as they are.
+    """
+    for part in optimizer.chained_optimizers:
+        part.sharded_param_state_fully_reshardable = lambda *_: {}
+        part.load_parameter_state_from_fully_reshardable = lambda _: None
+        if (adam := part.optimizer) is not None:
+            # Transformer Engine's method allocates all moments again before it frees the old ones.
+            adam.load_state_dict = partial(torch.optim.Optimizer.load_state_dict, adam)
+    return optimizer.sharded_state_dict({}, is_loading=is_loading, metadata=metadata)
 
 
-def _empty_state(parameter: Tensor) -> dict[str, Tensor]:
-    """Allocate host tensors into which one parameter's state is loaded."""
-    return {kind: torch.empty(parameter.numel(), dtype=torch.float32) for kind in KINDS}
+def copy_master_weights(optimizer: MegatronOptimizer) -> None:
+    """Round this rank's master weights into its slices of the model, as every step does."""
+    for parameter, owned, state in _owned_slices(optimizer):
+        parameter.data.view(-1)[owned].copy_(state["param"].detach())
 
 
-def _gather_state(
-    optimizer: DistributedOptimizer, parameter: Tensor, owned: dict[int, int]
-) -> dict[str, Tensor]:
-    """Gather one parameter's flat state on its first owner. The other owners get an empty dict."""
-    group = optimizer.data_parallel_group
-    states = optimizer._get_main_param_and_optimizer_states(parameter)
-    parts = {kind: states[kind].detach() for kind in KINDS}
-    first, *others = owned
-    if not others:
-        return parts
-    gathered = {}
-    for kind, part in parts.items():
-        if group.rank() != first:
-            dist.send(part, group=group, group_dst=first)
-            continue
-        pieces = [part.cpu()]  # A GPU has no room for another copy of most of the model.
-        for other in others:
-            piece = part.new_empty(owned[other])
-            dist.recv(piece, group=group, group_src=other)
-            pieces.append(piece.cpu())
-        gathered[kind] = torch.cat(pieces)
-    return gathered
+def _owned_slices(
+    optimizer: MegatronOptimizer,
+) -> Iterator[tuple[Tensor, slice, dict[str, Tensor]]]:
+    """Yield each parameter of which this rank owns a slice, the slice, and its state by kind."""
+    for part in optimizer.chained_optimizers:
+        for parameter in part.model_param_group_index_map if part.optimizer is not None else ():
+            owned = part._get_model_param_range_map(parameter)["param"]
+            state = part._get_main_param_and_optimizer_states(parameter)
+            yield parameter, slice(owned.start, owned.end), state
+
+
+def _chunks(
+    entry: ShardedTensor | ShardedTensorFactory, owned: slice
+) -> Iterator[tuple[ShardedTensor, Box, slice]]:
+    """Yield the boxes of a parameter's slice, each with its shard and its place in the slice."""
+    # A factory stores the gate and up projections of a fused matrix as two shards.
+    shards = nested_values(entry.build()) if isinstance(entry, ShardedTensorFactory) else [entry]
+    shard_start = 0
+    position = 0
+    for shard in shards:
+        assert shard.data.is_contiguous()
+        assert shard.data.storage_offset() == entry.data.storage_offset() + shard_start
+        start = max(owned.start - shard_start, 0)
+        end = min(owned.stop - shard_start, shard.data.numel())
+        for offsets, shape in boxes(shard.local_shape, start, end):
+            yield shard, (offsets, shape), slice(position, position + math.prod(shape))
+            position += math.prod(shape)
+        shard_start += shard.data.numel()

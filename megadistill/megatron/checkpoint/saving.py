@@ -11,9 +11,11 @@ import ctypes
 import os
 import pickle
 import platform
+import signal
 import time
 import warnings
 from collections.abc import Callable, Mapping
+from contextlib import suppress
 from dataclasses import dataclass
 from multiprocessing import connection, get_context
 from pathlib import Path
@@ -73,9 +75,20 @@ class Saving:
         if self._process.exitcode is None:
             return False
         if self._process.exitcode:
-            reason = self._report.recv() if self._report.poll() else "killed"
+            reason = self._reason(self._process.exitcode)
             raise OSError(f"The checkpoint could not be written: {reason}")
         return True
+
+    def _reason(self, exit_code: int) -> str:
+        with suppress(EOFError):  # A closed pipe also counts as readable.
+            if self._report.poll():
+                return str(self._report.recv())
+        if exit_code > 0:
+            return f"its writer ended with exit code {exit_code}."
+        reason = f"its writer was killed by {signal.Signals(-exit_code).name}."
+        if exit_code == -signal.SIGKILL:
+            reason += " The job may be out of host memory; `megadistill plan` shows what it needs."
+        return reason
 
 
 def _write(plan: RankSavePlan, complete: Complete, report: connection.Connection) -> None:

@@ -1,11 +1,11 @@
 """Translates between Megatron's sharded state dicts and `torch.distributed.checkpoint`.
 
-Megatron describes which rank holds each piece of a global tensor, and PyTorch reads and writes the
-files. The format is Megatron's `torch_dist`.
+Megatron describes which rank holds each piece of a global tensor, and PyTorch writes the files.
+The format is Megatron's `torch_dist`.
 """
 
 from collections import defaultdict
-from collections.abc import Sequence
+from collections.abc import Iterable
 from pathlib import Path
 from typing import Any, cast
 
@@ -23,18 +23,16 @@ from megatron.core.dist_checkpointing.strategies.torch import TorchDistSaveShard
 from megatron.core.dist_checkpointing.utils import extract_sharded_base
 from torch import Tensor
 from torch.distributed.checkpoint.default_planner import create_default_local_load_plan
-from torch.distributed.checkpoint.filesystem import FileSystemReader
 from torch.distributed.checkpoint.metadata import (
     ChunkStorageMetadata,
-    Metadata,
     MetadataIndex,
     TensorStorageMetadata,
 )
-from torch.distributed.checkpoint.planner import LoadPlan, ReadItem, WriteItem, WriteItemType
-from torch.distributed.checkpoint.planner_helpers import create_read_items_for_chunk_list
+from torch.distributed.checkpoint.planner import WriteItem, WriteItemType
 
 from megadistill.convert.chunks import ChunkLoadPlanner, ItemData, chunk_item, serialized
 from megadistill.convert.safe_metadata import SafeFileSystemReader
+from megadistill.megatron.checkpoint.reading import Target, read_parts
 
 COMMON_FILE = "common.pt"
 """The file of the unsharded state in checkpoints of Megatron-Core 0.16."""
@@ -52,7 +50,11 @@ class StagingStrategy(TorchDistSaveShardedStrategy):  # type: ignore[misc]
 
     def save(self, sharded_state_dict: ShardedStateDict, checkpoint_dir: Path) -> None:
         """Collect the shards of which this rank holds the main replica."""
-        for shard in nested_values(sharded_state_dict):
+        self.stage(nested_values(sharded_state_dict))
+
+    def stage(self, shards: Iterable[ShardedTensor | ShardedObject]) -> None:
+        """Collect shards like `save`, without Megatron's exchange of all ranks' metadata."""
+        for shard in shards:
             if not is_main_replica(shard.replica_id):
                 continue
             if isinstance(shard, ShardedObject):
@@ -64,55 +66,65 @@ class StagingStrategy(TorchDistSaveShardedStrategy):  # type: ignore[misc]
             self.items.append(item)
 
 
-def read_state(template: ShardedStateDict, directory: Path) -> dict[str, Any]:
-    """Fill the template's sharded tensors in place, and return them with the unsharded state.
+class CheckpointReader:
+    """A reader of this rank's part of a checkpoint.
 
     Megatron's own loader cannot read every checkpoint: 0.16 needs `COMMON_FILE`, and 0.21 rejects
     classes that earlier releases and some versions of Python pickled into the metadata.
     """
-    reader = SafeFileSystemReader(directory)
-    metadata = reader.read_metadata()
-    reader.set_up_storage_reader(metadata, is_coordinator=False)
 
-    expanded, kept, factories = load_preprocess(template)
-    sharded, _ = extract_sharded_base(expanded)
-    by_key: dict[str, list[ShardedTensor]] = defaultdict(list)
-    for shard in nested_values(sharded):
-        by_key[shard.key].append(shard)
-    items = [item for shards in by_key.values() for item in _reads(shards, metadata, directory)]
-    for shard in nested_values(sharded):
-        if shard.allow_shape_mismatch:  # This layout may pad the vocabulary more.
-            _chunk_view(shard).zero_()
-    targets = {key: [_chunk_view(shard) for shard in shards] for key, shards in by_key.items()}
-    reader.read_data(LoadPlan(items), ChunkLoadPlanner(targets)).wait()
+    def __init__(self, directory: Path) -> None:
+        self._directory = directory
+        self._storage = SafeFileSystemReader(directory)
+        self._metadata = self._storage.read_metadata()
+        self._storage.set_up_storage_reader(self._metadata, is_coordinator=False)
 
-    state = _read_common(reader, metadata)
-    merge(state, kept)
-    merge(state, dict_list_map_outplace(lambda shard: shard.data.detach(), sharded))
-    return cast(dict[str, Any], apply_factory_merges(state, factories))
+    def read_state(self, template: ShardedStateDict) -> dict[str, Any]:
+        """Fill the template's sharded tensors, and return them with the unsharded state."""
+        expanded, kept, factories = load_preprocess(template)
+        sharded, _ = extract_sharded_base(expanded)
+        self.fill(nested_values(sharded))
+        state = self._read_common()
+        merge(state, kept)
+        merge(state, dict_list_map_outplace(lambda shard: shard.data.detach(), sharded))
+        return cast(dict[str, Any], apply_factory_merges(state, factories))
 
+    def fill(self, shards: Iterable[ShardedTensor]) -> None:
+        """Read the shards in place. Raises `ValueError` if the checkpoint is of another model."""
+        targets: dict[str, list[Target]] = defaultdict(list)
+        for shard in shards:
+            self._check(shard)
+            if shard.allow_shape_mismatch:  # This layout may pad the vocabulary more.
+                _chunk_view(shard).zero_()
+            targets[shard.key].append((shard.global_offset, _chunk_view(shard)))
+        read_parts(self._directory, self._metadata, targets)
 
-def _reads(shards: Sequence[ShardedTensor], metadata: Metadata, directory: Path) -> list[ReadItem]:
-    """Plan the reads for this rank's shards of one global tensor."""
-    first = shards[0]
-    stored = metadata.state_dict_metadata.get(first.key)
-    advice = "Was it trained with another model or other LoRA settings?"
-    if not isinstance(stored, TensorStorageMetadata):
-        raise ValueError(f"{directory}: the checkpoint has no tensor {first.key}. {advice}")
-    if stored.size != first.global_shape and not first.allow_shape_mismatch:
-        raise ValueError(
-            f"{directory}: {first.key} has shape {tuple(stored.size)} in the checkpoint, "
-            f"expected {first.global_shape}. {advice}"
-        )
-    return create_read_items_for_chunk_list(first.key, stored, [_chunk(one) for one in shards])
+    def check(self, template: ShardedStateDict) -> None:
+        """Raise `ValueError` unless the checkpoint has the template's tensors in their shapes."""
+        expanded, *_ = load_preprocess(template)
+        for shard in nested_values(expanded):
+            self._check(shard)
 
+    def _check(self, shard: ShardedTensor) -> None:
+        stored = self._metadata.state_dict_metadata.get(shard.key)
+        advice = "Was it trained with another model or other LoRA settings?"
+        if not isinstance(stored, TensorStorageMetadata):
+            raise ValueError(
+                f"{self._directory}: the checkpoint has no tensor {shard.key}. {advice}"
+            )
+        if stored.size != shard.global_shape and not shard.allow_shape_mismatch:
+            raise ValueError(
+                f"{self._directory}: {shard.key} has shape {tuple(stored.size)} in the checkpoint, "
+                f"expected {shard.global_shape}. {advice}"
+            )
 
-def _read_common(reader: FileSystemReader, metadata: Metadata) -> object:
-    if COMMON_KEY not in metadata.state_dict_metadata:
-        return torch.load(Path(reader.path) / COMMON_FILE, map_location="cpu", weights_only=True)
-    planner = ChunkLoadPlanner({})
-    reader.read_data(create_default_local_load_plan({COMMON_KEY: None}, metadata), planner).wait()
-    return planner.objects[COMMON_KEY]
+    def _read_common(self) -> object:
+        if COMMON_KEY not in self._metadata.state_dict_metadata:
+            return torch.load(self._directory / COMMON_FILE, map_location="cpu", weights_only=True)
+        planner = ChunkLoadPlanner({})
+        plan = create_default_local_load_plan({COMMON_KEY: None}, self._metadata)
+        self._storage.read_data(plan, planner).wait()
+        return planner.objects[COMMON_KEY]
 
 
 def _chunk(shard: ShardedTensor) -> ChunkStorageMetadata:
