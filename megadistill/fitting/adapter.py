@@ -20,6 +20,7 @@ from safetensors.torch import load_file
 from torch import Tensor
 
 from megadistill.config.lora import LoraConfig
+from megadistill.convert.adapter_tokenizer import pin_tokenizer_class
 from megadistill.convert.adapters import PEFT_PREFIX, with_adapters
 from megadistill.convert.families import read_spec
 from megadistill.convert.hf_files import copy_auxiliary_files
@@ -175,6 +176,7 @@ class AdapterFit:
             modules = {name.rpartition(".")[2] for name in shapes}
             write_adapter(staging, tensors, lora, self.base, modules)
             copy_auxiliary_files(directory, staging)
+            pin_tokenizer_class(staging, directory)
             (staging / CARD_FILE).write_text(model_card(origin), encoding="utf-8")
 
 

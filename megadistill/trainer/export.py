@@ -4,6 +4,7 @@ import shutil
 from pathlib import Path
 
 from megadistill.config import resolve_path
+from megadistill.convert.adapter_tokenizer import pin_tokenizer_class
 from megadistill.convert.hf_files import copy_auxiliary_files, stop_like, writing_model
 from megadistill.convert.model_card import CARD_FILE, model_card
 from megadistill.convert.peft_files import write_adapter
@@ -97,6 +98,7 @@ def _write_student(parts: TrainerParts, target: Path) -> None:
             write_adapter(directory, tensors, student.lora, student.path)
             base = resolve("model", student.path)
             copy_auxiliary_files(base, directory)
+            pin_tokenizer_class(directory, base)
             stop_like(directory, imitated_models(parts.config), base)
             card = model_card(origin_of(parts.run, parts.config))
             (directory / CARD_FILE).write_text(card, encoding="utf-8")

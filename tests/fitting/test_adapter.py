@@ -10,6 +10,8 @@ from types import SimpleNamespace
 import peft
 import pytest
 import torch
+from tokenizers import Tokenizer, pre_tokenizers
+from tokenizers.models import BPE
 from transformers import AutoConfig, AutoModelForCausalLM, AutoTokenizer
 
 from megadistill.fitting import adapter, rounds
@@ -243,3 +245,19 @@ def test_vllm_serves_the_adapters_as_peft_computes_them(tmp_path):
             for model in (with_peft(base, tmp_path / name / "adapter"), read_model(base))
         )
         assert (served - expected).norm() < 0.1 * (unadapted - expected).norm(), name
+
+
+@pytest.mark.parametrize("settings", [{"tokenizer_class": "GPT2Tokenizer"}, {}])
+def test_the_adapter_splits_text_as_its_model_does(settings, tmp_path, caplog):
+    """Granite names GPT-2's class, which would join the digits that its own file keeps apart."""
+    model = small_model("granite4", tmp_path)
+    tokenizer = Tokenizer(BPE({"1": 0, "2": 1, "12": 2}, [("1", "2")]))
+    tokenizer.pre_tokenizer = pre_tokenizers.Digits(individual_digits=True)
+    tokenizer.save(str(model / "tokenizer.json"))
+    (model / "tokenizer_config.json").write_text(json.dumps(settings))
+    target = tmp_path / "adapter"
+    rows = two_teachers(model, model, 2)
+    AdapterFit(model=str(model), base=str(model), rank=1, rows=rows, target=target).run(Ranks())
+    for directory in (model, target):
+        assert AutoTokenizer.from_pretrained(directory).encode("12") == [0, 1]
+    assert "--tokenizer" not in caplog.text
