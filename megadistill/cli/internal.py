@@ -31,5 +31,7 @@ def shard(
 ) -> None:
     """Make one attempt at one shard of a stage."""
     from megadistill.compat.upgrade import run_shard
+    from megadistill.support.signal_mask import keep_sigterm_blocked
 
+    keep_sigterm_blocked()
     run_shard(Path(directory))

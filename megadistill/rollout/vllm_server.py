@@ -28,6 +28,7 @@ from megadistill.rundir import RunDir
 from megadistill.support.atomic import write_atomic
 from megadistill.support.imports import quick_imports
 from megadistill.support.listening import listen_address
+from megadistill.support.signal_mask import keep_sigterm_blocked
 
 log = logging.getLogger("megadistill.rollout.vllm_server")
 
@@ -44,6 +45,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
     logging.basicConfig(format=f"%(asctime)s engine {options.index}: %(message)s")
     logging.getLogger("megadistill").setLevel(logging.INFO)
     logging.getLogger("vllm").setLevel(logging.ERROR)
+    keep_sigterm_blocked()
     follow_parent()
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(128 + signal.SIGTERM))
     serve(RunDir(Path(options.run_dir).absolute()), options.index)

@@ -17,11 +17,13 @@ from megadistill.launch.runtime.processes import MISTAKE, answer_with_stacks
 from megadistill.rundir import RunDir
 from megadistill.support.imports import quick_imports
 from megadistill.support.logs import escape_log_messages, start_log
+from megadistill.support.signal_mask import keep_sigterm_blocked
 
 
 def main() -> int:
     """Set up the run, train, and return the exit code."""
     started = time.monotonic()
+    keep_sigterm_blocked()
     escape_log_messages()
     start_log(logging.INFO)
     for name in ("megatron", "httpx2"):  # At INFO they log every parameter and every request.

@@ -132,3 +132,34 @@ def test_a_process_that_survives_sigkill_is_abandoned(
     assert running.next_exit(10) is None
     process.wait()
     running.close()
+
+
+PREEMPTED = """
+import multiprocessing, os, signal, time
+from multiprocessing.shared_memory import SharedMemory
+
+def worker():
+    time.sleep(120)
+    print("the exit waited for a worker")
+
+def work(*_):
+    SharedMemory(create=True, size=8).unlink()  # vLLM does this for tensor parallelism.
+    multiprocessing.get_context("fork").Process(target=worker, daemon=True).start()
+    os.kill(os.getpid(), signal.SIGTERM)
+    print("survived")
+
+os.kill(os.getpid(), signal.SIGTERM)
+"""
+ENTRY_POINTS = {
+    "engine": "from megadistill.rollout import vllm_server as m; m.serve = work; m.main(['.'])",
+    "teacher": "from megadistill.rollout import teacher_server as m; m.serve = work; m.main(['.'])",
+    "shard": "from megadistill.compat import upgrade; upgrade.run_shard = work\n"
+    "from megadistill.cli.internal import shard; shard('.')",
+}
+
+
+@pytest.mark.parametrize("name", ENTRY_POINTS)
+def test_a_role_that_creates_shared_memory_survives_sigterm_and_can_exit(name):
+    with processes.slurm_signals_blocked():
+        output = subprocess.check_output([sys.executable, "-c", PREEMPTED + ENTRY_POINTS[name]])
+    assert output == b"survived\n"
