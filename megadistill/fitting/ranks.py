@@ -29,12 +29,14 @@ from torch.multiprocessing.spawn import ProcessException
 from megadistill.launch.runtime.node_context import LOCALHOST, free_port
 from megadistill.launch.runtime.node_group import NODE_GROUP, NodeGroup
 from megadistill.launch.runtime.roles import threads_per_process
-from megadistill.support.rendezvous import open_store
+from megadistill.support.rendezvous import await_first, open_store
 
 T = TypeVar("T")
 
 TIMEOUT = timedelta(hours=6)
-"""How long a rank waits for the others. Rank 0 samples the answers and writes the model alone."""
+"""How long the others wait for rank 0, which samples the answers and writes the model alone."""
+COLLECTIVE_TIMEOUT = {"nccl": timedelta(minutes=20), "gloo": timedelta(hours=2)}
+"""How long a collective may take, and thus how long a stalled GPU or link holds up the fit."""
 EXIT_S = 15
 """How long the shutdown of Python may take in a rank that has failed."""
 _LAUNCHER_VARIABLE = re.compile(
@@ -69,8 +71,14 @@ class Ranks:
         self.sum_(tensor)
         return int(tensor.item())
 
+    def barrier(self) -> None:
+        """Wait for all ranks, within the timeout of a collective."""
+        self.total(0)
+
     def of_first(self, number: int) -> int:
-        """Return rank 0's number, which also waits for all ranks."""
+        """Return rank 0's number, which also waits for all ranks. Only rank 0 may be hours late."""
+        if self.size > 1:
+            await_first("fit/first", TIMEOUT)
         return self.total(number if self.is_first else 0)
 
     def exists(self, file: Path) -> bool:
@@ -200,7 +208,8 @@ def _joined(*, gpu: bool) -> Iterator[Ranks]:
     rank = int(os.environ["RANK"])
     has_store = os.environ.get("TORCHELASTIC_USE_AGENT_STORE") == "True"  # torchrun hosts it.
     store = None if has_store else open_store(rank, size, TIMEOUT)
-    dist.init_process_group(backend, timeout=TIMEOUT, store=store, rank=rank, world_size=size)
+    timeout = COLLECTIVE_TIMEOUT[backend]
+    dist.init_process_group(backend, timeout=timeout, store=store, rank=rank, world_size=size)
     try:
         yield Ranks(rank, size, device)
     except BaseException:

@@ -259,7 +259,7 @@ class _Solver:
             dtype = self.readers[0].dtype
             stored = {name: t.to("cpu", dtype(name), copy=True) for name, t in tensors.items()}
             self.saved.write(part, stored, fallbacks)
-        self._ranks.of_first(0)
+        self._ranks.barrier()
         self.saved.register(part)
 
 

@@ -19,7 +19,7 @@ from megadistill.convert.mixtures import check_ep
 from megadistill.megatron.compat.cpu import multiply_bf16_in_fp32
 from megadistill.megatron.compat.megatron_call import calls_megatron
 from megadistill.support.processor import multiplies_bf16
-from megadistill.support.rendezvous import open_store
+from megadistill.support.rendezvous import await_first, open_store
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -66,14 +66,8 @@ class World:
         """
         if self.device.type != "cuda" or self.size == 1:
             return
-        store = dist.distributed_c10d._get_default_store()
-        key = f"meeting/{next(self.meetings)}"
-        if self.rank != 0:
-            store.wait([key])
-        # Rank 0 creates the key, but only the last rank to pass may delete it. Rank 0 can be
-        # several meetings ahead, because the root of an NCCL broadcast does not wait.
-        if store.add(key, 1) == self.size:
-            store.delete_key(key)
+        # Rank 0 can be several meetings ahead, because the root of an NCCL broadcast does not wait.
+        await_first(f"meeting/{next(self.meetings)}")
 
     def release_memory(self) -> None:
         """Release PyTorch's cached GPU memory on all ranks.

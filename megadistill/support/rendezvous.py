@@ -1,4 +1,4 @@
-"""The torch.distributed rendezvous store, used by training, `verify` and `doctor`."""
+"""The torch.distributed rendezvous store, used by training, the fit, `verify` and `doctor`."""
 
 import os
 import socket
@@ -41,3 +41,19 @@ def open_store(
     )
     store.set_timeout(timeout)
     return store
+
+
+def await_first(key: str, timeout: timedelta | None = None) -> None:
+    """Block on the store until rank 0 arrives, for `timeout` or else the store's own.
+
+    Must be called on all ranks. A `key` may be used again once all of them have returned.
+    """
+    store = dist.distributed_c10d._get_default_store()
+    if dist.get_rank() != 0:
+        if timeout is None:
+            store.wait([key])
+        else:
+            store.wait([key], timeout)
+    # Rank 0 creates the key, but only the last rank to pass may delete it.
+    if store.add(key, 1) == dist.get_world_size():
+        store.delete_key(key)

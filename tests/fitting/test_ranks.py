@@ -4,8 +4,11 @@ import os
 import signal
 import subprocess
 import sys
+import time
+from datetime import timedelta
 from functools import partial
 from pathlib import Path
+from unittest import mock
 
 import pytest
 import torch
@@ -55,6 +58,36 @@ def test_two_ranks_produce_the_same_model_as_one(tmp_path):
         assert two[case][1] == pytest.approx(one[case][1], rel=1e-3)
         found, expected = (read_all(tmp_path / name / case) for name in ("two", "one"))
         torch.testing.assert_close(found, expected, atol=2e-5, rtol=0)
+
+
+def late_first_rank():
+    """Return the number of ranks that enter the collective only after rank 0 has arrived."""
+    ranks = Ranks(torch.distributed.get_rank(), 2)
+    store = torch.distributed.distributed_c10d._get_default_store()
+    ranks.barrier()
+    if ranks.is_first:
+        time.sleep(0.5)
+        store.set("arrived", "")
+    total = Ranks.total
+    with mock.patch.object(Ranks, "total", lambda own, _: total(own, store.check(["arrived"]))):
+        return ranks.of_first(0)
+
+
+@pytest.mark.multi
+def test_the_ranks_wait_for_a_late_first_rank_outside_any_collective():
+    assert run_world(late_first_rank, 2) == 2
+
+
+def test_collectives_on_gpus_time_out_long_before_the_wait_for_rank_0(monkeypatch):
+    monkeypatch.setenv("RANK", "1")
+    monkeypatch.setenv("WORLD_SIZE", "2")
+    monkeypatch.setattr(torch.cuda, "set_device", lambda _: None)
+    monkeypatch.setattr(Ranks, "total", lambda *_: 0)
+    names = dict.fromkeys(["dist", "open_store", "await_first"], mock.DEFAULT)
+    with mock.patch.multiple("megadistill.fitting.ranks", **names) as mocks:
+        on_all_ranks(lambda ranks: ranks.of_first(0), gpus=1)
+    assert mocks["dist"].init_process_group.call_args.kwargs["timeout"] <= timedelta(minutes=20)
+    assert mocks["await_first"].call_args.args[1] >= timedelta(hours=6)
 
 
 def count_ranks(directory, ranks):
