@@ -7,10 +7,12 @@ libraries and every megadistill module. No kernel runs; `megadistill verify` doe
 import ctypes
 import os
 import pkgutil
+import re
 import subprocess
 import sys
+import sysconfig
 import tempfile
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from importlib import metadata
 from pathlib import Path
 
@@ -50,7 +52,7 @@ Result = tuple[str, bool, str]
 def main() -> int:
     """Print one line for each check, and return 1 if any failed."""
     failed = False
-    for checks in (check_packages, check_cudnn, check_imports):
+    for checks in (check_packages, check_cudnn, check_symbols, check_imports):
         for name, passed, found in checks():
             print("pass" if passed else "FAIL", name + (f": {found}" if found else ""), flush=True)
             failed |= not passed
@@ -86,6 +88,22 @@ def check_cudnn() -> Iterator[Result]:
         library = ctypes.CDLL(str(min(folder.glob("libcudnn.so*"))))
         release = installation.cudnn_release(library.cudnnGetVersion())
         yield "cuDNN version", release >= installation.MIN_CUDNN, ".".join(map(str, release))
+
+
+def check_symbols() -> Iterator[Result]:
+    """List what Transformer Engine needs and NVIDIA's packages lack. Only a call of one would fail."""
+    packages = Path(sysconfig.get_path("platlib"))
+    for library in packages.glob("transformer_engine/**/libtransformer_engine.so"):
+        missing = unresolved_symbols(library, packages.glob("nvidia/*/lib"))
+        yield f"unresolved symbols of {library.name}", True, ", ".join(missing) or "none"
+
+
+def unresolved_symbols(library: Path, folders: Iterable[Path]) -> list[str]:
+    """List the symbols that the loader cannot bind, except the driver's, which may be absent."""
+    paths = [os.environ.get("LD_LIBRARY_PATH"), *map(str, folders)]
+    variables = os.environ | {"LD_LIBRARY_PATH": ":".join(filter(None, paths))}
+    done = subprocess.run(["ldd", "-r", library], env=variables, capture_output=True, text=True)
+    return sorted(set(re.findall(r"undefined symbol: (?!cu[A-Z])(\w+)", done.stdout + done.stderr)))
 
 
 def check_imports() -> Iterator[Result]:

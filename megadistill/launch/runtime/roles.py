@@ -2,7 +2,7 @@
 
 import os
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 
 from megadistill.config import RunConfig
@@ -44,6 +44,8 @@ KEPT_HEAP = "glibc.malloc.mmap_threshold=4294967296:glibc.malloc.trim_threshold=
 
 With SmolLM2-135M this is about 10% faster and costs 0.7 GiB per trainer.
 """
+EXACT_PINNED_SIZES = "pinned_max_round_threshold_mb:1"
+"""Do not round pinned tensors up to a power of two, which adds 37% to an offloaded Qwen3-8B."""
 
 RENDEZVOUS = ("RANK", "WORLD_SIZE", "LOCAL_RANK", "LOCAL_WORLD_SIZE", "MASTER_ADDR", "MASTER_PORT")
 
@@ -92,6 +94,10 @@ def role_environment(
             # Megatron-LM requires this for tensor and context parallelism on Hopper. Otherwise a
             # matmul may start before the communication that it should overlap.
             environment.setdefault("CUDA_DEVICE_MAX_CONNECTIONS", "1")
+            # Transformer Engine refers to a cuBLAS function that torch's release lacks. It never
+            # calls it there, but loads only with lazy binding.
+            environment.pop("LD_BIND_NOW", None)
+            environment |= _exact_pinned_sizes(environment)
     elif role.kind == "engine" and config.rollout and config.rollout.publish == "ipc" and gpus:
         # The engine maps the first trainer's memory, so it must see that GPU after its own.
         gpus = tuple(dict.fromkeys((*gpus, *node.trainers[0].gpus)))
@@ -107,6 +113,13 @@ def role_environment(
             "GLIBC_TUNABLES", f"{HUGE_PAGES}:{KEPT_HEAP}" if keep_heap else HUGE_PAGES
         )
     return environment
+
+
+def _exact_pinned_sizes(environment: Mapping[str, str]) -> dict[str, str]:
+    """Return the allocator's variable with `EXACT_PINNED_SIZES` before the user's settings."""
+    older = "PYTORCH_CUDA_ALLOC_CONF"  # If this one is set, PyTorch ignores the other.
+    name = older if older in environment else "PYTORCH_ALLOC_CONF"
+    return {name: ",".join(filter(None, [EXACT_PINNED_SIZES, environment.get(name)]))}
 
 
 def threads_per_process(num_processes: int) -> int:
