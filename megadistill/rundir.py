@@ -35,7 +35,7 @@ from megadistill.config.loading import with_released_split
 from megadistill.config.stored_reading import keep_reading
 from megadistill.config.stored_split import stored_split, with_split
 from megadistill.run_result import RunResult
-from megadistill.support.atomic import move_directory, sync_tree, write_atomic
+from megadistill.support.atomic import move_directory, sync_directory, sync_tree, write_atomic
 from megadistill.support.json_files import read_as
 from megadistill.support.user_files import (
     IsOurs,
@@ -466,6 +466,10 @@ class RunDir:
         remaining = hash_files(directory, sizes.keys() - crc32.keys())
         manifest = {"format": CURRENT_FORMAT, "sizes": sizes, "crc32": {**crc32, **remaining}}
         write_atomic(directory / WHOLE, json.dumps(manifest))
+        # Otherwise, a crash could lose these names but keep the deletion of the older checkpoints.
+        folders = {directory.parent, directory, *((directory / name).parent for name in sizes)}
+        for folder in sorted(folders, reverse=True):
+            sync_directory(folder)
 
     def drop_old_checkpoints(self, keep: int) -> None:
         """Delete all but the newest `keep` complete checkpoints, and older incomplete ones."""

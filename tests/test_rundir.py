@@ -404,3 +404,22 @@ def test_rollout_files_are_numbered_by_step(run: RunDir) -> None:
 def test_changing_any_other_setting_is_rejected(run: RunDir, change: Tree) -> None:
     with pytest.raises(ValueError, match=next(iter(change))):
         run.create(make_config(camopd_tree(**change)))
+
+
+@pytest.mark.parametrize("is_supported", [True, False])
+def test_a_complete_checkpoint_has_its_names_on_disk(is_supported, tmp_path, monkeypatch):
+    run = RunDir(tmp_path.resolve())
+    directory = run.new_checkpoint(1)
+    (directory / "pending").mkdir()
+    (directory / "pending" / "rows").touch()
+    synced = []
+
+    def fsync(handle):
+        if (directory / WHOLE).exists():
+            synced.append(Path(f"/proc/self/fd/{handle}").readlink())
+            if not is_supported:
+                raise OSError(errno.EINVAL, "Invalid argument")
+
+    monkeypatch.setattr(os, "fsync", fsync)
+    run.complete_checkpoint(1, {})
+    assert synced == [directory / "pending", directory, directory.parent]

@@ -5,6 +5,7 @@ and `remove_incomplete` deletes the ones that killed writers leave behind. `sync
 fsync, which can take a minute on a busy disk. Use it for data that need not survive a crash.
 """
 
+import errno
 import filecmp
 import os
 import secrets
@@ -154,6 +155,18 @@ def sync_tree(directory: Path) -> dict[str, int]:
             _sync_file(file)
             sizes[str(file.relative_to(directory))] = file.stat().st_size
     return sizes
+
+
+def sync_directory(directory: Path) -> None:
+    """Flush a directory's entries to disk, if its file system can. A file's fsync does not."""
+    handle = os.open(directory, os.O_RDONLY | os.O_DIRECTORY)
+    try:
+        os.fsync(handle)
+    except OSError as error:
+        if error.errno not in (errno.EINVAL, errno.ENOTSUP):
+            raise
+    finally:
+        os.close(handle)
 
 
 @contextmanager
