@@ -187,6 +187,11 @@ class OptimizerConfig(Config):
     """Schedule after warmup. A decaying learning rate reaches 0 one step after the last. With
     `minutes`, even a `constant` one falls to 0 over the last fifth of the run.
     """
+    rounding: Literal["nearest", "stochastic"] = added_setting("nearest")
+    """How the master weights are rounded to bf16. `nearest` hides a weight's change until it is
+    0.2 to 0.4% of the weight. `stochastic` keeps smaller changes on average, which matters if the
+    learning rates of all steps add up to less than about 1e-4. It has no effect in fp32.
+    """
 
 
 class HeldoutConfig(Config):

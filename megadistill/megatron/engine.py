@@ -34,6 +34,7 @@ from megadistill.megatron.loading import (
 from megadistill.megatron.offload import TeacherOffloader
 from megadistill.megatron.replica import STUDENT as STUDENT
 from megadistill.megatron.replica import EngineReplica, Models, notes_rank_on_error
+from megadistill.megatron.rounding import dither_master_weights
 from megadistill.megatron.scoring import Scorable, check_request
 from megadistill.megatron.timeouts import group_timeout, join_delay
 from megadistill.megatron.training import Accepts, Student, require_finite
@@ -80,6 +81,8 @@ class Engine:
         )
         student, self._spec = load_student(config, vocab_size, self.world)
         self._student = Student(student.model, config.optimizer, self.world, trains=trains)
+        if trains and config.optimizer.rounding == "stochastic":
+            dither_master_weights(self._student, config.seed)
         self._offloader = TeacherOffloader(self.world.device)
         teachers = load_teachers(config, student, self._offloader)
         self._scorables: dict[str, Scorable] = {STUDENT: student, **teachers}

@@ -97,7 +97,7 @@ def _unique_pieces(student: Student, spec: ModelSpec) -> Iterator[tuple[str, Ent
 def add(total_M: Tensor, name: str, index_P: Tensor, values_P: Tensor) -> None:
     """Add entries to their buckets. `index_P` holds their indices in the unsharded parameter."""
     seed = int.from_bytes(hashlib.sha256(name.encode()).digest()[:8], "big", signed=True)
-    hash_P = _splitmix(index_P, seed)
+    hash_P = splitmix(index_P, seed)
     signs_P = 1.0 - 2.0 * (hash_P >> 16 & 1).double()
     total_M.index_add_(0, hash_P & NUM_BUCKETS - 1, signs_P * values_P.double())
 
@@ -135,7 +135,7 @@ def _shard_indices(entry: Entry, shape: tuple[int, ...], world: World) -> tuple[
     return layout.shard(rows, tp, rank)[:, 0], layout.shard(columns, tp, rank)[0]
 
 
-def _splitmix(index_P: Tensor, seed: int) -> Tensor:
+def splitmix(index_P: Tensor, seed: int) -> Tensor:
     """Return element `index_P` of a SplitMix64 stream (Steele, Lea and Flood, 2014) as int64."""
     hash_P = seed + (index_P + 1) * _signed(0x9E3779B97F4A7C15)
     hash_P = (hash_P ^ _shifted(hash_P, 30)) * _signed(0xBF58476D1CE4E5B9)

@@ -33,17 +33,17 @@ Box = tuple[tuple[int, ...], tuple[int, ...]]
 
 
 def owned_state(
-    optimizer: MegatronOptimizer, model_state: ShardedStateDict, kinds: Sequence[str] = KINDS
+    optimizer: MegatronOptimizer, model_state: ShardedStateDict
 ) -> Iterator[ShardedTensor]:
     """Yield views of this rank's optimizer state, under the keys that Megatron gives them."""
     entries = {id(entry.data): entry for entry in model_state.values()}
     for parameter, owned, state in _owned_slices(optimizer):
         for shard, (offsets, shape), elements in _chunks(entries[id(parameter)], owned):
             offsets_in_shard = (0,) * shard.prepend_axis_num + offsets
-            for kind in kinds:
+            for kind in KINDS:
                 yield replace(
                     shard,
-                    key=f"optimizer.state.{kind}.{shard.key}",
+                    key=state_key(kind, shard.key),
                     data=state[kind].detach()[elements].view(shape),
                     dtype=state[kind].dtype,
                     local_shape=shape,
@@ -52,6 +52,11 @@ def owned_state(
                     # The last element numbers the data-parallel copies, and this chunk has none.
                     replica_id=(*shard.replica_id[:-1], 0),
                 )
+
+
+def state_key(kind: str, weight_key: str) -> str:
+    """Return the checkpoint's key for one of the `KINDS` of a weight's state."""
+    return f"optimizer.state.{kind}.{weight_key}"
 
 
 def boxes(shape: Sequence[int], start: int, end: int) -> Iterator[Box]:
