@@ -57,7 +57,8 @@ def host_memory(job: PlannedJob) -> dict[str, float]:
     weights = job.trained * job.student.num_parameters * job.weight_bytes
     return batch_memory(job) | {
         "offloaded teachers": job.weight_bytes * sum(teacher_parameters(job)),
-        # A checkpoint is copied to the host, and then written in the background.
+        # A checkpoint is copied to the host, and then written in the background. Resuming needs
+        # less, because it reads straight into the GPU's tensors through a small buffer.
         "checkpoint": device["optimizer"] + weights / job.layout.trainer_world,
         "other": GPU_PROCESS_BYTES,
     }

@@ -23,7 +23,7 @@ from megadistill.weight_sync import broadcast
 from megadistill.weight_sync.checksum import checksum
 from tests.convert.megatron_world import load_everywhere
 from tests.emulator.extension import gemm
-from tests.gpu import collectives, merges
+from tests.gpu import checkpoints, collectives, merges
 from tests.gpu.mistakes import error_of, plant_all
 from tests.megatron import resuming, sharded
 from tests.megatron.adapting import compare_adapted
@@ -53,6 +53,7 @@ def run_needed(directory, needed, fp32_cases, bf16_cases, fp8_cases, fp8_resumed
         "idle rank": lambda: score_on_idle_rank(directory),
         "dropout resumed": lambda: resume_with_dropout(directory),
         "from cpu": lambda: continue_cpu_checkpoint(directory),
+        "buckets": lambda: checkpoints.save_and_load(models_for(directory, SP) / "whole_blocks"),
         "converted": lambda: load_converted(directory),
         "memory": lambda: memory_around_make_room(directory),
         "sharded": lambda: [

@@ -253,6 +253,23 @@ def test_a_checkpoint_moves_from_cpus_to_gpus_and_back(measured, models):
     assert jobs.continue_on_cpu(models) == pytest.approx(third, abs=1e-5)
 
 
+@pytest.mark.needs("buckets")
+def test_with_many_buckets_each_rank_writes_and_reads_only_its_share(measured):
+    found = measured["buckets"]
+    size = sum(found["written"])
+    assert found["buckets"] >= 4
+    assert max(found["written"]) < 1.1 * size / 2
+    assert found["read"] < 1.1 * size
+    assert found["read resharded"] < 1.1 * size
+    assert found["extra memory"] < 0.02 * size
+
+
+@pytest.mark.parametrize("how", ["resumed", "loaded by Megatron", "dithered in another layout"])
+@pytest.mark.needs("buckets")
+def test_with_many_buckets_the_weights_and_optimizer_state_are_bitwise_equal(how, measured):
+    assert [equal[how] for equal in measured["buckets"]["equal"]] == [True, True]
+
+
 @pytest.mark.needs("converted")
 def test_megatron_loads_a_converted_checkpoint_into_transformer_engine_layers(measured):
     assert measured["converted"] == []
