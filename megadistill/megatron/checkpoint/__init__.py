@@ -46,7 +46,7 @@ def plan(student: Student, directory: Path, extra: Extra) -> RankSavePlan:
         directory.mkdir(parents=True, exist_ok=True)
     shared = [str(directory), json.dumps(extra)]
     dist.broadcast_object_list(shared, src=0)
-    state = {"model": model_state(student), "extra": shared[1]}
+    state: dict[str, Any] = {"model": model_state(student), "extra": shared[1]}
     state["random_states"] = _gather_random_states(student.world)
     strategy = StagingStrategy()
     if student.optimizer is not None:

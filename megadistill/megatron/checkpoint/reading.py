@@ -44,7 +44,7 @@ def read_parts(
         by_file[places[index].relative_path].append(index)
     for name, indices in by_file.items():
         # The default buffer is one block, which takes megabytes on a parallel file system.
-        with (directory / name).open("rb", buffering=512) as file:
+        with io.BufferedReader(io.FileIO(directory / name), buffer_size=512) as file:
             for index in indices:
                 _read_chunk(file, places[index].offset, places[index].length, reads[index])
 
