@@ -121,7 +121,7 @@ def method_tree(method: PlainMethod, context: Context, batch_size: int) -> dict[
 def row_limit(context: Context) -> int:
     """Return the limit on a prompt plus its answer. RAFT's teacher reads both, and a response."""
     answer = min(context.domain.answer_tokens.longest, ROW_TOKENS // 2)
-    wanted = max(ROW_TOKENS, context.sizes.prompt_tokens + answer)
+    wanted: int = max(ROW_TOKENS, context.sizes.prompt_tokens + answer)
     return min(wanted, context.machine.max_positions - _response_tokens(context) - TEACHER_WORDS)
 
 
