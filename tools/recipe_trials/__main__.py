@@ -20,11 +20,13 @@ from multiprocessing import get_context
 from pathlib import Path
 from typing import Any
 
+from megadistill.convert.merging import merge_linear
 from megadistill.pipelines.measuring import RESULT
 from megadistill.pipelines.mixture.answers import ask_base, read_answers, write_answers
 from megadistill.pipelines.mixture.recipe import DOMAIN, Recipe
 from megadistill.pipelines.mixture.rows import base_parts, domain_part
 from megadistill.pipelines.mixture.sources import Sources
+from megadistill.resolve import resolve
 from megadistill.support.hashing import content_hash
 from tools.recipe_trials.making import fit, respondent, write_run
 from tools.recipe_trials.measuring import divergences, measure
@@ -43,6 +45,7 @@ def parse_arguments() -> argparse.Namespace:
     parser.add_argument("name")
     parser.add_argument("--start", help="train from base, specialist or the model of another trial")
     parser.add_argument("--fit-tokens", type=int, help="fit on this many tokens per parent")
+    parser.add_argument("--average", type=float, help="average with this share of the specialist")
     parser.add_argument("--rate", type=float, default=5e-5)
     parser.add_argument("--size", type=int, default=42, help="the mixture's contexts")
     parser.add_argument("--contexts", type=int, default=1, help="the contexts in a step")
@@ -107,6 +110,11 @@ def main() -> None:
     """Make the model if the arguments describe one, measure it, and append the result."""
     arguments = parse_arguments()
     specialist = Specialist(arguments.config)
+    if arguments.average:  # It is only a start for other trials.
+        parents = [resolve("model", path) for path in (specialist.path, specialist.base)]
+        target = Path(model_path(specialist, arguments.name))
+        merge_linear(parents, target, [arguments.average, 1 - arguments.average])
+        return
     result = {"name": arguments.name}
     if arguments.start or arguments.fit_tokens:
         result |= make_model(specialist, arguments)
