@@ -48,6 +48,8 @@ def make_start(work: Work, given: Model) -> Generator[Phase, None, Model]:
                 raise cannot_fit(problem) if work.preset.needs_fit else _no_model(problem)
             work.warn(f"{NOT_MERGED} {problem}")
             return given
+    if work.preset.start == "fit" and plan.start != "fit":
+        work.choices.append(_no_fit(work))
     has_model = bool(work.models)
     if plan.average_share is not None:
         average = _average(work, plan.average_share)
@@ -55,7 +57,6 @@ def make_start(work: Work, given: Model) -> Generator[Phase, None, Model]:
         if plan.start == "average":
             return average
     if plan.start != "fit":
-        work.choices += [_no_fit(work)] if work.preset.start == "fit" else []
         return given
     with as_part_of_stage(FIT) if has_model else nullcontext():
         stage = fit_stage(work.mixture, given.path, plan.fit_tokens)

@@ -19,7 +19,7 @@ from megadistill.pipelines.durations import with_durations
 from megadistill.pipelines.fits import fit_tokens, pays_before_run, with_long_rows
 from megadistill.pipelines.machine import TrainingLayout
 from megadistill.pipelines.mixed.plan import MixedPlan
-from megadistill.pipelines.mixture.recipe import DOMAIN, HINTED, Recipe
+from megadistill.pipelines.mixture.recipe import DOMAIN, UNFITTED, Recipe
 from megadistill.pipelines.mixture.run import CYCLE, FIXED_WARMUP, MixtureRun, RunStyle
 from megadistill.pipelines.mixture.sizes import (
     MixtureSizes,
@@ -53,6 +53,8 @@ STEPS_AFTER_FIT = 40
 """The steps that a budget must leave after a fit. With fewer, the run needs that time more."""
 MAX_CONTEXTS = 16_384
 """A longer run repeats its mixture, whose rows one process must hold and write."""
+TASKS_SHARE = 0.6
+"""The specialist's share of the weight average from which mixed use is learned without a fit."""
 BASELINE_SHARE = 0.5
 """The specialist's share of the weight average that the report compares a recovery with."""
 
@@ -135,7 +137,7 @@ class _Planner:
         scale = min(max(free_s / default.budgeted_s, SCALES[0]), SCALES[1]) if runs else SCALES[1]
         plan = self._within(free_s, scale, start)
         if self._is_fit_wasted(plan):
-            plan = self._within(free_s, scale, "given")
+            plan = self._within(free_s, scale, "average" if self._recipe.mixed_rows else "given")
         while plan.budgeted_s > free_s and scale > SCALES[0]:  # Not all costs follow the scale.
             scale = max(SCALE_STEP * scale, SCALES[0])
             plan = self._within(free_s, scale, plan.start)
@@ -168,6 +170,8 @@ class _Planner:
         if share is None and wants_baseline and (preset.run or preset.needs_fit):
             share = BASELINE_SHARE
         has_choice = preset.has_rivals or share is not None or len(runs) + preset.needs_fit > 1
+        if start == "average" and preset.start == "fit":  # It stands in for the fit.
+            share = TASKS_SHARE
         refined = runs["raft"].steps * runs["raft"].batch_size if preset.rewriter else 0
         plan = Plan(
             sizes=context.sizes_at(scale) if is_recovery else plain_runs.sizes_at(context, scale),
@@ -208,7 +212,7 @@ class _Planner:
             part: rows
             * max(1, lengths[part].prompt - lengths[part].prefix + lengths[part].response)
             for part, rows in recipe.rows.items()
-            if part not in HINTED
+            if part not in UNFITTED
         }
         domain_size = tokens / own.pop(DOMAIN)
         size = tokens / sum(own.values())

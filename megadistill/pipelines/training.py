@@ -115,7 +115,8 @@ def train(
         work.fallbacks[f"{run.name}-export-{step}"] = earlier
     start = _add_inherited(work, run.name, label, kind) or start
     if not (paths := _exports(run, result)):
-        if not any(model is start or model.kind != "average" for model in work.models.values()):
+        is_asked = work.preset.start == "average"  # Otherwise, an average alone is no result.
+        if not any(is_asked or model.kind != "average" for model in work.models.values()):
             raise ValueError(f"{work.failures[-1]}\n{RESUME}")
         return
     if not has_improved(result):
