@@ -44,7 +44,11 @@ NEVER = re.compile(
 )
 INSIDE_THE_SANDBOX = {"evaluate/benchmarks/livecodebench_driver.py"}
 BETWEEN_TRAINER_RANKS = {"megatron/transport.py", "algorithms/peers.py"}
-WEIGHTS_ONLY = {"convert/chunks.py", "megatron/checkpoint/shards.py"}
+WEIGHTS_ONLY = {
+    "convert/chunks.py",
+    "megatron/checkpoint/reading.py",
+    "megatron/checkpoint/shards.py",
+}
 FROM_THE_PARENT_PROCESS = {"fitting/ranks.py"}
 
 

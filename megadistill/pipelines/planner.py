@@ -84,7 +84,8 @@ def revised_plan(context: Context, preset: Preset, old: Plan, spent_s: float) ->
         sizes = replace(sizes, **ifeval)
     if new.runs and not old.runs and _lacks_parts(old.mixture, context):
         fresh = make_plan(context, preset, spent_s)
-        plan = replace(fresh, sizes=sizes, split=old.split, average_share=old.average_share)
+        share = (fresh if fresh.start == "average" else old).average_share
+        plan = replace(fresh, sizes=sizes, split=old.split, average_share=share)
         return with_durations(plan, context, preset)
     runs = finished | new.runs
     done = [train_key(name) for name in finished]

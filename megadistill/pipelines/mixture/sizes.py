@@ -199,8 +199,8 @@ def recipe_for(context: Context, *, is_trained: bool = True) -> Recipe:
     default = SPECIALIZATION
     if isinstance(config, RecoverConfig):
         default = TEACHING if has_tasks or has_thoughts else RECOVERY
-    if not is_trained or config.method == "camopd":  # These pool all of the base model's rows.
-        default = replace(default.with_whole_refusals, safety_rows=1, boundary_weight=0.0)
+        if config.method == "camopd":  # It pools all of the base model's prompts.
+            default = replace(default.with_whole_refusals, safety_rows=1, boundary_weight=0.0)
     factor = machine.defaults.fixed_answer_tokens // default.general_tokens
     thought = context.lengths.usual_thought
     room = machine.max_context // 4
