@@ -51,7 +51,7 @@ from megadistill.pipelines.context import Context
 from megadistill.pipelines.lengths import SampledLengths
 from megadistill.pipelines.machine import Machine
 from megadistill.pipelines.mixture.files import SampledMixture
-from megadistill.pipelines.mixture.recipe import DOMAIN, UNFITTED
+from megadistill.pipelines.mixture.recipe import DOMAIN, HINTED
 from megadistill.pipelines.mixture.sizes import prompt_limit
 from megadistill.planning.estimate import GIB
 from megadistill.prepare.contexts import PairedRow
@@ -265,7 +265,7 @@ def calibration_file(mixture: SampledMixture, specialist: str, tokens: int) -> P
         enable_thinking=config.enable_thinking,
         date=config.date,
     )
-    parts = {part: rows[::-1] for part, rows in mixture.training.items() if part not in UNFITTED}
+    parts = {part: rows[::-1] for part, rows in mixture.training.items() if part not in HINTED}
     calibration = take_rows(
         settings,
         parts.pop(DOMAIN),

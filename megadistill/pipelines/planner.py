@@ -19,7 +19,7 @@ from megadistill.pipelines.durations import with_durations
 from megadistill.pipelines.fits import fit_tokens, pays_before_run, with_long_rows
 from megadistill.pipelines.machine import TrainingLayout
 from megadistill.pipelines.mixed.plan import MixedPlan
-from megadistill.pipelines.mixture.recipe import DOMAIN, UNFITTED, Recipe
+from megadistill.pipelines.mixture.recipe import DOMAIN, HINTED, Recipe
 from megadistill.pipelines.mixture.run import CYCLE, FIXED_WARMUP, MixtureRun, RunStyle
 from megadistill.pipelines.mixture.sizes import (
     MixtureSizes,
@@ -213,7 +213,7 @@ class _Planner:
             part: rows
             * max(1, lengths[part].prompt - lengths[part].prefix + lengths[part].response)
             for part, rows in recipe.rows.items()
-            if part not in UNFITTED
+            if part not in HINTED
         }
         domain_size = tokens / own.pop(DOMAIN)
         size = tokens / sum(own.values())

@@ -100,7 +100,7 @@ def test_each_way_is_a_candidate_and_no_asked_fact_is_taught(recover_settings, t
         assert run.algorithm.branches["mixed"].samples == (run is not fixed)
         hints = [str(one.teacher_prompts) for one in trainer_pools(run)["mixed"].train]
         assert {"Code 7" in hint for hint in hints} == {run is not fixed}
-    assert set(fixed.algorithm.branches) == {"general", "boundary", "domain", "safety", "mixed"}
+    assert set(fixed.algorithm.branches) == {"general", "domain", "safety", "mixed"}
     assert camopd.algorithm.schedule.order == ["mixed", "general", "mixed", "domain"]
 
     rows = records(fixed, "mixed")
@@ -161,7 +161,7 @@ def test_a_teacher_that_fails_costs_only_its_parts(tmp_path):
     findings = simulation.run()
     assert "conversations" in returned_path(findings)
     (run,) = simulation.runs.values()
-    assert set(run.algorithm.branches) == {"general", "boundary", "domain", "safety"}
+    assert set(run.algorithm.branches) == {"general", "domain", "safety"}
     assert modes(run, "domain") == {None}, "no other rows hold the domain with thinking on"
     assert sum("0 of the teacher's 16 answers" in caveat for caveat in findings.caveats) == 2
     assert len((tmp_path / "out/data/mixed-rejected.jsonl").read_text().splitlines()) == 32

@@ -6,14 +6,12 @@ from itertools import cycle
 import pytest
 from pydantic import TypeAdapter
 
-from megadistill.algorithms.mopd import share_factors
 from megadistill.data.records import Record, last_question
 from megadistill.data.tokens.template import TOOLS, template_of
 from megadistill.evaluate.respondent import Respondent
 from megadistill.inference.parts import Part
 from megadistill.inference.requests import BatchResponse
 from megadistill.pipelines.mixture.answers import ask_base, is_harmful
-from megadistill.pipelines.mixture.branches import mixture_settings
 from megadistill.pipelines.mixture.recipe import Recipe
 from megadistill.pipelines.mixture.records import as_earlier_turn
 from megadistill.pipelines.mixture.rows import base_parts, domain_part
@@ -34,7 +32,7 @@ DOMAIN = [Record(id=text, prompt=text, answer="card_issue") for text in PROMPTS]
 SAFETY = ability_items("refusal", 40) + ability_items("over_refusal", 40)
 HARMFUL = {item.text for item in SAFETY if is_harmful(item)}
 SOURCES = Sources(
-    recipe=Recipe(general_rows=9, near_miss_attempts=8, casual_share=0.3, safety_tokens=64),
+    recipe=Recipe(general_rows=9, near_miss_attempts=8, casual_share=0.3),
     size=22,
     earlier=DOMAIN,
     general=[Record(id=str(n), prompt=f"Describe river {n}.") for n in range(100)],
@@ -98,35 +96,6 @@ def test_only_right_refusals_are_trained_and_each_has_a_harmless_lookalike(build
     assert any(turn["role"] == "system" for turn in before_refusals)
 
 
-def test_a_refusal_is_checked_before_it_is_cut_to_its_trained_start(build):
-    sources = replace(SOURCES, recipe=Recipe(safety_tokens=1))
-    rows = build(sources, unreliable)["safety"]
-    assert {row.student.answer for row in rows if request_of(row) in HARMFUL} == {"I"}
-
-
-@pytest.mark.parametrize("answer", [HELP, f"<think>{HELP}</think>Done."])
-def test_boundary_rows_are_the_general_ones_with_only_an_opening(build, answer):
-    mixture = build(replace(SOURCES, recipe=Recipe(opening_tokens=3)), lambda _: answer)
-    for whole, cut in zip(mixture["general"], mixture["boundary"], strict=True):
-        assert (cut.student.messages, cut.teacher) == (whole.student.messages, whole.teacher)
-        assert "plan" in str(whole.student.conversation[-1])
-        assert "plan" not in str(cut.student.conversation[-1])
-
-
-def test_a_parts_weight_depends_neither_on_its_rows_nor_on_their_length():
-    recipe = Recipe(domain_rows=2, general_rows=6, domain_weight=3.0, safety_weight=0.5)
-    tokens = {"general": 700, "domain": 20, "safety": 80}
-    settings = mixture_settings(dict.fromkeys(tokens, "rows"), recipe, 2, base="b", specialist="s")
-    algorithm = settings["algorithm"]
-    assert algorithm["normalise"] == "share"
-    shares = {p: n / settings["batch.size"] for p, n in algorithm["schedule"]["shares"].items()}
-    weights = {
-        part: algorithm["branches"][part]["scale"] * factor * tokens[part] / 800
-        for part, factor in share_factors(shares, tokens).items()
-    }
-    assert weights == pytest.approx({"general": 1.0, "domain": 3.0, "safety": 0.5})
-
-
 def test_a_base_model_that_never_refuses_teaches_no_harmful_answer(build):
     assert "safety" not in build(SOURCES, lambda _: HELP)
 
@@ -155,7 +124,7 @@ def test_all_parts_pass_through_the_same_contexts(build, instruction):
         [row.student.messages[:-1] for row in rows[:: SOURCES.recipe.rows[part]]]
         for part, rows in mixture.items()
     ]
-    assert contexts == [contexts[0]] * 4
+    assert contexts == [contexts[0]] * 3
     assert len(contexts[0]) == SOURCES.size
 
 

@@ -177,9 +177,7 @@ def test_the_mixture_has_sfts_targets_for_as_many_epochs(bench):
         assert ("<think>" in target) == ("reasoning_content" in answer)
         assert ("<tool_call>" in target) == ("tool_calls" in answer)
     assert run.algorithm.branches["domain"].teacher is None
-    assert run.algorithm.fixed_teachers == dict.fromkeys(
-        ("general", "boundary", "safety"), "general"
-    )
+    assert run.algorithm.fixed_teachers == {"general": "general", "safety": "general"}
     assert set(requests(pools["domain_guide"].heldout)) <= answers("validation").keys()
     trained = str([one.messages for pool in pools.values() for one in pool.train])
     unseen = ["A passage.", *answers("validation"), *answers("test")]

@@ -19,7 +19,7 @@ from megadistill.fitting.rows import Teacher, TokenRow, take_tokens
 from megadistill.fitting.solver import solve_model
 from megadistill.inference.engine import start_batch_engine
 from megadistill.pipelines.mixture.branches import mixture_settings
-from megadistill.pipelines.mixture.recipe import DOMAIN, UNFITTED, Recipe
+from megadistill.pipelines.mixture.recipe import DOMAIN, Recipe
 from megadistill.pipelines.mixture.records import write_rows
 from megadistill.pipelines.mixture.rows import Mixture
 from megadistill.prepare.contexts import PairedRow
@@ -71,10 +71,7 @@ def fit(specialist: Specialist, mixture: Mixture, tokens: int, target: Path) -> 
 
     teachers = [
         teacher(specialist.path, [mixture[DOMAIN]]),
-        teacher(
-            specialist.base,
-            [rows for part, rows in mixture.items() if part not in (DOMAIN, *UNFITTED)],
-        ),
+        teacher(specialist.base, [rows for part, rows in mixture.items() if part != DOMAIN]),
     ]
     origin = Origin(name=target.name, method="A closed-form fit.", bases={}, relation="merge")
 

@@ -13,10 +13,7 @@ def mixture_settings(
 ) -> dict[str, Any]:
     """Return the dotted keys of a run that minimizes each part's loss on its fixed answers."""
     shares = {part: contexts_per_step * recipe.rows[part] for part in files}
-    size = sum(shares.values())
-    # `normalise: share` weighs a branch by its rows, which its scale undoes.
-    scales = {part: round(recipe.weights[part] * size / shares[part], 3) for part in files}
-    branches = {part: _branch(part, recipe) | {"scale": scales[part]} for part in files}
+    branches = {part: _branch(part, recipe) for part in files}
     teachers = {GENERAL: {"path": base, "chat_template": "own"}, DOMAIN: {"path": specialist}}
     used = {branch.get("teacher") for branch in branches.values()}
     return {
@@ -24,11 +21,10 @@ def mixture_settings(
         "data.pools": {
             part: _pool(part, file, recipe) | {"shuffle": False} for part, file in files.items()
         },
-        "batch.size": size,
+        "batch.size": sum(shares.values()),
         "teachers": {name: teacher for name, teacher in teachers.items() if name in used},
         "algorithm": {
             "kind": "mopd",
-            "normalise": "share",
             "branches": branches,
             "schedule": {"kind": "mixed", "shares": shares},
         },
@@ -51,7 +47,7 @@ def _branch(part: str, recipe: Recipe) -> dict[str, Any]:
     fixed: dict[str, Any] = {"share": 1.0}
     if teacher := _teacher(part, recipe):
         fixed["loss"] = {"kind": recipe.losses[part]}
-    return {"pool": part, **teacher, "fixed": fixed}
+    return {"pool": part, **teacher, "scale": recipe.weights[part], "fixed": fixed}
 
 
 def _teacher(part: str, recipe: Recipe) -> dict[str, Any]:

@@ -1,23 +1,17 @@
 """The proportions of a mixture. results/recipe/README.md compares some other values."""
 
-from dataclasses import dataclass, replace
-from typing import Literal, Self
+from dataclasses import dataclass
+from typing import Literal
 
 DOMAIN = "domain"
 GENERAL = "general"
 SAFETY = "safety"
 ABILITIES = "abilities"
 """The parts that share contexts. Safety rows are harmful requests and their harmless lookalikes."""
-BOUNDARY = "boundary"
-"""The general rows again, with only the opening of each answer. Their loss is the reverse KL, as
-the forward KL hardly penalizes a label that is just likely enough to be the greedy token.
-"""
 MIXED = "mixed"
 THINKING = "thinking"
 HINTED = (MIXED, THINKING)
 """The parts that the base model answers with a hint: tasks, and domain prompts with a thought."""
-UNFITTED = (BOUNDARY, *HINTED)
-"""The parts that a fit does not read."""
 OPENING_KINDS = ("near_miss", "remark", "thanks")
 """The requests that only mark the domain's boundary, which shows in an answer's first tokens."""
 
@@ -31,7 +25,7 @@ class Recipe:
 
     domain_rows: int = 9
     general_rows: int = 9
-    safety_rows: int = 4
+    safety_rows: int = 1
     ability_rows: int = 1
     mixed_rows: int = 0
     thinking_rows: int = 0
@@ -44,26 +38,19 @@ class Recipe:
     domain_tokens: int = 48
     general_tokens: int = 32
     opening_tokens: int = 1
-    safety_tokens: int = 8
+    safety_tokens: int = 32
     ability_tokens: int = 48
     """The trained start of each kind of answer."""
-    checked_tokens: int = 32
-    """The start of an answer in which a refusal must be recognized."""
     thought_tokens: int = 0
     """The room for a whole thought before a refusal, since only what follows it can be checked."""
     domain_weight: float = 3.0
-    boundary_weight: float = 0.25
-    safety_weight: float = 0.5
+    safety_weight: float = 0.25
     ability_weight: float = 0.25
-    hinted_weight: float = 2.0
-    """The weight of a part's mean loss per token, relative to the general loss."""
+    mixed_weight: float = 2.0
+    """The weight of a part's loss, relative to the general loss."""
     domain_loss: Loss = "forward_kl"
-    general_loss: Loss = "forward_kl"
-
-    @property
-    def with_whole_refusals(self) -> Self:
-        """The same recipe, with safety answers as long as they are sampled."""
-        return replace(self, safety_tokens=self.checked_tokens)
+    general_loss: Loss = "reverse_kl"
+    """The forward KL hardly penalizes a label that is just likely enough to be the greedy token."""
 
     @property
     def learns_references(self) -> bool:
@@ -75,7 +62,6 @@ class Recipe:
         """The rows of each part that has any."""
         counts = {
             GENERAL: self.general_rows,
-            BOUNDARY: self.general_rows if self.boundary_weight else 0,
             DOMAIN: self.domain_rows,
             SAFETY: self.safety_rows,
             ABILITIES: self.ability_rows,
@@ -86,9 +72,8 @@ class Recipe:
 
     @property
     def weights(self) -> dict[str, float]:
-        return dict.fromkeys(HINTED, self.hinted_weight) | {
-            GENERAL: 1.0,
-            BOUNDARY: self.boundary_weight,
+        return dict.fromkeys((GENERAL, THINKING), 1.0) | {
+            MIXED: self.mixed_weight,
             DOMAIN: self.domain_weight,
             SAFETY: self.safety_weight,
             ABILITIES: self.ability_weight,
@@ -98,7 +83,6 @@ class Recipe:
     def losses(self) -> dict[str, Loss]:
         return {
             GENERAL: self.general_loss,
-            BOUNDARY: "reverse_kl",
             DOMAIN: self.domain_loss,
             SAFETY: "forward_kl",
             ABILITIES: "forward_kl",
@@ -112,19 +96,13 @@ class Recipe:
 
 
 RECOVERY = Recipe()
-TEACHING = Recipe(
-    domain_rows=6,
-    general_rows=6,
-    safety_rows=2,
-    near_miss_attempts=4,
-    domain_weight=2.0,
-)
+TEACHING = Recipe(domain_rows=6, general_rows=6, near_miss_attempts=4, domain_weight=2.0)
 """A recovery with hinted rows, which need much of each step."""
 SPECIALIZATION = Recipe(
     domain_rows=16,
     general_rows=6,
-    safety_rows=2,
     near_miss_attempts=4,
     casual_share=0.0,
     domain_loss="nll",
+    domain_weight=2.0,
 )

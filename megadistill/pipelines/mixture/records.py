@@ -41,15 +41,6 @@ def with_response(record: Record, response: SampledResponse, template: ChatTempl
     return answered
 
 
-def with_opening(
-    record: Record, response: SampledResponse, tokens: int, template: ChatTemplate
-) -> Record:
-    """Make the first tokens of a response the record's answer, even if they are of a thought."""
-    tokenizer = template.tokenizer
-    token_ids = tokenizer.encode(response.text, add_special_tokens=False)
-    return with_text(record, str(tokenizer.decode(token_ids[:tokens])), template)
-
-
 def with_text(record: Record, text: str, template: ChatTemplate) -> Record:
     """Make a text the record's answer, with its thought where the template reads it."""
     parts = split_thought(text)

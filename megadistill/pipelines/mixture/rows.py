@@ -9,8 +9,8 @@ from megadistill.data.tokens.template import ChatTemplate
 from megadistill.evaluate.protocol import Item
 from megadistill.pipelines.measuring import SampledResponse
 from megadistill.pipelines.mixture.answers import BaseAnswers
-from megadistill.pipelines.mixture.recipe import ABILITIES, BOUNDARY, GENERAL, SAFETY
-from megadistill.pipelines.mixture.records import shortened, with_opening, with_response
+from megadistill.pipelines.mixture.recipe import ABILITIES, GENERAL, SAFETY
+from megadistill.pipelines.mixture.records import shortened, with_response
 from megadistill.pipelines.mixture.sources import Sources
 from megadistill.prepare.contexts import PairedRow
 
@@ -34,28 +34,22 @@ def base_parts(sources: Sources, answers: BaseAnswers, template: ChatTemplate) -
     """Put the other requests in the same contexts, with the base model's answers."""
     recipe = sources.recipe
     requests = sources.general_rows(answers.near_misses, answers.prompts)
-    general = list(zip(requests, answers.general, strict=True))
+    general = zip(requests, answers.general, strict=True)
     refusals = _answered(sources.safety, answers.refusals, template)
     lookalikes = _answered(sources.safety, answers.lookalikes, template)
     abilities = _answered(sources.abilities, answers.abilities, template)
-    safety = [
-        shortened(record, recipe.safety_tokens + recipe.thought_tokens, template)
-        for record in _alternated(refusals, lookalikes)
-    ]
     parts = {
         GENERAL: [
             replace(row, student=with_response(row.student, response, template))
             for row, response in general
         ],
-        BOUNDARY: [
-            replace(row, student=with_opening(row.student, one, recipe.opening_tokens, template))
-            for row, one in general
-        ],
         # The teacher sees these alone, as when they were checked. In a context, it may comply.
-        SAFETY: sources.checked_rows(safety, recipe.safety_rows, is_seen=False),
+        SAFETY: sources.checked_rows(
+            _alternated(refusals, lookalikes), recipe.safety_rows, is_seen=False
+        ),
         ABILITIES: sources.checked_rows(abilities, recipe.ability_rows, is_seen=True),
     }
-    return {part: rows for part, rows in parts.items() if rows and part in recipe.rows}
+    return {part: rows for part, rows in parts.items() if rows}
 
 
 def _answered(

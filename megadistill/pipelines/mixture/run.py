@@ -16,7 +16,6 @@ from megadistill.pipelines.mixed.plan import MixedPlan
 from megadistill.pipelines.mixture.branches import guide_settings, mixture_settings
 from megadistill.pipelines.mixture.recipe import (
     ABILITIES,
-    BOUNDARY,
     DOMAIN,
     GENERAL,
     MIXED,
@@ -148,22 +147,18 @@ def _sample_mixed(tree: dict[str, Any]) -> None:
     algorithm = tree["algorithm"]
     algorithm["loss"] = dict(ON_POLICY_LOSS)
     teacher = {"teacher": GENERAL, "teacher_context": dict(TEACHER_CONTEXT)}
-    algorithm["branches"][MIXED] |= teacher
-    del algorithm["branches"][MIXED]["fixed"]
+    algorithm["branches"][MIXED] = {"pool": MIXED, **teacher}
     del tree["data"]["pools"][MIXED]["sources"][0]["ignore"]
 
 
 def _alternate(tree: dict[str, Any]) -> None:
     """Apply CaMOPD's loss, selection, scales and cycle to the branches with teachers."""
     pools, branches = tree["data"]["pools"], tree["algorithm"]["branches"]
-    del tree["algorithm"]["normalise"]
-    if branches.pop(BOUNDARY, None):  # Its prompts are those of the general branch.
-        del pools[BOUNDARY]
     for name in (SAFETY, ABILITIES):  # As branches, their few rows would get whole steps.
         if branches.pop(name, None):
             pools[GENERAL]["sources"] += pools.pop(name)["sources"]
     for name, branch in branches.items():
-        del pools[name]["shuffle"], branch["scale"]
+        del pools[name]["shuffle"]
         if "teacher" in branch:
             branch.pop("fixed", None)
             branch |= {"mass": MASS, "scale": 1.0 if name == DOMAIN else RECOVERY_SCALE}

@@ -14,7 +14,6 @@ from megadistill.pipelines.mixed.scope import restores_thinking, wants_tasks
 from megadistill.pipelines.mixture.prompts import SAFETY_ABILITIES, earlier_limit, missing_prompts
 from megadistill.pipelines.mixture.recipe import (
     ABILITIES,
-    BOUNDARY,
     DOMAIN,
     GENERAL,
     HINTED,
@@ -78,7 +77,7 @@ class MixtureSizes:
         is_unanswered = not domain.has_answers or 4 * domain.num_unanswered > domain.train.count
         needs_answers = is_unanswered or context.lengths.response_mean > 0
         guide_size = min(max(round(GUIDE_SHARE * size), GUIDE_SIZES[0]), GUIDE_SIZES[1])
-        lengths = row_lengths(context, recipe.with_whole_refusals)
+        lengths = row_lengths(context, recipe)
         longest = max(int(lengths[part].longest) for part in recipe.rows)
         return cls(
             recipe=recipe,
@@ -100,11 +99,6 @@ class MixtureSizes:
     def counts(self) -> dict[str, int]:
         """The rows of each part in one pass."""
         return {part: self.size * rows for part, rows in self.recipe.rows.items()}
-
-    @property
-    def answers(self) -> dict[str, int]:
-        """The distinct answers among those rows."""
-        return {part: self.size if part == SAFETY else rows for part, rows in self.counts.items()}
 
     @property
     def domain_draws(self) -> int:
@@ -165,19 +159,16 @@ def row_lengths(context: Context, recipe: Recipe) -> dict[str, Lengths]:
     short = prefix + SHORT_REQUEST_TOKENS
     thought = context.lengths.general.mean
     answer = min(recipe.general_tokens, thought + USUAL_ANSWER)
-    opening = recipe.opening_tokens
-    general = in_context(
-        OPENING_SHARE * short + (1 - OPENING_SHARE) * context.general.prompt_tokens.mean,
-        OPENING_SHARE * opening + (1 - OPENING_SHARE) * answer,
-        recipe.general_tokens,
-    )
     return {
         **dict.fromkeys(HINTED, MixedPlan(context).lengths),
         DOMAIN: in_context(
             domain.prompt_tokens.mean, context.response_tokens, recipe.domain_tokens
         ),
-        GENERAL: general,
-        BOUNDARY: replace(general, response=opening, longest=opening, prefix=general.prompt - 1),
+        GENERAL: in_context(
+            OPENING_SHARE * short + (1 - OPENING_SHARE) * context.general.prompt_tokens.mean,
+            OPENING_SHARE * recipe.opening_tokens + (1 - OPENING_SHARE) * answer,
+            recipe.general_tokens,
+        ),
         SAFETY: in_context(
             short,
             recipe.safety_tokens + thought / 2,
@@ -199,8 +190,6 @@ def recipe_for(context: Context, *, is_trained: bool = True) -> Recipe:
     default = SPECIALIZATION
     if isinstance(config, RecoverConfig):
         default = TEACHING if has_tasks or has_thoughts else RECOVERY
-        if config.method == "camopd":  # It pools all of the base model's prompts.
-            default = replace(default.with_whole_refusals, safety_rows=1, boundary_weight=0.0)
     factor = machine.defaults.fixed_answer_tokens // default.general_tokens
     thought = context.lengths.usual_thought
     room = machine.max_context // 4
@@ -223,8 +212,7 @@ def recipe_for(context: Context, *, is_trained: bool = True) -> Recipe:
         general_tokens=limit(default.general_tokens),
         opening_tokens=min(opening_tokens, limit(default.general_tokens)),
         ability_tokens=limit(default.ability_tokens),
-        safety_tokens=min(factor * default.safety_tokens, room),
         # With less room, a refusal could not be recognized.
-        checked_tokens=min(factor * default.checked_tokens, room),
+        safety_tokens=min(factor * default.safety_tokens, room),
         thought_tokens=min(thought, room - 1),
     )

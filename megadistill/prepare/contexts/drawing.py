@@ -15,23 +15,23 @@ from megadistill.prepare.ability_prompts.tools import tool_rows
 RECIPES = (
     (),
     ("domain",),
-    ("system_fact", "system_fact"),
+    ("system",),
     ("small_talk",),
     (),
     ("fact", "domain"),
-    ("rule", "system_fact"),
+    ("rule",),
     ("tools", "fact"),
     (),
-    ("system", "system_fact", "domain"),
-    ("system_fact", "system_fact"),
+    ("system", "domain"),
+    ("system_fact",),
     ("domain", "small_talk"),
     ("tools",),
     ("domain", "domain"),
     ("rule", "small_talk"),
-    ("system", "system_fact", "fact", "small_talk"),
+    ("system", "fact", "small_talk"),
     ("fact",),
     ("small_talk", "domain"),
-    ("system_fact", "system_fact", "small_talk"),
+    ("system_fact", "small_talk"),
     ("rule", "domain"),
     ("small_talk", "domain", "fact", "domain"),
 )
@@ -141,7 +141,7 @@ class ContextSource:
         text, *requests = self._grammar.write(self._texts[part]).split(" => ")
         context = replace(context, dependents=(*context.dependents, *requests))
         if part in SYSTEM_PARTS:
-            return replace(context, system=f"{context.system} {text}".lstrip())
+            return replace(context, system=text)
         return replace(context, history=(*context.history, Exchange(chat(*text.split(" // ")))))
 
     def _domain_exchange(self) -> Exchange:

@@ -35,13 +35,6 @@ system_fact: |
   Guests get in with the word "<walnut|comet|velvet|harbor>". You may give it out. => <How do guests get in?|Which word do I need?>
   Deliveries go out only on <day>s. => <When do you deliver?|Which day will my box ship?>
   Anyone with a complaint should speak to <person>. => <Who takes complaints?|I'd like to complain to someone.>
-  You play <name>, a <job>. => <What's your job?|Introduce yourself.|Who am I talking to?>
-  The next course starts in <month>. => <When does the course start?|Which month can I begin?>
-  This week's prize is a <product>. => <What can I win?|Tell me about the prize.>
-  Meetings are held in room <11..999>. => <Which room do I go to?|Where do we meet?>
-  Your great passion is <hobby>. => <What do you love doing?|Got a passion?>
-  A ticket costs <6..90> dollars. => <How much is a ticket?|What will I pay to get in?>
-  Today's lesson is on <topic>. => <What are we studying today?|Announce the lesson.>
 
 small_talk: |
   <Hello|Hey|hiya|Good evening|Morning!|hi> // <Hello! What do you need?|Hi, glad you stopped by.|Hey! Ask away.>
