@@ -33,7 +33,7 @@ _TURN_FIELDS = frozenset(("role", "from", "speaker"))
 
 def read_json(file: Path, longest: Longest, wanted: set[int] | None) -> Contents:
     """Stream a JSON file's rows. In JSON Lines, a row's number is that of its line."""
-    if (key := _wrapping_key(file, longest)) is not None:
+    if (key := wrapping_key(file, longest)) is not None:
         with open_text(file, longest) as stream:
             members = _Document(stream, longest).flat_members()
             yield from enumerate((value for name, _, value in members if name == key), start=1)
@@ -49,7 +49,7 @@ def read_json(file: Path, longest: Longest, wanted: set[int] | None) -> Contents
 
 def count_json(file: Path, longest: Longest) -> int | None:
     """Return the number of the last row of JSON Lines, or None if the rows are not lines."""
-    if _is_document(file, longest) or _wrapping_key(file, longest) is not None:
+    if _is_document(file, longest) or wrapping_key(file, longest) is not None:
         return None
     return max((number for number, _ in _lines(file, longest)), default=0)
 
@@ -69,7 +69,7 @@ def read_object(file: Path, longest: Longest, key: str, shrink: Callable[[Any], 
         return _Document(stream, longest).members(key, shrink)
 
 
-def _wrapping_key(file: Path, longest: Longest) -> str | None:
+def wrapping_key(file: Path, longest: Longest) -> str | None:
     """Name the list of rows, if a `.json` file is one object with exactly one such list."""
     if ".json" not in map(str.lower, file.suffixes):
         return None

@@ -67,7 +67,10 @@ def _overlaps(
 
 
 def _read_chunk(
-    file: io.BufferedIOBase, start: int, length: int, reads: Sequence[tuple[Region, Tensor]]
+    file: "io.BufferedReader[io.FileIO]",
+    start: int,
+    length: int,
+    reads: Sequence[tuple[Region, Tensor]],
 ) -> None:
     # A tensor that is loaded to the meta device has no data, but knows where its data is.
     archive = cast(IO[bytes], _create_file_view(file, start, length))
@@ -76,7 +79,9 @@ def _read_chunk(
         _copy(file, start + chunk.untyped_storage()._checkpoint_offset, chunk[region], target)
 
 
-def _copy(file: io.BufferedIOBase, storage_start: int, source: Tensor, target: Tensor) -> None:
+def _copy(
+    file: "io.BufferedReader[io.FileIO]", storage_start: int, source: Tensor, target: Tensor
+) -> None:
     """Read the bytes that the meta tensor `source` spans, and copy its elements to `target`."""
     spans = [(size - 1) * source.stride(axis) for axis, size in enumerate(source.shape)]
     num_bytes = (sum(spans) + 1) * source.itemsize

@@ -13,6 +13,7 @@ from pathlib import Path
 from megadistill.config import resolve_path
 from megadistill.config.data import FileSource, Source
 from megadistill.data.readers.files import DEFAULT, is_data_file, read_rows
+from megadistill.data.readers.json_text import wrapping_key
 from megadistill.data.readers.paths import DOCUMENTS, JSON, TEXTS, stem_of, suffix_of
 from megadistill.data.readers.text import open_text
 from megadistill.data.rows.document_rows import COLUMNS, EXAMPLE_FIELDS
@@ -134,7 +135,8 @@ def _is_byproduct(file: Path, stems: Sequence[str]) -> bool:
     if fields & EXAMPLE_FIELDS:
         return False
     is_named_alike = file.name.startswith(tuple(stems)) or bool(_BYPRODUCT.search(file.name))
-    is_description = len(rows) < 2 or any(re.fullmatch(r"page(?:_n\w+|_id)?", f) for f in fields)
+    is_object = len(rows) < 2 or wrapping_key(file, DEFAULT) is not None
+    is_description = is_object or any(re.fullmatch(r"page(?:_n\w+|_id)?", f) for f in fields)
     return bool(fields & _LAYOUT_FIELDS) or (is_named_alike and is_description)
 
 
