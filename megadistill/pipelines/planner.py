@@ -171,7 +171,7 @@ class _Planner:
         if share is None and wants_baseline and (preset.run or preset.needs_fit):
             share = BASELINE_SHARE
         has_choice = preset.has_rivals or share is not None or len(runs) + preset.needs_fit > 1
-        if start == "average" and preset.start == "fit":  # It stands in for the fit.
+        if start == "average" and preset.start == "fit":  # It replaces the fit.
             share = TASKS_SHARE
         refined = runs["raft"].steps * runs["raft"].batch_size if preset.rewriter else 0
         plan = Plan(

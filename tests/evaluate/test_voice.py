@@ -1,4 +1,4 @@
-"""What counts as a fault in a wider scope, and the warning that suggests one."""
+"""The faults in a wider scope, and the warning that suggests one."""
 
 import pytest
 

@@ -1,4 +1,4 @@
-"""What two emulated ranks measure about checkpoints and master weights, with many small buckets."""
+"""Measures checkpoints and master weights on two emulated ranks, with many small buckets."""
 
 from contextlib import closing, contextmanager
 from functools import partial

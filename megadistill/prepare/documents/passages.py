@@ -58,7 +58,7 @@ class _LeadIn:
 
     text: str
     opening: str = ""
-    """What a later passage repeats. A heading is already in its title."""
+    """The text that a later passage repeats. A heading is already in its title."""
 
     @property
     def is_incomplete(self) -> bool:

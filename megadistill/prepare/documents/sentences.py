@@ -31,7 +31,7 @@ _ABBREVIATION = re.compile(
     r"[^\W\d_\u0900-\uffff]|(?:[B-DF-HJ-NP-TV-XZ]|[b-df-hj-np-tv-xz]{2})[b-df-hj-np-tv-xz]+"
     r"|[A-Z][a-z]|(?i:app?rox|[ie][nx][ck]l|esp|resp|max|env|gem|им|пос|просп)"
 )
-"""What sentencex misses: initials, words without a vowel, and a few that are common in manuals."""
+"""Abbreviations that sentencex misses: initials, words without a vowel, and some from manuals."""
 _BEFORE_NUMBER = re.compile(r"[^\W\d_]{1,6}\.\s+[-+~#(§$€£¥]?(?:[A-Z]{1,3}[- ]?)?\d")
 
 
