@@ -12,15 +12,22 @@ ROWS = [{"question": f"Hive {n}?", "answer": "Calm."} for n in range(3)]
 
 
 @pytest.mark.parametrize("indent", [None, 1])
-def test_the_only_list_of_objects_holds_the_rows(tmp_path, indent):
-    tree = {"tags": ["bees"], "examples": ROWS, "meta": {"version": 2}}
+@pytest.mark.parametrize(("key", "about"), [("hives", "v1.2"), ("qa_pairs", "All our hives.")])
+def test_the_only_list_of_objects_holds_the_rows(tmp_path, indent, key, about):
+    tree = {"tags": ["bees"], key: ROWS, "about": about, "meta": {"version": 2}}
     (file := tmp_path / "rows.json").write_text(json.dumps(tree, indent=indent))
     assert [row.content for row in read_rows(file)] == ROWS
     assert count_rows(file) == 3
 
 
 @pytest.mark.parametrize(
-    "row", [{"dialog": [{"role": "user", "content": "Hi"}]}, {"prompt": "Hi", "shots": ROWS}]
+    "row",
+    [
+        {"dialog": [{"role": "user", "content": "Hi"}]},
+        {"prompt": "Hi", "shots": ROWS},
+        {"entities": [{"text": "Ada", "label": "PER"}], "sentence": "Ada keeps bees."},
+        {"正文": "蜜蜂很安静", "comments": [{"text": "Good."}]},
+    ],
 )
 def test_a_single_row_keeps_its_lists(tmp_path, row):
     (file := tmp_path / "rows.json").write_text(json.dumps(row))

@@ -28,6 +28,13 @@ _ROW_FIELD = re.compile(
     re.IGNORECASE,
 )
 """The fields that show an object to be a row itself, whatever lists it has."""
+_ROWS_FIELD = re.compile(
+    r"(?:\w+_)?(?:data(?:set)?|rows|records|examples|instances|samples|pairs)|train|test",
+    re.IGNORECASE,
+)
+"""The names that show a list to hold the rows, even next to a text such as a description."""
+_PROSE = re.compile(r"[^!-~]")
+"""A space or a character beyond ASCII, which a version or a type's name does not have."""
 _TURN_FIELDS = frozenset(("role", "from", "speaker"))
 
 
@@ -74,13 +81,17 @@ def wrapping_key(file: Path, longest: Longest) -> str | None:
     if ".json" not in map(str.lower, file.suffixes):
         return None
     keys = set()
+    has_prose = False
     with open_text(file, longest) as stream, suppress(BadRowError):
         for name, is_element, value in _Document(stream, longest).flat_members():
             if _ROW_FIELD.fullmatch(name):
                 return None
             if is_element and isinstance(value, dict) and _TURN_FIELDS.isdisjoint(value):
                 keys.add(name)
-        return keys.pop() if len(keys) == 1 else None
+            elif not is_element and isinstance(value, str) and _PROSE.search(value):
+                has_prose = True
+        if len(keys) == 1 and (not has_prose or all(map(_ROWS_FIELD.fullmatch, keys))):
+            return keys.pop()
     return None
 
 
