@@ -177,9 +177,12 @@ def _input_checks(config: Config) -> Iterator[Check]:
         case PromptsConfig():
             yield partial(_check_prompts, config)
         case QuestionsConfig():
+            from megadistill.prepare.documents.entailment import fetch_checker
             from megadistill.prepare.documents.pipeline import preview_questions
 
             yield partial(_open_model, "model.path", config.model.path)
+            if config.checker is not None:
+                yield partial(fetch_checker, config.checker, download=False)
             yield partial(preview_questions, config)
 
 

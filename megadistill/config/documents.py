@@ -6,13 +6,15 @@ from typing import Annotated
 from pydantic import Field
 
 from megadistill.config.data import RowsSource, Source
-from megadistill.config.fields import Config, PositiveInt
+from megadistill.config.fields import Config, PositiveInt, added_setting
 from megadistill.config.inference import ServedConfig
 from megadistill.config.staged import StagedConfig
 
+DEFAULT_CHECKER = "MoritzLaurer/mDeBERTa-v3-base-xnli-multilingual-nli-2mil7"
+
 
 class DocumentSettings(Config):
-    """How documents are read, and how many questions are written about them."""
+    """How documents are read, how many questions are written, and how answers are checked."""
 
     column: str | None = None
     """The field with a row's document. By default, it is found by a name such as `text`."""
@@ -28,6 +30,12 @@ class DocumentSettings(Config):
     """Maximum number of questions to write, before filtering. They are spread over all passages. By
     default, only a pipeline's time budget limits them.
     """
+    checker: str | None = added_setting(DEFAULT_CHECKER)
+    """The natural language inference model that checks each answer against its passage, as a Hub
+    name or a directory. It needs the label `entailment`. With null, answers are kept unchecked.
+    """
+    min_support: Annotated[float, Field(ge=0, le=1)] = added_setting(0.5)
+    """The checker's probability of entailment below which an answer is dropped."""
 
     def contradictions(self) -> Iterator[str]:
         try:

@@ -50,8 +50,12 @@ FEW_SENTENCES = 50
 BYTES_PER_TOKEN = 4
 REPLY = Lengths(prompt=48, response=24, longest=64)
 """The assumed tokens of a question or an answer, and of its prompt after the cached passage."""
+CHECKER_FLOPS = 3e10
+"""The assumed work to check one answer: about 150 tokens through a base-sized encoder."""
+CHECKS_PER_GPU_S = 200
+"""An assumed rate, since small float32 batches use little of a GPU's peak."""
 CAVEAT = (
-    "The domain rows were written from documents, and were checked only by word overlap, so some "
+    "The domain rows were written from documents by a model and are unreviewed, so some "
     "references are wrong. {} A fact without a question is not trained on."
 )
 
@@ -103,13 +107,20 @@ class _Writing:
         return min(self.machine.workers, math.ceil(count / SHARD_QUESTIONS))
 
     def seconds(self, count: int) -> float:
-        """Estimate the time to write and answer `count` questions."""
+        """Estimate the time to write, answer and check `count` questions."""
         shards = self.shards(count)
         passages = self.corpus.passages[:count]
         tokens = fmean(len(passage.text.encode()) for passage in passages) / BYTES_PER_TOKEN
         pass_s = self.machine.reading_s(math.ceil(len(passages) / shards), tokens)
         pass_s += self.machine.generation_s(math.ceil(count / shards), REPLY)
-        return self.machine.shards_s(shards, 2 * pass_s)
+        check_s = math.ceil(count / shards) * self._check_s() if self.settings.checker else 0.0
+        return self.machine.shards_s(shards, 2 * pass_s + check_s)
+
+    def _check_s(self) -> float:
+        if self.machine.on_gpu:
+            return 1 / CHECKS_PER_GPU_S
+        hardware = self.machine.hardware
+        return CHECKER_FLOPS / (hardware.flops * hardware.pass_share * self.machine.engine.threads)
 
     def config(self, workspace: Workspace) -> QuestionsConfig:
         """Load `configs/questions.yaml`, which is written first if it does not exist."""
@@ -147,7 +158,9 @@ def write_questions(workspace: Workspace) -> Generator[Phase, None, tuple[Worksp
         planned = QuestionWork.plan(writing.config(workspace))
         write_plan(planned.work.root, planned.work.stages)
         say(planned.corpus.describe())
-        stages = [replace(stage, name=NAME) for stage in planned.work.stages]
+        written, *checks = planned.work.stages
+        stages = [replace(written, name=NAME)]
+        stages += [replace(stage, name=f"{NAME}-{stage.name}", needs=[NAME]) for stage in checks]
         yield Phase(TITLE, stages, writing.seconds(len(planned.corpus.tasks)), unplanned_s(config))
         summary = planned.finish()
         if summary.kept < MIN_ROWS:

@@ -30,6 +30,7 @@ SHARDS = {
     "megadistill.pipelines.measuring": "engine",
     "megadistill.pipelines.mixture.answers": "engine",
     "megadistill.prepare.candidates": "engine",
+    "megadistill.prepare.documents.checking": "transformers",
     "megadistill.prepare.documents.writing": "engine",
     "megadistill.refine.diagnosing": "engine",
     "megadistill.refine.rewriting": "engine",

@@ -1,16 +1,18 @@
-"""Documents from the command line to a pipeline's rows, with a scripted writer and a toy program."""
+"""Documents from the command line to a pipeline's rows, with scripted models and a toy program."""
 
 import json
 import re
 from pathlib import Path
 
 import pytest
+from huggingface_hub import constants
 from typer.testing import CliRunner
 
 import megadistill
 from megadistill.api import pipelines
 from megadistill.cli import app
 from megadistill.config import RecoverConfig, SpecializeConfig, kind_of
+from megadistill.config.documents import DEFAULT_CHECKER
 from megadistill.inference.requests import BatchResponse
 from megadistill.pipelines import delivery, documents
 from megadistill.pipelines.machine import DetectedHardware
@@ -21,7 +23,7 @@ from megadistill.pipelines.preparation.inputs_record import InputsRecord, input_
 from megadistill.pipelines.recover import preview
 from megadistill.pipelines.specialize import preview as specialize_preview
 from megadistill.pipelines.workspace import Workspace
-from megadistill.prepare.documents import writing
+from megadistill.prepare.documents import checking, writing
 from tests.inference.scripted import Killed
 from tests.launch.in_process import shards_in_process
 from tests.pipelines.findings import specialization
@@ -38,6 +40,7 @@ class Engine:
         self.tokenizer = tokenizer
         self.answered = 0
         self.kill_at = None
+        self.mistakes = {}
 
     def generate(self, requests, sampling):
         for request in reversed(list(requests)):
@@ -49,11 +52,27 @@ class Engine:
                 raise Killed
             else:
                 self.answered += 1
+                text = self.mistakes.get(text, text)
             ids = self.tokenizer.encode(text, add_special_tokens=False)
             yield BatchResponse(key=request.key, token_ids=ids, finish_reason="stop")
 
     def close(self):
         pass
+
+
+class Checker:
+    """Supports an answer that its premise contains."""
+
+    def __init__(self):
+        self.checked = 0
+
+    def probabilities(self, claims):
+        self.checked += len(claims)
+        return [0.9 if one.hypothesis.split("? ")[1] in one.premise else 0.01 for one in claims]
+
+
+def run(line):
+    return CliRunner().invoke(app, f"data questions {line}", catch_exceptions=False).output
 
 
 def facts(count):
@@ -65,7 +84,23 @@ def rows_of(file):
 
 
 @pytest.fixture
-def engine(tmp_path, monkeypatch, bpe_tokenizer):
+def checker(tmp_path, monkeypatch):
+    """A scripted checker, with the default one's name in an offline Hugging Face cache."""
+    repository = tmp_path / "hub" / f"models--{DEFAULT_CHECKER.replace('/', '--')}"
+    snapshot = repository / "snapshots" / ("0" * 40)
+    snapshot.mkdir(parents=True)
+    (snapshot / "config.json").write_text('{"id2label": {"0": "entailment", "1": "neutral"}}')
+    (snapshot / "model.safetensors").touch()
+    (repository / "refs").mkdir()
+    (repository / "refs/main").write_text(snapshot.name)
+    monkeypatch.setattr(constants, "HF_HUB_CACHE", str(repository.parent))
+    checker = Checker()
+    monkeypatch.setattr(checking, "EntailmentModel", lambda *_, **__: checker)
+    return checker
+
+
+@pytest.fixture
+def engine(tmp_path, monkeypatch, bpe_tokenizer, checker):
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "")
     write_model(tmp_path / "base", vocab_size=1000, max_position_embeddings=8192)
@@ -82,10 +117,7 @@ def engine(tmp_path, monkeypatch, bpe_tokenizer):
         yield engine
 
 
-def test_the_command_resumes_and_writes_only_about_new_passages(engine):
-    def run(line):
-        return CliRunner().invoke(app, f"data questions {line}", catch_exceptions=False).output
-
+def test_the_command_resumes_and_writes_only_about_new_passages(engine, checker):
     line = "base --documents docs questions_per_sentence=1"
     assert "20 question" in run(f"{line} --dry-run")
     assert not Path("runs").exists()
@@ -106,6 +138,24 @@ def test_the_command_resumes_and_writes_only_about_new_passages(engine):
     Path("docs/b.txt").unlink()
     assert "20 of 20" in run("runs/questions")
     assert Path("runs/questions/questions.jsonl.bak").read_text() == "reviewed"
+    assert checker.checked == 22
+
+
+def test_stored_answers_are_checked_once_and_a_wrong_one_does_not_oust_a_right_one(engine, checker):
+    Path("docs/b.txt").write_text("Firm 0 was founded in 1999.")
+    engine.mistakes = {"Firm 0 was founded in 1999.": "Firm 0 was founded in 5."}
+    assert "19 of 21" in run("base --documents docs questions_per_sentence=1 checker=null")
+    assert "20 of 21" in run(f"runs/questions checker={DEFAULT_CHECKER}")
+    (row,) = rows_of("runs/questions/rejected.jsonl")
+    assert (row["answer"], row["support"]) == ("Firm 0 was founded in 5.", 0.01)
+    assert "19 of 21" in run("runs/questions min_support=0.01")
+    assert (engine.answered, checker.checked) == (21, 21)
+
+
+def test_a_missing_checker_is_reported_before_any_work(engine, capsys):
+    assert run_cli("specialize", "base", "--data", "docs", "domain.documents.checker=no/nli") == 2
+    assert re.search(r"domain\.documents\.checker.*no/nli", capsys.readouterr().err)
+    assert engine.answered == 0
 
 
 def test_a_pipeline_trains_on_every_fact_and_keeps_the_passage_from_the_student(
@@ -154,8 +204,10 @@ def test_a_cluster_shares_the_questions_of_the_named_writer(engine, recover_sett
     config = pipeline_config(
         SpecializeConfig, PipelineRequest(target="base", settings=settings, overrides=overrides)
     )
-    (stage,) = next(documents.write_questions(Workspace(config))).stages
-    assert stage.cluster.partition == "big"
+    stage, check = next(documents.write_questions(Workspace(config))).stages
+    assert check.needs == [stage.name]
+    assert [one.arguments.answers.keys for one in check.shards] == [(s.key,) for s in stage.shards]
+    assert stage.cluster.partition == check.cluster.partition == "big"
     assert [shard.arguments.model.served.path for shard in stage.shards] == [writer] * 2
 
 

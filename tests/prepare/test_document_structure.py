@@ -10,6 +10,7 @@ import pytest
 from pydantic import TypeAdapter
 
 from megadistill.prepare.documents import grounding
+from megadistill.prepare.documents.checking import claims_of
 from megadistill.prepare.documents.passages import Passage, split_document
 from megadistill.prepare.documents.reading import Document
 
@@ -224,28 +225,38 @@ No, only in the lounge.
 
 
 @pytest.mark.parametrize(
-    ("about", "question", "right", "wrong"),
+    ("about", "question", "premise"),
     [
-        ("meals", "What does the Tarn ferry fare exclude?", "Meals.", "Luggage."),
-        ("meals", "Does the Tarn ferry fare include meals?", "No.", "Yes, it includes meals."),
-        ("parking", "What does the Tarn ferry fare cover?", "Not parking.", "It covers parking."),
-        ("luggage", "What does the Tarn ferry fare include?", "Luggage.", "Not luggage."),
-        ("voucher", "What do Tarn ferry passengers receive?", "A voucher.", "Meals."),
-        ("Beds", "How many beds does the Deluxe cabin have?", "It has 2.", "It has 4."),
-        ("Beds", "How many beds does the Deluxe Plus cabin have?", "It has 4.", "It has 2."),
-        ("Balcony", "Does the Deluxe cabin have a balcony?", "No, it does not.", "Yes."),
-        ("Balcony", "Does the Deluxe Plus cabin have a balcony?", "Yes, it does.", "No."),
-        ("lounge", "Can Tarn ferry passengers smoke on deck?", "No.", "Yes, in the lounge."),
-        ("lounge", "Where can Tarn ferry passengers smoke?", "In the lounge.", "In the cabin."),
+        ("meals", "Does the Tarn ferry fare include meals?", "The fare excludes: 1. meals"),
+        ("parking", "What does the Tarn ferry fare cover?", "The fare excludes: 2. parking"),
+        ("luggage", "What does the Tarn ferry fare include?", "The fare includes: luggage"),
+        (
+            "voucher",
+            "What do Tarn ferry passengers receive?",
+            "If the ferry does not sail, passengers receive: a voucher",
+        ),
+        ("Beds", "How many beds does the Deluxe cabin have?", "Cabin: Beds; Deluxe: 2"),
+        ("Beds", "How many beds does the Deluxe Plus cabin have?", "Cabin: Beds; Deluxe Plus: 4"),
+        ("Balcony", "Does the Deluxe cabin have a balcony?", "Deluxe: no Balcony"),
+        (
+            "Balcony",
+            "Does the Deluxe Plus cabin have a balcony?",
+            "Cabin: Balcony; Deluxe Plus: Yes",
+        ),
+        (
+            "lounge",
+            "Where can Tarn ferry passengers smoke?",
+            "Can passengers smoke on deck? No, only in the lounge.",
+        ),
     ],
 )
-def test_an_answer_is_checked_with_the_lead_in_or_column(about, question, right, wrong):
+def test_an_answer_is_checked_with_the_lead_in_or_column(about, question, premise):
     adapter = TypeAdapter(list[Passage])  # A shard reads them from a file.
     (passage,) = adapter.validate_json(adapter.dump_json(split(RULES)))
     intended = [index for index, text in enumerate(passage.sentences) if about in text]
     (evidence,) = {grounding.evidence_for(question, passage, index) for index in intended}
-    assert grounding.answer_problem(question, right, passage, evidence) is None
-    assert grounding.answer_problem(question, wrong, passage, evidence) == grounding.UNGROUNDED
+    (claim,) = claims_of(question, "An answer.", passage, evidence)
+    assert claim.premise == f"Tarn ferry: {premise}"
 
 
 @pytest.mark.parametrize(

@@ -171,29 +171,27 @@ def test_a_limit_is_spread_over_the_distinct_passages(tmp_path):
 
 
 @pytest.mark.parametrize(
-    ("intended", "reply", "answer", "reason"),
+    ("reply", "answer", "reason"),
     [
-        (0, 'Sure!\n**Question:** "Who built the Orla dam?"\nA: Keel', "Dr. Keel built it.", None),
-        (1, "How much water does the Orla dam hold?", "It holds 4.5 million liters.", None),
-        (1, "How much water does the Orla dam hold?", "5 million liters.", grounding.UNGROUNDED),
-        (0, "Who built the Orla dam?", "The town of Brenn.", grounding.UNGROUNDED),
-        (0, "Who built the Orla dam?", "I do not know.", grounding.UNGROUNDED),
-        (2, "To whom is the dam open?", "It is open to visitors.", grounding.UNGROUNDED),
-        (0, "Who built the Orla dam?", "The passage says Keel.", grounding.MENTION),
-        (0, "Which dam is in the text?", "Orla.", grounding.MENTION),
-        (0, "Who built the Orla dam?", "The Orla dam was built.", grounding.NO_ANSWER),
-        (0, "In what year was the dam built?", "It was built by Keel.", grounding.NO_ANSWER),
-        (0, "Who built it?", "Keel.", grounding.DEPENDENT),
-        (0, "Who built the Hoover dam?", "Keel.", grounding.OFF_TOPIC),
-        (0, "Keel built the dam.", "Keel.", grounding.NOT_A_QUESTION),
-        (4, "青川水坝是谁设计的？", "青川水坝是李明设计的。", None),
-        (4, "青川水坝是谁设计的？", "王强。", grounding.UNGROUNDED),
-        (4, "文中的水坝是谁设计的？", "李明。", grounding.MENTION),
+        ('Sure!\n**Question:** "Who built the Orla dam?"\nA: Keel', "Dr. Keel built it.", None),
+        ("How much water does the Orla dam hold?", "It holds 4.5 million liters.", None),
+        ("Who built the Orla dam?", "The passage says Keel.", grounding.MENTION),
+        ("Which dam is in the text?", "Orla.", grounding.MENTION),
+        ("Who built the Orla dam?", "The Orla dam was built.", grounding.NO_ANSWER),
+        ("In what year was the dam built?", "It was built by Keel.", grounding.NO_ANSWER),
+        ("Who built it?", "Keel.", grounding.DEPENDENT),
+        ("Keel built the dam.", "Keel.", grounding.NOT_A_QUESTION),
+        ("青川水坝是谁设计的？", "青川水坝是李明设计的。", None),
+        ("文中的水坝是谁设计的？", "李明。", grounding.MENTION),
+        ("游客可以参观青川水坝吗？", "可以。", None),
+        ("海青水坝上的工人来自哪里？", "工人来自上海。", None),
+        ("Is the Orla dam open?", "Yes, it is open.", None),
+        ("In welchem Jahr entstand der Orla-Damm?", "Er entstand 1931.", None),
+        ("청천 댐은 누가 설계했나요?", "이명이 설계했습니다.", None),
     ],
 )
-def test_a_row_must_stand_alone_and_be_supported_by_its_passage(intended, reply, answer, reason):
-    (passage,) = split(f"{PROSE}\n\n青川水坝由李明设计。")
+def test_a_row_must_stand_alone_and_answer_its_question(reply, answer, reason):
     question = grounding.first_question(reply)
-    evidence = grounding.evidence_for(question, passage, intended)
-    problem = grounding.question_problem(question, passage)
-    assert (problem or grounding.answer_problem(question, answer, passage, evidence)) == reason
+    assert (
+        grounding.question_problem(question) or grounding.answer_problem(question, answer)
+    ) == reason

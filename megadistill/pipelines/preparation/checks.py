@@ -43,6 +43,7 @@ from megadistill.pipelines.preparation.tokenizer_checks import (
 )
 from megadistill.preflight import check_model
 from megadistill.prepare.documents.corpus import Corpus
+from megadistill.prepare.documents.entailment import fetch_checker
 from megadistill.resolve import resolve
 
 IFEVAL_MODULES = ("eval_framework", "langdetect", "nltk", "punkt")
@@ -95,6 +96,7 @@ def input_problems(config: PipelineConfig, *, download: bool = True) -> list[str
             directories[key] = directory
         except ValueError as error:
             problems.append(_under(flag, error))
+    problems += _checker_problems(config, download=download)
     if directories.keys() >= {"base", "specialist"}:
         problems += _pair_problems(directories["base"], directories["specialist"])
     for note in () if problems else tokenizer_notes(config):
@@ -119,6 +121,14 @@ def machine_problems(config: PipelineConfig) -> Iterator[str]:
             "ifeval: IF-Eval needs megadistill's `eval` extra. Install it, or add ifeval=0 to the "
             "command to skip IF-Eval."
         )
+
+
+def _checker_problems(config: PipelineConfig, *, download: bool) -> Iterator[str]:
+    if (domain := documents_domain(config)) and domain.documents and domain.documents.checker:
+        try:
+            fetch_checker(domain.documents.checker, f"{KEY}checker", download=download)
+        except ValueError as error:
+            yield str(error)
 
 
 def _under(flag: str, error: ValueError) -> str:

@@ -241,8 +241,10 @@ def _make_paths_absolute(tree: Tree) -> None:
     for section in (tree, tree.get("mixed_use") or {}):
         if section.get("rewriter"):
             section["rewriter"] = absolute_model(section["rewriter"])
-    if (documents := (tree.get("domain") or {}).get("documents")) and documents["writer"]:
-        documents["writer"] = absolute_model(documents["writer"])
+    documents = (tree.get("domain") or {}).get("documents") or {}
+    for key in ("writer", "checker"):
+        if documents.get(key):
+            documents[key] = absolute_model(documents[key])
     make_sources_absolute(tree)
 
 

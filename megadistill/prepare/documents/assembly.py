@@ -1,4 +1,4 @@
-"""Removes repeated and ambiguous questions, and writes the rest as training rows."""
+"""Removes unsupported, repeated and ambiguous questions, and writes the rest as training rows."""
 
 import json
 from collections import Counter
@@ -9,6 +9,7 @@ from pathlib import Path
 from megadistill.data.rows.document_rows import PASSAGE
 from megadistill.data.split import SPLIT_KEY
 from megadistill.inference.blocks import Row
+from megadistill.prepare.documents.checking import SUPPORT
 from megadistill.prepare.documents.corpus import Corpus
 from megadistill.prepare.documents.grounding import added_terms
 from megadistill.support.atomic import write_atomic
@@ -18,6 +19,7 @@ from megadistill.support.json_files import read_as
 QUESTIONS = "questions.jsonl"
 REJECTED = "rejected.jsonl"
 SUMMARY = "summary.json"
+UNSUPPORTED = "answer is not in the passage"
 REPEATED = "repeats another question"
 AMBIGUOUS = "same question has a different answer"
 
@@ -48,12 +50,15 @@ class QuestionSummary:
         )
 
 
-def assemble(corpus: Corpus, written: Sequence[Row], root: Path) -> QuestionSummary:
+def assemble(
+    corpus: Corpus, written: Sequence[Row], root: Path, min_support: float
+) -> QuestionSummary:
     """Write the result of all tasks to `root`. If it is already there, a user's edits are kept."""
     kept = []
     rejected = []
     covered = set()
-    for task, one, reason in zip(corpus.tasks, written, _reasons(written), strict=True):
+    reasons = _reasons(written, min_support)
+    for task, one, reason in zip(corpus.tasks, written, reasons, strict=True):
         passage = corpus.passages[task.passage]
         row = {
             "id": f"{passage.document}:{content_hash(one['question'])}",
@@ -62,7 +67,7 @@ def assemble(corpus: Corpus, written: Sequence[Row], root: Path) -> QuestionSumm
             PASSAGE: passage.text,
         }
         if reason:
-            rejected.append({"reason": reason, **row})
+            rejected.append({"reason": reason, SUPPORT: one.get(SUPPORT), **row})
         else:
             # Questions about one sentence give each other away, so they are held out together.
             kept.append(row | {SPLIT_KEY: f"fact-{content_hash([passage.text, one['evidence']])}"})
@@ -92,12 +97,15 @@ def write_lines(file: Path, rows: Iterable[Row]) -> None:
     write_atomic(file, "".join(json.dumps(row, ensure_ascii=False) + "\n" for row in rows))
 
 
-def _reasons(rows: Sequence[Row]) -> list[str | None]:
+def _reasons(rows: Sequence[Row], min_support: float) -> list[str | None]:
     """Return why each row is dropped. "How long is the warranty?" may fit several products."""
-    reasons = [row["reason"] for row in rows]
+    reasons = [
+        row["reason"] or (None if row.get(SUPPORT, 1.0) >= min_support else UNSUPPORTED)
+        for row in rows
+    ]
     groups: dict[str, list[int]] = {}
     for index, row in enumerate(rows):
-        if row["reason"] is None:
+        if reasons[index] is None:
             groups.setdefault(" ".join(row["question"].casefold().split()), []).append(index)
     for question, indices in groups.items():
         first, *others = (added_terms(question, rows[index]["answer"]) for index in indices)

@@ -4,27 +4,30 @@ Directory layout:
 
     RUN/config.yaml       resolved config
     RUN/input/KEY.json    the passages, and the questions to write
-    RUN/stages/write/     every question and answer, with the filters' verdict
+    RUN/stages/write/     every question and answer, with the verdict on their form
+    RUN/stages/check/     the checker's score of each answer
     RUN/questions.jsonl, rejected.jsonl, summary.json
 """
 
 import textwrap
 from dataclasses import dataclass
-from typing import Self
+from typing import Any, Self
 
 from pydantic import TypeAdapter
 
 from megadistill.config.documents import QuestionsConfig
-from megadistill.inference.blocks import read_blocks
-from megadistill.inference.model_argument import ModelArgument
+from megadistill.inference.blocks import Row, read_blocks
+from megadistill.inference.model_argument import ModelArgument, model_hash
 from megadistill.inference.staging import ShardMaker, begin, uses_gpu
 from megadistill.inference.templates import Template, load_template
-from megadistill.launch.workflow.shards import KnownFile
+from megadistill.launch.workflow.shards import KnownFile, Shard
 from megadistill.launch.workflow.staged_work import StagedWork
+from megadistill.launch.workflow.stages import ShardedStage
 from megadistill.preflight import check_model
-from megadistill.prepare.documents import writing
+from megadistill.prepare.documents import checking, writing
 from megadistill.prepare.documents.assembly import QUESTIONS, REJECTED, QuestionSummary, assemble
 from megadistill.prepare.documents.corpus import Corpus
+from megadistill.prepare.documents.entailment import fetch_checker
 from megadistill.resolve import resolve
 from megadistill.support.atomic import write_atomic
 from megadistill.support.hashing import hash_of
@@ -38,10 +41,11 @@ class QuestionWork:
 
     corpus: Corpus
     work: StagedWork
+    min_support: float
 
     @classmethod
     def plan(cls, config: QuestionsConfig) -> Self:
-        """Read the documents, and create the directory and the stage. Raises `ValueError`."""
+        """Read the documents, and create the directory and the stages. Raises `ValueError`."""
         config = config.begun()
         corpus = Corpus.read(config.source, config)
         question_template, answer_template = _templates(config)
@@ -52,6 +56,8 @@ class QuestionWork:
                 f"cluster.gpus_per_node: found {config.cluster.gpus_per_node}, but "
                 f"model.engine.tp needs {model.gpus} GPUs on the same node."
             )
+        if config.checker is not None:
+            fetch_checker(config.checker)
         work = begin(config, "data", "questions")
         records = _stored(corpus, config)
         make_shard = ShardMaker(gpu=gpu, threads=config.model.engine.threads)
@@ -72,14 +78,18 @@ class QuestionWork:
                 gpu=gpu,
             )
             shards.append(make_shard(f"write {part}", writing.write, arguments, model.gpus))
-        work.stage("write", shards)
-        return cls(corpus, work)
+        written = work.stage("write", shards)
+        work.stage("check", _check_shards(config, records, written, make_shard), [written.name])
+        return cls(corpus, work, config.min_support)
 
     def finish(self) -> QuestionSummary:
         """Write the result. Raises `ValueError` if a shard is not done."""
-        (stage,) = self.work.stages
-        stage.check()
-        return assemble(self.corpus, read_blocks(stage.outputs), self.work.root)
+        rows: list[Row] = [{} for _ in self.corpus.tasks]
+        for stage in self.work.stages:
+            stage.check()
+            for row, columns in zip(rows, read_blocks(stage.outputs), strict=True):
+                row.update(columns)
+        return assemble(self.corpus, rows, self.work.root, self.min_support)
 
 
 def run_questions(config: QuestionsConfig, *, wait: bool = False) -> str:
@@ -98,6 +108,28 @@ def preview_questions(config: QuestionsConfig) -> str:
         for passage in corpus.passages[:SHOWN_PASSAGES]
     )
     return "\n\n".join([corpus.describe(), *shown])
+
+
+def _check_shards(
+    config: QuestionsConfig, records: KnownFile, written: ShardedStage, make_shard: ShardMaker
+) -> list[Shard[Any]]:
+    if config.checker is None:
+        return []
+    checker_hash = model_hash(config.checker, "checker")
+    shards = []
+    for part, shard in enumerate(written.shards):
+        arguments = checking.CheckArguments(
+            records=records,
+            part=part,
+            of=len(written.shards),
+            block=config.shards.block,
+            answers=written.upstream([shard]),
+            checker=config.checker,
+            checker_hash=checker_hash,
+            gpu=make_shard.gpu,
+        )
+        shards.append(make_shard(f"check {part}", checking.check, arguments, 1))
+    return shards
 
 
 def _templates(config: QuestionsConfig) -> tuple[Template, Template]:

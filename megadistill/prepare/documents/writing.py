@@ -109,7 +109,7 @@ def _engine_settings(
 
 @dataclass(frozen=True, slots=True)
 class Writer:
-    """Writes and checks questions and answers on one engine."""
+    """Writes questions and answers on one engine."""
 
     arguments: WriteArguments
     corpus: Corpus
@@ -129,7 +129,7 @@ class Writer:
         evidence = {}
         for key, text, failure in self._replies(self.arguments.question_template, values, attempts):
             question = grounding.first_question(text)
-            if reason := failure or grounding.question_problem(question, passages[key]):
+            if reason := failure or grounding.question_problem(question):
                 yield key, {"question": question, "reason": reason}
             else:
                 # A small model mixes up sentences unless the prompt repeats the one that it needs.
@@ -139,9 +139,7 @@ class Writer:
         for key, text, failure in self._replies(self.arguments.answer_template, asked, {}):
             question = asked[key]["question"]
             answer = grounding.unwrapped(text)
-            reason = failure or grounding.answer_problem(
-                question, answer, passages[key], evidence[key]
-            )
+            reason = failure or grounding.answer_problem(question, answer)
             row = {"question": question, "answer": answer, "evidence": evidence[key]}
             yield key, {**row, "reason": reason}
 

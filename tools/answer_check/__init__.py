@@ -1,0 +1,1 @@
+"""Measures the check of written answers on XQuAD."""
