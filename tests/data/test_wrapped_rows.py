@@ -9,14 +9,18 @@ from megadistill.data.readers.files import count_rows, read_rows
 from megadistill.data.sources import source_records
 
 ROWS = [{"question": f"Hive {n}?", "answer": "Calm."} for n in range(3)]
+TEXTS = [{"text": f"Hive {n} is calm."} for n in range(3)]
 
 
 @pytest.mark.parametrize("indent", [None, 1])
-@pytest.mark.parametrize(("key", "about"), [("hives", "v1.2"), ("qa_pairs", "All our hives.")])
-def test_the_only_list_of_objects_holds_the_rows(tmp_path, indent, key, about):
-    tree = {"tags": ["bees"], key: ROWS, "about": about, "meta": {"version": 2}}
+@pytest.mark.parametrize(
+    ("key", "about", "rows"),
+    [("hives", "v1.2", TEXTS), ("examples", "Our hives", TEXTS), ("faqs", "Our FAQ", ROWS)],
+)
+def test_the_only_list_of_objects_holds_the_rows(tmp_path, indent, key, about, rows):
+    tree = {"tags": ["bees"], key: rows, "about": about, "meta": {"version": 2}}
     (file := tmp_path / "rows.json").write_text(json.dumps(tree, indent=indent))
-    assert [row.content for row in read_rows(file)] == ROWS
+    assert [row.content for row in read_rows(file)] == rows
     assert count_rows(file) == 3
 
 

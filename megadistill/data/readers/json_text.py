@@ -33,6 +33,7 @@ _ROWS_FIELD = re.compile(
     re.IGNORECASE,
 )
 """The names that show a list to hold the rows, even next to a text such as a description."""
+_ANSWER_FIELD = re.compile(r"answer|response|output|completion|messages|conversations?", re.I)
 _PROSE = re.compile(r"[^!-~]")
 """A space or a character beyond ASCII, which a version or a type's name does not have."""
 _TURN_FIELDS = frozenset(("role", "from", "speaker"))
@@ -82,17 +83,24 @@ def wrapping_key(file: Path, longest: Longest) -> str | None:
         return None
     keys = set()
     has_prose = False
+    has_rows = False
     with open_text(file, longest) as stream, suppress(BadRowError):
         for name, is_element, value in _Document(stream, longest).flat_members():
             if _ROW_FIELD.fullmatch(name):
                 return None
             if is_element and isinstance(value, dict) and _TURN_FIELDS.isdisjoint(value):
                 keys.add(name)
+                has_rows = has_rows or bool(_ROWS_FIELD.fullmatch(name)) or _is_example(value)
             elif not is_element and isinstance(value, str) and _PROSE.search(value):
                 has_prose = True
-        if len(keys) == 1 and (not has_prose or all(map(_ROWS_FIELD.fullmatch, keys))):
+        if len(keys) == 1 and (has_rows or not has_prose):
             return keys.pop()
     return None
+
+
+def _is_example(value: dict[str, Any]) -> bool:
+    """Return whether an object has both a prompt and an answer."""
+    return all(any(map(field.fullmatch, value)) for field in (_ROW_FIELD, _ANSWER_FIELD))
 
 
 def _is_document(file: Path, longest: Longest) -> bool:
