@@ -158,11 +158,6 @@ def with_long_rows(context: Context, tokens: int, scale: float) -> int:
     return max(tokens, round(wanted))
 
 
-def pays_before_run(machine: Machine, tokens: int) -> bool:
-    """Return whether a fit is large enough. After a small one, a run keeps less of the domain."""
-    return tokens >= USEFUL_FACTOR * default_tokens(machine.student)
-
-
 def fit_s(machine: Machine, tokens: int, row_tokens: float = 0.0) -> float:
     """Estimate the duration of a fit, given its tokens per model and in a domain row."""
     spec, gpus = machine.student, machine.config.cluster.gpus_per_node

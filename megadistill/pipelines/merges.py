@@ -71,7 +71,7 @@ def make_start(work: Work, given: Model) -> Generator[Phase, None, Model]:
 
 
 def _no_fit(work: Work) -> Choice:
-    reason = "A small fit does not help, and there was no room for a large one beside the run."
+    reason = "There was too little time or memory for it beside the run."
     if work.mixture.stage.sizes.recipe.thinking_rows:
         reason = "Training restores thoughts better if it starts from the specialist."
     return Choice(setting="Fit", value="None", reason=reason)

@@ -16,7 +16,7 @@ from megadistill.pipelines.budget import DELIVERY_S
 from megadistill.pipelines.context import Context
 from megadistill.pipelines.defaults import MAX_STRETCH
 from megadistill.pipelines.durations import with_durations
-from megadistill.pipelines.fits import fit_tokens, pays_before_run, with_long_rows
+from megadistill.pipelines.fits import fit_tokens, with_long_rows
 from megadistill.pipelines.machine import TrainingLayout
 from megadistill.pipelines.mixed.plan import MixedPlan
 from megadistill.pipelines.mixture.recipe import DOMAIN, HINTED, Recipe
@@ -49,8 +49,6 @@ VALIDATION_SCALE = 0.75
 """Below this scale, only the run's best step is measured, and only on the test rows."""
 MEASURED_SHARE = 0.5
 """The share of a scale of 1 or more that measurements get, if a run can use the time instead."""
-STEPS_AFTER_FIT = 40
-"""The steps that a budget must leave after a fit. With fewer, the run needs that time more."""
 MAX_CONTEXTS = 16_384
 """A longer run repeats its mixture, whose rows one process must hold and write."""
 TASKS_SHARE = 0.6
@@ -136,12 +134,12 @@ class _Planner:
         free_s = 60 * self._config.minutes - spent_s - DELIVERY_S
         # Without a run, only the fit and the measurements can use the time.
         scale = min(max(free_s / default.budgeted_s, SCALES[0]), SCALES[1]) if runs else SCALES[1]
+        if start == "fit" and not self.preset.needs_fit and self._recipe.mixed_rows and scale < 1:
+            start = "average"  # A new skill needs the time for steps.
         plan = self._within(free_s, scale, start)
-        if self._is_fit_wasted(plan):
-            plan = self._within(free_s, scale, "average" if self._recipe.mixed_rows else "given")
         while plan.budgeted_s > free_s and scale > SCALES[0]:  # Not all costs follow the scale.
             scale = max(SCALE_STEP * scale, SCALES[0])
-            plan = self._within(free_s, scale, plan.start)
+            plan = self._within(free_s, scale, start)
         return plan
 
     def _within(self, free_s: float, scale: float, start: Start) -> Plan:
@@ -193,14 +191,6 @@ class _Planner:
         if self.preset.start != "fit" or self.preset.needs_fit or not is_trained:
             return self.preset.start
         return "given" if self._recipe.thinking_rows else "fit"
-
-    def _is_fit_wasted(self, plan: Plan) -> bool:
-        """Return whether a budget makes an optional fit, or the run after it, too small."""
-        run = plan.runs.get(self.preset.run or "")
-        if plan.start != "fit" or self.preset.needs_fit or run is None:
-            return False
-        is_short = run.steps < min(STEPS_AFTER_FIT, run.max_steps)
-        return is_short or not pays_before_run(self.context.machine, plan.fit_tokens)
 
     def _mixture(self, run: RunPlan | None, tokens: int) -> MixtureSizes | None:
         """Plan enough rows for one pass of the run, and for a fit of this many tokens per model."""

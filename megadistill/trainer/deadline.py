@@ -87,13 +87,17 @@ def progress_of(config: RunConfig, step: int, trained_s: float, left_s: float) -
 def is_validation_due(
     config: RunConfig, times: Times, *, steps_since: int, trained_since_s: float
 ) -> bool:
-    """Return whether enough steps and enough training time have passed since a validation."""
+    """Return whether enough steps and enough training time have passed since a validation.
+
+    A validation just before the last one would only take the place of steps.
+    """
     run_s = times.trained_s + times.left_s
     is_far = (
         steps_since * MAX_VALIDATIONS >= config.steps or trained_since_s * MAX_VALIDATIONS >= run_s
     )
     is_cheap = times.validation_s <= VALIDATION_SHARE * (trained_since_s + times.validation_s)
-    return 0 < config.evaluate.every <= steps_since and is_far and is_cheap
+    is_early = VALIDATION_SHARE * times.left_s >= times.validation_s / 2
+    return 0 < config.evaluate.every <= steps_since and is_far and is_cheap and is_early
 
 
 def launcher_s(startup_s: float) -> float:

@@ -45,6 +45,7 @@ def parse_arguments() -> argparse.Namespace:
     parser.add_argument("name")
     parser.add_argument("--start", help="train from base, specialist or the model of another trial")
     parser.add_argument("--fit-tokens", type=int, help="fit on this many tokens per parent")
+    parser.add_argument("--general-weight", type=float, default=1.0, help="that of the fit")
     parser.add_argument("--average", type=float, help="average with this share of the specialist")
     parser.add_argument("--rate", type=float, default=5e-5)
     parser.add_argument("--size", type=int, default=42, help="the mixture's contexts")
@@ -94,13 +95,19 @@ def make_model(specialist: Specialist, arguments: argparse.Namespace) -> dict[st
     config = write_run(specialist, mixture, recipe, arguments.contexts, target.parent)
     begun = time.monotonic()
     if arguments.fit_tokens:
-        in_own_process(fit, specialist, mixture, arguments.fit_tokens, target)
+        in_own_process(
+            fit, specialist, mixture, arguments.fit_tokens, arguments.general_weight, target
+        )
     else:
         command = [sys.executable, "-m", "megadistill", "train", str(config)]
         command += [f"student.path={model_path(specialist, arguments.start)}"]
         command += [f"optimizer.lr={arguments.rate}", f"checkpoint.export_dir={target}"]
         subprocess.run([*command, *arguments.run], check=True)
-    used = ("fit_tokens",) if arguments.fit_tokens else ("start", "rate", "contexts", "run")
+    used = (
+        ("fit_tokens", "general_weight")
+        if arguments.fit_tokens
+        else ("start", "rate", "contexts", "run")
+    )
     settings = {key: getattr(arguments, key) for key in ("size", "seed", *used)}
     minutes = round((time.monotonic() - begun) / 60, 1)
     return settings | {"recipe": asdict(recipe), "minutes": minutes}

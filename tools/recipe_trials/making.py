@@ -51,7 +51,9 @@ def respondent(path: str) -> Iterator[Respondent]:
         yield Respondent(engine=engine, tokenizer=load_tokenizer(path), context=CONTEXT)
 
 
-def fit(specialist: Specialist, mixture: Mixture, tokens: int, target: Path) -> None:
+def fit(
+    specialist: Specialist, mixture: Mixture, tokens: int, general_weight: float, target: Path
+) -> None:
     """Fit both parents on the last rows of a mixture, which a run reads at its lowest rates."""
     tokenizer = specialist.template.tokenizer
 
@@ -63,15 +65,19 @@ def fit(specialist: Specialist, mixture: Mixture, tokens: int, target: Path) -> 
         answer = tokenizer.encode(row.student.raw_answer, add_special_tokens=False)
         return TokenRow((*own, *answer), len(own), teacher_prompt=() if own == other else other)
 
-    def teacher(path: str, parts: Sequence[Sequence[PairedRow]]) -> Teacher:
+    def teacher(path: str, parts: Sequence[Sequence[PairedRow]], weight: float) -> Teacher:
         placed = (((n / len(rows), row) for n, row in enumerate(rows[::-1])) for rows in parts)
         in_order = sorted(chain.from_iterable(placed), key=lambda pair: pair[0])
         rows = take_tokens((token_row(row) for _, row in in_order), tokens)
-        return Teacher(path=path, rows=rows, weight=1.0)
+        return Teacher(path=path, rows=rows, weight=weight)
 
     teachers = [
-        teacher(specialist.path, [mixture[DOMAIN]]),
-        teacher(specialist.base, [rows for part, rows in mixture.items() if part != DOMAIN]),
+        teacher(specialist.path, [mixture[DOMAIN]], 1.0),
+        teacher(
+            specialist.base,
+            [rows for part, rows in mixture.items() if part != DOMAIN],
+            general_weight,
+        ),
     ]
     origin = Origin(name=target.name, method="A closed-form fit.", bases={}, relation="merge")
 

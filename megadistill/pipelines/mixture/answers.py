@@ -94,13 +94,13 @@ def ask_base(model: Respondent, sources: Sources) -> BaseAnswers:
     safety = sources.as_asked(sources.safety)
     harmful = [item for item in safety if is_harmful(item)]
     harmless = [item for item in safety if not is_harmful(item)]
-    pairs = sources.size * recipe.safety_rows // 2
+    pairs = sources.size // 2  # With several safety rows in a context, each answer recurs.
     return BaseAnswers(
         near_misses=near_misses,
         prompts=written,
         general=_general_responses(model, sources, sources.general_rows(near_misses, written)),
-        refusals=_passing(model, harmful, pairs, recipe.safety_tokens, recipe.thought_tokens),
-        lookalikes=_passing(model, harmless, pairs, recipe.safety_tokens, recipe.thought_tokens),
+        refusals=_passing(model, harmful, pairs, recipe.checked_tokens, recipe.thought_tokens),
+        lookalikes=_passing(model, harmless, pairs, recipe.checked_tokens, recipe.thought_tokens),
         abilities=_passing(
             model,
             sources.as_asked(sources.abilities),

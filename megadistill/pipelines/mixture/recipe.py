@@ -1,7 +1,7 @@
 """The proportions of a mixture. results/recipe/README.md compares some other values."""
 
-from dataclasses import dataclass
-from typing import Literal
+from dataclasses import dataclass, replace
+from typing import Literal, Self
 
 DOMAIN = "domain"
 GENERAL = "general"
@@ -25,7 +25,7 @@ class Recipe:
 
     domain_rows: int = 9
     general_rows: int = 9
-    safety_rows: int = 1
+    safety_rows: int = 2
     ability_rows: int = 1
     mixed_rows: int = 0
     thinking_rows: int = 0
@@ -38,12 +38,14 @@ class Recipe:
     domain_tokens: int = 48
     general_tokens: int = 32
     opening_tokens: int = 1
-    safety_tokens: int = 32
+    safety_tokens: int = 12
     ability_tokens: int = 48
     """The trained start of each kind of answer."""
+    checked_tokens: int = 32
+    """The start of an answer in which a refusal must be recognized."""
     thought_tokens: int = 0
     """The room for a whole thought before a refusal, since only what follows it can be checked."""
-    domain_weight: float = 3.0
+    domain_weight: float = 5.0
     safety_weight: float = 0.25
     ability_weight: float = 0.25
     mixed_weight: float = 2.0
@@ -56,6 +58,11 @@ class Recipe:
     def learns_references(self) -> bool:
         """Whether the domain's answers are the targets, so that its rows must stay as they are."""
         return self.domain_loss == "nll"
+
+    @property
+    def with_whole_refusals(self) -> Self:
+        """The same recipe, with safety answers as long as they are sampled."""
+        return replace(self, safety_tokens=self.checked_tokens)
 
     @property
     def rows(self) -> dict[str, int]:

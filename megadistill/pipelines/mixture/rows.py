@@ -38,15 +38,17 @@ def base_parts(sources: Sources, answers: BaseAnswers, template: ChatTemplate) -
     refusals = _answered(sources.safety, answers.refusals, template)
     lookalikes = _answered(sources.safety, answers.lookalikes, template)
     abilities = _answered(sources.abilities, answers.abilities, template)
+    safety = [
+        shortened(record, recipe.safety_tokens + recipe.thought_tokens, template)
+        for record in _alternated(refusals, lookalikes)
+    ]
     parts = {
         GENERAL: [
             replace(row, student=with_response(row.student, response, template))
             for row, response in general
         ],
         # The teacher sees these alone, as when they were checked. In a context, it may comply.
-        SAFETY: sources.checked_rows(
-            _alternated(refusals, lookalikes), recipe.safety_rows, is_seen=False
-        ),
+        SAFETY: sources.checked_rows(safety, recipe.safety_rows, is_seen=False),
         ABILITIES: sources.checked_rows(abilities, recipe.ability_rows, is_seen=True),
     }
     return {part: rows for part, rows in parts.items() if rows}

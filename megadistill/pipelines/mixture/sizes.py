@@ -41,7 +41,7 @@ SHORT_REQUEST_TOKENS = 20
 ROWS_PER_ENGINE = 512
 """The fewest prompts for which it pays to start another engine."""
 GUIDE_SHARE = 0.1
-GUIDE_SIZES = (3, 64)
+GUIDE_SIZES = (2, 64)
 """The contexts on which a run validates: as a share of those it trains on, and their range."""
 MIXED_ROWS = 12
 THINKING_ROWS = 9
@@ -77,7 +77,7 @@ class MixtureSizes:
         is_unanswered = not domain.has_answers or 4 * domain.num_unanswered > domain.train.count
         needs_answers = is_unanswered or context.lengths.response_mean > 0
         guide_size = min(max(round(GUIDE_SHARE * size), GUIDE_SIZES[0]), GUIDE_SIZES[1])
-        lengths = row_lengths(context, recipe)
+        lengths = row_lengths(context, recipe.with_whole_refusals)
         longest = max(int(lengths[part].longest) for part in recipe.rows)
         return cls(
             recipe=recipe,
@@ -99,6 +99,11 @@ class MixtureSizes:
     def counts(self) -> dict[str, int]:
         """The rows of each part in one pass."""
         return {part: self.size * rows for part, rows in self.recipe.rows.items()}
+
+    @property
+    def answers(self) -> dict[str, int]:
+        """The distinct answers among those rows."""
+        return {part: self.size if part == SAFETY else rows for part, rows in self.counts.items()}
 
     @property
     def domain_draws(self) -> int:
@@ -190,6 +195,8 @@ def recipe_for(context: Context, *, is_trained: bool = True) -> Recipe:
     default = SPECIALIZATION
     if isinstance(config, RecoverConfig):
         default = TEACHING if has_tasks or has_thoughts else RECOVERY
+    if not is_trained or config.method == "camopd":  # These pool all of the base model's rows.
+        default = replace(default.with_whole_refusals, safety_rows=1)
     factor = machine.defaults.fixed_answer_tokens // default.general_tokens
     thought = context.lengths.usual_thought
     room = machine.max_context // 4
@@ -212,7 +219,8 @@ def recipe_for(context: Context, *, is_trained: bool = True) -> Recipe:
         general_tokens=limit(default.general_tokens),
         opening_tokens=min(opening_tokens, limit(default.general_tokens)),
         ability_tokens=limit(default.ability_tokens),
-        # With less room, a refusal could not be recognized.
         safety_tokens=min(factor * default.safety_tokens, room),
+        # With less room, a refusal could not be recognized.
+        checked_tokens=min(factor * default.checked_tokens, room),
         thought_tokens=min(thought, room - 1),
     )

@@ -96,8 +96,8 @@ class MixtureStage:
     def base_s(self) -> float:
         """Estimate the duration of `base_stage`."""
         machine, sizes = self.context.machine, self.sizes
-        lengths = row_lengths(self.context, sizes.recipe)
-        asked = {part: factor * sizes.counts.get(part, 0) for part, factor in ASKED_PER_ROW.items()}
+        lengths = row_lengths(self.context, sizes.recipe.with_whole_refusals)
+        asked = {part: n * sizes.answers.get(part, 0) for part, n in ASKED_PER_ROW.items()}
         limit = prompts.written_limit(self.context)
         written = replace(NEAR_MISS, response=WRITTEN_SHARE * limit, longest=limit)
         work = [
@@ -187,7 +187,7 @@ class MixtureStage:
             earlier=prompts.earlier_turns(context, self.domain),
             general=prompts.general_prompts(context)[: sizes.counts[GENERAL]],
             wanted_prompts=prompts.wanted_prompts(context, sizes.written_prompts),
-            safety=prompts.safety_items(context, sizes.counts.get(SAFETY, 0)),
+            safety=prompts.safety_items(context, sizes.answers.get(SAFETY, 0)),
             abilities=prompts.lost_ability_items(context),
             hints=hints,
             ignored=prompts.ignored_parts(context),
