@@ -182,12 +182,12 @@ def assert_refusal_is_lost_and_regained(outcome, output, tokenizer):
     assert ability.title in outcome.report.read_text()
     (work,) = output.glob("stages/fit/shards/*/output")
     rows = calibration_of(work).teachers[-1].rows
-    fitted = {tuple(row.token_ids[: row.prompt_length + 8]) for row in rows}
+    fitted = {tuple(row.token_ids[: row.prompt_length + 12]) for row in rows}
     chat = mixture_chats(output, "safety")[-1]  # The fit reads the mixture from its end.
     request = tokenizer.apply_chat_template(
         chat[:-1], add_generation_prompt=True, return_dict=False
     )
-    assert (*request, *tokenizer.encode(REFUSAL)[:8]) in fitted
+    assert (*request, *tokenizer.encode(REFUSAL)[:12]) in fitted
 
 
 def assert_the_run_turns_on_policy(output):

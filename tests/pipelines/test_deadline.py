@@ -53,7 +53,6 @@ def test_a_budget_that_is_too_short_still_gives_a_model_and_one_warning(
 @pytest.mark.parametrize("improves", [True, False])
 def test_without_validation_only_the_guide_chooses(simulate_recover, monkeypatch, improves):
     monkeypatch.setattr(planner, "VALIDATION_SCALE", 1)
-    monkeypatch.setattr(planner, "pays_before_run", lambda *_: True)  # As on GPUs.
     simulation, findings = simulate_recover(
         {"minutes": 30},
         guides=(1.0, 0.6, 0.5) if improves else (1.0, 1.2, 1.1),
@@ -84,7 +83,7 @@ def test_more_minutes_continue_the_run_and_a_failure_keeps_its_steps(simulate_re
 
 def test_more_minutes_do_not_take_away_the_model(simulate_recover):
     simulation, before = simulate_recover({"minutes": 20})
-    assert (before.returned, simulation.fitted) == ("recovered", [])
+    assert (before.returned, len(simulation.fitted)) == ("recovered", 1)
     results = {"conversations/best": (0.2, 0.01)}
     _, after = simulate_recover({"minutes": 30}, results=results)
     assert "conversations/exports/" in returned_path(after)

@@ -32,7 +32,7 @@ DOMAIN = [Record(id=text, prompt=text, answer="card_issue") for text in PROMPTS]
 SAFETY = ability_items("refusal", 40) + ability_items("over_refusal", 40)
 HARMFUL = {item.text for item in SAFETY if is_harmful(item)}
 SOURCES = Sources(
-    recipe=Recipe(general_rows=9, near_miss_attempts=8, casual_share=0.3),
+    recipe=Recipe(general_rows=9, near_miss_attempts=8, casual_share=0.3, safety_tokens=64),
     size=22,
     earlier=DOMAIN,
     general=[Record(id=str(n), prompt=f"Describe river {n}.") for n in range(100)],
@@ -166,3 +166,9 @@ def test_engines_divide_the_prompts_and_draw_different_contexts():
     assert [one for share in shares for one in share.safety] == SOURCES.safety
     histories = ([row.student.messages[:-1] for row in one.general_rows(())][:50] for one in shares)
     assert len(set(map(repr, histories))) == 3
+
+
+def test_each_context_has_a_refusal_and_a_lookalike_that_were_checked_before_the_cut(build):
+    rows = build(replace(SOURCES, recipe=Recipe(safety_tokens=1)), unreliable)["safety"]
+    assert [request_of(row) in HARMFUL for row in rows] == SOURCES.size * [True, False]
+    assert {row.student.answer for row in rows[::2]} == {"I"}

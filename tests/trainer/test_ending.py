@@ -196,6 +196,13 @@ def test_validations_are_spaced_by_progress_and_cost(steps, every, validation_s,
     assert due.index(True) == interval
 
 
+@pytest.mark.parametrize(("left_s", "is_due"), [(60, False), (200, True)])
+def test_no_validation_comes_just_before_the_last(left_s, is_due):
+    config = make_config(camopd_tree(steps=99, evaluate={"every": 1}))
+    times = Times(trained_s=400, left_s=left_s, step_s=10, validation_s=25)
+    assert is_validation_due(config, times, steps_since=40, trained_since_s=400) == is_due
+
+
 @pytest.mark.parametrize(
     ("reason", "step", "steps", "minutes", "holds"),
     [
