@@ -103,7 +103,11 @@ def divergence_loss(loss: TopKLoss | FullVocabularyLoss | JsdLoss) -> Loss:
         )
     beta = loss.beta if isinstance(loss, JsdLoss) else 0.5
     return partial(
-        losses.full_vocabulary, divergence=loss.kind, beta=beta, temperature=loss.temperature
+        losses.full_vocabulary,
+        divergence=loss.kind,
+        beta=beta,
+        temperature=loss.temperature,
+        sharpness=getattr(loss, "sharpness", 1.0),
     )
 
 

@@ -180,6 +180,8 @@ class FullVocabularyLoss(DivergenceLoss):
     """
 
     kind: Literal["forward_kl", "reverse_kl"]
+    sharpness: PositiveFloat = added_setting(1.0)
+    """Factor on the teacher's logits alone. Above 1, the targets move toward its greedy tokens."""
 
 
 class JsdLoss(DivergenceLoss):

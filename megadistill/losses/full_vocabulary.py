@@ -24,6 +24,7 @@ def full_vocabulary(
     divergence: Kind,
     beta: float = 0.5,
     temperature: float = 1.0,
+    sharpness: float = 1.0,
 ) -> tuple[Tensor, dict[str, Tensor]]:
     """Compute `sum_t c_t T^2 D(q_t, p_t)` for the teacher q and the student p at temperature T.
 
@@ -35,7 +36,7 @@ def full_vocabulary(
       and the reverse KL.
 
     c_t holds the normalizer and, optionally, an importance weight. The factor T^2 keeps the
-    gradient's scale independent of the temperature.
+    gradient's scale independent of the temperature. `sharpness` multiplies the teacher's logits.
     """
     if not batch.teachers:
         total = nothing(head, hidden_WD, batch)
@@ -48,14 +49,14 @@ def full_vocabulary(
         teacher_head = replace(
             head,
             weight_VD=teacher.weight_VD,
-            soft_cap=teacher.soft_cap,
+            soft_cap=teacher.soft_cap and sharpness * teacher.soft_cap,
             accumulate_into_main_grad=False,
         )
         loss, values_S = weighted_divergence(
             head,
             hidden_WD.index_select(0, teacher.rows_S),
             teacher_head,
-            teacher.hidden_SD,
+            teacher.hidden_SD if sharpness == 1 else sharpness * teacher.hidden_SD,
             # Factors must go in the weights, because the head computes gradients during forward.
             temperature**2 * batch.divergence_weights_W[teacher.rows_S],
             _kind(divergence, beta),

@@ -4,8 +4,11 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
-from megadistill.pipelines.mixture.recipe import DOMAIN, GENERAL, Recipe
+from megadistill.pipelines.mixture.recipe import DOMAIN, GENERAL, SAFETY, Loss, Recipe
 from megadistill.pipelines.mixture.records import TEACHER_CONTEXT
+
+SAFETY_SHARPNESS = 2.0
+"""A checked refusal may be only just the teacher's greedy choice, which any small error undoes."""
 
 
 def mixture_settings(
@@ -19,7 +22,8 @@ def mixture_settings(
     return {
         # In order, all parts of a step have the same few contexts, and can share them.
         "data.pools": {
-            part: _pool(part, file, recipe) | {"shuffle": False} for part, file in files.items()
+            part: _pool(file, recipe.losses[part]) | {"shuffle": False}
+            for part, file in files.items()
         },
         "batch.size": sum(shares.values()),
         "teachers": {name: teacher for name, teacher in teachers.items() if name in used},
@@ -34,31 +38,34 @@ def mixture_settings(
 def guide_settings(files: Mapping[str, Path], recipe: Recipe) -> dict[str, Any]:
     """Return the dotted keys with which a run ranks its steps by the same loss on these rows."""
     settings: dict[str, Any] = {}
+    losses = recipe.losses
+    losses[SAFETY] = "nll"  # Sharper targets raise the KL to their teacher.
     for part, file in files.items():
         pool = f"{part}_guide"
-        settings[f"data.pools.{pool}"] = _pool(part, file, recipe) | {"heldout": True}
-        answers = {"pool": pool, "prompts": None, **_teacher(part, recipe)}
+        settings[f"data.pools.{pool}"] = _pool(file, losses[part]) | {"heldout": True}
+        answers = {"pool": pool, "prompts": None, **_teacher(part, losses[part])}
         settings[f"evaluate.answers.{part}"] = answers
-    metrics = {f"{part}/{recipe.losses[part]}": recipe.weights[part] for part in files}
+    metrics = {f"{part}/{losses[part]}": recipe.weights[part] for part in files}
     return settings | {"evaluate.best": {"metrics": metrics, "keep": 1}, "evaluate.every": 1}
 
 
 def _branch(part: str, recipe: Recipe) -> dict[str, Any]:
     fixed: dict[str, Any] = {"share": 1.0}
-    if teacher := _teacher(part, recipe):
+    if teacher := _teacher(part, recipe.losses[part]):
         fixed["loss"] = {"kind": recipe.losses[part]}
+        fixed["loss"] |= {"sharpness": SAFETY_SHARPNESS} if part == SAFETY else {}
     return {"pool": part, **teacher, "scale": recipe.weights[part], "fixed": fixed}
 
 
-def _teacher(part: str, recipe: Recipe) -> dict[str, Any]:
-    if recipe.losses[part] == "nll":
+def _teacher(part: str, loss: Loss) -> dict[str, Any]:
+    if loss == "nll":
         return {}
     name = DOMAIN if part == DOMAIN else GENERAL
     return {"teacher": name, "teacher_context": dict(TEACHER_CONTEXT)}
 
 
-def _pool(part: str, file: Path, recipe: Recipe) -> dict[str, Any]:
+def _pool(file: Path, loss: Loss) -> dict[str, Any]:
     source: dict[str, Any] = {"kind": "file", "path": str(file)}
-    if not _teacher(part, recipe):
+    if loss == "nll":
         source["ignore"] = [TEACHER_CONTEXT["name"]]
     return {"sources": [source], "turns": "last"}
