@@ -78,9 +78,10 @@ def with_support(batch: MicroBatch, *, side: str, temperature: float, size: int)
     )
 
 
-def dense_full(divergence: str, beta: float, temperature: float) -> Tensor:
+def dense_full(divergence: str, beta: float, temperature: float, sharpness: float = 1.0) -> Tensor:
     """Per row, with gradient for the student."""
-    student_TV, teacher_TV = dense_logprobs(STUDENT, temperature), teacher_logprobs(temperature)
+    student_TV = dense_logprobs(STUDENT, temperature)
+    teacher_TV = teacher_logprobs(temperature / sharpness)
     if divergence == "forward_kl" or (divergence == "jsd" and beta == 0):
         return dense_kl(teacher_TV, student_TV)
     if divergence == "reverse_kl" or beta == 1:

@@ -33,6 +33,7 @@ FULL: list[dict[str, Any]] = [
     )
     for temperature in TEMPERATURES
 ]
+FULL.append(FULL[1] | {"sharpness": 2.0})
 SUPPORTS: list[tuple[dict[str, Any], str]] = [
     ({"direction": direction, "tail": tail, "temperature": temperature}, side)
     for direction in ("forward", "reverse")
