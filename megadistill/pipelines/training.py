@@ -2,7 +2,7 @@
 
 import math
 from collections.abc import Generator, Iterable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
@@ -37,6 +37,11 @@ again once the learning rate has decayed.
 """
 CHECKPOINT_S = 600.0
 """The modeled time between two checkpoints."""
+BETA1_AFTER_FIT = 0.5
+DOMAIN_FACTOR_AFTER_FIT = 4
+"""A fit separates its teachers' requests by a very steep boundary. With Adam's usual momentum and
+the usual weight on the domain, that boundary swings back and forth, and may end inside the domain.
+"""
 WAYS = {"fixed": "", "on_policy": " with on-policy mixed use", "camopd": " with CaMOPD's mixed use"}
 
 
@@ -54,6 +59,8 @@ def train_on_mixture(work: Work, name: str, start: Model) -> Generator[Phase, No
     files, recipe = work.mixture.files(), work.mixture.stage.sizes.recipe
     if name != work.preset.run and MIXED not in files.training:  # It would repeat the first run.
         return
+    # CaMOPD has the paper's optimizer.
+    optimizer: dict[str, Any] = {"decay": "constant" if plan.style.is_camopd else "linear"}
     kind: CandidateKind
     if recipe.learns_references:
         label, kind = "Specialized", "mixed" if MIXED in files.training else "specialized"
@@ -63,10 +70,12 @@ def train_on_mixture(work: Work, name: str, start: Model) -> Generator[Phase, No
         teaches = bool(files.training.keys() & HINTED)
         is_close = plan.style.is_camopd or start.kind not in ("specialist", "average")
         rate = distillation_rate(context.machine, plan.layout, teaches=teaches, is_close=is_close)
+        if start.kind == "fit" and not teaches:
+            optimizer["beta1"] = BETA1_AFTER_FIT
+            recipe = replace(recipe, domain_weight=DOMAIN_FACTOR_AFTER_FIT * recipe.domain_weight)
     tree = MixtureRun(context, recipe, plan.style).tree(files.training, files.guides)
     rate = MixedPlan(context).config.learning_rate or rate
-    decay = "constant" if plan.style.is_camopd else "linear"  # CaMOPD has the paper's optimizer.
-    tree |= {"student": {"path": start.path}, "optimizer": {"lr": rate, "decay": decay}}
+    tree |= {"student": {"path": start.path}, "optimizer": {"lr": rate, **optimizer}}
     run = run_stage(work, name, tree, f"Training on the mixture. It starts from: {start.label}.")
     label += WAYS[plan.style.way] if MIXED in files.training else ""
     yield from train(work, run, label, kind, start)

@@ -128,10 +128,8 @@ def test_every_ability_arrives_whole_in_training_and_the_fit_reads_the_same_rows
     assert any(row.token_ids[: len(prompt)] == prompt for row in fitted for prompt in prompts)
     branches, shares = run.algorithm.branches, run.algorithm.schedule.shares
     assert branches["abilities"].teacher == "general"
-    assert (shares["domain"], branches["domain"].scale) == (
-        RECOVERY.domain_rows,
-        RECOVERY.domain_weight,
-    )
+    assert (shares["domain"], branches["domain"].scale, run.optimizer.beta1) == (9, 12, 0.5)
+    assert [branches[part].fixed.loss.sharpness for part in ("safety", "abilities")] == [2, 1]
 
 
 @pytest.mark.parametrize(("method", "pool"), [("average", "abilities"), ("camopd", "general")])

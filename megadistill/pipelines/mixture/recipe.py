@@ -45,7 +45,7 @@ class Recipe:
     """The start of an answer in which a refusal must be recognized."""
     thought_tokens: int = 0
     """The room for a whole thought before a refusal, since only what follows it can be checked."""
-    domain_weight: float = 5.0
+    domain_weight: float = 3.0
     safety_weight: float = 0.25
     ability_weight: float = 0.25
     mixed_weight: float = 2.0
