@@ -2,7 +2,7 @@
 
 import math
 from collections.abc import Generator, Iterable
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
@@ -38,9 +38,8 @@ again once the learning rate has decayed.
 CHECKPOINT_S = 600.0
 """The modeled time between two checkpoints."""
 BETA1_AFTER_FIT = 0.5
-DOMAIN_FACTOR_AFTER_FIT = 4
-"""A fit separates its teachers' requests by a very steep boundary. With Adam's usual momentum and
-the usual weight on the domain, that boundary swings back and forth, and may end inside the domain.
+"""A fit separates its teachers' requests by a very steep boundary. With Adam's usual momentum, that
+boundary swings back and forth, and may end inside the domain.
 """
 WAYS = {"fixed": "", "on_policy": " with on-policy mixed use", "camopd": " with CaMOPD's mixed use"}
 
@@ -72,7 +71,7 @@ def train_on_mixture(work: Work, name: str, start: Model) -> Generator[Phase, No
         rate = distillation_rate(context.machine, plan.layout, teaches=teaches, is_close=is_close)
         if start.kind == "fit" and not teaches:
             optimizer["beta1"] = BETA1_AFTER_FIT
-            recipe = replace(recipe, domain_weight=DOMAIN_FACTOR_AFTER_FIT * recipe.domain_weight)
+            recipe = recipe.after_fit
     tree = MixtureRun(context, recipe, plan.style).tree(files.training, files.guides)
     rate = MixedPlan(context).config.learning_rate or rate
     tree |= {"student": {"path": start.path}, "optimizer": {"lr": rate, **optimizer}}

@@ -65,6 +65,13 @@ class Recipe:
         return replace(self, safety_tokens=self.checked_tokens)
 
     @property
+    def after_fit(self) -> Self:
+        """The same recipe, with more weight on the parts that a fit restores least well."""
+        return replace(
+            self, domain_weight=4 * self.domain_weight, safety_weight=2 * self.safety_weight
+        )
+
+    @property
     def rows(self) -> dict[str, int]:
         """The rows of each part that has any."""
         counts = {
