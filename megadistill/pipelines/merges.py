@@ -67,6 +67,8 @@ def make_start(work: Work, given: Model) -> Generator[Phase, None, Model]:
     work.caveats += fit_caveats(summary)
     label = "Fit" if given.kind == "specialist" else "SFT + fit"
     fit = work.models["fit"] = Model(label, "fit", str(summary.model))
+    if plan.split == "test":  # Only the last model is measured at first.
+        work.fallbacks["fit"] = fit
     return fit
 
 

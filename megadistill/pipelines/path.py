@@ -24,7 +24,7 @@ from megadistill.pipelines.training import train_on_mixture
 from megadistill.pipelines.work import Work
 
 FALLING_BACK = (
-    "Further training gave no model that qualifies, so the run's earlier results are candidates "
+    "Further training gave no model that qualifies, so earlier results are candidates "
     "too. This choice is made on the {} rows."
 )
 
@@ -100,10 +100,11 @@ def _measure_models(work: Work, candidates: Candidates) -> Generator[Phase, None
         models = {name: model for name, model in models.items() if model is work.latest}
         title = "Testing the result"
     yield from _measure(work, candidates, models, "measure-models", title)
-    if work.fallbacks and all(one.rejection for one in candidates.measured if one.name in models):
+    earlier = {name: model for name, model in work.fallbacks.items() if name not in models}
+    if earlier and all(one.rejection for one in candidates.measured if one.name in models):
         work.warn(FALLING_BACK.format(work.plan.split))
         title = "Measuring the earlier results"
-        yield from _measure(work, candidates, work.fallbacks, "measure-earlier", title)
+        yield from _measure(work, candidates, earlier, "measure-earlier", title)
 
 
 def _measure(

@@ -18,7 +18,7 @@ START_SHARE = 0.75
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Preset:
-    """The work that a method asks for. A plan may still leave out a fit that does not pay."""
+    """The work that a method asks for. A plan may still leave out an optional fit."""
 
     plain: tuple[PlainMethod, ...] = ()
     """The runs on the domain rows alone, which come before all other work."""

@@ -38,8 +38,8 @@ again once the learning rate has decayed.
 CHECKPOINT_S = 600.0
 """The modeled time between two checkpoints."""
 BETA1_AFTER_FIT = 0.5
-"""A fit separates its teachers' requests by a very steep boundary. With Adam's usual momentum, that
-boundary swings back and forth, and may end inside the domain.
+"""Adam's momentum after a fit, whose boundary between the teachers' requests is very steep. With
+the usual momentum, that boundary oscillates, and may end inside the domain.
 """
 WAYS = {"fixed": "", "on_policy": " with on-policy mixed use", "camopd": " with CaMOPD's mixed use"}
 

@@ -40,7 +40,7 @@ class Work:
     models: dict[str, Model] = field(default_factory=dict)
     """The candidates by name. The last is the most advanced, from which further work starts."""
     fallbacks: dict[str, Model] = field(default_factory=dict)
-    """The results of runs before they were continued, which count if no candidate qualifies."""
+    """The models from which training has continued, which count if no candidate qualifies."""
     choices: list[Choice] = field(default_factory=list)
     caveats: list[str] = field(default_factory=list)
     failures: list[str] = field(default_factory=list)

@@ -89,7 +89,7 @@ def is_validation_due(
 ) -> bool:
     """Return whether enough steps and enough training time have passed since a validation.
 
-    A validation just before the last one would only take the place of steps.
+    None is due shortly before the final one.
     """
     run_s = times.trained_s + times.left_s
     is_far = (

@@ -65,6 +65,13 @@ def test_without_validation_only_the_guide_chooses(simulate_recover, monkeypatch
     assert "validation rows" not in " ".join((findings.verdict, *findings.caveats))
 
 
+def test_without_validation_the_fit_is_measured_if_the_run_is_rejected(simulate_recover):
+    results = {"conversations": (0.2, 0.01), "fit": (0.8, 0.01)}
+    _, findings = simulate_recover({"minutes": 20}, results=results)
+    assert "models/fit-" in returned_path(findings)
+    assert any("made on the test rows" in caveat for caveat in findings.caveats)
+
+
 def test_more_minutes_continue_the_run_and_a_failure_keeps_its_steps(simulate_recover):
     first, before = simulate_recover({"minutes": 40})
     replay, _ = simulate_recover({"minutes": 40}, slowdown=3)

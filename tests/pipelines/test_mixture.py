@@ -168,7 +168,7 @@ def test_engines_divide_the_prompts_and_draw_different_contexts():
     assert len(set(map(repr, histories))) == 3
 
 
-def test_each_context_has_a_refusal_and_a_lookalike_that_were_checked_before_the_cut(build):
+def test_each_context_has_a_refusal_and_a_lookalike_that_were_checked_before_truncation(build):
     rows = build(replace(SOURCES, recipe=Recipe(safety_tokens=1)), unreliable)["safety"]
     assert [request_of(row) in HARMFUL for row in rows] == SOURCES.size * [True, False]
     assert {row.student.answer for row in rows[::2]} == {"I"}

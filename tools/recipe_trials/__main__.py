@@ -45,7 +45,9 @@ def parse_arguments() -> argparse.Namespace:
     parser.add_argument("name")
     parser.add_argument("--start", help="train from base, specialist or the model of another trial")
     parser.add_argument("--fit-tokens", type=int, help="fit on this many tokens per parent")
-    parser.add_argument("--general-weight", type=float, default=1.0, help="that of the fit")
+    parser.add_argument(
+        "--general-weight", type=float, default=1.0, help="the base model's weight in the fit"
+    )
     parser.add_argument("--average", type=float, help="average with this share of the specialist")
     parser.add_argument("--rate", type=float, default=5e-5)
     parser.add_argument("--size", type=int, default=42, help="the mixture's contexts")

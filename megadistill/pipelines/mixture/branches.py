@@ -8,7 +8,7 @@ from megadistill.pipelines.mixture.recipe import DOMAIN, GENERAL, SAFETY, Loss, 
 from megadistill.pipelines.mixture.records import TEACHER_CONTEXT
 
 SAFETY_SHARPNESS = 2.0
-"""A checked refusal may be only just the teacher's greedy choice, which any small error undoes."""
+"""The factor on the teacher's logits, since a refusal may win greedy decoding by a small margin."""
 
 
 def mixture_settings(
@@ -36,10 +36,10 @@ def mixture_settings(
 
 
 def guide_settings(files: Mapping[str, Path], recipe: Recipe) -> dict[str, Any]:
-    """Return the dotted keys with which a run ranks its steps by the same loss on these rows."""
+    """Return the dotted keys with which a run ranks its steps by their losses on these rows."""
     settings: dict[str, Any] = {}
     losses = recipe.losses
-    losses[SAFETY] = "nll"  # Sharper targets raise the KL to their teacher.
+    losses[SAFETY] = "reverse_kl"  # The forward KL would count the intended sharpness as a loss.
     for part, file in files.items():
         pool = f"{part}_guide"
         settings[f"data.pools.{pool}"] = _pool(file, losses[part]) | {"heldout": True}

@@ -14,6 +14,8 @@ HINTED = (MIXED, THINKING)
 """The parts that the base model answers with a hint: tasks, and domain prompts with a thought."""
 OPENING_KINDS = ("near_miss", "remark", "thanks")
 """The requests that only mark the domain's boundary, which shows in an answer's first tokens."""
+AFTER_FIT = {DOMAIN: 4, SAFETY: 2}
+"""The factors on the weights of these parts in a run that starts from a fit."""
 
 Loss = Literal["forward_kl", "reverse_kl", "nll"]
 """A divergence from a part's teacher, or the cross-entropy of its answers."""
@@ -68,7 +70,9 @@ class Recipe:
     def after_fit(self) -> Self:
         """The same recipe, with more weight on the parts that a fit restores least well."""
         return replace(
-            self, domain_weight=4 * self.domain_weight, safety_weight=2 * self.safety_weight
+            self,
+            domain_weight=AFTER_FIT[DOMAIN] * self.domain_weight,
+            safety_weight=AFTER_FIT[SAFETY] * self.safety_weight,
         )
 
     @property
