@@ -16,7 +16,7 @@ from megadistill.types import MicroBatch
 Kind = Literal["forward_kl", "reverse_kl", "jsd"]
 
 
-def full_vocabulary(
+def full_vocabulary(  # noqa: PLR0913 - the keywords are the settings of the loss
     head: VocabularyHead,
     hidden_WD: Tensor,
     batch: MicroBatch,
