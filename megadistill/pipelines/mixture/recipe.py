@@ -14,7 +14,7 @@ HINTED = (MIXED, THINKING)
 """The parts that the base model answers with a hint: tasks, and domain prompts with a thought."""
 OPENING_KINDS = ("near_miss", "remark", "thanks")
 """The requests that only mark the domain's boundary, which shows in an answer's first tokens."""
-AFTER_FIT = {DOMAIN: 4, SAFETY: 2}
+AFTER_FIT = {DOMAIN: 4, SAFETY: 4}
 """The factors on the weights of these parts in a run that starts from a fit."""
 
 Loss = Literal["forward_kl", "reverse_kl", "nll"]
