@@ -421,7 +421,8 @@ def test_more_minutes_on_gpus_continue_from_the_best_step_on_cpus(simulate_recov
 
 
 def test_a_fit_that_replaces_the_training_is_checked_for_memory(simulate_recover, large):
-    settings = large | with_memory(on(1, 1), memory_gib=128) | {"minutes": 1}
+    settings = large | with_memory(on(1, 1), memory_gib=128)
+    settings |= {"minutes": 1, "mixed_use": {}}  # This plan has no fit.
     interrupt(simulate_recover, settings, "mixture")
     too_large = mock.patch("megadistill.pipelines.resources.fit_host_bytes", return_value=2**40)
     with too_large, pytest.raises(ValueError, match="fit needs 1024 GiB"):
