@@ -74,6 +74,7 @@ MAY_CHANGE = (
     "rollout.vllm_options",
     "student.lora.export",
     "student.lora.publish",
+    "student.offload",
 )
 """Prefixes of the keys that may change on resume. They affect how a run computes, not what."""
 SCORING_RESOURCES = re.compile(

@@ -328,7 +328,9 @@ class TeacherRows:
     """Indices into the W rows."""
     hidden_SD: torch.Tensor
     weight_VD: torch.Tensor | None = None
-    """This rank's shard of the teacher's LM head weight, filled in by the engine."""
+    """This rank's shard of the teacher's LM head weight, filled in by the engine. With
+    `student.offload`, it may be in host memory.
+    """
     soft_cap: float | None = None
     """The soft cap of the teacher's logits, filled in by the engine."""
 
@@ -396,7 +398,7 @@ class StepResult:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Switch:
-    """One transfer of an offloaded teacher to the device."""
+    """One transfer of an offloaded model to the device."""
 
     model: str
     num_bytes: int

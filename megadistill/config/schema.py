@@ -54,6 +54,15 @@ class StudentConfig(ModelConfig):
 
     lora: LoraConfig | None = None
     """Train LoRA adapters and freeze the model. By default, all weights are trained."""
+    offload: bool = added_setting(False)
+    """Keep the frozen weights in host memory while a teacher scores, so that a GPU holds one model
+    at a time. Results do not change. It needs `lora` and a run without rollout engines, and has no
+    effect on CPUs.
+    """
+
+    def contradictions(self) -> Iterator[str]:
+        if self.offload and self.lora is None:
+            yield "offload: found true without `lora`, but only frozen weights can be offloaded"
 
 
 class TeacherConfig(ModelConfig):
@@ -495,6 +504,8 @@ class RunConfig(Config):
         elif not algorithm.needs_rollouts and self.rollout and not self.evaluate.heldout:
             what = "a run on fixed answers" if algorithm.fixed_losses() else algorithm.kind
             yield f"rollout: {what} only uses this for evaluate.heldout; remove it"
+        if self.student.offload and self.rollout is not None:
+            yield "student.offload: found true with `rollout`, expected a run on fixed answers only"
         yield from algorithm.misfits(self.batch.size, self.batch.responses)
         yield from teacher_problems(self)
         yield from reward_problems(self)

@@ -60,7 +60,7 @@ class TeacherStates:
         """Report each text's divergences as the metrics of a loss, which are summed over ranks."""
         (teacher,) = batch.teachers.values()
         assert teacher.weight_VD is not None
-        teacher_head = replace(head, weight_VD=teacher.weight_VD, soft_cap=teacher.soft_cap)
+        teacher_head = head.for_teacher(teacher.weight_VD, teacher.soft_cap)
         result = divergences(head, hidden_WD, teacher_head, teacher.hidden_SD)
         columns = result.forward_kl_T, result.reverse_kl_T
         metrics: dict[str, Tensor] = {}

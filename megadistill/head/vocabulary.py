@@ -5,7 +5,7 @@ size, V vocabulary rows of this rank, K token IDs per row, R ranks of the group.
 """
 
 import math
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Literal
 
 import torch
@@ -87,6 +87,15 @@ class VocabularyHead:
     def compute_dtype(self) -> torch.dtype:
         """The dtype of logits and statistics: float64 for a float64 head, otherwise float32."""
         return torch.float64 if self.weight_VD.dtype == torch.float64 else torch.float32
+
+    def for_teacher(self, weight_VD: Tensor, soft_cap: float | None) -> "VocabularyHead":
+        """Return the head of a teacher with this vocabulary, and bring its weight to the device."""
+        return replace(
+            self,
+            weight_VD=weight_VD.to(self.weight_VD.device, non_blocking=True),
+            soft_cap=soft_cap,
+            accumulate_into_main_grad=False,
+        )
 
     def chunks(self, num_tokens: int, *, num_heads: int = 1) -> list[slice]:
         """Split the rows into chunks for a sweep that holds the logits of `num_heads` heads."""

@@ -3,7 +3,6 @@
 Shape suffixes: W weighted rows, S the rows of one teacher, D hidden size.
 """
 
-from dataclasses import replace
 from typing import Literal
 
 import torch
@@ -46,16 +45,11 @@ def full_vocabulary(  # noqa: PLR0913 - the keywords are the settings of the los
     values = []
     for teacher in batch.teachers.values():
         assert teacher.weight_VD is not None
-        teacher_head = replace(
-            head,
-            weight_VD=teacher.weight_VD,
-            soft_cap=teacher.soft_cap and sharpness * teacher.soft_cap,
-            accumulate_into_main_grad=False,
-        )
         loss, values_S = weighted_divergence(
             head,
             hidden_WD.index_select(0, teacher.rows_S),
-            teacher_head,
+            # No variable holds this, so an offloaded weight's copy is freed before the next one.
+            head.for_teacher(teacher.weight_VD, teacher.soft_cap and sharpness * teacher.soft_cap),
             teacher.hidden_SD if sharpness == 1 else sharpness * teacher.hidden_SD,
             # Factors must go in the weights, because the head computes gradients during forward.
             temperature**2 * batch.divergence_weights_W[teacher.rows_S],

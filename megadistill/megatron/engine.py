@@ -84,6 +84,8 @@ class Engine:
         if trains and config.optimizer.rounding == "stochastic":
             dither_master_weights(self._student, config.seed)
         self._offloader = TeacherOffloader(self.world.device)
+        if config.student.offload:
+            self._offloader.park(STUDENT, student.model)
         teachers = load_teachers(config, student, self._offloader)
         self._scorables: dict[str, Scorable] = {STUDENT: student, **teachers}
         self._saving: Saving | None = None
@@ -161,7 +163,8 @@ class Engine:
     @notes_rank_on_error
     def prefetch(self, model: str) -> None:
         """Start copying a teacher to the GPU, so that the copy overlaps with training."""
-        self._offloader.prefetch(self._scorable(model).model)
+        if not self.config.student.offload:  # Otherwise the teacher would evict the student.
+            self._offloader.prefetch(self._scorable(model).model)
 
     @notes_rank_on_error
     def make_room(self) -> None:
@@ -176,7 +179,7 @@ class Engine:
         self.world.release_memory()
 
     def switches(self) -> list[Switch]:
-        """Return the teacher copies to this rank's device since the last call, in order."""
+        """Return the copies of models to this rank's device since the last call, in order."""
         return self._offloader.switches()
 
     @notes_rank_on_error
@@ -257,7 +260,8 @@ class Engine:
         their device and are gathered one at a time, so copy one to keep it beyond the next.
         """
         parameters = dict(self._student.model.named_parameters())
-        return export.merged_tensors(parameters, self._spec, self.world)
+        with self._offloader.on_device(self._student.model):
+            yield from export.merged_tensors(parameters, self._spec, self.world)
 
     def adapter_tensors(self) -> Iterator[tuple[str, Tensor]]:
         """Yield only the student's adapters like `hf_tensors`, under their `peft` names."""

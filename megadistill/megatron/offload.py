@@ -1,4 +1,4 @@
-"""Offloading of idle teachers to pinned host memory. On a CPU nothing is moved."""
+"""Offloading of idle models to pinned host memory. On a CPU nothing is moved."""
 
 import contextlib
 import time
@@ -13,7 +13,8 @@ from megadistill.types import Switch
 class TeacherOffloader:
     """The manager that keeps only the current, or most recently used, teachers on the device.
 
-    A teacher can be prefetched, which evicts the ones on the device.
+    A teacher can be prefetched, which evicts the ones on the device. With `student.offload`, the
+    student's frozen weights take turns with the teachers.
     """
 
     def __init__(self, device: torch.device, *, moves: bool | None = None) -> None:
@@ -27,16 +28,19 @@ class TeacherOffloader:
         self._switches: list[Switch] = []
 
     def park(self, name: str, model: torch.nn.Module) -> None:
-        """Register a frozen model and offload it to the host."""
+        """Register a model and offload its frozen weights to the host."""
         if not self._moves:
             return
         self._names[model] = name
-        for parameter in model.parameters():
-            assert not parameter.requires_grad
+        for parameter in _frozen(model):
             host = parameter.data.cpu()
             on_gpu = self._device.type == "cuda"
             self._host_copies[parameter] = host.pin_memory() if on_gpu else host
         self._offload(model)
+
+    def manages(self, model: torch.nn.Module) -> bool:
+        """Return whether `model` leaves the device when another one needs it."""
+        return model in self._names
 
     @contextlib.contextmanager
     def on_device(self, *models: torch.nn.Module) -> Iterator[None]:
@@ -92,7 +96,7 @@ class TeacherOffloader:
         self._resident = list(models)
 
     def _fetch(self, model: torch.nn.Module) -> "_Fetch":
-        return _Fetch({p: self._host_copies[p] for p in model.parameters()}, self._device)
+        return _Fetch({p: self._host_copies[p] for p in _frozen(model)}, self._device)
 
     def _finish_fetch(self) -> None:
         """Wait for the copy in progress, if there is one."""
@@ -113,9 +117,13 @@ class TeacherOffloader:
         )
 
     def _offload(self, model: torch.nn.Module) -> None:
-        """Free the model's device memory. Its weights are frozen, so the host copy is current."""
-        for parameter in model.parameters():
+        """Free the device memory of the model's frozen weights, whose host copy is current."""
+        for parameter in _frozen(model):
             parameter.data = self._host_copies[parameter]
+
+
+def _frozen(model: torch.nn.Module) -> list[torch.nn.Parameter]:
+    return [parameter for parameter in model.parameters() if not parameter.requires_grad]
 
 
 class _Fetch:

@@ -189,8 +189,7 @@ class EngineReplica:
         """Compute both KLs and sum_v min(student, teacher) per token: fp32 `[R, 3]` per span."""
         first = self._models.scorable(student)
         second = self._models.scorable(teacher)
-        with self._models.offloader.on_device(first.model, second.model):
-            return token_divergences(first, second, spans, self._models.rules())
+        return token_divergences(first, second, spans, self._models.rules(), self._models.offloader)
 
     @notes_rank_on_error
     def step(
@@ -220,9 +219,10 @@ class EngineReplica:
                 reported.append((tables.rows(batch), metrics[LOGPROBS].detach()))
             return total, metrics
 
-        total, grad_norm, metrics, taken = self._student.step(
-            batches, recording, learning_rate, accepts, outputs
-        )
+        with self._models.offloader.on_device(self._student.model):
+            total, grad_norm, metrics, taken = self._student.step(
+                batches, recording, learning_rate, accepts, outputs
+            )
         return StepResult(
             loss=total,
             grad_norm=grad_norm,
@@ -239,7 +239,8 @@ class EngineReplica:
         """Compute the named sums that `step` would report for `loss`, without training."""
         self._checked_tokens(samples)
         loss_of_rows = self._with_heads(loss, samples, training=False)
-        return self._student.measure(self._batches(samples), loss_of_rows)
+        with self._models.offloader.on_device(self._student.model):
+            return self._student.measure(self._batches(samples), loss_of_rows)
 
     @notes_rank_on_error
     def sketch(self, samples: Sequence[Sample], loss: Loss, *, exact: bool = False) -> FloatArray:
@@ -252,7 +253,8 @@ class EngineReplica:
         self._checked_tokens(samples)
         self.kept = None  # Any kept graphs belong to responses that will not be trained on.
         loss_of_rows = self._with_heads(loss, samples, training=True)
-        self._student.gradient(self._batches(samples), loss_of_rows)
+        with self._models.offloader.on_device(self._student.model):
+            self._student.gradient(self._batches(samples), loss_of_rows)
 
     def check_samples(self, samples: Sequence[Sample]) -> None:
         """Raise `ValueError` if a sample's per-token arrays have the wrong shape."""
@@ -295,14 +297,18 @@ class EngineReplica:
     ) -> MicroBatchLoss:
         """Bind `loss` to the student's LM head and the LM head weights of the samples' teachers.
 
-        Only those weights are brought to the device; the rest of a teacher may stay offloaded.
+        Only those weights are brought to the device; the rest of a teacher may stay offloaded. If
+        memory is so short that the student is offloaded too, the loss fetches them one at a time.
         """
         models = self._models
-        weights = {
-            name: models.offloader.weight(output_weight(models.scorable(name).model))
+        heads = {
+            name: output_weight(models.scorable(name).model)
             for name in (_teachers(samples) if self._world.is_last_stage else ())
         }
         student = models.scorable(STUDENT)
+        weights: Mapping[str, Tensor] = heads
+        if not models.offloader.manages(student.model):
+            weights = {name: models.offloader.weight(head) for name, head in heads.items()}
 
         def with_heads(hidden_WD: Tensor, batch: MicroBatch) -> tuple[Tensor, Mapping[str, Tensor]]:
             teachers = {

@@ -24,6 +24,7 @@ from megadistill.megatron.hidden import num_columns, own_columns
 from megadistill.megatron.layers.adapters import without_adapters
 from megadistill.megatron.layers.fp8 import without_fp8
 from megadistill.megatron.layers.model import output_weight
+from megadistill.megatron.offload import TeacherOffloader
 from megadistill.megatron.schedule import Result, forward
 from megadistill.megatron.tables import Tables, scored_indices
 from megadistill.megatron.world import World
@@ -244,15 +245,21 @@ def _token_scores(parts: Sequence[Tensor], hidden_RD: Tensor | None) -> TokenSco
 
 @calls_megatron
 def token_divergences(
-    student: Scorable, teacher: Scorable, spans: Sequence[TokenSpan], rules: PackingRules
+    student: Scorable,
+    teacher: Scorable,
+    spans: Sequence[TokenSpan],
+    rules: PackingRules,
+    offloader: TeacherOffloader | None = None,
 ) -> list[FloatArray]:
     """Compute KL(teacher || student), KL(student || teacher) and sum_v min(student, teacher).
 
     The result is fp32 `[R, 3]` per span, over the full vocabulary. The teacher reads a span's
     `for_teacher` if it has one. The two models take turns on a few micro-batches at a time, so that
-    few of the teacher's hidden states wait on the host. Must be called on all ranks.
+    few of the teacher's hidden states wait on the host. Without an `offloader`, both must already
+    be on the device. Must be called on all ranks.
     """
     world = student.world
+    offloader = offloader or TeacherOffloader(world.device)
     tables = Tables(spans, world)
     table = tables.new(3)
 
@@ -264,7 +271,10 @@ def token_divergences(
     max_rows = MAX_HELD_ELEMENTS // num_columns(teacher.model.config.hidden_size, world)
     plan = plan_micro_batches(spans, range(len(spans)), rules)
     for turn in padded(_turns(plan, spans, max_rows), world):
-        student.forward(_with_teacher_states(teacher, spans, turn, rules), visit)
+        with offloader.on_device(teacher.model):
+            batches = _with_teacher_states(teacher, spans, turn, rules)
+        with offloader.on_device(student.model):
+            student.forward(batches, visit)
     return [part.numpy() for part in tables.by_span(table)]
 
 
@@ -321,7 +331,9 @@ def _compare(
     student: Scorable, teacher: Scorable, student_WD: Tensor, teacher_WD: Tensor
 ) -> Tensor:
     """Return the fp32 `[W, 3]` columns of `token_divergences` for one micro-batch."""
-    result = divergences(student.head(), student_WD, teacher.head(), teacher_WD)
+    head = teacher.head()
+    head = replace(head, weight_VD=head.weight_VD.to(student_WD.device))  # It may be offloaded.
+    result = divergences(student.head(), student_WD, head, teacher_WD)
     return torch.stack((result.forward_kl_T, result.reverse_kl_T, result.overlap_T), 1).float()
 
 

@@ -56,6 +56,9 @@ COLOCATED: dict[str, Any] = {"rollout.placement": "colocated"}
 COLOCATED_FRACTIONS = (0.3, 0.45, 0.6, 0.75)
 """The shares of a GPU's memory to try for an engine that takes turns with a trainer."""
 ADAPTERS: dict[str, Any] = {"student.lora": {"rank": 64, "alpha": 64}}
+SMALL_ADAPTERS: dict[str, Any] = {"student.lora": {"rank": 16, "alpha": 64}}
+"""With the same `alpha`, a learning rate is assumed to suit both ranks."""
+OFFLOAD: dict[str, Any] = {"student.offload": True}
 EMULATED_FP8 = {"blockwise": "fp8_emulated_blockwise", "current": "fp8_emulated"}
 ONE_PROCESS = Layout(trainer_world=1, nodes=(NodePlan(node=0),))
 
@@ -342,7 +345,7 @@ class Machine:
     def _alternatives(
         self, has_engines: bool, *, may_adapt: bool
     ) -> Iterator[list[dict[str, Any]]]:
-        """Yield the settings to compare: first for training all weights, and then for adapters."""
+        """Yield groups of settings to compare. A group is tried if no earlier one fits."""
         cluster = self.config.cluster
         size = {
             "cluster.nodes": cluster.nodes,
@@ -352,8 +355,11 @@ class Machine:
         placements: list[dict[str, Any]] = [{}]
         if has_engines and self.on_gpu:
             placements += (COLOCATED | {"rollout.memory_fraction": f} for f in COLOCATED_FRACTIONS)
-        for adapters in [{}, ADAPTERS] if may_adapt else [{}]:
-            yield [size | adapters | placement for placement in placements]
+        students = [{}, ADAPTERS] if may_adapt else [{}]
+        if may_adapt and self.on_gpu and not has_engines:
+            students += [ADAPTERS | OFFLOAD, SMALL_ADAPTERS, SMALL_ADAPTERS | OFFLOAD]
+        for student in students:
+            yield [size | student | placement for placement in placements]
 
     def _job(self, config: RunConfig, lengths: Lengths, hardware: Hardware) -> PlannedJob:
         teachers = {

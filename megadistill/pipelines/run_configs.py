@@ -31,6 +31,7 @@ LAYOUT_KEYS = (
     "rollout.memory_fraction",
     "rollout.placement",
     "rollout.tp",
+    "student.offload",
 )
 """The settings of a layout, which may change while a run is in progress."""
 SIZE_KEYS = ("batch.size", "device", "precision", "rollout.max_tokens", "student.lora")
@@ -90,7 +91,11 @@ def training_stage(
     site = workspace.root / "configs" / SITE
     site.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
     write_atomic(site, SITE_COMMENT + write_yaml({"cluster": cluster}), sync=False)
-    complete = {"include": SITE, **apply_overrides(tree, layout.overrides)}
+    settings = dict(layout.overrides)
+    if workspace.config.on_gpu and not layout.has_adapters:
+        # At a large model's learning rate, bf16 would round most updates away.
+        settings["optimizer.rounding"] = "stochastic"
+    complete = {"include": SITE, **apply_overrides(tree, settings)}
     name = tree["name"]
     usage = f"To try other settings: megadistill train configs/{name}.yaml name=mine KEY=VALUE"
     header = f"{comment}\n{usage}"

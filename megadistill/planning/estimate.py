@@ -8,6 +8,7 @@ import math
 from collections import Counter
 from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
+from itertools import groupby
 
 from megadistill.config import RunConfig
 from megadistill.config.algorithm import DistillationConfig, ScheduleConfig
@@ -34,6 +35,16 @@ HEAD_BYTES = 1.3e9
 """Bytes for one chunk of logits on a GPU (see `head/vocabulary.py`)."""
 ENGINE_BYTES = 4e9
 """GPU memory that vLLM uses besides the weights and the KV cache, in bytes."""
+LONE_PROCESS_BYTES = 3e9
+LONE_PROCESS_SHARE = 1 / 8
+"""The assumed overhead of a job's only GPU process: its minimum, and its share of the memory.
+
+It exchanges nothing with other GPUs, and fragmentation grows with the memory in use. For
+comparison, torchtune's README reports a peak of 16.2 GiB for LoRA on Llama 3.1 8B on an RTX 4090,
+of which the weights take 15.0.
+"""
+HOST_LINK = 25e9
+"""The assumed bytes per second from pinned host memory to a GPU, over PCIe 4.0."""
 SPLIT_SHARE = 0.97
 """The assumed fraction of throughput left after each doubling of tensor parallelism."""
 WAIT_SHARE = 0.92
@@ -94,6 +105,11 @@ class PlannedJob:
     def keeps_graphs(self) -> bool:
         """Whether a whole step's activations stay in memory until the samples are selected."""
         return getattr(self.config.algorithm, "selection", "") == "kept_graph"
+
+    @property
+    def offloads_student(self) -> bool:
+        """Whether the student's frozen weights leave the GPU while a teacher scores."""
+        return self.config.student.offload and not self.hardware.cores
 
     @property
     def weight_bytes(self) -> int:
@@ -186,7 +202,37 @@ def _fixed_s(job: PlannedJob, shares: Mapping[str, float]) -> tuple[float, float
         for name, teacher in teachers.items()
         if teacher in specs
     )
-    return score_s, training_passes(job) * pass_s(job.student)
+    train_s = training_passes(job) * pass_s(job.student)
+    if job.offloads_student:
+        score_bytes, train_bytes = _swapped_bytes(job)
+        score_s += score_bytes / HOST_LINK
+        train_s += train_bytes / HOST_LINK
+    return score_s, train_s
+
+
+def _swapped_bytes(job: PlannedJob) -> tuple[float, float]:
+    """Estimate the copies to a GPU while a step with `student.offload` scores, and while it trains.
+
+    The branches score in order. Then the student returns, and each micro-batch fetches an LM head
+    for each of its branches. Every step and micro-batch is assumed to hold all branches.
+    """
+    config = job.config
+    names = [name for name in config.algorithm.fixed_teachers.values() if name in job.teachers]
+    others = [name for name in names if config.teachers[name].path != config.student.path]
+    if not others:
+        return 0.0, 0.0
+    turns = [job.teachers[name] for name, _ in groupby(names)]
+    scoring = sum(_local_parameters(spec, config.parallel) for spec in turns)
+    tokens = job.sequences / job.replicas * (job.lengths.prompt + job.lengths.answer)
+    heads = len(others) * math.ceil(tokens / config.batch.micro_batch_tokens)
+    training = _local_parameters(job.student, config.parallel) + heads * _head_parameters(job)
+    return job.weight_bytes * scoring, job.weight_bytes * training
+
+
+def _head_parameters(job: PlannedJob) -> float:
+    """Count the parameters that one trainer rank holds of the largest teacher's LM head."""
+    sizes = (spec.vocab_size * spec.hidden_size for spec in job.teachers.values())
+    return max(sizes) / job.config.parallel.tp
 
 
 def _with_batch(job: PlannedJob, fraction: float, responses: int) -> PlannedJob:
@@ -449,6 +495,8 @@ def trainer_memory(job: PlannedJob) -> dict[str, float]:
     sizes = teacher_parameters(job)
     # A GPU holds one teacher at a time. The others are offloaded to host memory.
     resident = sum(sizes) if job.hardware.cores else max(sizes, default=0)
+    if job.offloads_student and sizes:  # A teacher replaces the student, or lends it its LM head.
+        resident = max(resident - parameters, _head_parameters(job))
     lengths = job.lengths
     batch_tokens = (
         job.sequences / job.replicas * (lengths.prompt + max(lengths.response, lengths.answer))
@@ -463,8 +511,17 @@ def trainer_memory(job: PlannedJob) -> dict[str, float]:
         "teacher": job.weight_bytes * resident,
         "activations": tokens / parallel.cp * _activation_bytes(job),
         "head": HEAD_BYTES if not job.hardware.cores else HEAD_BYTES / 12,
-        "other": job.hardware.process_bytes,
+        "other": _process_bytes(job),
     }
+
+
+def _process_bytes(job: PlannedJob) -> float:
+    """Return a trainer's overhead, which is lower if it is alone on a small GPU."""
+    hardware = job.hardware
+    if hardware.cores or job.layout.trainer_world > 1 or job.config.rollout is not None:
+        return hardware.process_bytes
+    alone = max(LONE_PROCESS_BYTES, LONE_PROCESS_SHARE * hardware.memory)
+    return min(hardware.process_bytes, alone)
 
 
 def teacher_parameters(job: PlannedJob) -> list[float]:

@@ -55,7 +55,9 @@ def host_memory(job: PlannedJob) -> dict[str, float]:
     if job.hardware.cores:
         return device | batch_memory(job)
     weights = job.trained * job.student.num_parameters * job.weight_bytes
+    student = {"offloaded student": device["weights"]} if job.offloads_student else {}
     return batch_memory(job) | {
+        **student,
         "offloaded teachers": job.weight_bytes * sum(teacher_parameters(job)),
         # A checkpoint is copied to the host, and then written in the background. Resuming needs
         # less, because it reads straight into the GPU's tensors through a small buffer.

@@ -9,6 +9,7 @@ from typing import Literal
 from megadistill.config import RunConfig
 from megadistill.config.schema import ParallelConfig
 from megadistill.convert.families import parallel_problems
+from megadistill.convert.parallel_checks import precision_problems
 from megadistill.launch.layout import layout
 from megadistill.planning.estimate import (
     ENGINE_BYTES,
@@ -105,8 +106,7 @@ def _candidates(job: PlannedJob) -> Iterator[PlannedJob]:
     for placed in _placements(job.config, nodes * job.hardware.cores, gpus):
         for parallel in _parallel_configs(job):
             config = placed.model_copy(update={"parallel": parallel})
-            specs = job.specs.values()
-            if any([*parallel_problems(spec, parallel, gpu=gpus > 0)] for spec in specs):
+            if any(_model_problems(job, parallel, gpu=gpus > 0)):
                 continue
             try:
                 candidate_layout = layout(config, nodes, gpus)
@@ -117,6 +117,15 @@ def _candidates(job: PlannedJob) -> Iterator[PlannedJob]:
                 chosen = config.model_copy(update={"batch": batch})
                 if not any(chosen.contradictions()):
                     yield replace(job, config=chosen, layout=candidate_layout)
+
+
+def _model_problems(job: PlannedJob, parallel: ParallelConfig, *, gpu: bool) -> Iterator[str]:
+    """Yield the reasons why a model in the trainer cannot run in this layout at its precision."""
+    config = job.config
+    teachers = [(config.teachers[name], spec) for name, spec in job.teachers.items()]
+    for model, spec in [(config.student, job.student), *teachers]:
+        yield from parallel_problems(spec, parallel, gpu=gpu)
+        yield from precision_problems(spec, model.precision or config.precision, parallel.tp)
 
 
 def _placements(config: RunConfig, cores: int, gpus: int) -> Iterator[RunConfig]:

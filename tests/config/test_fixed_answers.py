@@ -12,6 +12,7 @@ from tests.tiny import camopd_tree, make_config
 
 ROLLOUT = {"rollout": {"max_tokens": 16}}
 SERVED = {"teachers": {"general": {"path": "cache:general", "serve": {}}}}
+OFFLOADED = {"path": "student", "lora": {"rank": 4, "alpha": 8}, "offload": True}
 REWARDS = {"right": {"kind": "custom", "import_path": "rewards:right"}}
 
 
@@ -68,6 +69,8 @@ def taught(share=1, **loss):
         (taught(0.5, kind="jsd"), {}, ROLLOUT | SERVED, r"fixed\.loss\.kind: found jsd.*served"),
         (taught(kind="top_k"), {}, SERVED, r"teachers\.general: .*served"),
         ({"teacher": "general"}, {"max_tokens": 99}, ROLLOUT, r"max_tokens: found 99"),
+        ({"fixed": {}}, {}, {"student": OFFLOADED | {"lora": None}}, r"student\.offload: .*lora"),
+        ({"teacher": "general"}, {}, ROLLOUT | {"student": OFFLOADED}, r"offload: .*rollout"),
     ],
 )
 def test_a_setting_that_cannot_work_is_rejected(branch, algorithm, changes, message):

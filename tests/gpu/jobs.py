@@ -23,7 +23,7 @@ from megadistill.weight_sync import broadcast
 from megadistill.weight_sync.checksum import checksum
 from tests.convert.megatron_world import load_everywhere
 from tests.emulator.extension import gemm
-from tests.gpu import checkpoints, collectives, merges
+from tests.gpu import checkpoints, collectives, merges, offloading
 from tests.gpu.mistakes import error_of, plant_all
 from tests.megatron import resuming, sharded
 from tests.megatron.adapting import compare_adapted
@@ -56,6 +56,7 @@ def run_needed(directory, needed, fp32_cases, bf16_cases, fp8_cases, fp8_resumed
         "buckets": lambda: checkpoints.save_and_load(models_for(directory, SP) / "whole_blocks"),
         "converted": lambda: load_converted(directory),
         "memory": lambda: memory_around_make_room(directory),
+        "offloading": lambda: offloading.with_and_without(models_for(directory, SP)),
         "sharded": lambda: [
             sharded.in_layout(directory, {"dp": 2}, sharded.transfers),
             sharded.in_layout(directory, {"tp": 2}, sharded.transfers, sharded.device_peaks),

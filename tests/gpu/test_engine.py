@@ -286,6 +286,22 @@ def test_making_room_releases_the_gradients_and_the_teacher(measured, models):
     assert memory[True] == memory[False]
 
 
+@pytest.mark.needs("offloading")
+def test_an_offloaded_student_trains_validates_and_resumes_as_a_resident_one(measured):
+    resident, offloaded = measured["offloading"]
+    assert offloaded["results"] == resident["results"]
+    first, second, resumed = offloaded["results"]["losses"]
+    assert first != second == resumed
+
+
+@pytest.mark.needs("offloading")
+def test_an_offloaded_student_never_shares_the_gpu_with_a_teacher(measured):
+    resident, offloaded = measured["offloading"]
+    assert resident["loading peak"] - offloaded["loading peak"] > 0.9 * resident["model bytes"]
+    assert offloaded["added by a teacher"] < 0.1 * resident["model bytes"]
+    assert offloaded["copies"] == ["first", "second", "student"]
+
+
 @pytest.mark.needs("sharded")
 def test_values_cross_nccl_intact_between_replicas_and_within_one(measured):
     for checks, *_ in measured["sharded"]:

@@ -7,6 +7,7 @@ import torch
 
 from megadistill.launch.layout import layout
 from megadistill.launch.runtime.roles import Launch, role_environment
+from tests import tiny
 from tests.launch.configs import make_config
 
 
@@ -28,8 +29,8 @@ def test_roles_on_gpus_share_the_jobs_cores(
         assert environment["OMP_NUM_THREADS"] == threads
 
 
-def trainer_environment(variables):
-    config = make_config(cluster={"gpus_per_node": 8}, rollout={"engines": 2, "tp": 2})
+def trainer_environment(variables, config=None):
+    config = config or make_config(cluster={"gpus_per_node": 8}, rollout={"engines": 2, "tp": 2})
     plan = layout(config, 1, 8)
     (node,) = plan.nodes
     launch = Launch(launch_id="", attempt=0, master_port=1, hosts=("node",))
@@ -54,3 +55,11 @@ def test_pytorch_knows_the_setting_that_keeps_pinned_tensors_at_their_size():
 def test_the_users_allocator_settings_are_kept(name):
     environment = trainer_environment({name: "expandable_segments:True"})
     assert environment[name] == "pinned_max_round_threshold_mb:1,expandable_segments:True"
+
+
+def test_an_offloaded_student_gets_expandable_segments():
+    student = {"path": "student", "lora": {"rank": 4, "alpha": 8}, "offload": True}
+    config = tiny.make_config(
+        tiny.sft_tree(student=student, device="cuda", cluster={"gpus_per_node": 8})
+    )
+    assert "expandable_segments:True" in trainer_environment({}, config)["PYTORCH_ALLOC_CONF"]

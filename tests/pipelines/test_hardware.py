@@ -65,10 +65,18 @@ def test_engines_and_the_run_fit_on_the_card(simulate_recover, large, gpus, giga
         assert (
             WEIGHTS_8B + cache < served.engine.tp * served.engine.memory_fraction * gigabytes * 1e9
         )
-    assert (RUN in simulation.runs) == (gpus * gigabytes >= 80)
-    for run in simulation.runs.values():
-        job = make_job(run, prompt_tokens=50, response_tokens=300)
-        assert (job.hardware.memory, problems(job)) == (gigabytes * 1e9, [])
+    run = simulation.runs[RUN]
+    assert run.student.offload == (gpus * gigabytes < 80)
+    assert (run.optimizer.rounding == "stochastic") == (run.student.lora is None)
+    job = make_job(run, prompt_tokens=50, response_tokens=300)
+    assert (job.hardware.memory, problems(job)) == (gigabytes * 1e9, [])
+
+
+def test_a_24_gb_card_distills_if_the_host_holds_all_three_models(large, tmp_path):
+    _, plan = planned(large | with_memory(on(1, 1, 24), memory_gib=59), tmp_path)
+    layout = plan.runs[RUN].layout
+    assert (plan.start, layout.overrides["student.lora"]["rank"]) == ("fit", 16)
+    assert 3 * WEIGHTS_8B < layout.host_bytes < 59 * 2**30
 
 
 @pytest.mark.parametrize(
@@ -187,6 +195,7 @@ def test_work_that_began_on_cpus_trains_as_on_gpus(simulate_recover, stop, preci
     simulation, _ = simulate_recover(on(1, 8))
     run = simulation.runs[RUN]
     assert (run.device, run.precision, run.cluster.gpus_per_node) == ("cuda", "bf16", 8)
+    assert run.optimizer.rounding == "stochastic"
     assert run.rollout.max_tokens == GPU_DEFAULTS.response_tokens
     # Once models have been measured, later ones are measured alike, and nothing is repeated.
     assert {one.model.served.precision for one in simulation.measured} == {precision}
@@ -272,7 +281,7 @@ def test_a_dry_run_prints_the_plan_and_writes_nothing(large, tmp_path, capsys):
         r"(?s)room for 4,000.*all weights.*train .*total.*host memory, training.*disk, at most +\d{3}\.",
         text,
     )
-    assert run_cli(f"{command} --gpus 1 cluster.gpu_memory_gb=24") == 0
+    assert run_cli(f"{command} --gpus 1 cluster.gpu_memory_gb=23") == 0
     assert "Nothing is trained, for lack of memory" in capsys.readouterr().out
     assert re.search(r"Metric: Exact match.*\n.*\n  user: '.+'\n  assistant: '.+'", text)
     with mock.patch.object(shutil, "disk_usage", return_value=SimpleNamespace(free=2**30)):
@@ -391,10 +400,10 @@ def test_the_fit_is_returned_if_a_begun_run_moves_to_a_gpu_that_cannot_train(
     simulate_recover, large
 ):
     interrupt(simulate_recover, large | on(1, 8), RUN)
-    simulation, findings = simulate_recover(large | on(1, 1, 24))
+    simulation, findings = simulate_recover(large | on(1, 1, 22))
     assert simulation.started == ["measure-models", "test"]
     assert returned_path(findings) == str(simulation.fitted[0].target)
-    assert any("left out" in caveat and "24 GB" in caveat for caveat in findings.caveats)
+    assert any("left out" in caveat and "22 GB" in caveat for caveat in findings.caveats)
 
 
 def test_a_run_that_moves_keeps_its_deadline_and_finished_phases_their_estimates(simulate_recover):

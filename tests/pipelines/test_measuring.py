@@ -188,7 +188,8 @@ def test_an_engine_is_shared_only_if_the_largest_layer_fits_beside_it(
     settings = make_inputs(tmp_path, bpe_tokenizer, LARGE | {"vocab_size": vocab_size})
     stages = []
     simulate_recover(settings | on_gpus(24, gpus=1), on_stage=stages.append)
-    shared = {one.name for one in stages if one.shards[0].environment.get(WAITING)}
+    sharded = [one for one in stages if one.name != "conversations"]
+    shared = {one.name for one in sharded if one.shards[0].environment.get(WAITING)}
     assert shared == ({"lengths", "measure", "measure-models", "test"} if is_shared else set())
 
 

@@ -473,7 +473,7 @@ def test_a_thinking_base_model_has_room_when_it_is_measured_and_in_raft(bench):
 def test_a_gpu_that_cannot_train_may_fit_a_finished_run(bench):
     bench.use_shape(LARGE)
     first = bench.run(method="fit", cluster={"gpus_per_node": 8}, slurm=True)
-    small = {"gpus_per_node": 1, "gpu_memory_gb": 24}
+    small = {"gpus_per_node": 1, "gpu_memory_gb": 21.8}
     again = bench.run(method="fit", cluster=small, slurm=True)
     assert again.tested["fit"].path == first.tested["fit"].path
     assert "sft" not in bench.started

@@ -16,9 +16,10 @@ from megadistill.cli.check import problem_of
 from megadistill.config import RunConfig, parse
 from megadistill.config.inference import EngineConfig
 from megadistill.convert.families import ModelSpec, parse_spec
+from megadistill.convert.model_spec import DeltaNetSpec
 from megadistill.data.sources import read_pool
 from megadistill.launch.layout import layout
-from megadistill.planning import served, utilisation
+from megadistill.planning import served, suggest, utilisation
 from megadistill.planning.estimate import (
     GIB,
     Lengths,
@@ -107,6 +108,17 @@ def test_memory_estimates_for_an_8b_model_match_known_values() -> None:
     (problem,) = problems(alone)
     assert re.search(rf"trainer \D*{sum(parts.values()) / GIB:.1f} GiB\D*74\.5", problem)
     assert quickest(alone) is None
+
+
+@pytest.mark.parametrize(("precision", "sizes"), [("bf16", {1, 2, 4}), ("fp8_current", {1, 2})])
+def test_no_layout_splits_a_delta_net_too_finely_for_fp8(precision, sizes) -> None:
+    """The input projection has 8,224 outputs, or 32 times 257."""
+    net = DeltaNetSpec(
+        num_key_heads=16, num_value_heads=16, key_dim=128, value_dim=128, conv_size=4
+    )
+    planned = job(1, 4, precision=precision, rollout={"placement": "colocated"})
+    planned = replace(planned, student=replace(planned.student, delta_net=net))
+    assert {one.config.parallel.tp for one in suggest._candidates(planned)} == sizes
 
 
 def test_lora_memory_counts_only_adapter_gradients_and_shares_the_base_with_the_teacher() -> None:

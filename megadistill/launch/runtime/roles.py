@@ -46,6 +46,8 @@ With SmolLM2-135M this is about 10% faster and costs 0.7 GiB per trainer.
 """
 EXACT_PINNED_SIZES = "pinned_max_round_threshold_mb:1"
 """Do not round pinned tensors up to a power of two, which adds 37% to an offloaded Qwen3-8B."""
+EXPANDABLE_SEGMENTS = "expandable_segments:True"
+"""Keep models that take turns on a nearly full GPU from fragmenting its memory."""
 
 RENDEZVOUS = ("RANK", "WORLD_SIZE", "LOCAL_RANK", "LOCAL_WORLD_SIZE", "MASTER_ADDR", "MASTER_PORT")
 
@@ -97,7 +99,7 @@ def role_environment(
             # Transformer Engine refers to a cuBLAS function that torch's release lacks. It never
             # calls it there, but loads only with lazy binding.
             environment.pop("LD_BIND_NOW", None)
-            environment |= _exact_pinned_sizes(environment)
+            environment |= _allocator_settings(config, environment)
     elif role.kind == "engine" and config.rollout and config.rollout.publish == "ipc" and gpus:
         # The engine maps the first trainer's memory, so it must see that GPU after its own.
         gpus = tuple(dict.fromkeys((*gpus, *node.trainers[0].gpus)))
@@ -115,11 +117,12 @@ def role_environment(
     return environment
 
 
-def _exact_pinned_sizes(environment: Mapping[str, str]) -> dict[str, str]:
-    """Return the allocator's variable with `EXACT_PINNED_SIZES` before the user's settings."""
+def _allocator_settings(config: RunConfig, environment: Mapping[str, str]) -> dict[str, str]:
+    """Return the allocator's variable with our settings before the user's."""
     older = "PYTORCH_CUDA_ALLOC_CONF"  # If this one is set, PyTorch ignores the other.
     name = older if older in environment else "PYTORCH_ALLOC_CONF"
-    return {name: ",".join(filter(None, [EXACT_PINNED_SIZES, environment.get(name)]))}
+    segments = EXPANDABLE_SEGMENTS if config.student.offload else None
+    return {name: ",".join(filter(None, [EXACT_PINNED_SIZES, segments, environment.get(name)]))}
 
 
 def threads_per_process(num_processes: int) -> int:

@@ -1,0 +1,96 @@
+"""Distills three teachers on two emulated ranks, with and without `student.offload`."""
+
+import gc
+import shutil
+from contextlib import closing
+from dataclasses import replace
+from functools import partial
+
+import torch
+import torch.distributed as dist
+from safetensors.torch import load_file, save_file
+
+from megadistill.config.lora import LoraConfig
+from megadistill.config.schema import ModelConfig, StudentConfig
+from megadistill.evaluate.teacher_states import TeacherStates
+from megadistill.losses import full_vocabulary
+from megadistill.megatron.engine import STUDENT, Engine
+from megadistill.types import ScoreRequest
+from megadistill.weight_sync.checksum import checksum
+from tests.megatron.ranks import run_config
+from tests.megatron.reference import random_samples
+from tests.megatron.worlds import renew_world
+
+SAMPLES = random_samples((6, 9, 7))
+SPANS = [sample.span for sample in SAMPLES]
+LOSS = partial(full_vocabulary, divergence="forward_kl")
+
+
+def with_and_without(directory):
+    model = directory / "whole_blocks"
+    paths = {"same": model, "first": directory / "first", "second": directory / "second"}
+    if dist.get_rank() == 0:
+        weights = load_file(model / "model.safetensors")
+        for name, scale in (("first", 0.8), ("second", 1.2)):
+            shutil.copytree(model, paths[name])
+            scaled = {key: scale * weight for key, weight in weights.items()}
+            save_file(scaled, paths[name] / "model.safetensors")
+    renew_world()
+    return [_measure(paths, offload) for offload in (False, True)]
+
+
+def _measure(paths, offload):
+    model = paths["same"]
+    student = StudentConfig(path=str(model), lora=LoraConfig(rank=4, alpha=8), offload=offload)
+    teachers = {name: ModelConfig(path=str(path)) for name, path in paths.items()}
+    config = run_config(model, {"tp": 2}, precision="bf16", student=student, teachers=teachers)
+    checkpoint = model.with_suffix(f".offload-{offload}")
+    gc.collect()
+    torch.cuda.reset_peak_memory_stats()
+    held = torch.cuda.memory_allocated()
+    with closing(Engine(config)) as engine:
+        found = {"loading peak": torch.cuda.max_memory_allocated() - held}
+        # Each use of the student follows a pass of a teacher.
+        evict = partial(engine.score, "second", SPANS[:1])
+        losses = [_step(engine)]
+        evict()
+        engine.save(checkpoint, {})
+        losses.append(_step(engine))
+        engine.switches()
+        _step(engine)
+        found["copies"] = [switch.model for switch in engine.switches()]
+        held = torch.cuda.memory_allocated()
+        evict()
+        found["added by a teacher"] = torch.cuda.memory_allocated() - held
+        engine.load(checkpoint)
+        losses.append(_step(engine))
+        guide = TeacherStates(engine.replica, "first", SPANS).measure()
+        results = {
+            "losses": losses,
+            "guide": guide["forward_kl"].tolist(),
+            "kl": engine.divergences(STUDENT, "second", SPANS)[0].tolist(),
+        }
+        found["model bytes"] = sum(p.nbytes for p in engine._scorables["first"].parameters())
+        results["gradient"] = engine.sketch(_scored(engine), LOSS, exact=True).tolist()
+        evict()
+        results["export"] = checksum((name, one.cpu()) for name, one in engine.hf_tensors())
+    renew_world()
+    return found | {"results": results}
+
+
+def _step(engine):
+    samples = _scored(engine)
+    engine.prefetch("first")
+    return engine.step(samples, LOSS, learning_rate=1e-2).loss
+
+
+def _scored(engine):
+    return [
+        replace(
+            sample,
+            divergence_weights_R=abs(sample.weights_R),
+            teacher=name,
+            hidden_RD=engine.read(name, [sample.span], ScoreRequest(hidden=True))[0].hidden_RD,
+        )
+        for name, sample in zip(engine.config.teachers, SAMPLES, strict=True)
+    ]
