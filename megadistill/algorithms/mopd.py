@@ -315,9 +315,12 @@ class Mopd:
         if isinstance(loss, EntropyAwareLoss):
             forward_kl = partial(losses.top_k, temperature=loss.temperature)
             return partial(losses.policy_gradient_and, divergence=forward_kl, weigh=weigh)
+        divergence = fixed.divergence_loss(loss)
         if self.config.rewarded_pools:
-            return partial(losses.policy_gradient_and, divergence=fixed.divergence_loss(loss))
-        return fixed.divergence_loss(loss)
+            return partial(losses.policy_gradient_and, divergence=divergence)
+        if self.scores_student:
+            return divergence
+        return partial(losses.with_logprobs, divergence=divergence)
 
     def observe(self, result: StepResult) -> dict[str, float]:
         """Update the schedule from the step, and return the loss's token means.

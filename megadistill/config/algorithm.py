@@ -320,9 +320,11 @@ class DistillationConfig(BaseAlgorithmConfig):
 
     @property
     def _needs_student_scores(self) -> bool:
-        """Whether a token's weight depends on more than the student's log-prob of that token."""
+        """Whether a step needs scores of the student that its training pass cannot supply."""
         return (
-            self.loss.kind not in SAMPLED
+            self.loss.kind == "top_k"
+            # Beside a divergence, the rewards' importance weights are computed before the step.
+            or (self.loss.kind not in SAMPLED and bool(self.rewarded_pools))
             or (isinstance(self.loss, DivergenceLoss) and self.loss.importance)
             or self.tokens.kind in ("entropy", "accepted")
             or self.importance.kind in ("mis", "sequence")

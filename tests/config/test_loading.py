@@ -733,7 +733,10 @@ def test_the_student_gets_a_separate_scoring_pass_only_when_needed() -> None:
         (True, {"algorithm": vanilla, "student": dropout}),
         (True, {"algorithm": vanilla, "precision": "fp8_current"}),
         (True, {"algorithm": vanilla | {"advantage": {"future": True}}}),
-        (True, {"algorithm": vanilla | {"loss": {"kind": "jsd"}}}),
+        (False, {"algorithm": vanilla | {"loss": {"kind": "jsd"}}}),
+        (True, {"algorithm": vanilla | {"loss": {"kind": "jsd", "importance": True}}}),
+        (True, {"algorithm": vanilla | {"loss": {"kind": "top_k"}}}),
+        (True, {"algorithm": camopd | {"loss": {"kind": "jsd"}}}),
     ):
         assert scores_student(parse(RunConfig, camopd_tree(**changes))) == expected
 
