@@ -58,7 +58,7 @@ def train_on_mixture(work: Work, name: str, start: Model) -> Generator[Phase, No
     files, recipe = work.mixture.files(), work.mixture.stage.sizes.recipe
     if name != work.preset.run and MIXED not in files.training:  # It would repeat the first run.
         return
-    # CaMOPD has the paper's optimizer.
+    # CaMOPD has the paper's constant learning rate.
     optimizer: dict[str, Any] = {"decay": "constant" if plan.style.is_camopd else "linear"}
     kind: CandidateKind
     if recipe.learns_references:
