@@ -195,7 +195,8 @@ def recipe_for(context: Context, *, is_trained: bool = True) -> Recipe:
     default = SPECIALIZATION
     if isinstance(config, RecoverConfig):
         default = TEACHING if has_tasks or has_thoughts else RECOVERY
-    if not is_trained or config.method == "camopd":  # These pool all of the base model's rows.
+    is_camopd = isinstance(config, RecoverConfig) and config.method == "camopd"
+    if is_camopd or not is_trained:  # These pool all of the base model's rows.
         default = replace(default.with_whole_refusals, safety_rows=1)
     factor = machine.defaults.fixed_answer_tokens // default.general_tokens
     thought = context.lengths.usual_thought
