@@ -12,7 +12,7 @@ from megadistill.prepare.documents.passages import Passage
 from megadistill.prepare.documents.sentences import sentences_of
 
 DAMAGES = ("same paragraph", "other paragraph")
-"""Where in the article the question is from whose answer replaces the true one."""
+"""The position in the article of the question that supplies the wrong answer."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
