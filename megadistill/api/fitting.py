@@ -22,6 +22,7 @@ from megadistill.data.sources import read_pool
 from megadistill.evaluate.conversations.items import row_of
 from megadistill.evaluate.conversations.scope_hints import scope_hint
 from megadistill.evaluate.conversations.voice import VOICE_ROWS
+from megadistill.fitting.calibration import PromptSurvey, survey_prompts
 from megadistill.fitting.summary import FitSummary as FitSummary
 from megadistill.launch.node_checks import count_gpus
 from megadistill.pipelines.preparation.domain_sources import with_fields
@@ -29,7 +30,8 @@ from megadistill.pipelines.preparation.inputs import PathLike, file_source
 from megadistill.pipelines.preparation.inputs_base import absolute_model, with_adapter_base
 from megadistill.pipelines.preparation.prompting import choose_prompting
 from megadistill.pipelines.preparation.reference_checks import check_references
-from megadistill.resolve import locate
+from megadistill.resolve import locate, resolve
+from megadistill.support.tokenizer_location import has_tokenizer
 
 log = logging.getLogger(__name__)
 
@@ -161,6 +163,23 @@ def doubt_about_scope(config: FitConfig) -> str | None:
         records = islice(read_pool(pool, "domain"), VOICE_ROWS)
         return scope_hint([row_of(one) for one in records if last_question(one.messages)], config)
     return None
+
+
+def local_surveys(config: FitConfig) -> list[PromptSurvey]:
+    """Measure the domains' prompts for a plan, unless that would need a download.
+
+    The base model's tokenizer reads them, since a specialist may be missing or need merging.
+    """
+    with suppress(ValueError):  # A plan needs no rows, and a fit reports their problems itself.
+        base = resolve("model", config.base, download=False)
+        specialists = []
+        for one in config.specialists:
+            files_of(one.domain.location, key="domain", download=False)
+            update = {"path": str(base), "domain": with_fields(one.domain, "domain")}
+            specialists.append(one.model_copy(update=update))
+        if has_tokenizer(base):
+            return survey_prompts(config.model_copy(update={"specialists": specialists}))
+    return []
 
 
 def with_inputs(config: FitConfig, *, download: bool = True) -> FitConfig:

@@ -148,9 +148,10 @@ def fit(  # noqa: PLR0913 - each is an option
 
 def show_plan(config: FitConfig, hardware: HardwareName | None, price: float | None = None) -> None:
     """Print the estimates of a fit."""
+    from megadistill.api.fitting import local_surveys
     from megadistill.fitting.plan import describe_plan
 
-    echo("\n".join(describe_plan(config, hardware, price)))
+    echo("\n".join(describe_plan(config, hardware, price, local_surveys(config))))
 
 
 def _split(words: Sequence[str]) -> tuple[list[str], str | None, list[str]]:

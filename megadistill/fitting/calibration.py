@@ -89,6 +89,21 @@ MIN_ADDED = 128
 TOKENIZED_RECORDS = 16
 MEASURED_RECORDS = 40
 """The rows of each domain from which the length limit of a prompt follows."""
+SURVEYED_RECORDS = 200
+"""The rows of each domain that a dry run tokenizes."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class PromptSurvey:
+    """The usable prompts among a random sample of a domain's rows."""
+
+    name: str
+    count: int
+    prompts: tuple[TokenRow, ...]
+    shortened: int
+    """The number of chats that lose their oldest turns."""
+    dropped: Counter[str]
+    """The number of rows that are left out, by reason."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -255,6 +270,13 @@ def choose_length_sample(config: FitConfig) -> Calibration:
     return Calibration(teachers=tuple(teachers), tokens=0, answer_tokens=limit, seed=config.seed)
 
 
+def survey_prompts(config: FitConfig) -> list[PromptSurvey]:
+    """Tokenize a sample of each domain under the fit's length limit. Raises `ValueError`."""
+    chooser = _Chooser(config)
+    pairs = zip(config.specialists, chooser.domains(), strict=True)
+    return [chooser.survey(_name(one.domain), rows[:SURVEYED_RECORDS]) for one, rows in pairs]
+
+
 _Placement = Callable[[Contexts, Iterable[Record]], Iterator[PairedRow]]
 
 
@@ -374,6 +396,18 @@ class _Chooser:
             unanswered=tuple(one.prompt for one in examples),
         )
 
+    def survey(self, name: str, records: Sequence[Record]) -> PromptSurvey:
+        """Tokenize the prompts without contexts, and count those that are not read in full."""
+        outcomes = list(read_examples(records, self.template, self._settings))
+        examples = (one for outcome in outcomes for one in outcome.examples)
+        return PromptSurvey(
+            name=name,
+            count=len(records),
+            prompts=tuple(TokenRow.of(one.prompt_ids.tolist()) for one in examples),
+            shortened=sum(one.is_shortened for one in outcomes),
+            dropped=Counter(self._reworded(why) for one in outcomes for why in one.dropped),
+        )
+
     def answered(self, path: str, name: str, rows: Iterable[PairedRow]) -> CalibrationRows:
         """Fill the budget with rows whose students have an answer."""
         tokenizer = self.template.tokenizer
@@ -390,21 +424,24 @@ class _Chooser:
         _report_dropped(name, dropped, has_rows=bool(taken))
         return CalibrationRows(path=path, rows=taken)
 
+    def _reworded(self, reason: str) -> str:
+        """Give the reason for leaving out a row in terms of a fit's settings."""
+        if reason != PROMPT_TOO_LONG:
+            return reason
+        limit = self._settings.data.max_prompt_tokens
+        cause = "max_prompt_tokens" if limit < self._prompt_room else "the model's context"
+        return f"the prompt is longer than the {limit:,} tokens that {cause} allows"
+
     def _examples(
         self, rows: Iterable[PairedRow], dropped: Counter[str], batch: int = TOKENIZED_RECORDS
     ) -> Iterator[_Example]:
         read = partial(read_examples, template=self.template, settings=self._settings)
-        limit = self._settings.data.max_prompt_tokens
-        cause = "max_prompt_tokens" if limit < self._prompt_room else "the model's context"
-        too_long = f"the prompt is longer than the {limit:,} tokens that {cause} allows"
         remaining = iter(rows)
         while some := list(islice(remaining, batch)):
             students = list(read(row.student for row in some))
             teachers = list(read(row.teacher for row in some))
             for student, teacher in zip(students, teachers, strict=True):
-                dropped.update(
-                    too_long if why == PROMPT_TOO_LONG else why for why in teacher.dropped
-                )
+                dropped.update(map(self._reworded, teacher.dropped))
                 # A row that is unusable only in its context, such as a long one, goes without it.
                 yield from map(_Example, student.examples or teacher.examples, teacher.examples)
 

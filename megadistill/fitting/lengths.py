@@ -10,9 +10,8 @@ from megadistill.convert.families import read_spec
 from megadistill.fitting.answers import read_lengths, wordy_limit
 from megadistill.fitting.calibration import Calibration, choose_rows
 from megadistill.fitting.estimate import tokens_in_memory
-from megadistill.fitting.rows import num_distinct_tokens
 from megadistill.fitting.scratch import activation_limit, usable_memory
-from megadistill.fitting.sizes import ANSWER_TOKENS, MIN_ROWS, wanted_tokens
+from megadistill.fitting.sizes import ANSWER_TOKENS, tokens_for_rows, wanted_tokens
 from megadistill.resolve import resolve
 
 log = logging.getLogger(__name__)
@@ -58,9 +57,7 @@ def choose_sized_rows(
         spec, gpu=gpu, thought_room=room, response_tokens=response_tokens, in_memory=in_memory
     )
     for teacher in sample.teachers[:-1]:
-        if prompts := teacher.unanswered or teacher.rows:
-            for_rows = MIN_ROWS * num_distinct_tokens(prompts) / len(prompts)
-            wanted = max(wanted, int(min(for_rows, in_memory)))
+        wanted = max(wanted, tokens_for_rows(teacher.unanswered or teacher.rows, in_memory))
     sizes = {
         "specialists": specialists,
         "tokens": config.tokens or wanted,

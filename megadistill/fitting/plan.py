@@ -1,9 +1,10 @@
 """`megadistill plan` for a fit: prints its modeled time, memory and disk space."""
 
 import math
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from datetime import timedelta
+from statistics import fmean
 from typing import Self
 
 from megadistill.config.fit import FitConfig
@@ -12,7 +13,7 @@ from megadistill.convert.computation import computation_problem
 from megadistill.convert.families import ModelSpec, read_spec
 from megadistill.fitting import estimate
 from megadistill.fitting.adapter_checks import adapter_problem
-from megadistill.fitting.calibration import ANSWERED_SHARE
+from megadistill.fitting.calibration import ANSWERED_SHARE, PromptSurvey
 from megadistill.fitting.estimate import ADDED_SHARE, CHUNK_TOKENS
 from megadistill.fitting.scratch import (
     LIMIT_VARIABLE,
@@ -21,7 +22,7 @@ from megadistill.fitting.scratch import (
     scratch_problem,
     usable_memory,
 )
-from megadistill.fitting.sizes import ANSWER_TOKENS, WORDY_MARGIN, wanted_tokens
+from megadistill.fitting.sizes import ANSWER_TOKENS, WORDY_MARGIN, tokens_for_rows, wanted_tokens
 from megadistill.launch.node_checks import count_gpus
 from megadistill.planning.estimate import GIB
 from megadistill.planning.hardware import GPUS, Hardware, HardwareName, measured_cpu
@@ -70,7 +71,10 @@ class _Node:
 
 
 def describe_plan(
-    config: FitConfig, name: HardwareName | None = None, price: float | None = None
+    config: FitConfig,
+    name: HardwareName | None = None,
+    price: float | None = None,
+    surveys: Sequence[PromptSurvey] = (),
 ) -> Iterator[str]:
     """Yield the lines of the plan for one node. Only the base model's config is downloaded.
 
@@ -91,23 +95,37 @@ def describe_plan(
     yield config.intent_sentence
     node = _Node.of(gpus)
     in_memory = estimate.tokens_in_memory(config, spec, node.limit)
-    tokens = config.tokens or wanted_tokens(spec, gpu=gpus > 0, in_memory=in_memory)
+    for_rows = max((tokens_for_rows(one.prompts, in_memory) for one in surveys), default=0)
+    tokens = config.tokens or max(for_rows, wanted_tokens(spec, gpu=gpus > 0, in_memory=in_memory))
+    lengths = [row.prompt_length for one in surveys for row in one.prompts] or [1]
+    yield from _survey_lines(surveys)
     if config.tokens is None:
         yield "Unless `tokens` is set, a model that reasons may get more tokens than shown here."
     yield f"It reads {tokens:,} tokens for each of {config.num_teachers} models in the first round."
     yield node.description
-    seconds = _phases(config, spec, hardware, tokens, gpus, node.limit)
+    seconds = _phases(config, spec, hardware, tokens, node, fmean(lengths, lengths))
     yield from _time_lines(seconds, gpus * price if price is not None and gpus else None)
-    yield from _memory_lines(config, spec, hardware, tokens, node)
+    yield from _memory_lines(config, spec, hardware, tokens, node, max(lengths))
+
+
+def _survey_lines(surveys: Sequence[PromptSurvey]) -> Iterator[str]:
+    if not surveys:
+        yield "The rows are assumed to be short, since they or the base model cannot be read here."
+    for one in surveys:
+        losses = [f"{count} are left out because {why}" for why, count in one.dropped.items()]
+        if one.shortened:
+            losses.append(f"{one.shortened} lose their oldest turns")
+        if losses:
+            yield f"Warning: Of {one.count} sampled rows of {one.name}, {'; '.join(losses)}."
 
 
 def _memory_lines(
-    config: FitConfig, spec: ModelSpec, hardware: Hardware, tokens: int, node: _Node
+    config: FitConfig, spec: ModelSpec, hardware: Hardware, tokens: int, node: _Node, longest: int
 ) -> Iterator[str]:
     """Yield the memory and disk space of the last round, and whether it fits."""
     gpus = node.gpus
     disk = estimate.disk_bytes(config, 2 * spec.num_parameters)
-    chunk_tokens = CHUNK_TOKENS["cuda" if gpus else "cpu"]
+    chunk_tokens = max(CHUNK_TOKENS["cuda" if gpus else "cpu"], longest)
     fitting = estimate.device_bytes(spec, config.num_teachers, chunk_tokens, gpu=gpus > 0)
     most_tokens = estimate.tokens_of_round(config, tokens, config.rounds)
     host = estimate.host_bytes(spec, most_tokens, gpus, node.limit)
@@ -163,15 +181,18 @@ def _mismatches(config: FitConfig) -> Iterator[str]:
 
 
 def _phases(
-    config: FitConfig, spec: ModelSpec, hardware: Hardware, tokens: int, gpus: int, limit: float
+    config: FitConfig, spec: ModelSpec, hardware: Hardware, tokens: int, node: _Node, length: float
 ) -> dict[str, float]:
-    """Estimate the seconds of each phase, if the domain rows have answers."""
+    """Estimate the seconds of each phase, if the domain rows have answers and this `length`."""
+    gpus = node.gpus
     ranks = max(1, gpus)
     seconds = {"answers": _answer_seconds(config, spec, hardware, tokens, gpus)}
     for number in range(1, config.rounds + 1):
         total = estimate.tokens_of_round(config, tokens, number)
         round_s = estimate.fit_seconds(spec, total, hardware, ranks)
-        round_s += estimate.scratch_seconds(spec, total, gpus, limit)
+        round_s += estimate.scratch_seconds(spec, total, gpus, node.limit)
+        in_domains = total * len(config.specialists) / config.num_teachers
+        round_s += estimate.attention_seconds(spec, in_domains, length, hardware) / ranks
         solve_s = round_s
         if number > 1:
             checked = config.num_teachers * tokens * (ADDED_SHARE if gpus else 1)

@@ -1,8 +1,10 @@
 """The default size of a fit, which follows from the hardware and the lengths of the answers."""
 
 import math
+from collections.abc import Sequence
 
 from megadistill.convert.model_spec import ModelSpec
+from megadistill.fitting.rows import TokenRow, num_distinct_tokens
 
 GPU_PROMPTS = 2048
 """The minimum number of answered prompts per model on GPUs. It is assumed, not measured."""
@@ -71,6 +73,11 @@ def wanted_tokens(
     factor = thought_factor(ANSWER_TOKENS[gpu] + thought_room, gpu=gpu)
     raised = min(gpu_tokens(spec, response_tokens), in_memory) if gpu else 0
     return int(max(round(factor * default_tokens(spec)), raised))
+
+
+def tokens_for_rows(prompts: Sequence[TokenRow], in_memory: float) -> int:
+    """Return the tokens that cover enough prompts like these, as far as they fit in memory."""
+    return int(min(MIN_ROWS * num_distinct_tokens(prompts) / max(1, len(prompts)), in_memory))
 
 
 def wordy_tokens(reference_tokens: float) -> int:

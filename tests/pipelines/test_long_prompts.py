@@ -2,6 +2,7 @@
 
 import json
 import random
+import re
 
 import pytest
 
@@ -21,6 +22,7 @@ from megadistill.prepare.contexts.drawing import chat
 from megadistill.verify.small_run import WORDS, make_tokenizer
 from tests.pipelines.plans import planned
 from tests.pipelines.simulation import LARGE, SMALL, make_inputs, on
+from tests.test_cli import run_cli
 
 
 def long_inputs(directory, lengths, positions, shape=SMALL):
@@ -90,6 +92,15 @@ def test_fit_reads_enough_long_rows(tmp_path):
     assert all(3000 < len(row.token_ids) < 4096 for row in rows)
     with pytest.raises(ValueError, match=r"2,000 tokens .* max_prompt_tokens"):
         choose_length_sample(config.model_copy(update={"max_prompt_tokens": 2000}))
+
+
+def test_a_fits_dry_run_plans_for_long_rows_and_counts_those_left_out(tmp_path, capsys):
+    settings = long_inputs(tmp_path, [3000] * 5 + [5000] * 2, 4096)
+    inputs = ["--gpus=0", "--base", settings["base"], "--domain", str(tmp_path / "domain.jsonl")]
+    assert run_cli("fit", "not/trained", str(tmp_path / "out"), *inputs, "--dry-run") == 0
+    plan = capsys.readouterr().out
+    assert "reads 48," in plan
+    assert re.search(r"Of 7 .* 2 are left out .* context", plan)
 
 
 @pytest.mark.parametrize(
