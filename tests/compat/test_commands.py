@@ -54,11 +54,11 @@ def test_a_diagnosis_generates_only_its_missing_answers(restore, stop):
     assert read_format(OUTPUT) == CURRENT_FORMAT
 
 
-def test_a_diagnosis_opens_from_its_stored_config(version, restore, started):
+def test_a_diagnosis_opens_from_its_stored_config(restore, started):
     restore("diagnose", "finished")
     assert run_cli(f"diagnose {OUTPUT}") == 1
-    # Both models' stored answers are scored again if the rules have changed.
-    assert started == (["probes"] * 2 if version == "0.4" else [])
+    # Both models' stored answers are scored again, because the rules have changed.
+    assert started == ["probes"] * 2
     assert "refusal" in read_json(OUTPUT / "results.json")["lost"]
 
 

@@ -19,7 +19,7 @@ from megadistill.evaluate.abilities.template_files import read_templates
 from megadistill.evaluate.protocol import Benchmark, Item, ItemOptions
 from megadistill.inference.requests import SamplingParams
 
-RULES_VERSION = 4
+RULES_VERSION = 5
 """Increase this after changing a scorer or a check, so that stored answers are scored again."""
 _THINKING_ON = {"enable_thinking": True, "thinking": True}
 """The second variable is that of Granite 3 and DeepSeek."""
