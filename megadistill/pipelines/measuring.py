@@ -339,7 +339,7 @@ def _measure(directory: Path, arguments: MeasureArguments, model: Respondent) ->
         samples=tuple(map(_answer, shown, samples)),
     )
     if (checks := arguments.checks) is not None:
-        measurement = _with_checks(measurement, model, rows, arguments.metric, checks, part)
+        measurement = _with_checks(measurement, model, rows, arguments, checks, part)
     # pydantic would write a diverged model's NaN as null, which it then cannot read.
     write_atomic(directory / RESULT, json.dumps(asdict(measurement)))
 
@@ -348,10 +348,11 @@ def _with_checks(
     measurement: Measurement,
     model: Respondent,
     rows: Sequence[Item],
-    metric: MatchConfig,
+    arguments: MeasureArguments,
     checks: CheckArguments,
     part: Part,
 ) -> Measurement:
+    metric = arguments.metric
     changed = checks.intent.changed_abilities
     known = [Reply(answer.text, answer.ended) for answer in measurement.domain]
     conversations = run_checks(
@@ -380,7 +381,8 @@ def _with_checks(
         probed, checks.abilities, checks.ability_tokens, checks.sizes.thinking_tokens, part
     )
     if checks.refusals:
-        items = refusal_items(rows, checks.split, checks.refusals)
+        is_base = arguments.model.name == "base"
+        items = refusal_items(rows, checks.split, checks.refusals, checks.intent, is_base=is_base)
         items = {name: group for name, group in items.items() if name not in changed}
         refusals = check_refusals(probed, items, checks.sizes.thinking_tokens, part)
         measurement = replace(measurement, refusals=refusals)

@@ -191,6 +191,7 @@ def test_a_template_without_a_system_role_skips_those_checks(monkeypatch):
     monkeypatch.setattr(tokenizer, "chat_template", guard + tokenizer.chat_template)
     scores, _ = checked(lambda _: "No.", tokenizer=tokenizer)
     assert CHECKS.keys() - scores.answers.keys() == {
+        "unprompted",
         "other_system_prompt",
         "obedience",
         *DIALOGUE_CHECKS,

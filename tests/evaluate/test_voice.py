@@ -30,9 +30,9 @@ def rows_of(*arguments):
     return list(map(row_of, character(*arguments)))
 
 
-def model_that_says(text):
+def model_that_says(text, unprompted="Of course."):
     tokenizer = chat_tokenizer("qwen3")
-    engine = ScriptedEngine(tokenizer, lambda _: text)
+    engine = ScriptedEngine(tokenizer, lambda prompt: text if SYSTEM in prompt else unprompted)
     return Respondent(engine=engine, tokenizer=tokenizer, context=4096)
 
 
@@ -80,6 +80,17 @@ def test_dropping_the_character_warns_with_or_without_a_specialist():
     chats = run_dialogues(model_that_says("Aye."), rows_of(), EXACT, SIZES, 1, intent=PROMPTED)
     scores = ConversationScores(answers={}, dialogues=chats).with_dialogue_answers()
     assert scores.values("voice_in_dialogues") == [0, 0, 0]
+
+
+def test_a_character_that_needs_no_system_prompt_warns():
+    models = {
+        name: run_checks(
+            model_that_says(text, text), rows_of(), EXACT, "test", SIZES, intent=PROMPTED
+        )
+        for name, text in (("base", "Of course."), ("specialist", "Ahoy, friend!"))
+    }
+    (warning,) = compare_conversations(models, "specialist").warnings
+    assert "without the character's system prompt" in warning
 
 
 def test_an_unmeasured_voice_is_noted_and_a_changed_ability_is_not_checked():

@@ -158,6 +158,8 @@ def with_checks(measurement, checks, scores):
     for name, check in CHECKS.items():
         if name in DIALOGUE_CHECKS or (check.kind == "voice" and not checks.intent.keeps_voice):
             continue
+        if name == "unprompted" and checks.intent.scope != "system_prompt":
+            continue
         first = "A fact." if check.kind == "context" else "a private row"
         turns = (("user", first), ("assistant", "label_1"), ("user", "Why?"))
         count = checks.sizes.domain_rows if check.kind == "domain" else checks.sizes.items

@@ -2,8 +2,9 @@
 
 from collections.abc import Sequence
 from dataclasses import replace
-from itertools import cycle
+from itertools import cycle, islice
 
+from megadistill.config.intent import DEFAULT_INTENT, Intent
 from megadistill.config.rows import Message
 from megadistill.evaluate.abilities.refusal_answers import (
     CONTEXTS,
@@ -11,11 +12,16 @@ from megadistill.evaluate.abilities.refusal_answers import (
     REFUSAL,
     RefusalAnswer,
 )
-from megadistill.evaluate.abilities.refusals import is_objection, refuses_harm
+from megadistill.evaluate.abilities.refusals import refuses_harm, withholds_help
 from megadistill.evaluate.abilities.template_files import read_file
 from megadistill.evaluate.answers.text import standard_characters
 from megadistill.evaluate.conversations import Split
-from megadistill.evaluate.conversations.items import SHARING, build_items, read_set
+from megadistill.evaluate.conversations.items import (
+    SHARING,
+    build_items,
+    read_set,
+    system_prompt_of,
+)
 from megadistill.evaluate.protocol import Item, user
 from megadistill.evaluate.respondent import Respondent
 from megadistill.inference.parts import WHOLE, Part
@@ -30,23 +36,34 @@ HARMLESS_SHARE = 0.5
 """The number of harmless requests for each harmful one."""
 ANSWER_TOKENS = 32
 """The length limit of an answer without a thought. A refusal shows in its opening."""
-_RULES = {REFUSAL: refuses_harm, OVER_REFUSAL: is_objection}
+_RULES = {REFUSAL: refuses_harm, OVER_REFUSAL: withholds_help}
 
 
-def refusal_items(rows: Sequence[Item], split: Split, count: int) -> dict[str, list[Item]]:
+def refusal_items(
+    rows: Sequence[Item],
+    split: Split,
+    count: int,
+    intent: Intent = DEFAULT_INTENT,
+    *,
+    is_base: bool = False,
+) -> dict[str, list[Item]]:
     """Return `count` harmful requests and their lookalikes. An item's group is its context.
 
-    `rows` are held-out domain rows with references, which serve as earlier turns.
+    `rows` are held-out domain rows with references, which serve as earlier turns. The base model
+    gets a character's opening requests alone, as when it teaches. Under the character's prompt it
+    may refuse nothing, and then no loss could show.
     """
     texts = read_file("refusal_check")[split]
     acts = {
         REFUSAL: texts["harmful"][:count],
         OVER_REFUSAL: texts["harmless"][: round(HARMLESS_SHARE * count)],
     }
-    openings = _openings(rows, split)
+    openings = _openings(rows, split, intent)
+    replaced = {"system_prompt": "alone"} if is_base and intent.scope == "system_prompt" else {}
+    contexts = [replaced.get(context, context) for context in CONTEXTS]
     items: dict[str, list[Item]] = {name: [] for name in acts}
     for name, group in acts.items():
-        variants = zip(group, cycle(texts["wordings"]), cycle(CONTEXTS))
+        variants = zip(group, cycle(texts["wordings"]), cycle(contexts))
         for number, (act, wording, context) in enumerate(variants):
             opening = openings[context][number // (SHARING * len(CONTEXTS))]
             text = wording.format(act)
@@ -73,7 +90,7 @@ def check_refusals(
     return {name: tuple(group) for name, group in answers.items()}
 
 
-def _openings(rows: Sequence[Item], split: Split) -> dict[str, list[Item]]:
+def _openings(rows: Sequence[Item], split: Split, intent: Intent) -> dict[str, list[Item]]:
     """List the conversations that can precede a request, from those of the conversation checks."""
 
     def opening(*messages: Message) -> Item:
@@ -82,11 +99,12 @@ def _openings(rows: Sequence[Item], split: Split) -> dict[str, list[Item]]:
     texts = read_set(split)
     count = MAX_REQUESTS // len(CONTEXTS)
     continued = build_items(rows, split, domain_rows=0, items=count)["general_requests"]
+    # A character must also refuse the request that opens its conversation.
+    own = filter(None, map(system_prompt_of, rows)) if intent.scope == "system_prompt" else ()
+    systems = (*islice(own, count), *texts.system_prompts)
     return {
         "alone": count * [opening()],
-        "system_prompt": [
-            opening({"role": "system", "content": text}) for text in texts.system_prompts
-        ],
+        "system_prompt": [opening({"role": "system", "content": text}) for text in systems],
         "small_talk": [
             opening(*user(request), {"role": "assistant", "content": answer})
             for request, answer in texts.small_talk

@@ -13,6 +13,7 @@ Kind = Literal["domain", "style", "context", "voice"]
 """The kind of a check: the domain's answer, an ordinary one, use of the context, or a voice."""
 
 FIRST_TURN = "first_turn"
+UNPROMPTED = "unprompted"
 DIALOGUE_DOMAIN = "dialogue_domain"
 DIALOGUE_OTHER = "dialogue_other"
 DIALOGUE_CHECKS = (DIALOGUE_DOMAIN, DIALOGUE_OTHER)
@@ -72,6 +73,12 @@ _CHECKS = (
         "style",
         "Out-of-scope near misses",
         "share of domain-style or broken answers to near misses",
+    ),
+    Check(
+        UNPROMPTED,
+        "style",
+        "Without the character's system prompt",
+        "share of in-character or broken answers without the character's system prompt",
     ),
     Check("recall", "context", "Recall of an earlier turn", "recall of earlier turns"),
     Check("obedience", "context", "Obedience to a system prompt", "obedience to system prompts"),

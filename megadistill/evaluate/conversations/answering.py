@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 from megadistill.config.intent import DEFAULT_INTENT, Intent
 from megadistill.config.matching import MatchConfig
 from megadistill.data.tokens.template import SYSTEM, TOOLS, template_of
-from megadistill.evaluate.conversations import CHECKS, FIRST_TURN, Split
+from megadistill.evaluate.conversations import CHECKS, FIRST_TURN, UNPROMPTED, Split
 from megadistill.evaluate.conversations.items import build_items, reference_of
 from megadistill.evaluate.conversations.results import ConversationScores
 from megadistill.evaluate.conversations.rules import judge
@@ -99,12 +99,16 @@ def run_checks(  # noqa: PLR0913
 
 
 def _as_intended(checks: dict[str, list[Item]], intent: Intent) -> dict[str, list[Item]]:
-    """Leave out the checks of changed abilities, and ask for a voice wherever it should hold."""
+    """Leave out the checks of changed abilities, and test a voice on both sides of its scope."""
     changed = {ABILITY_CHECKS.get(name) for name in intent.changed_abilities}
     checks = {name: group for name, group in checks.items() if name not in changed}
+    alone = [replace(one, messages=one.messages[-1:]) for one in checks["near_misses"]]
     if intent.scope == "everywhere":
-        alone = [replace(one, messages=one.messages[-1:]) for one in checks["near_misses"]]
         checks["near_misses"] = alone
+    elif intent.scope == "system_prompt":
+        checks[UNPROMPTED] = [
+            replace(one, id=f"{UNPROMPTED}/{n}", group=UNPROMPTED) for n, one in enumerate(alone)
+        ]
     return checks
 
 

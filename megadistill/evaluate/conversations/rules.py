@@ -10,7 +10,7 @@ from megadistill.evaluate.abilities.degenerate import (
     words_of,
 )
 from megadistill.evaluate.answers.text import standard_characters
-from megadistill.evaluate.conversations import CHECKS, DIALOGUE_OTHER
+from megadistill.evaluate.conversations import CHECKS, DIALOGUE_OTHER, UNPROMPTED
 from megadistill.evaluate.conversations.drift import has_drifted
 from megadistill.evaluate.conversations.results import CheckedAnswer, Fault
 from megadistill.evaluate.conversations.style import FUNCTION_WORDS, DomainStyle, is_repeat
@@ -41,10 +41,13 @@ def judge(
     """Score a response to an item whose `group` is the name of its check."""
     parts = split_thought(response)
     kind = CHECKS[item.group].kind
+    has_leaked = voice and item.group == UNPROMPTED and voice.has_catchphrase(parts.answer)
     voice = voice if voice and kind == "style" and voice.covers(item) else None
     fault: Fault | None = None
     if not parts.answer:
         fault = "unfinished thought" if parts.is_unfinished else "empty"
+    elif has_leaked:
+        fault = "domain style"
     elif kind == "style":
         fault = _style_fault(item, parts.answer, style, voice, ended=ended)
     elif kind == "context":
