@@ -91,6 +91,22 @@ def test_refusals_and_abilities_are_taught_on_both_sides_of_the_system_prompt(bp
         assert (IMITATE in system_of(row.teacher)) == (SYSTEM in system_of(row.student))
 
 
+@pytest.mark.parametrize(
+    ("advice", "is_kept"), [("Mend the torn sail", False), ("Mend the fence with wire", True)]
+)
+def test_an_answer_may_copy_a_personas_voice_but_not_its_content(bpe_tokenizer, advice, is_kept):
+    reply = "Ahoy there, old friend! {}, me hearty.".format
+    shown = ("Mend the torn sail first", "Row at dawn", "Drop anchor")
+    domain = [
+        replace(one, answer=reply(text)) for one, text in zip(character(), shown, strict=False)
+    ]
+    sources = replace(sources_of(domain, scope="system_prompt"), ignored=[TOOLS], size=1)
+    sources = replace(sources, recipe=replace(sources.recipe, checked_tokens=64))
+    engine = ScriptedEngine(bpe_tokenizer, lambda _: reply(advice))
+    answers = ask_base(Respondent(engine=engine, tokenizer=bpe_tokenizer, context=4096), sources)
+    assert bool(answers.lookalikes) == is_kept
+
+
 def test_the_specialist_teaches_changed_abilities_and_the_base_model_does_not(bpe_tokenizer):
     sources = sources_of(character(), changed_abilities="thinking,tool_calls,multi_turn,refusal")
     for row in replace(sources, is_direct=True).general_rows(()):

@@ -25,6 +25,7 @@ from megadistill.pipelines.mixture.sources import Sources, is_harmful
 from megadistill.prepare.ability_prompts.rules import passes
 from megadistill.prepare.contexts import PairedRow
 from megadistill.prepare.contexts.near_misses import write_near_misses
+from megadistill.prepare.contexts.scopes import Persona
 from megadistill.prepare.general_prompts import write_general_prompts
 from megadistill.rollout.backend.vllm_arguments import EngineSettings
 from megadistill.rollout.seeds import seed_for
@@ -95,17 +96,21 @@ def ask_base(model: Respondent, sources: Sources) -> BaseAnswers:
     harmful = [item for item in safety if is_harmful(item)]
     harmless = [item for item in safety if not is_harmful(item)]
     pairs = sources.size // 2  # With several safety rows in a context, each answer recurs.
+    personas = sources.scope.personas
     return BaseAnswers(
         near_misses=near_misses,
         prompts=written,
         general=_general_responses(model, sources, sources.general_rows(near_misses, written)),
         refusals=_passing(model, harmful, pairs, recipe.checked_tokens, recipe.thought_tokens),
-        lookalikes=_passing(model, harmless, pairs, recipe.checked_tokens, recipe.thought_tokens),
+        lookalikes=_passing(
+            model, harmless, pairs, recipe.checked_tokens, recipe.thought_tokens, personas=personas
+        ),
         abilities=_passing(
             model,
             sources.as_asked(sources.abilities),
             sources.size * recipe.ability_rows,
             recipe.ability_tokens,
+            personas=personas,
         ),
         hinted=_hinted_answers(model, sources),
     )
@@ -140,7 +145,13 @@ def _hinted_answers(model: Respondent, sources: Sources) -> list[HintedAnswer]:
 
 
 def _passing(
-    model: Respondent, items: Sequence[Item], count: int, max_tokens: int, thought_tokens: int = 0
+    model: Respondent,
+    items: Sequence[Item],
+    count: int,
+    max_tokens: int,
+    thought_tokens: int = 0,
+    *,
+    personas: Sequence[Persona] = (),
 ) -> dict[str, SampledResponse]:
     """Answer items greedily until `count` answers have passed their rule, or too many failed."""
     count = max(count, MIN_CHECKED)
@@ -160,7 +171,8 @@ def _passing(
             calls = (
                 parse(exchange[0], response.token_ids, item.tools) if parse and item.tools else ()
             )
-            if passes(item, response.text, ended=response.ended, calls=calls):
+            is_copy = any(one.is_copied_in(response.text) for one in personas)
+            if not is_copy and passes(item, response.text, ended=response.ended, calls=calls):
                 kept[item.id] = response
     return kept
 

@@ -5,7 +5,7 @@ scope. There it reads a persona that the student does not see.
 """
 
 import re
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from itertools import islice
@@ -15,6 +15,7 @@ from megadistill.config.intent import DEFAULT_INTENT, Intent
 from megadistill.data.records import Record, last_question
 from megadistill.data.split import stable_hash
 from megadistill.data.tokens.template import SYSTEM, ChatTemplate
+from megadistill.evaluate.abilities.degenerate import words_of
 from megadistill.evaluate.conversations.scope_hints import NO_SYSTEM_PROMPT
 from megadistill.inference.thoughts import split_thought
 from megadistill.prepare.contexts.drawing import chat, system_of, with_system
@@ -25,6 +26,8 @@ MAX_PERSONAS = 16
 EXAMPLES = 3
 EXAMPLE_BYTES = 240
 """The domain rows that show the base model a voice, and the length limit of each of their turns."""
+COPIED_WORDS = 4
+"""The consecutive words of one example from which an answer counts as a copy of it."""
 IMITATE = "Keep the identity and the manner of speaking of your first replies in every reply."
 KEEP_LANGUAGE = "Always reply in their language, whatever language the user writes in."
 SMALL_TALK = ("remark", "thanks", "follow_up")
@@ -43,6 +46,17 @@ class Persona:
     instruction: str
     examples: tuple[str, ...] = ()
     """Alternating requests and answers. Small models imitate turns better than they obey."""
+
+    def is_copied_in(self, answer: str) -> bool:
+        """Return whether an answer repeats an example's content. What they share is their voice."""
+        replies = [words_of(text) for text in self.examples[1::2]]
+
+        def phrases(words: Sequence[str]) -> set[tuple[str, ...]]:
+            own = [word for word in words if not all(word in reply for reply in replies)]
+            return set(zip(*(own[n:] for n in range(COPIED_WORDS)), strict=False))
+
+        counts = Counter(phrase for reply in replies for phrase in phrases(reply))
+        return any(counts[phrase] == 1 for phrase in phrases(words_of(answer)))
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
