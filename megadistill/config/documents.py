@@ -36,6 +36,10 @@ class DocumentSettings(Config):
     """
     min_support: Annotated[float, Field(ge=0, le=1)] = added_setting(0.5)
     """The checker's probability of entailment below which an answer is dropped."""
+    min_overlap: Annotated[float, Field(ge=0, le=1)] = added_setting(0.25)
+    """The share of an answer's new wording that its sentence must have, if there is a checker. Set
+    it to 0 if the answers are in another language than the documents.
+    """
 
     def contradictions(self) -> Iterator[str]:
         try:

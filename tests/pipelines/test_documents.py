@@ -67,7 +67,7 @@ class Checker:
         self.checked = 0
 
     def probabilities(self, claims):
-        self.checked += len(claims)
+        self.checked += len({(one.premise.split(":")[0], one.hypothesis) for one in claims})
         return [0.9 if one.hypothesis.split("? ")[1] in one.premise else 0.01 for one in claims]
 
 
@@ -143,13 +143,21 @@ def test_the_command_resumes_and_writes_only_about_new_passages(engine, checker)
 
 def test_stored_answers_are_checked_once_and_a_wrong_one_does_not_oust_a_right_one(engine, checker):
     Path("docs/b.txt").write_text("Firm 0 was founded in 1999.")
-    engine.mistakes = {"Firm 0 was founded in 1999.": "Firm 0 was founded in 5."}
+    engine.mistakes = {"Firm 0 was founded in 1999.": "Firm 0 was not founded in 1999."}
     assert "19 of 21" in run("base --documents docs questions_per_sentence=1 checker=null")
     assert "20 of 21" in run(f"runs/questions checker={DEFAULT_CHECKER}")
     (row,) = rows_of("runs/questions/rejected.jsonl")
-    assert (row["answer"], row["support"]) == ("Firm 0 was founded in 5.", 0.01)
+    assert (row["answer"], row["support"]) == ("Firm 0 was not founded in 1999.", 0.01)
     assert "19 of 21" in run("runs/questions min_support=0.01")
     assert (engine.answered, checker.checked) == (21, 21)
+
+
+def test_an_invented_answer_is_dropped_without_asking_the_checker(engine, checker):
+    engine.mistakes = {"Firm 3 was founded in 1003.": "I do not know."}
+    assert "19 of 20" in run("base --documents docs questions_per_sentence=1 min_support=0")
+    (row,) = rows_of("runs/questions/rejected.jsonl")
+    assert (row["answer"], row["support"], checker.checked) == ("I do not know.", None, 19)
+    assert "20 of 20" in run("runs/questions min_overlap=0")
 
 
 def test_a_missing_checker_is_reported_before_any_work(engine, capsys):

@@ -10,7 +10,7 @@ import pytest
 from pydantic import TypeAdapter
 
 from megadistill.prepare.documents import grounding
-from megadistill.prepare.documents.checking import claims_of
+from megadistill.prepare.documents.checking import premises_of
 from megadistill.prepare.documents.passages import Passage, split_document
 from megadistill.prepare.documents.reading import Document
 
@@ -255,8 +255,7 @@ def test_an_answer_is_checked_with_the_lead_in_or_column(about, question, premis
     (passage,) = adapter.validate_json(adapter.dump_json(split(RULES)))
     intended = [index for index, text in enumerate(passage.sentences) if about in text]
     (evidence,) = {grounding.evidence_for(question, passage, index) for index in intended}
-    (claim,) = claims_of(question, "An answer.", passage, evidence)
-    assert claim.premise == f"Tarn ferry: {premise}"
+    assert premises_of(passage, evidence) == [f"Tarn ferry: {premise}"]
 
 
 @pytest.mark.parametrize(

@@ -10,9 +10,9 @@ from itertools import islice
 from pathlib import Path
 from typing import Any
 
-from megadistill.config.documents import DEFAULT_CHECKER
+from megadistill.config.documents import DEFAULT_CHECKER, DocumentSettings
 from megadistill.prepare.documents import grounding
-from megadistill.prepare.documents.checking import claims_of, supports
+from megadistill.prepare.documents.checking import Written, claims_of, premises_of, supports
 from megadistill.prepare.documents.entailment import Claim, EntailmentModel
 from megadistill.resolve import locate
 from tools.answer_check.log_probs import Reader
@@ -36,14 +36,18 @@ def score(
             "support": list(islice(scores, 2)),
         }
         if reader is not None:
-            for key, text in (("with", _claims(pair, "")[0].premise), ("without", "")):
+            for key, text in (
+                ("with", premises_of(pair.passage, pair.sentence)[-1]),
+                ("without", ""),
+            ):
                 row[key] = [reader.log_prob(text, question, one) for one in answers]
         yield row
 
 
 def _claims(pair: Pair, answer: str) -> list[Claim]:
     evidence = grounding.evidence_for(pair.question, pair.passage, pair.sentence)
-    return claims_of(pair.question, answer, pair.passage, evidence)
+    row = Written(pair.question, answer, pair.passage, pair.sentence, evidence)
+    return claims_of(row, DocumentSettings().min_overlap)
 
 
 def main() -> None:

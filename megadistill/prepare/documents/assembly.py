@@ -20,6 +20,7 @@ QUESTIONS = "questions.jsonl"
 REJECTED = "rejected.jsonl"
 SUMMARY = "summary.json"
 UNSUPPORTED = "answer is not in the passage"
+NO_OVERLAP = "answer has a number or words that its sentence lacks"
 REPEATED = "repeats another question"
 AMBIGUOUS = "same question has a different answer"
 
@@ -97,12 +98,15 @@ def write_lines(file: Path, rows: Iterable[Row]) -> None:
     write_atomic(file, "".join(json.dumps(row, ensure_ascii=False) + "\n" for row in rows))
 
 
+def _verdict(support: float | None, min_support: float) -> str | None:
+    if support is None:
+        return NO_OVERLAP
+    return None if support >= min_support else UNSUPPORTED
+
+
 def _reasons(rows: Sequence[Row], min_support: float) -> list[str | None]:
     """Return why each row is dropped. "How long is the warranty?" may fit several products."""
-    reasons = [
-        row["reason"] or (None if row.get(SUPPORT, 1.0) >= min_support else UNSUPPORTED)
-        for row in rows
-    ]
+    reasons = [row["reason"] or _verdict(row.get(SUPPORT, 1.0), min_support) for row in rows]
     groups: dict[str, list[int]] = {}
     for index, row in enumerate(rows):
         if reasons[index] is None:

@@ -1,7 +1,7 @@
 """The shard in which an entailment model scores each written answer against its passage."""
 
 from collections.abc import Sequence
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from itertools import islice
 from pathlib import Path
 
@@ -11,13 +11,15 @@ from megadistill.inference.blocks import KEY, Blocks, RowNamer, part_of, read_bl
 from megadistill.launch.workflow.shards import KnownFile, Runtime, ShardArguments, Upstream
 from megadistill.prepare.documents.corpus import Corpus
 from megadistill.prepare.documents.entailment import Claim, EntailmentModel
+from megadistill.prepare.documents.grounding import refers_back
+from megadistill.prepare.documents.overlap import has_new_number, overlap
 from megadistill.prepare.documents.passages import Passage
 from megadistill.prepare.documents.pieces import Fact, fitting
 from megadistill.resolve import locate
 
 SUPPORT = "support"
 COLUMNS = {SUPPORT: "float64"}
-"""The probability of entailment, which is null for a row that was dropped earlier."""
+"""The probability of entailment, which is null for a row that was dropped or has no claims."""
 FACT_BYTES = 800
 """A longer sentence, cell or code block is read in parts, to fit in the checker's context."""
 CONTEXT_BYTES = 400
@@ -36,19 +38,32 @@ class CheckArguments(ShardArguments):
     answers: Upstream
     checker: Runtime[str]
     checker_hash: str
+    min_overlap: float
     gpu: Runtime[bool]
+
+
+@dataclass(frozen=True, slots=True)
+class Written:
+    """A question about a passage, and its answer."""
+
+    question: str
+    answer: str
+    passage: Passage
+    intended: int
+    """The index of the sentence that the writer was told to ask about."""
+    evidence: int
+    """The index of the sentence that fits the question best."""
 
 
 def check(directory: Path, arguments: CheckArguments) -> None:
     """Run a shard, skipping the rows that are already saved."""
     corpus = TypeAdapter(Corpus).validate_json(arguments.records.path.read_bytes())
     tasks = part_of(corpus.tasks, arguments.part, arguments.of)
-    claims = [
-        claims_of(row["question"], row["answer"], corpus.passages[task.passage], row["evidence"])
-        if row["reason"] is None
-        else []
-        for task, row in zip(tasks, read_blocks(arguments.answers.outputs), strict=True)
-    ]
+    claims = []
+    for task, row in zip(tasks, read_blocks(arguments.answers.outputs), strict=True):
+        passage = corpus.passages[task.passage]
+        written = Written(row["question"], row["answer"], passage, task.sentence, row["evidence"])
+        claims.append([] if row["reason"] else claims_of(written, arguments.min_overlap))
     key_of = RowNamer(arguments)
     labels = [{KEY: key_of(*group)} for group in claims]
     blocks = Blocks(directory, COLUMNS, labels, size=arguments.block)
@@ -66,17 +81,50 @@ def check(directory: Path, arguments: CheckArguments) -> None:
                 blocks.add(position, {SUPPORT: score})
 
 
-def claims_of(question: str, answer: str, passage: Passage, evidence: int) -> list[Claim]:
-    """List the claims of which one must hold for the sentence at `evidence` to support a row."""
-    fact = _in_words(passage.fact(evidence))
-    context = [f"{passage.title}:"] if passage.title else []
-    # Prose may name its subject earlier, but a neighboring cell or item would only mislead.
-    if evidence and str(fact) == fact.text:
-        context.append(fitting(passage.sentences[evidence - 1], CONTEXT_BYTES)[0])
+def claims_of(row: Written, min_overlap: float) -> list[Claim]:
+    """List the claims of which one must hold. There are none if no sentence has the answer."""
+    passage = row.passage
+    sentences = {row.evidence}
+    # The search may miss a sentence, but another cell or item would support a wrong answer.
+    if _is_prose(passage, row.intended):
+        sentences.add(row.intended)
     return [
-        Claim(" ".join([*context, str(replace(fact, text=part))]), f"{question} {answer}")
+        Claim(premise, f"{row.question} {row.answer}")
+        for index in sorted(sentences)
+        if _has_answer(row, index, min_overlap)
+        for premise in premises_of(passage, index)
+    ]
+
+
+def premises_of(passage: Passage, index: int) -> list[str]:
+    """List the texts in which the checker reads a sentence."""
+    fact = _in_words(passage.fact(index))
+    title = [f"{passage.title}:"] if passage.title else []
+    contexts = [title]
+    # The previous sentence may name the subject, but otherwise it distracts the checker.
+    if index and _is_prose(passage, index):
+        contexts.append([*title, fitting(passage.sentences[index - 1], CONTEXT_BYTES)[0]])
+    return [
+        " ".join([*context, str(replace(fact, text=part))])
+        for context in contexts
         for part in fitting(fact.text, FACT_BYTES)
     ]
+
+
+def _has_answer(row: Written, index: int, min_overlap: float) -> bool:
+    passage = row.passage
+    start = index - 1 if index and refers_back(passage.sentences[index]) else index
+    text = "; ".join([passage.title, *passage.sentences[start : index + 1]])
+    return (
+        overlap(row.question, row.answer, text) >= min_overlap
+        and not has_new_number(row.answer, f"{text}; {row.question}")
+        and not has_new_number(row.answer, f"{text}; {passage.body}")
+    )
+
+
+def _is_prose(passage: Passage, index: int) -> bool:
+    fact = passage.fact(index)
+    return str(fact) == fact.text
 
 
 def _in_words(fact: Fact) -> Fact:

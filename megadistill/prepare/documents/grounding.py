@@ -84,7 +84,7 @@ def evidence_for(question: str, passage: Passage, intended: int) -> int:
     asked = _terms(read_words(question)) - _terms(read_words(passage.title))
     fits = [len(asked & _terms(read_words(text))) for text in passage.sentences]
     # The intended sentence may refer to its subject by a pronoun, and so have fewer of the words.
-    if intended and _REFERS_BACK.search(passage.sentences[intended]) and fits[intended]:
+    if intended and refers_back(passage.sentences[intended]) and fits[intended]:
         pair = " ".join(passage.sentences[intended - 1 : intended + 1])
         together = len(asked & _terms(read_words(pair)))
         if together > fits[intended - 1]:
@@ -95,6 +95,11 @@ def evidence_for(question: str, passage: Passage, intended: int) -> int:
         if fact.row and fits[index] == fits[best] and _place(fact) < _place(passage.fact(best)):
             best = index
     return best
+
+
+def refers_back(sentence: str) -> bool:
+    """Return whether a sentence has a pronoun, which may stand for words of the previous one."""
+    return bool(_REFERS_BACK.search(sentence))
 
 
 def answer_problem(question: str, answer: str) -> str | None:

@@ -126,6 +126,7 @@ def _check_shards(
             answers=written.upstream([shard]),
             checker=config.checker,
             checker_hash=checker_hash,
+            min_overlap=config.min_overlap,
             gpu=make_shard.gpu,
         )
         shards.append(make_shard(f"check {part}", checking.check, arguments, 1))
