@@ -16,7 +16,8 @@ _GROUPED = re.compile(r"(?<![\d.,])[1-9]\d{0,2}([,.'\s])\d{3}(?:\1\d{3})*(?!\d)"
 _NUMBER = re.compile(r"\d+(?:[.,]\d+)?")
 _YES_OR_NO = re.compile(
     r"\A\W*(?:(?:ja|nein|nee|nej|oui|non|s[iíì]|sim|não|tak|nie|da|nu|evet|hay\u0131r|có|không|да"
-    r"|нет|ναι|όχι|نعم|لا|हाँ|हां|नहीं|ใช่|ไม่ใช่|是的?|不是|はい|いいえ|네|예|아니요)(?!\w)|[不没])",
+    r"|нет|\u03bd\u03b1\u03b9|όχι|نعم|لا|हाँ|हां|नहीं|ใช่|ไม่ใช่|是的?|不是"
+    r"|はい|いいえ|네|예|아니요)(?!\w)|[不没])",
     re.IGNORECASE,
 )
 """The verdicts that no evidence spells out. English ones count as filler words."""
