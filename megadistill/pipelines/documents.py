@@ -174,7 +174,20 @@ def write_questions(workspace: Workspace) -> Generator[Phase, None, tuple[Worksp
         yield Phase(TITLE, [], 0.0, unplanned_s(config))
     rows = workspace.runs / NAME / QUESTIONS
     say(f"{summary.describe()} They are in {rows}.")
+    if 2 * summary.covered_sentences < summary.sentences:
+        log.warning("%s", _coverage_warning(summary, rows.with_name(REJECTED)))
     return replace(workspace, config=_with_rows(config, rows)), CAVEAT.format(summary.describe())
+
+
+def _coverage_warning(summary: QuestionSummary, rejected: Path) -> str:
+    advice = f"a stronger model in {KEY}writer. The dropped questions are in {rejected}"
+    if summary.written < summary.sentences:
+        advice = f"a larger {KEY}max_questions"
+    return (
+        f"{summary.sentences - summary.covered_sentences:,} of {summary.sentences:,} sentences "
+        "have no usable question, and will not be trained on. To cover more, start again with "
+        f"another --output and {advice}."
+    )
 
 
 @contextmanager

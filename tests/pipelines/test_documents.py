@@ -193,6 +193,19 @@ def test_a_pipeline_trains_on_every_fact_and_keeps_the_passage_from_the_student(
         megadistill.specialize("base", data="docs", output="docs/out")
 
 
+@pytest.mark.parametrize(("limit", "advice"), [(9, "max_questions"), (20, "writer")])
+def test_low_coverage_is_reported_before_training(engine, monkeypatch, caplog, limit, advice):
+    def program(*_):
+        raise Killed
+
+    monkeypatch.setattr(pipelines, "_specialize_program", program)
+    engine.mistakes = {f"Firm {n} was founded in {1000 + n}.": "In 77." for n in range(9, 20)}
+    overrides = [f"domain.documents.max_questions={limit}"]
+    with pytest.raises(Killed):
+        megadistill.specialize("base", data="docs", overrides=overrides)
+    assert re.search(rf"11 of 20 sentences.*domain\.documents\.{advice}", caplog.text)
+
+
 def test_work_that_left_out_a_folders_web_pages_still_resumes(engine):
     request = PipelineRequest(target="base", settings={"domain.source": file_source("docs")})
     config = pipeline_config(SpecializeConfig, request)

@@ -32,10 +32,10 @@ def test_a_dry_run_shows_the_runs_the_rows_and_the_costs(command, tmp_path, caps
 
 
 def test_a_dry_run_follows_the_method_and_warns_of_a_short_budget(command, capsys):
-    assert run_cli(f"{command} --method sft --minutes 1") == 0
+    assert run_cli(f"{command} --method sft --minutes 1 steps=90") == 0
     text = capsys.readouterr().out
     assert not re.search("RAFT|fitt|mixture", text)
-    assert "--minutes 1 is too short" in text
+    assert re.search("--minutes 1 is too short.*steps=90", text)
 
 
 def test_a_dry_run_rejects_rows_without_answers(command, tmp_path, bpe_tokenizer, capsys):

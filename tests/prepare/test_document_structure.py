@@ -357,3 +357,9 @@ def test_any_mixture_of_markup_can_be_split():
     for _ in range(300):
         text = "".join(generator.choices(parts, k=25))
         assert facts(f"It is red.\n\n{text}", limit=200)[0] == "It is red.", text
+
+
+def test_a_heading_or_an_item_may_start_with_a_no_break_space():
+    (passage,) = split("#\xa0Tarn ferry\n\nThe fare excludes:\n\n-\xa0meals\n-\xa0parking")
+    assert passage.title == "Tarn ferry"
+    assert passage.sentences == ("The fare excludes: meals", "The fare excludes: parking")

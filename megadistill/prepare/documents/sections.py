@@ -19,6 +19,8 @@ _BASE64 = re.compile(
     r"|(?<![\w+/])(?=\S{0,99}[a-z])(?=\S{0,99}[A-Z])(?=\S{0,99}\d)[A-Za-z\d+/]{400,}=*",
     re.ASCII | re.MULTILINE,
 )
+_UNBREAKABLE_MARKER = re.compile(r"^( *(?:#{1,6}|[-*+]|\d{1,2}[.)]))\xa0", re.MULTILINE)
+"""A heading or list marker with a no-break space, which Markdown would read as plain text."""
 _NUMBERED = re.compile(
     r"(?i:chapter |section |part |第)?(\d{1,2}(?:\.\d+)*(?!\d)|[一二三四五六七八九十]+[、章])"
 )
@@ -72,6 +74,7 @@ def _normalized(text: str) -> str:
     text = re.sub(r"\r{1,2}\n|\r", "\n", unicodedata.normalize("NFC", text))
     text = re.sub("[\ufb00-\ufb06]", lambda match: unicodedata.normalize("NFKC", match[0]), text)
     text = re.sub(r"\x1b\[[\d;]*m|[\xad\u200b]", "", re.sub(r"\xad *\n", "-\n", text))
+    text = _UNBREAKABLE_MARKER.sub(r"\1 ", text)
     return _BASE64.sub("", text).lstrip("\ufeff\n")
 
 
