@@ -38,7 +38,7 @@ class DocumentSettings(Config):
     """The checker's probability of entailment below which an answer is dropped."""
     min_overlap: Annotated[float, Field(ge=0, le=1)] = added_setting(0.25)
     """The share of an answer's new wording that its sentence must have, if there is a checker. Set
-    it to 0 if the answers are in another language than the documents.
+    it to 0 if the answers are in another language than the documents. Numbers must still match.
     """
 
     def contradictions(self) -> Iterator[str]:

@@ -37,7 +37,7 @@ def overrun(config: PipelineConfig, needed_s: float) -> str | None:
     seconds = needed_s + DELIVERY_S
     if config.minutes is None or seconds <= GRACE * 60 * config.minutes:
         return None
-    plan = f"With steps={config.steps}" if config.steps else "At its shortest"
+    plan = f"At its shortest with steps={config.steps}" if config.steps else "At its shortest"
     return (
         f"--minutes {config.minutes:g} is too short. {plan}, the work is estimated to "
         f"take {math.ceil(seconds / 60)} minutes on this hardware."

@@ -160,6 +160,16 @@ def test_an_invented_answer_is_dropped_without_asking_the_checker(engine, checke
     assert "20 of 20" in run("runs/questions min_overlap=0")
 
 
+def test_a_row_belongs_to_the_sentence_that_supports_it(engine, monkeypatch):
+    Path("docs/a.md").write_text(f"{facts(1)} The staff is small.")
+    monkeypatch.setattr(writing.grounding, "evidence_for", lambda *_: 0)
+    run("base --documents docs --output runs/found max_questions=1")
+    monkeypatch.setattr(writing.grounding, "evidence_for", lambda *_: 1)
+    run("base --documents docs --output runs/missed max_questions=1")
+    (row,) = rows_of("runs/missed/questions.jsonl")
+    assert [row] == rows_of("runs/found/questions.jsonl")
+
+
 def test_a_missing_checker_is_reported_before_any_work(engine, capsys):
     assert run_cli("specialize", "base", "--data", "docs", "domain.documents.checker=no/nli") == 2
     assert re.search(r"domain\.documents\.checker.*no/nli", capsys.readouterr().err)

@@ -44,7 +44,10 @@ def test_batched_scores_match_sentence_transformers(checker):
     assert model.probabilities(claims) == pytest.approx(expected, abs=1e-5)
     groups = [claims[:3], [], [Claim("the dam", "old " * 200)], claims[3:4]]
     best = [max(expected[:3]), None, 0.0, expected[3]]
-    assert supports(model, groups) == pytest.approx(best, abs=1e-5)
+    numbered = [{claim: n for n, claim in enumerate(group)} for group in groups]
+    scores, sentences = zip(*supports(model, numbered), strict=True)
+    assert scores == pytest.approx(best, abs=1e-5)
+    assert sentences == (expected[:3].argmax(), None, 0, 0)
 
 
 def claims_about(facts, question, answer, intended=0, evidence=0):
@@ -54,7 +57,7 @@ def claims_about(facts, question, answer, intended=0, evidence=0):
         document="a", title="Dams", body=" ".join(sentences), sentences=sentences, facts=facts
     )
     row = Written(question, answer, passage, intended, evidence)
-    return claims_of(row, DocumentSettings().min_overlap)
+    return list(claims_of(row, DocumentSettings().min_overlap))
 
 
 def test_each_part_of_a_long_sentence_is_read_alone_and_with_its_subject():

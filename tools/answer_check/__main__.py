@@ -24,7 +24,7 @@ def score(
 ) -> Iterator[dict[str, Any]]:
     """Yield each pair's results as lists, with the true answer's first."""
     groups = [_claims(pair, answer) for pair in pairs for answer in (pair.true, pair.damaged)]
-    scores = iter(supports(checker, groups))
+    scores = (support for support, _ in supports(checker, groups))
     for pair in pairs:
         question = pair.question
         answers = (pair.true, pair.damaged)
@@ -44,7 +44,7 @@ def score(
         yield row
 
 
-def _claims(pair: Pair, answer: str) -> list[Claim]:
+def _claims(pair: Pair, answer: str) -> dict[Claim, int]:
     evidence = grounding.evidence_for(pair.question, pair.passage, pair.sentence)
     row = Written(pair.question, answer, pair.passage, pair.sentence, evidence)
     return claims_of(row, DocumentSettings().min_overlap)

@@ -9,7 +9,7 @@ from pathlib import Path
 from megadistill.data.rows.document_rows import PASSAGE
 from megadistill.data.split import SPLIT_KEY
 from megadistill.inference.blocks import Row
-from megadistill.prepare.documents.checking import SUPPORT
+from megadistill.prepare.documents.checking import SENTENCE, SUPPORT
 from megadistill.prepare.documents.corpus import Corpus
 from megadistill.prepare.documents.grounding import added_terms
 from megadistill.support.atomic import write_atomic
@@ -70,9 +70,10 @@ def assemble(
         if reason:
             rejected.append({"reason": reason, SUPPORT: one.get(SUPPORT), **row})
         else:
+            sentence = one.get(SENTENCE, one["evidence"])
             # Questions about one sentence give each other away, so they are held out together.
-            kept.append(row | {SPLIT_KEY: f"fact-{content_hash([passage.text, one['evidence']])}"})
-            covered.add((task.passage, one["evidence"]))
+            kept.append(row | {SPLIT_KEY: f"fact-{content_hash([passage.text, sentence])}"})
+            covered.add((task.passage, sentence))
     summary = QuestionSummary(
         documents=corpus.num_documents,
         passages=len(corpus.passages),

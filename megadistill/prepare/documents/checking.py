@@ -1,6 +1,6 @@
 """The shard in which an entailment model scores each written answer against its passage."""
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from itertools import islice
 from pathlib import Path
@@ -18,8 +18,9 @@ from megadistill.prepare.documents.pieces import Fact, fitting
 from megadistill.resolve import locate
 
 SUPPORT = "support"
-COLUMNS = {SUPPORT: "float64"}
-"""The probability of entailment, which is null for a row that was dropped or has no claims."""
+SENTENCE = "sentence"
+COLUMNS = {SUPPORT: "float64", SENTENCE: "int64"}
+"""The probability of entailment, and the sentence that gives it. Both are null without claims."""
 FACT_BYTES = 800
 """A longer sentence, cell or code block is read in parts, to fit in the checker's context."""
 CONTEXT_BYTES = 400
@@ -63,9 +64,9 @@ def check(directory: Path, arguments: CheckArguments) -> None:
     for task, row in zip(tasks, read_blocks(arguments.answers.outputs), strict=True):
         passage = corpus.passages[task.passage]
         written = Written(row["question"], row["answer"], passage, task.sentence, row["evidence"])
-        claims.append([] if row["reason"] else claims_of(written, arguments.min_overlap))
+        claims.append({} if row["reason"] else claims_of(written, arguments.min_overlap))
     key_of = RowNamer(arguments)
-    labels = [{KEY: key_of(*group)} for group in claims]
+    labels = [{KEY: key_of(*group.items())} for group in claims]
     blocks = Blocks(directory, COLUMNS, labels, size=arguments.block)
     if not (missing := blocks.missing()):
         return
@@ -77,23 +78,23 @@ def check(directory: Path, arguments: CheckArguments) -> None:
         for start in range(0, len(missing), arguments.block):
             positions = missing[start : start + arguments.block]
             scores = supports(model, [claims[position] for position in positions])
-            for position, score in zip(positions, scores, strict=True):
-                blocks.add(position, {SUPPORT: score})
+            for position, (score, sentence) in zip(positions, scores, strict=True):
+                blocks.add(position, {SUPPORT: score, SENTENCE: sentence})
 
 
-def claims_of(row: Written, min_overlap: float) -> list[Claim]:
-    """List the claims of which one must hold. There are none if no sentence has the answer."""
+def claims_of(row: Written, min_overlap: float) -> dict[Claim, int]:
+    """Return the claims of which one must hold, each with its sentence, which has the answer."""
     passage = row.passage
     sentences = {row.evidence}
     # The search may miss a sentence, but another cell or item would support a wrong answer.
     if _is_prose(passage, row.intended):
         sentences.add(row.intended)
-    return [
-        Claim(premise, f"{row.question} {row.answer}")
+    return {
+        Claim(premise, f"{row.question} {row.answer}"): index
         for index in sorted(sentences)
         if _has_answer(row, index, min_overlap)
         for premise in premises_of(passage, index)
-    ]
+    }
 
 
 def premises_of(passage: Passage, index: int) -> list[str]:
@@ -136,7 +137,11 @@ def _in_words(fact: Fact) -> Fact:
     return replace(fact, text=text)
 
 
-def supports(model: EntailmentModel, groups: Sequence[Sequence[Claim]]) -> list[float | None]:
-    """Return the highest probability in each group of claims, or None if it is empty."""
+def supports(
+    model: EntailmentModel, groups: Sequence[Mapping[Claim, int]]
+) -> Iterator[tuple[float, int] | tuple[None, None]]:
+    """Yield the highest probability in each group of claims, and that claim's sentence."""
     scores = iter(model.probabilities([claim for group in groups for claim in group]))
-    return [max(islice(scores, len(group)), default=None) for group in groups]
+    for group in groups:
+        scored = zip(islice(scores, len(group)), group.values(), strict=True)
+        yield max(scored) if group else (None, None)
