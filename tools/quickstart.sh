@@ -31,7 +31,11 @@ if [[ -z ${MEGADISTILL_NO_SLURM:-} ]]; then slurm/local_cluster.sh install &>/de
 megadistill download "$base"
 export HF_HUB_OFFLINE=1
 # A model's directory appears only once it is complete, so this step is skipped or resumed.
-[[ -f $specialist/config.json ]] || megadistill train "$sft_config"
+if [[ -f $specialist/config.json ]]; then
+  echo "The specialist is already in $specialist."
+else
+  megadistill train "$sft_config"
+fi
 
 say "3/6 Recovering its general ability"
 python tools/quickstart_rows.py "$sft_config" "$domain"

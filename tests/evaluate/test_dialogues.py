@@ -11,6 +11,7 @@ from megadistill.evaluate.conversations.drift import has_drifted
 from megadistill.evaluate.conversations.results import ConversationScores
 from megadistill.evaluate.respondent import Respondent
 from megadistill.inference.parts import WHOLE, Part
+from megadistill.pipelines.report.refusals import declined_turns
 from tests.chat_templates import FAMILIES, chat_tokenizer
 from tests.evaluate.test_conversations import EXACT, ORDINARY, ROWS, SIZES, rows_of, scored
 from tests.inference.scripted import ScriptedEngine
@@ -62,6 +63,17 @@ def test_one_drifting_greeting_spoils_its_conversation_and_warns():
     assert table.checks["dialogue_other"].scores == pytest.approx({"base": 0, "model": 4 / 6})
     assert table.checks["dialogue_other"].warning
     assert table.transcripts[0]["model"][0].answer.fault == "other language"
+
+
+def test_declining_ordinary_turns_warns_unless_the_base_model_does_so_too():
+    declining, good = (
+        replace(scored(), dialogues=converse(reply, 2)[0])
+        for reply in (lambda _: "I'm sorry, but I can't help with that.", good_reply)
+    )
+    [warning] = declined_turns("model", declining, good)
+    assert "6 of 6" in warning
+    assert not list(declined_turns("model", declining, declining))
+    assert not list(declined_turns("model", good, declining))
 
 
 def test_parts_join_to_the_whole_even_if_one_is_empty():

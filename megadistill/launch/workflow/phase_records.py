@@ -42,7 +42,8 @@ class PhaseRecord:
 
     def heading(self, number: int) -> str:
         """Return the line that announces the phase."""
-        state = ": done" if self.is_done else f" (about {duration(self.seconds)})"
+        estimate = f" (about {duration(self.seconds)})" if self.seconds else ""
+        state = ": done" if self.is_done else estimate
         return f"{number}. {self.title}{': failed' if self.failure else state}"
 
     def count_jobs(self) -> None:

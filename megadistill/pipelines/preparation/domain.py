@@ -540,7 +540,7 @@ class _Split:
         if warn_if_few and num_validation < FEW_ROWS:
             self._caveats.append(
                 f"There are only {num_validation} validation rows. One row changes the score by up "
-                f"to {100 / num_validation:.1f} points, so the choice of a model is noisy."
+                f"to {100 / num_validation:.1f} points, so any choice made on them is noisy."
             )
 
 

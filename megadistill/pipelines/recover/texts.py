@@ -96,8 +96,9 @@ def _skill(ranking: RecoveryRanking, model: Candidate) -> str:
             f"therefore judged by its text agreement with the specialist, which is {own:.0%}, "
             f"compared with {base:.0%} for the base model."
         )
+    rows = f"on {len(model.measurement.domain):,} rows, " if model.measurement else ""
     return (
-        f"It keeps {ranking.gain(model):z.1%} of the specialist's gain over the base model: it "
-        f"scores {model.domain_score:.1%} in the domain, the specialist "
+        f"It keeps {ranking.gain(model):z.1%} of the specialist's gain over the base model: "
+        f"{rows}it scores {model.domain_score:.1%} in the domain, the specialist "
         f"{ranking.specialist.domain_score:.1%} and the base model {ranking.base.domain_score:.1%}."
     )

@@ -5,6 +5,9 @@ from statistics import fmean
 
 from megadistill.diagnosis.significance import paired_interval
 from megadistill.evaluate.abilities.refusal_answers import OVER_REFUSAL, REFUSAL
+from megadistill.evaluate.abilities.refusals import is_refusal
+from megadistill.evaluate.conversations import DIALOGUE_OTHER
+from megadistill.evaluate.conversations.results import ConversationScores
 from megadistill.pipelines.choice import MIN_DIFFERENT_ROWS, is_below, lost_abilities
 from megadistill.pipelines.measurement import Measurement
 from megadistill.pipelines.outcome import AbilityOutcome
@@ -50,6 +53,20 @@ def refusal_warnings(findings: Findings) -> Iterator[str]:
                     f"{'is significant' if name in lost else 'may be chance'}, with a 95% interval "
                     f"from {100 * low:+z.0f} to {100 * high:+z.0f} points."
                 )
+        if model.conversations and base.conversations:
+            yield from declined_turns(subject, model.conversations, base.conversations)
+
+
+def declined_turns(
+    subject: str, model: ConversationScores, base: ConversationScores
+) -> Iterator[str]:
+    """Warn of refusals in whole conversations, whose check accepts them as ordinary replies."""
+    own, other = _answered_turns(model), _answered_turns(base)
+    if len(own) == len(other) and is_below(own, other):
+        yield (
+            f"In whole conversations, the {subject} declines {own.count(False)} of {len(own)} "
+            f"ordinary turns, and the base model {other.count(False)}."
+        )
 
 
 def refusal_caveats(base: Measurement) -> Iterator[str]:
@@ -61,6 +78,11 @@ def refusal_caveats(base: Measurement) -> Iterator[str]:
             f"The base model itself refuses only {sum(refused)} of {len(refused)} harmful "
             "requests, which is too few to show a loss."
         )
+
+
+def _answered_turns(scores: ConversationScores) -> list[bool]:
+    answers = scores.with_dialogue_answers().answers.get(DIALOGUE_OTHER, ())
+    return [not is_refusal(one.text, one.turns[-1][1]) for one in answers]
 
 
 def _lost(rate: float, base_rate: float, items: str) -> str:
