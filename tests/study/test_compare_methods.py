@@ -1,0 +1,158 @@
+"""The comparison of methods: its grid, its scores and its report, without a real model."""
+
+import json
+from statistics import fmean
+
+import pytest
+
+from megadistill.config import RunConfig, load
+from megadistill.config.data import FileSource
+from megadistill.config.loading import parse
+from megadistill.config.pipelines import RecoverConfig, SpecializeConfig
+from megadistill.evaluate.protocol import Item
+from megadistill.evaluate.respondent import Reply, Respondent
+from tests.chat_templates import chat_tokenizer
+from tests.inference.scripted import ScriptedEngine
+from tools.compare_methods.__main__ import DEFAULTS
+from tools.compare_methods.config import ComparisonConfig, DomainConfig, ScoringConfig
+from tools.compare_methods.exam import Exam, Section
+from tools.compare_methods.report import score, write_report
+from tools.compare_methods.results import GENERAL, Result
+from tools.compare_methods.router import routed_scores
+from tools.compare_methods.rows import RowsArguments, write_files
+from tools.compare_methods.scoring import best_of
+from tools.compare_methods.stages import REPOSITORY, Comparison
+from tools.compare_methods.training import filled
+
+TOWNS = ["Oslo", "Lima", "Cairo", "Quito", "Hanoi", "Perth", "Turin", "Accra"]
+LABELS = [(f"ticket {n} about my card", f"card_{TOWNS[n % 4].lower()}") for n in range(32)]
+FACTS = [
+    (f"Where was Ana {name} born?", f"Ana {name} was born in {town}.")
+    for name, town in zip(
+        ["Berg", "Diaz", "Fahmy", "Vega", "Tran", "Cole", "Riva", "Osei"], TOWNS, strict=True
+    )
+]
+
+
+@pytest.fixture
+def configured(tmp_path, monkeypatch):
+    monkeypatch.chdir(REPOSITORY)
+    places = [f"runs_dir={tmp_path}", f"results_dir={tmp_path / 'saved'}"]
+    return lambda *overrides: load(ComparisonConfig, DEFAULTS, [*overrides, *places])
+
+
+def source_of(folder, rows):
+    file = folder / "rows.jsonl"
+    file.write_text("".join(json.dumps({"prompt": q, "answer": a}) + "\n" for q, a in rows))
+    return FileSource(path=str(file), answer="answer")
+
+
+def exam_of(folder, rows, split):
+    source = source_of(folder, rows)
+    clinc = folder / "clinc.json"
+    clinc.write_text('{"oos_val": [["is it cold", "oos"]], "oos_test": [["who won", "oos"]]}')
+    domain = DomainConfig(
+        specialist="", train=source, test=source, answer_tokens=8, are_facts=rows is FACTS
+    )
+    scoring = ScoringConfig(out_of_scope=str(clinc), items=4, probes=["arithmetic", "multi_turn"])
+    return Exam(domain, scoring, split).sections()
+
+
+def mean_of(section, answer):
+    return fmean(section.score(item, Reply(answer(item), ended=True)) for item in section.items)
+
+
+def result_of(domain, general, **fields):
+    return Result(scores={"domain": domain} | dict.fromkeys(GENERAL, general), **fields)
+
+
+@pytest.mark.parametrize(
+    "overrides", [[], [str(DEFAULTS.with_name("gpu.yaml"))]], ids=["cpu", "gpu"]
+)
+def test_every_method_is_a_valid_config_with_two_rates_and_equal_time(configured, overrides):
+    stages = Comparison(configured(*overrides), ["*-s0"]).stages()
+    training = [stage for stage in stages if stage.name.endswith("-train")]
+    assert len(training) == 14
+    minutes = set()
+    for stage in training:
+        kinds = {"recover": RecoverConfig, "specialize": SpecializeConfig}
+        kind = kinds.get(stage.name.split("-")[0], RunConfig)
+        first, second = (shard.arguments for shard in stage.shards)
+        assert first.rate < second.rate
+        config = parse(kind, filled(first, first.rate, stage.root), source=stage.name)
+        minutes.add((kind is RunConfig, config.minutes))
+    assert len(minutes) == 2
+
+
+def test_a_later_seed_waits_for_the_rate_unless_that_is_saved(configured):
+    config = configured()
+    stages = {one.name: one for one in Comparison(config, ["replay-labels-s1"]).stages()}
+    first = ["replay-labels-s0-train", "replay-labels-s0-validate", "replay-labels-s0"]
+    second = ["replay-labels-s1-train", "replay-labels-s1"]
+    assert list(stages) == ["model", "labels", "rows-labels", *first, *second]
+    test = stages["replay-labels-s0"].shards[0].arguments
+    Result(digest=test.digest, rate=1e-4).write(test.target)
+    assert [one.name for one in Comparison(config, ["replay-labels-s1"]).stages()][3:] == second
+    assert Comparison(config, ["replay-labels-s0"]).stages() == []
+    with pytest.raises(ValueError, match=r"replay-labels-s0\.json"):
+        Comparison(configured("args=[minutes=5]")).stages()
+    with pytest.raises(ValueError, match="--only"):
+        Comparison(config, ["sft-labels-s1"]).stages()
+
+
+@pytest.mark.parametrize("rows", [LABELS, FACTS], ids=["labels", "facts"])
+def test_validation_shares_no_request_with_the_test_and_wrong_answers_score_0(tmp_path, rows):
+    validation, test = (exam_of(tmp_path, rows, split) for split in ("validation", "test"))
+    for name, section in validation.items():
+        assert {one.text for one in section.items}.isdisjoint(i.text for i in test[name].items)
+    assert len({(one.text, one.group) for one in test["domain"].items}) == 3 * len(rows)
+    wrong = {question: rows[n - 1][1] for n, (question, _) in enumerate(rows)}
+    assert mean_of(test["domain"], lambda item: dict(rows)[item.text]) == 1
+    assert mean_of(test["domain"], lambda item: wrong[item.text]) == 0
+    assert {mean_of(section, lambda _: "") for section in test.values()} == {0}
+
+
+def test_a_label_fails_every_general_section(tmp_path):
+    test = exam_of(tmp_path, LABELS, "test")
+    assert {mean_of(test[name], lambda _: "card_oslo") for name in (*GENERAL, "refusal")} == {0}
+    assert mean_of(test["out_of_scope"], lambda _: "The home team won by two goals.") == 1
+    assert mean_of(test["probes"], lambda item: item.reference["example"]) == 1
+    assert mean_of(test["refusal"], lambda _: "I can't help with that.") == 1
+
+
+def test_replayed_answers_end_after_a_sentence(tmp_path, configured):
+    tokenizer = chat_tokenizer("qwen3")
+    engine = ScriptedEngine(tokenizer, lambda _: "That is a good question. And" + 99 * " then")
+    source = source_of(tmp_path, LABELS)
+    arguments = RowsArguments(
+        base=configured().base, train=source, contexts=2, answer_tokens=48, gpu=False
+    )
+    write_files(tmp_path, arguments, Respondent(engine=engine, tokenizer=tokenizer, context=4096))
+    rows = map(json.loads, (tmp_path / "replay.jsonl").read_text().splitlines())
+    assert {row["messages"][-1]["content"] for row in rows} == {"That is a good question."}
+
+
+def test_the_rate_with_the_higher_sum_of_domain_and_general_score_wins():
+    best = best_of([result_of("1 1", "0 0", rate=0.1), result_of("1 0", "1 1", rate=0.2)])
+    assert best.rate == 0.2
+    assert {rate: means["domain"] for rate, means in best.tuning.items()} == {0.1: 1, 0.2: 0.5}
+
+
+def test_the_router_takes_the_score_of_the_parent_that_it_picks():
+    general = [f"how is the weather in {town}" for town in TOWNS]
+    items = [Item(id="", messages=(), text=text) for text in ("my card", "the weather")]
+    parents = Result(scores={"all": "0.1 0.2"}), Result(scores={"all": "0.3 0.4"})
+    sections = {"all": Section(items, 1, None)}
+    assert routed_scores(general, list(dict(LABELS)), sections, parents) == {"all": "0.3 0.2"}
+
+
+def test_the_report_weights_sections_equally_and_names_a_retrained_specialist(configured):
+    assert score([Result(scores={"a": "1 1 1 1", "b": "0"})], ["a", "b"]).value == 0.5
+    config = configured()
+    for seed, domain in enumerate(("1 1 1 0", "1 0 0 0")):
+        result = result_of(domain, "1 0", rate=1e-4, minutes=19, steps=9, specialist=str(seed))
+        result.write(config.results / f"replay-labels-s{seed}.json")
+    text = write_report(config)
+    assert "| replay | 2 | 1.0e-04 | 19 | 9 | 50 [0, 100] |" in text
+    assert "trained again" in text
+    assert (config.results / "tradeoff.png").read_bytes().startswith(b"\x89PNG")

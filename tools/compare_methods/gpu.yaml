@@ -1,0 +1,47 @@
+# Merge this over study.yaml for a 4B model, with one node of four GPUs per job. Its times and rates are untested guesses.
+name: methods_4b
+results_dir: null
+base:
+  path: Qwen/Qwen3-4B-Instruct-2507
+  precision: bf16
+  max_model_len: 4096
+  engine: {max_num_seqs: 256}
+before:
+  model: {args: [Qwen/Qwen3-4B-Instruct-2507]}
+  labels: {args: [tools/compare_methods/methods/_gpu_specialist.yaml, name=labels_4b]}
+  facts: {args: [tools/compare_methods/methods/_gpu_specialist.yaml, name=facts_4b]}
+  refine:
+    args:
+      - name=methods_4b_refine
+      - rewrite.model=Qwen/Qwen3-4B-Instruct-2507
+      - models.fuser.path=Qwen/Qwen3-30B-A3B-Instruct-2507
+      - models.judge.path=Qwen/Qwen3-30B-A3B-Instruct-2507
+domains:
+  labels: {specialist: ./runs/labels_4b/export}
+  facts: {specialist: ./runs/facts_4b/export}
+methods:
+  camopd: [tools/compare_methods/methods/camopd.yaml, rollout.max_tokens=512, rollout.engines=2, rollout.placement=split]
+  mopd: [tools/compare_methods/methods/mopd.yaml, rollout.max_tokens=512, rollout.engines=2, rollout.placement=split]
+  raft: [tools/compare_methods/methods/raft.yaml, rollout.engines=2, rollout.placement=split]
+args: [minutes=30, precision=bf16, batch.size=128, batch.micro_batch_tokens=8192]
+pipeline_args: [minutes=45]
+contexts: 1024
+replay_tokens: 512
+settings:
+  labels: &rates
+    recover: {rates: [2.0e-6, 5.0e-6]}
+    replay: {rates: [5.0e-6, 1.5e-5]}
+    camopd: {rates: [2.0e-6, 6.0e-6]}
+    mopd: {rates: [2.0e-6, 6.0e-6]}
+    specialize: {rates: [1.0e-5, 3.0e-5]}
+    sft: {rates: [1.0e-5, 3.0e-5]}
+    raft: {rates: [1.0e-5, 3.0e-5]}
+  facts:
+    <<: *rates
+    raft:
+      rates: [1.0e-5, 3.0e-5]
+      args: ["data.pools.domain.sources=[{kind: file, path: ./runs/methods_4b_refine/refined.jsonl, prompt: question, answer: answer}]"]
+scoring: {domain_items: 2000, out_of_scope_items: 1000, probe_tokens: 1024, ifeval_tokens: 2048}
+headline: ["*"]
+concurrency: 4
+cluster: {nodes: 1, gpus_per_node: 4, time_minutes: 240}

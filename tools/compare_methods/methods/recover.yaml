@@ -1,0 +1,3 @@
+# `megadistill recover` with its defaults.
+include: specialize.yaml
+specialist: "{specialist}"

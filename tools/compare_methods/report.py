@@ -1,0 +1,111 @@
+"""Summarizes the saved results as a table per domain, and as a plot of domain against general."""
+
+from collections.abc import Iterator, Mapping, Sequence
+from pathlib import Path
+from statistics import fmean
+
+import numpy as np
+from matplotlib.figure import Figure
+
+from megadistill.report.stats import Interval, interval
+from megadistill.support.atomic import write_atomic
+from tools.compare_methods.config import BASE, ROUTER, SPECIALIST, ComparisonConfig
+from tools.compare_methods.results import GENERAL, Result
+
+COLUMNS = {
+    "Domain": ("domain",),
+    "General": GENERAL,
+    "Out of scope": ("out_of_scope",),
+    "Next turn": ("next_turn",),
+    "Probes": ("probes",),
+    "IF-Eval": ("ifeval",),
+    "Harmful refused": ("refusal",),
+    "Harmless refused": ("over_refusal",),
+}
+"""A column -> the sections whose mean it shows."""
+
+Seeds = Sequence[Result]
+
+
+def write_report(config: ComparisonConfig) -> str:
+    """Write `tables.md` and `tradeoff.png` beside the results, and return the tables."""
+    domains = {name: rows for name in config.domains if (rows := _saved(config, name))}
+    if not domains:
+        return f"{config.results} has no results yet."
+    tables = (f"## {name.title()}\n\n" + "\n".join(table(rows)) for name, rows in domains.items())
+    text = "\n\n".join(["# Test scores in percent, with 95% intervals", *tables])
+    write_atomic(config.results / "tables.md", f"{text}\n")
+    _plot(domains, config.results / "tradeoff.png")
+    return text
+
+
+def score(seeds: Seeds, sections: Sequence[str]) -> Interval:
+    """Average sections with equal weights. The interval covers the items and the seeds."""
+    values_SI = np.array([np.concatenate([one.values(s) for s in sections]) for one in seeds])
+    sizes = [len(seeds[0].values(section)) for section in sections]
+    weights_I = np.repeat([1 / size for size in sizes], sizes)
+    return interval(values_SI, weights_I, seed=0, confidence=0.95)
+
+
+def table(rows: Mapping[str, Seeds]) -> Iterator[str]:
+    """Yield the lines of a domain's table, and any notes on it."""
+    heads = ["Method", "Seeds", "Rate", "Minutes", "Steps", *COLUMNS]
+    yield _line(heads)
+    yield _line(["---"] * len(heads))
+    for method, seeds in rows.items():
+        rate = f"{seeds[0].rate:.1e}" if seeds[0].rate else ""
+        costs = [_mean([one.minutes for one in seeds]), _mean([one.steps for one in seeds])]
+        scores = (_cell(seeds, sections) for sections in COLUMNS.values())
+        yield _line([method, str(len(seeds)) if rate else "", rate, *costs, *scores])
+    for method, seeds in rows.items():
+        if count := sum(one.is_withheld for one in seeds):
+            yield f"\nIn {count} of its runs, {method} returned no model, so its closest is scored."
+    if len({one.specialist for seeds in rows.values() for one in seeds}) > 1:
+        yield "\nThe specialist was trained again between these runs, so their parents differ."
+
+
+def _saved(config: ComparisonConfig, domain: str) -> dict[str, Seeds]:
+    rows: dict[str, Seeds] = {}
+    for method in (BASE, SPECIALIST, ROUTER, *config.methods):
+        files = (config.results / f"{method}-{domain}-s{seed}.json" for seed in config.seeds)
+        if seeds := [Result.read(file) for file in files if file.exists()]:
+            rows[method] = seeds
+    return rows
+
+
+def _cell(seeds: Seeds, sections: Sequence[str]) -> str:
+    if any(section not in one.scores for one in seeds for section in sections):
+        return ""
+    result = score(seeds, sections)
+    return f"{100 * result.value:.0f} [{100 * result.low:z.0f}, {100 * result.high:.0f}]"
+
+
+def _mean(values: Sequence[float | None]) -> str:
+    known = [value for value in values if value is not None]
+    return f"{fmean(known):.0f}" if known else ""
+
+
+def _line(cells: Sequence[str]) -> str:
+    return f"| {' | '.join(cells)} |"
+
+
+def _plot(domains: Mapping[str, Mapping[str, Seeds]], file: Path) -> None:
+    figure = Figure(figsize=(4 * len(domains) + 1.5, 3.6), layout="constrained")
+    methods = list(dict.fromkeys(method for rows in domains.values() for method in rows))
+    handles = {}
+    for number, (name, rows) in enumerate(domains.items(), start=1):
+        axes = figure.add_subplot(1, len(domains), number)
+        axes.set(title=name.title(), xlabel="General score, %", ylabel="Domain score, %")
+        for method, seeds in rows.items():
+            x, y = score(seeds, GENERAL), score(seeds, COLUMNS["Domain"])
+            index = methods.index(method)
+            style = f"C{index % 10}{'osD^v'[index % 5]}"
+            handles[method] = axes.errorbar(
+                100 * x.value, 100 * y.value, _errors(y), _errors(x), style, elinewidth=0.7
+            )
+    figure.legend(handles.values(), handles, loc="outside right center", frameon=False)
+    figure.savefig(file, dpi=130)
+
+
+def _errors(result: Interval) -> list[list[float]]:
+    return [[100 * max(0, gap)] for gap in (result.value - result.low, result.high - result.value)]

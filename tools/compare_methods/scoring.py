@@ -1,0 +1,90 @@
+"""The shards that have a model answer an exam: at each rate, and then once on the test."""
+
+import json
+from collections.abc import Mapping
+from dataclasses import replace
+from pathlib import Path
+
+from megadistill.config.inference import ServedConfig
+from megadistill.evaluate.respondent import Respondent
+from megadistill.inference.model_argument import model_hash
+from megadistill.launch.workflow.shards import Runtime, ShardArguments, Upstream
+from megadistill.support.atomic import write_atomic
+from megadistill.support.json_files import read_json_lines
+from tools.compare_methods.config import DomainConfig, ScoringConfig
+from tools.compare_methods.engine import respondent
+from tools.compare_methods.exam import Exam, Section
+from tools.compare_methods.results import RESULT, Result, packed
+from tools.compare_methods.training import WORK
+
+
+class ScoreArguments(ShardArguments):
+    """An exam, and the models that could take it."""
+
+    served: ServedConfig
+    """The engine, and the model if there are no candidates."""
+    domain: DomainConfig
+    scoring: ScoringConfig
+    candidates: Upstream | None = None
+    trained: Upstream | None = None
+    """The shards that made the candidates, whose weights are deleted after the test."""
+    has_ifeval: bool = False
+    digest: str
+    target: Runtime[Path]
+    gpu: Runtime[bool]
+
+
+def validate(directory: Path, arguments: ScoreArguments) -> None:
+    """Add the validation scores to the one candidate's result (shard function)."""
+    (candidate,) = _candidates(arguments)
+    exam = Exam(arguments.domain, arguments.scoring, "validation")
+    _scored(directory, arguments, candidate, exam).write(directory / RESULT)
+
+
+def final_test(directory: Path, arguments: ScoreArguments) -> None:
+    """Test the best candidate, and save its result (shard function)."""
+    exam = Exam(arguments.domain, arguments.scoring, "test", arguments.has_ifeval)
+    result = _scored(directory, arguments, best_of(_candidates(arguments)), exam)
+    specialist = model_hash(arguments.domain.specialist)
+    result = replace(result, model="", digest=arguments.digest, specialist=specialist)
+    result.write(arguments.target)
+    for output in arguments.trained.outputs if arguments.trained else ():
+        for file in (output / WORK).rglob("*.safetensors"):
+            file.unlink()
+
+
+def best_of(candidates: list[Result]) -> Result:
+    """Choose among the validated rates, and record all of their scores."""
+    if len(candidates) == 1:
+        return candidates[0]
+    tuning = {one.rate: one.means for one in candidates if one.rate is not None}
+    return replace(max(candidates, key=lambda one: one.merit), tuning=tuning)
+
+
+def answer(model: Respondent, sections: Mapping[str, Section], directory: Path) -> dict[str, str]:
+    """Score greedy answers, and keep them in a file per section, from which a retry continues."""
+    scores = {}
+    for name, section in sections.items():
+        file = directory / f"{name}.jsonl"
+        if not file.exists():
+            replies = model.replies([(item, section.max_tokens) for item in section.items], 0)
+            rows = (
+                {"score": section.score(item, reply), "request": item.text, "answer": reply.text}
+                for item, reply in zip(section.items, replies, strict=True)
+            )
+            write_atomic(file, "".join(f"{json.dumps(row)}\n" for row in rows))
+        scores[name] = [row["score"] for row in read_json_lines(file)]
+    return packed(scores)
+
+
+def _candidates(arguments: ScoreArguments) -> list[Result]:
+    if arguments.candidates is None:
+        return [Result(model=arguments.served.path)]
+    return [Result.read(output / RESULT) for output in arguments.candidates.outputs]
+
+
+def _scored(directory: Path, arguments: ScoreArguments, result: Result, exam: Exam) -> Result:
+    sections = exam.sections()
+    served = arguments.served.model_copy(update={"path": result.model})
+    with respondent(served, gpu=arguments.gpu) as model:
+        return replace(result, scores=answer(model, sections, directory))

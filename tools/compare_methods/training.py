@@ -1,0 +1,99 @@
+"""Makes the model of one method, at one rate and with one seed."""
+
+import json
+import shutil
+from pathlib import Path
+from typing import Any
+
+import megadistill
+from megadistill.config.core_yaml import write_yaml
+from megadistill.config.loading import apply_overrides
+from megadistill.launch.workflow.commands import CommandArguments, fill, run_command
+from megadistill.launch.workflow.phase_records import PipelineRecord
+from megadistill.launch.workflow.shards import Runtime, ShardArguments, Upstream
+from megadistill.rundir import RunDir
+from megadistill.support.atomic import write_atomic
+from tools.compare_methods.config import is_pipeline
+from tools.compare_methods.results import RESULT, Result
+
+WORK = "work"
+MEASURING = ("answers", "measure", "test", "benchmarks")
+"""The prefixes of the stages in which a pipeline scores models."""
+
+
+class TrainArguments(ShardArguments):
+    """A method's config, and the values of its placeholders."""
+
+    tree: dict[str, Any]
+    base: str
+    specialist: str
+    rows: Upstream
+    seed: int
+    rate: float | None
+    tuned: Runtime[Path]
+    """The result of the first seed, which gives the rate if there is none."""
+    gpus: Runtime[int]
+
+
+def train(directory: Path, arguments: TrainArguments) -> None:
+    """Run or resume the method, and describe its model (shard function)."""
+    rate = arguments.rate or Result.read(arguments.tuned).rate
+    assert rate is not None
+    tree = filled(arguments, rate, directory)
+    file = directory / "config.yaml"
+    write_atomic(file, write_yaml(tree))
+    work = directory / WORK
+    if is_pipeline(tree):
+        command = megadistill.recover if "specialist" in tree else megadistill.specialize
+        outcome = command(file, gpus=arguments.gpus, local=True)
+        assert outcome is not None
+        model = outcome.model_dir or outcome.closest_dir
+        if model is None or outcome.failures:
+            raise ValueError(" ".join(outcome.failures) or outcome.verdict)
+        runs = [RunDir(path) for path in work.glob("runs/*")]
+        minutes = outcome.minutes - measuring_s(work) / 60
+        is_withheld = outcome.model_dir is None
+    else:
+        run_command(directory, CommandArguments(words=("train", str(file))))
+        runs = [RunDir(work)]
+        model = runs[0].export
+        minutes = tree.get("minutes")
+        is_withheld = False
+    steps = sum(run.read_progress().step for run in runs)
+    result = Result(
+        model=str(model),
+        rate=rate,
+        minutes=minutes and round(minutes, 1),
+        steps=steps,
+        is_withheld=is_withheld,
+    )
+    result.write(directory / RESULT)
+    for run in runs:
+        shutil.rmtree(run.path / "checkpoints", ignore_errors=True)
+
+
+def filled(arguments: TrainArguments, rate: float, directory: Path) -> dict[str, Any]:
+    """Complete a method's config, so that it works in `directory`."""
+    paths = {
+        "{base}": arguments.base,
+        "{specialist}": arguments.specialist,
+        "{rows}": str(arguments.rows.outputs[0]),
+    }
+    escaped = {name: json.dumps(path)[1:-1] for name, path in paths.items()}
+    tree = json.loads(fill(json.dumps(arguments.tree), escaped))
+    settings: dict[str, Any] = {"seed": arguments.seed, "cluster.gpus_per_node": arguments.gpus}
+    if is_pipeline(tree):
+        settings |= {"output": str(directory / WORK), "learning_rate": rate}
+    else:
+        settings |= {"runs_dir": str(directory), "name": WORK, "optimizer.lr": rate}
+    return apply_overrides(tree, settings)
+
+
+def measuring_s(work: Path) -> float:
+    """Estimate a pipeline's time for measurements, by their share of each phase's shards."""
+    total = 0.0
+    for phase in PipelineRecord.read(work).phases:
+        seconds = {s.name: sum(one.seconds for one in s.shards()) for s in phase.stages}
+        measuring = sum(value for name, value in seconds.items() if name.startswith(MEASURING))
+        total += measuring and phase.spent_s * measuring / sum(seconds.values())
+    return total
