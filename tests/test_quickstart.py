@@ -69,7 +69,6 @@ def test_each_model_answers_the_first_heldout_questions_among_other_requests(
 
 
 @pytest.mark.integration
-@pytest.mark.core
 def test_the_script_runs_valid_commands_and_fine_tunes_only_once(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     for file in map(Path, (".venv/bin/megadistill", ".venv/bin/python", "tools/setup_env.sh")):

@@ -6,7 +6,7 @@ import sys
 
 import pytest
 
-from tests.tiers import TESTS
+from tests.tiers import TESTS, is_in_part
 
 SUITE = """
 import pytest
@@ -23,7 +23,9 @@ def test_unit():
 
 @pytest.mark.integration
 @pytest.mark.needs("job")
-@pytest.mark.parametrize("case", in_tiers(["one", "two", "six"], core=["one"], extended=["six"]))
+@pytest.mark.parametrize(
+    "case", [pytest.param("one", marks=pytest.mark.core), *in_tiers(["two", "six"], extended=["six"])]
+)
 def test_case(case, computed):
     pass
 """
@@ -50,6 +52,16 @@ def test_a_shared_fixture_computes_only_the_selected_cases(tmp_path, arguments, 
         text=True,
     )
     assert re.findall(r"<(\w+)>", printed) == expected.split()
+
+
+def test_every_file_is_in_exactly_one_part():
+    files = sorted(file.name for file in TESTS.glob("test_*.py"))
+    parts = [[file for file in files if is_in_part(file, f"{n}/3")] for n in (1, 2, 3)]
+    assert all(parts)
+    assert sorted(file for part in parts for file in part) == files
+    for wrong in ("0/3", "4/3", "3"):
+        with pytest.raises(pytest.UsageError, match=wrong):
+            is_in_part(files[0], wrong)
 
 
 def test_a_unit_test_cannot_start_a_process(tmp_path):

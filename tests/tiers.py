@@ -1,9 +1,11 @@
 """Sorts every test into one of four groups, and selects the groups of a tier."""
 
 import os
+import re
 import subprocess
 import sys
 import threading
+import zlib
 from itertools import cycle, islice, product
 from pathlib import Path
 
@@ -59,9 +61,17 @@ def tier_of(config):
     return "full" if has_paths or config.option.keyword or config.option.markexpr else "default"
 
 
-def in_tiers(cases, *, core=(), extended=()):
-    """Mark some of a test's parameters for the default tier, and some for `--all`."""
-    marks = dict.fromkeys(extended, pytest.mark.extended) | dict.fromkeys(core, pytest.mark.core)
+def is_in_part(file, part):
+    """Assign a file to one of the parts of `--part I/N`, whatever other files there are."""
+    match = re.fullmatch(r"(\d+)/(\d+)", part)
+    if not (match and 1 <= int(match[1]) <= int(match[2])):
+        raise pytest.UsageError(f"--part: found {part!r}, expected I/N with I from 1 to N.")
+    return zlib.crc32(file.encode()) % int(match[2]) == int(match[1]) - 1
+
+
+def in_tiers(cases, *, extended):
+    """Leave some of a test's parameters to `--all`."""
+    marks = dict.fromkeys(extended, pytest.mark.extended)
     assert marks.keys() <= set(cases), marks.keys() - set(cases)
     return [
         pytest.param(*(case if isinstance(case, tuple) else [case]), marks=marks.get(case, ()))
@@ -84,10 +94,12 @@ def runs_all():
 def pytest_addoption(parser):
     for flag, text in _FLAGS.items():
         parser.addoption(f"--{flag}", action="store_true", help=text)
+    parser.addoption("--part", default="1/1", metavar="I/N", help="run one of N sets of the files")
 
 
 def pytest_configure(config):
     os.environ[_ALL_VARIABLE] = "1" if tier_of(config) == "all" else ""
+    is_in_part("", config.option.part)  # Reject a wrong value before any worker starts.
     sys.addaudithook(_reject_processes)
 
 
@@ -99,8 +111,13 @@ def pytest_ignore_collect(collection_path, config):
 
 def pytest_collection_modifyitems(config, items):
     groups = TIERS[tier_of(config)]
-    config.hook.pytest_deselected(items=[item for item in items if group_of(item) not in groups])
-    items[:] = [item for item in items if group_of(item) in groups]
+
+    def is_selected(item):
+        file = item.nodeid.partition("::")[0]
+        return group_of(item) in groups and is_in_part(file, config.option.part)
+
+    config.hook.pytest_deselected(items=[item for item in items if not is_selected(item)])
+    items[:] = filter(is_selected, items)
 
 
 @pytest.hookimpl(wrapper=True)

@@ -1,11 +1,12 @@
 #!/usr/bin/env bash
 # Installs what the tests need and runs them.
 #
-#   tools/test.sh [pytest arguments]           the unit tests, and an end-to-end check of every subsystem
+#   tools/test.sh [pytest arguments]           the unit tests, and one end-to-end run each of CaMOPD, RAFT and recover
 #   tools/test.sh --fast [pytest arguments]    unit tests only: no subprocesses, Slurm or downloaded models
 #   tools/test.sh --full [pytest arguments]    the tests of CI
 #   tools/test.sh --rest [pytest arguments]    what --full adds to the default
 #   tools/test.sh --all [pytest arguments]     also the extended tests: further faults, families and other variations
+#   tools/test.sh --all --part 2/6             the second of six parts of those
 #
 # Installing Slurm needs root. Without Slurm, the tests marked `slurm` are skipped.
 set -euo pipefail

@@ -13,7 +13,6 @@ from tests.compat.scripted_commands import INPUTS, OUTPUT, STOPS, run
 from tests.compat.support import assert_includes, contents, run_cli, unpack
 
 pytestmark = [
-    pytest.mark.core,
     pytest.mark.integration,
     pytest.mark.parametrize("version", ["0.4", "0.5"]),
 ]

@@ -17,7 +17,7 @@ from megadistill.metrics import read_metrics
 from megadistill.rundir import MAY_CHANGE, RunDir, changed_settings, damaged_files
 from tests.compat.support import HERE, STOPPED_RUN, ScriptedEndpoint, contents, run_cli
 
-pytestmark = [pytest.mark.core, pytest.mark.integration]
+pytestmark = pytest.mark.integration
 
 only_0_1 = pytest.mark.parametrize("version", ["0.1"])
 

@@ -28,7 +28,7 @@ MODELS = (
 @pytest.mark.parametrize(
     "megatron",
     [
-        pytest.param("installed", marks=pytest.mark.core),
+        "installed",
         pytest.param("newest", marks=pytest.mark.extended),
     ],
 )

@@ -75,7 +75,6 @@ def wait_for_step(root, run, step):
     wait_until(has_step, every_s=1)
 
 
-@pytest.mark.core
 def test_two_nodes_in_containers_share_the_work_and_requeue_at_the_time_limit(
     cluster, root, tmp_path, monkeypatch
 ):

@@ -120,7 +120,6 @@ def test_cancel_removes_the_queued_jobs(folder: Path, cluster: Cluster) -> None:
     assert list(read_jobs(campaign.stages["last"].root)) == jobs["last"]
 
 
-@pytest.mark.core
 def test_every_export_starts_an_array_that_the_run_does_not_wait_for(
     folder: Path, cluster: Cluster
 ) -> None:

@@ -28,7 +28,6 @@ from tests.trainer.teacher_world import logprobs, save
 from tests.vocabularies import byte_level
 
 pytestmark = [
-    pytest.mark.core,
     pytest.mark.slurm,
     pytest.mark.vllm,
     pytest.mark.megatron,

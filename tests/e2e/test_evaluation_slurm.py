@@ -81,7 +81,6 @@ def wait_for_states(root: Path, *states: str) -> None:
     )
 
 
-@pytest.mark.core
 def test_the_job_script_submits_every_stage_and_is_idempotent(
     cluster: Cluster, tmp_path: Path, config: Path, endpoint: Endpoint
 ) -> None:
@@ -198,7 +197,6 @@ def test_a_campaign_stage_finishes_when_its_evaluation_finishes(
 
 
 @pytest.mark.vllm
-@pytest.mark.core
 def test_a_diagnosis_of_an_adapter_reports_its_loss_without_failing_its_jobs(
     cluster: Cluster, tmp_path: Path
 ) -> None:

@@ -28,7 +28,6 @@ def cluster():
 
 @pytest.mark.megatron
 @pytest.mark.vllm
-@pytest.mark.core
 def test_a_run_trains_with_modules_in_the_submission_directory(cluster, project):  # noqa: F811
     write_examples(project)
     write_module("my_words", "def prompts(words):\n    return [{'prompt': w} for w in words]")

@@ -80,6 +80,7 @@ def killed(folder: Path) -> tuple[list[Tree], RunDir]:
 
 
 @pytest.mark.timeout(1800)
+@pytest.mark.core
 def test_a_kill_changes_neither_losses_nor_the_balance(killed: tuple[list[Tree], RunDir]) -> None:
     before, run = killed
     rows = read_metrics(run.metrics_file)

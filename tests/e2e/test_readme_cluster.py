@@ -19,7 +19,6 @@ from tests.prepare import mock_hub
 from tests.prepare.published import UNKNOWN_COMMIT, VOCABULARY, Repository
 
 pytestmark = [
-    pytest.mark.core,
     pytest.mark.emulated,
     pytest.mark.megatron,
     pytest.mark.vllm,

@@ -81,7 +81,6 @@ def made(root: Path) -> dict[str, object]:
     }
 
 
-@pytest.mark.core
 def test_refinement_on_slurm_matches_a_local_run(
     cluster: Cluster, world: World, endpoint: Endpoint
 ) -> None:

@@ -146,6 +146,7 @@ def test_a_profiling_run_leaves_only_the_profile(folder: Path) -> None:
 
 @pytest.mark.slurm
 @pytest.mark.timeout(1800)
+@pytest.mark.core
 def test_a_slurm_job_on_four_nodes_gives_the_losses_of_one_process(
     folder: Path, undisturbed: RunDir
 ) -> None:

@@ -126,7 +126,6 @@ def fitted(folder):
     return specialize(folder / "fit", "--method=fit", SMALLEST_PLAN, "steps=64")
 
 
-@pytest.mark.core
 def test_the_returned_model_knows_the_domain_and_acts_like_the_base_elsewhere(folder, default):
     assert default.returned == "specialized", default.summary
     assert list(default.models) == ["base", "specialized"]

@@ -70,7 +70,6 @@ def megadistill(cluster: Cluster, *words: str) -> str:
     return cluster.call(sys.executable, "-m", "megadistill", *words)
 
 
-@pytest.mark.core
 def test_a_canceled_study_resumes_and_produces_the_same_table(
     cluster: Cluster, tmp_path: Path
 ) -> None:

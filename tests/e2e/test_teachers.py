@@ -23,7 +23,6 @@ from tests.trainer.test_teachers import PARITY
 from tests.vocabularies import TEXTS, byte_level
 
 pytestmark = [
-    pytest.mark.core,
     pytest.mark.slurm,
     pytest.mark.vllm,
     pytest.mark.megatron,

@@ -19,7 +19,6 @@ from tests.shared_jobs import needed_jobs
 from tests.tiers import in_tiers
 
 Measured = Callable[[int], dict[str, Any]]
-CORE = "gemma4_shared"
 EXTENDED = ("qwen3_untied", "qwen3_moe")
 
 pytestmark = [
@@ -75,7 +74,6 @@ def gaps_of(measured: Measured, model: str, precision: Precision) -> list[dict[s
     ("model", "precision"),
     in_tiers(
         [job[:2] for job in RESUMING],
-        core=[(CORE, "fp32")],
         extended=[(model, "fp32") for model in EXTENDED],
     ),
 )
@@ -88,7 +86,7 @@ def test_resuming_in_the_same_layout_is_bitwise_identical(
 
 @pytest.mark.parametrize(
     "model",
-    in_tiers([job[0] for job in RESUMING if job[1] == "fp32"], core=[CORE], extended=EXTENDED),
+    in_tiers([job[0] for job in RESUMING if job[1] == "fp32"], extended=EXTENDED),
 )
 @pytest.mark.needs("resuming")
 def test_resuming_in_a_different_layout_matches_within_tolerance(

@@ -13,7 +13,6 @@ from tests.megatron.depths import models_for
 from tests.megatron.jobs import (
     ADAPTED,
     ADAPTED_FAMILIES,
-    CORE_PARITY,
     EXTENDED_PARITY,
     IN_ONE_PASS,
     LAYOUTS,
@@ -113,9 +112,7 @@ def measured(models: Path, request) -> Measured:
     return of_size
 
 
-@pytest.mark.parametrize(
-    ("name", "model"), in_tiers(PARITY, core=CORE_PARITY, extended=EXTENDED_PARITY)
-)
+@pytest.mark.parametrize(("name", "model"), in_tiers(PARITY, extended=EXTENDED_PARITY))
 @pytest.mark.needs("parity")
 def test_engine_agrees_with_hugging_face(name: str, model: str, measured: Measured) -> None:
     found = measured(world_size(LAYOUTS[name][0]))["parity"][name, model]

@@ -46,7 +46,6 @@ def test_a_wrong_version_is_reported_with_the_expected_one(
 
 
 @pytest.mark.megatron
-@pytest.mark.core
 def test_logprobs_that_differ_from_transformers_fail(context: StageContext) -> None:
     case = layers.make_case(context, "llama", "fp32")
     other = replace(case, directory=save_model(make_model("llama", seed=1), context.folder / "o"))
@@ -224,7 +223,6 @@ def test_an_unknown_stage_is_rejected() -> None:
 
 
 @pytest.mark.slurm
-@pytest.mark.core
 def test_a_job_is_requeued_by_a_real_slurm(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     with local_cluster() as cluster:
         for name, value in cluster.environment.items():
