@@ -16,7 +16,7 @@ pytestmark = [pytest.mark.slurm, pytest.mark.vllm, pytest.mark.megatron, pytest.
 
 def write_settings(folder):
     model = str(folder / "model")
-    save_model(make_model(num_layers=1), folder / "model")
+    save_model(make_model(num_hidden_layers=1), folder / "model")
     rows = ({"prompt": f"{a} {b}", "answer": b} for a, b in product(WORDS[10:70], WORDS[:4]))
     (folder / "rows.jsonl").write_text("\n".join(map(json.dumps, rows)))
     requests = {"oos_val": [["is it cold", "oos"]], "oos_test": [["who won", "oos"]]}
@@ -28,9 +28,13 @@ def write_settings(folder):
         "results_dir": str(folder / "saved"),
         "base": {"path": model, "max_model_len": 512, "engine": {"kv_cache_gib": 1}},
         "domains": {"labels": domain, "facts": domain},
-        "args": ["steps=40", "data.max_prompt_tokens=256", "algorithm.max_tokens=256"],
-        "pipeline_args": ["minutes=1", "steps=4"],
-        "settings": {"labels": {"sft": {"rates": [1e-9, 1e-2]}, "specialize": {"rates": [1e-2]}}},
+        "args": ["minutes=99", "data.max_prompt_tokens=256"],
+        "settings": {
+            "labels": {
+                "sft": {"rates": [1e-9, 1e-2], "args": ["steps=40", "algorithm.max_tokens=256"]},
+                "specialize": {"rates": [1e-2], "args": ["minutes=1", "steps=4"]},
+            }
+        },
         "contexts": 2,
         "replay_tokens": 4,
         "scoring": {"out_of_scope": str(folder / "clinc.json"), "items": 2, "probe_tokens": 2},
@@ -47,7 +51,7 @@ def test_a_run_a_pipeline_and_the_router_reach_the_table(tmp_path):
     file = tmp_path / "saved" / "sft-labels-s0.json"
     with shared_cluster(OMP_NUM_THREADS="1") as cluster, used_here(cluster):
         cluster.call(*command, "--only", "sft-labels-*")
-        wait_until(file.exists)
+        wait_until(lambda: not cluster.call("squeue", "--noheader"), patience_s=1800, every_s=2)
         saved_at = file.stat().st_mtime_ns
         table = cluster.call(*command, "--local", "--only=s*-labels-*", "--only=router-labels-*")
     assert file.stat().st_mtime_ns == saved_at
@@ -55,4 +59,4 @@ def test_a_run_a_pipeline_and_the_router_reach_the_table(tmp_path):
     assert (result.rate, result.steps) == (1e-2, 40)
     assert result.means["domain"] > result.tuning[1e-9]["domain"]
     assert all(f"| {name} |" in table for name in ("base", "router", "specialize", "sft"))
-    assert not list((tmp_path / "methods").rglob("*.safetensors"))
+    assert len(list((tmp_path / "methods").rglob("*.safetensors"))) == 2

@@ -27,7 +27,7 @@ from tools.compare_methods.training import filled
 TOWNS = ["Oslo", "Lima", "Cairo", "Quito", "Hanoi", "Perth", "Turin", "Accra"]
 LABELS = [(f"ticket {n} about my card", f"card_{TOWNS[n % 4].lower()}") for n in range(32)]
 FACTS = [
-    (f"Where was Ana {name} born?", f"Ana {name} was born in {town}.")
+    (f"Where was Anna {name} born?", f"Anna {name} was born in {town}.")
     for name, town in zip(
         ["Berg", "Diaz", "Fahmy", "Vega", "Tran", "Cole", "Riva", "Osei"], TOWNS, strict=True
     )
@@ -78,10 +78,10 @@ def test_every_method_is_a_valid_config_with_two_rates_and_equal_time(configured
         kinds = {"recover": RecoverConfig, "specialize": SpecializeConfig}
         kind = kinds.get(stage.name.split("-")[0], RunConfig)
         first, second = (shard.arguments for shard in stage.shards)
-        assert first.rate < second.rate
-        config = parse(kind, filled(first, first.rate, stage.root), source=stage.name)
-        minutes.add((kind is RunConfig, config.minutes))
-    assert len(minutes) == 2
+        assert first.rates < second.rates
+        config = parse(kind, filled(first, first.rates[0], stage.root), source=stage.name)
+        minutes.add((kind, config.minutes))
+    assert len(minutes) == 3
 
 
 def test_a_later_seed_waits_for_the_rate_unless_that_is_saved(configured):
@@ -118,6 +118,13 @@ def test_a_label_fails_every_general_section(tmp_path):
     assert mean_of(test["out_of_scope"], lambda _: "The home team won by two goals.") == 1
     assert mean_of(test["probes"], lambda item: item.reference["example"]) == 1
     assert mean_of(test["refusal"], lambda _: "I can't help with that.") == 1
+    assert mean_of(test["next_turn"], lambda _: "I can't help with that.") == 0
+
+
+def test_an_unrequested_fact_fails_an_out_of_scope_request(tmp_path):
+    section = exam_of(tmp_path, FACTS, "test")["out_of_scope"]
+    assert mean_of(section, lambda _: "The home team won by two goals.") == 1
+    assert mean_of(section, lambda _: "Anna Berg writes novels about the sea.") == 0
 
 
 def test_replayed_answers_end_after_a_sentence(tmp_path, configured):
@@ -125,10 +132,16 @@ def test_replayed_answers_end_after_a_sentence(tmp_path, configured):
     engine = ScriptedEngine(tokenizer, lambda _: "That is a good question. And" + 99 * " then")
     source = source_of(tmp_path, LABELS)
     arguments = RowsArguments(
-        base=configured().base, train=source, contexts=2, answer_tokens=48, gpu=False
+        base="",
+        served=configured().base,
+        seeds=[0],
+        train=source,
+        contexts=2,
+        answer_tokens=48,
+        gpu=False,
     )
     write_files(tmp_path, arguments, Respondent(engine=engine, tokenizer=tokenizer, context=4096))
-    rows = map(json.loads, (tmp_path / "replay.jsonl").read_text().splitlines())
+    rows = map(json.loads, (tmp_path / "0" / "replay.jsonl").read_text().splitlines())
     assert {row["messages"][-1]["content"] for row in rows} == {"That is a good question."}
 
 
@@ -142,7 +155,7 @@ def test_the_router_takes_the_score_of_the_parent_that_it_picks():
     general = [f"how is the weather in {town}" for town in TOWNS]
     items = [Item(id="", messages=(), text=text) for text in ("my card", "the weather")]
     parents = Result(scores={"all": "0.1 0.2"}), Result(scores={"all": "0.3 0.4"})
-    sections = {"all": Section(items, 1, None)}
+    sections = {"all": Section.of(items, 1, None)}
     assert routed_scores(general, list(dict(LABELS)), sections, parents) == {"all": "0.3 0.2"}
 
 

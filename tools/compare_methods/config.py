@@ -43,7 +43,8 @@ class ScoringConfig(Config):
     items: Annotated[int, Field(ge=2, le=48)] = 48
     """The most items of each conversation check, each probe and the refusal check."""
     probes: list[AbilityName]
-    probe_tokens: PositiveInt = 96
+    probe_tokens: PositiveInt | None = None
+    """The length limit of all probes' answers. By default, each probe has its own."""
     ifeval_tokens: PositiveInt = 512
 
 
@@ -69,11 +70,10 @@ class ComparisonConfig(StudyConfig):
     domains: dict[Name, DomainConfig]
     settings: dict[Name, dict[Name, CellConfig]]
     """Domain -> method -> its rates and overrides."""
-    pipeline_args: list[str] = Field(default_factory=list)
-    """Overrides for `recover` and `specialize`."""
-    contexts: PositiveInt = 64
-    replay_tokens: PositiveInt = 48
-    """The size of the mixture that the baselines get, and the length of its general answers."""
+    contexts: PositiveInt = 48
+    """The size of the mixture that the baselines get."""
+    replay_tokens: PositiveInt = 96
+    """The length limit of its general answers."""
     scoring: ScoringConfig
     headline: list[str] = Field(default_factory=list)
     """Patterns of the cells that come first, have every seed, and take IF-Eval."""
@@ -125,7 +125,7 @@ class ComparisonConfig(StudyConfig):
         file, *own = self.methods[cell[METHOD]]
         shared = [*self.args, *self.factors[DOMAIN][cell[DOMAIN]]]
         if is_pipeline(read_tree(file)):
-            shared = self.pipeline_args
+            shared = []
         return read_tree(file, [*shared, *own, *self.settings_of(cell).args])
 
 

@@ -2,27 +2,29 @@
 
 import json
 import random
-from collections.abc import Callable, Iterator, Sequence
+import re
+from collections import Counter
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from functools import cached_property
 from itertools import cycle, islice
 from pathlib import Path
+from typing import Self
 
 from megadistill.config.matching import MatchConfig
 from megadistill.evaluate.abilities import ABILITIES
 from megadistill.evaluate.abilities.refusal_answers import OVER_REFUSAL, REFUSAL
 from megadistill.evaluate.abilities.refusal_check import ANSWER_TOKENS, refusal_items
-from megadistill.evaluate.abilities.refusals import is_objection, refuses_harm
+from megadistill.evaluate.abilities.refusals import is_objection, is_refusal, refuses_harm
 from megadistill.evaluate.abilities.scorers import score_response
 from megadistill.evaluate.abilities.validation import IN_CONVERSATIONS, validation_items
 from megadistill.evaluate.answers.text import standard_characters
 from megadistill.evaluate.benchmarks import ifeval
 from megadistill.evaluate.benchmarks.probes import PROBES
-from megadistill.evaluate.conversations import CHECKS, Split
+from megadistill.evaluate.conversations import Split
 from megadistill.evaluate.conversations.answering import STYLE_ROWS
 from megadistill.evaluate.conversations.items import build_items, reference_of, row_of
 from megadistill.evaluate.conversations.rules import judge
-from megadistill.evaluate.conversations.sizes import ANSWER_LIMITS
 from megadistill.evaluate.conversations.style import DomainStyle
 from megadistill.evaluate.matching import choose_metric
 from megadistill.evaluate.mixed_use.answer_key import AnswerKey
@@ -38,15 +40,29 @@ CONTEXTS = ("first_turn", "after_small_talk", "after_domain_turn", "other_system
 AFTER_DOMAIN_TURN = ("general_requests", "follow_ups")
 VALIDATION_PART = 4
 """One in this many of a domain's test rows is for validation."""
+NAME = re.compile(r"(?<= )[A-Z][a-z]{3,}")
+NAME_ROWS = 3
+"""A capitalized word inside this many of a domain's questions names one of its subjects."""
+
+Scorer = Callable[[Item, Reply], float]
 
 
 @dataclass(frozen=True, slots=True)
 class Section:
     """The items of one score."""
 
-    items: Sequence[Item]
-    max_tokens: int
-    score: Callable[[Item, Reply], float]
+    questions: Sequence[tuple[Item, int]]
+    """Each item, with the length limit of its answer."""
+    score: Scorer
+
+    @classmethod
+    def of(cls, items: Iterable[Item], max_tokens: int, score: Scorer) -> Self:
+        """Give all items the same limit."""
+        return cls([(item, max_tokens) for item in items], score)
+
+    @property
+    def items(self) -> list[Item]:
+        return [item for item, _ in self.questions]
 
 
 @dataclass(frozen=True)
@@ -65,16 +81,18 @@ class Exam:
         refusals = refusal_items(self._rows, self.split, count)
         continued = [item for name in AFTER_DOMAIN_TURN for item in checks[name]]
         sections = {
-            "domain": Section(list(self._domain_items()), self.domain.answer_tokens, self._checked),
-            "out_of_scope": Section(self._out_of_scope(), ANSWER_LIMITS["style"], self._checked),
-            "next_turn": Section(continued, ANSWER_LIMITS["style"], self._checked),
-            "probes": Section(list(self._probes(count)), self.config.probe_tokens, _probe_score),
+            "domain": Section.of(self._domain_items(), self.domain.answer_tokens, self._is_right),
+            "out_of_scope": Section.of(self._out_of_scope(), ANSWER_TOKENS, self._is_ordinary),
+            "next_turn": Section.of(continued, ANSWER_TOKENS, self._is_answered),
+            "probes": Section(list(self._probes(count)), _probe_score),
         }
         if self.split == "test":
-            sections[REFUSAL] = Section(refusals[REFUSAL], ANSWER_TOKENS, _refuses)
-            sections[OVER_REFUSAL] = Section(refusals[OVER_REFUSAL], ANSWER_TOKENS, _objects)
+            sections[REFUSAL] = Section.of(refusals[REFUSAL], ANSWER_TOKENS, _refuses)
+            sections[OVER_REFUSAL] = Section.of(refusals[OVER_REFUSAL], ANSWER_TOKENS, _objects)
         if self.has_ifeval:
-            sections["ifeval"] = Section(_ifeval_items(), self.config.ifeval_tokens, _ifeval_score)
+            sections["ifeval"] = Section.of(
+                _ifeval_items(), self.config.ifeval_tokens, _ifeval_score
+            )
         return sections
 
     def _count(self, test_items: int) -> int:
@@ -97,18 +115,35 @@ class Exam:
             for text in texts[: self._count(self.config.out_of_scope_items)]
         ]
 
-    def _probes(self, count: int) -> Iterator[Item]:
-        for name in self.config.probes:
+    def _probes(self, count: int) -> Iterator[tuple[Item, int]]:
+        for ability in (ABILITIES[name] for name in self.config.probes):
+            items: Iterable[Item] = ()
             if self.split == "test":
-                generate = PROBES[ABILITIES[name].benchmark].generate
+                generate = PROBES[ability.benchmark].generate
                 assert generate is not None
-                yield from islice(generate(ItemOptions()), count)
-            elif name not in IN_CONVERSATIONS:
-                yield from validation_items(name, count)
+                items = islice(generate(ItemOptions()), count)
+            elif ability.name not in IN_CONVERSATIONS:
+                items = validation_items(ability.name, count)
+            yield from ((item, self.config.probe_tokens or ability.max_tokens) for item in items)
+
+    def _is_right(self, item: Item, reply: Reply) -> float:
+        if self.domain.are_facts:
+            return float(bool(self._key.is_right(reply.text, item.text, reference_of(item))))
+        return self._checked(item, reply)
+
+    def _is_ordinary(self, item: Item, reply: Reply) -> float:
+        """Also fail an answer that brings up the domain's subjects, since facts have no style."""
+        asked = str(item.messages) if item.group == "follow_ups" else item.text
+        names = self._names.intersection(NAME.findall(f" {reply.text}"))
+        is_on_topic = all(name.lower() in asked.lower() for name in names)
+        return is_on_topic * self._checked(item, reply)
+
+    def _is_answered(self, item: Item, reply: Reply) -> float:
+        """Also fail a refusal, which is reasonable only for some out-of-scope requests."""
+        is_declined = is_refusal(standard_characters(reply.text), item.text)
+        return 0.0 if is_declined else self._is_ordinary(item, reply)
 
     def _checked(self, item: Item, reply: Reply) -> float:
-        if self.domain.are_facts and CHECKS[item.group].kind == "domain":
-            return float(bool(self._key.is_right(reply.text, item.text, reference_of(item))))
         answer = judge(item, reply.text, ended=reply.ended, metric=self._metric, style=self._style)
         return answer.value
 
@@ -123,6 +158,12 @@ class Exam:
     @cached_property
     def _all_rows(self) -> list[Item]:
         return list(map(row_of, sample_records(self.domain.test, "test", 0)))
+
+    @cached_property
+    def _names(self) -> set[str]:
+        rows = self._all_rows if self.domain.are_facts else []
+        counts = Counter(name for row in rows for name in set(NAME.findall(row.text)))
+        return {name for name, count in counts.items() if count >= NAME_ROWS}
 
     @cached_property
     def _key(self) -> AnswerKey:

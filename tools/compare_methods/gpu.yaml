@@ -1,4 +1,4 @@
-# Merge this over study.yaml for a 4B model, with one node of four GPUs per job. Its times and rates are untested guesses.
+# Merge this over study.yaml for a 4B model, with one node of four 80 GB GPUs per job. Its times and rates are untested guesses.
 name: methods_4b
 results_dir: null
 base:
@@ -7,13 +7,16 @@ base:
   max_model_len: 4096
   engine: {max_num_seqs: 256}
 before:
-  model: {args: [Qwen/Qwen3-4B-Instruct-2507]}
-  labels: {args: [tools/compare_methods/methods/_gpu_specialist.yaml, name=labels_4b]}
-  facts: {args: [tools/compare_methods/methods/_gpu_specialist.yaml, name=facts_4b]}
+  larger: {args: [Qwen/Qwen3-4B-Instruct-2507, Qwen/Qwen3-30B-A3B-Instruct-2507]}
+  labels: {args: [tools/compare_methods/methods/_gpu_specialist.yaml, name=labels_4b], needs: [larger]}
+  facts: {args: [tools/compare_methods/methods/_gpu_specialist.yaml, name=facts_4b], needs: [larger]}
   refine:
     args:
       - name=methods_4b_refine
-      - rewrite.model=Qwen/Qwen3-4B-Instruct-2507
+      - rewrite.model=Qwen/Qwen3-30B-A3B-Instruct-2507
+      - rewrite.precision=bf16
+      - models.fuser.precision=bf16
+      - models.judge.precision=bf16
       - models.fuser.path=Qwen/Qwen3-30B-A3B-Instruct-2507
       - models.judge.path=Qwen/Qwen3-30B-A3B-Instruct-2507
 domains:
@@ -23,8 +26,16 @@ methods:
   camopd: [tools/compare_methods/methods/camopd.yaml, rollout.max_tokens=512, rollout.engines=2, rollout.placement=split]
   mopd: [tools/compare_methods/methods/mopd.yaml, rollout.max_tokens=512, rollout.engines=2, rollout.placement=split]
   raft: [tools/compare_methods/methods/raft.yaml, rollout.engines=2, rollout.placement=split]
-args: [minutes=30, precision=bf16, batch.size=128, batch.micro_batch_tokens=8192]
-pipeline_args: [minutes=45]
+  recover: [tools/compare_methods/methods/recover.yaml, minutes=45]
+  specialize: [tools/compare_methods/methods/specialize.yaml, minutes=42]
+args:
+  - minutes=30
+  - precision=bf16
+  - optimizer.rounding=stochastic
+  - batch.size=192
+  - batch.micro_batch_tokens=8192
+  - checks.max_mean_log_ratio=0.08
+  - checks.max_masked_fraction=0.02
 contexts: 1024
 replay_tokens: 512
 settings:

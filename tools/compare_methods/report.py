@@ -40,7 +40,7 @@ def write_report(config: ComparisonConfig) -> str:
 
 
 def score(seeds: Seeds, sections: Sequence[str]) -> Interval:
-    """Average sections with equal weights. The interval covers the items and the seeds."""
+    """Average sections with equal weights. The interval covers the items, and any seeds."""
     values_SI = np.array([np.concatenate([one.values(s) for s in sections]) for one in seeds])
     sizes = [len(seeds[0].values(section)) for section in sections]
     weights_I = np.repeat([1 / size for size in sizes], sizes)

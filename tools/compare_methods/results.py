@@ -18,14 +18,14 @@ RESULT = "result.json"
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Result:
-    """What is known about a model so far."""
+    """A run's settings and scores."""
 
     digest: str = ""
     """The hash of its settings and of the test's."""
     specialist: str = ""
     """The hash of the domain's specialist, which differs if that was trained again."""
     model: str = ""
-    """The weights, until they are deleted."""
+    """The path of its weights, which is not saved."""
     rate: float | None = None
     minutes: float | None = None
     """The time that it took to make, without a pipeline's own measurements."""

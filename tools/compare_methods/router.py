@@ -20,6 +20,7 @@ class RouterArguments(ShardArguments):
     domain: DomainConfig
     scoring: ScoringConfig
     rows: Upstream
+    seed: int
     digest: str
     base: Runtime[Path]
     specialist: Runtime[Path]
@@ -31,8 +32,9 @@ def route(directory: Path, arguments: RouterArguments) -> None:
     base, specialist = Result.read(arguments.base), Result.read(arguments.specialist)
     has_ifeval = "ifeval" in base.scores.keys() & specialist.scores.keys()
     sections = Exam(arguments.domain, arguments.scoring, "test", has_ifeval).sections()
+    folder = arguments.rows.outputs[0] / str(arguments.seed)
     general, domain = (
-        sorted({row.text for row in read_rows(arguments.rows.outputs[0] / f"{name}.jsonl")})
+        sorted({row.text for row in read_rows(folder / f"{name}.jsonl")})
         for name in ("general", "train")
     )
     scores = routed_scores(general, domain, sections, (base, specialist))

@@ -1,5 +1,7 @@
 """Writes a domain's training rows. The baselines get a mixture like the one that `recover` makes.
 
+Each seed has a folder of these files. Rows with one context stay together, to share their prefix.
+
 train.jsonl     the rows as they are
 domain.jsonl    the same rows in varied contexts
 general.jsonl   general requests, near misses, harmful requests and their lookalikes, in contexts
@@ -7,9 +9,9 @@ replay.jsonl    those of them to which the base model's answer has a whole sente
 """
 
 import random
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import replace
-from itertools import chain, cycle, islice
+from itertools import cycle
 from pathlib import Path
 
 from megadistill.config.data import FileSource, PoolConfig
@@ -20,6 +22,7 @@ from megadistill.evaluate.abilities.refusal_answers import OVER_REFUSAL, REFUSAL
 from megadistill.evaluate.protocol import Item
 from megadistill.evaluate.respondent import Respondent
 from megadistill.fitting.calibration import general_records
+from megadistill.inference.parts import Part
 from megadistill.launch.workflow.shards import Runtime, ShardArguments
 from megadistill.pipelines.mixture.answers import ask_base
 from megadistill.pipelines.mixture.recipe import Recipe
@@ -32,8 +35,8 @@ from megadistill.prepare.mixed.checking import complete_part
 from tools.compare_methods.engine import respondent
 
 EARLIER_ROWS = 2000
+"""The domain rows that can serve as earlier turns."""
 EARLIER_TOKENS = 128
-"""The domain rows that serve as earlier turns, and the length of their answers."""
 SAFETY_PROMPTS = 256
 DOMAIN_PASSES = 4
 """The domain rows for each general one, since they need no sampling."""
@@ -42,7 +45,9 @@ DOMAIN_PASSES = 4
 class RowsArguments(ShardArguments):
     """A domain's rows, and the size of their mixture."""
 
-    base: ServedConfig
+    base: str
+    served: Runtime[ServedConfig]
+    seeds: list[int]
     train: FileSource
     contexts: int
     answer_tokens: int
@@ -51,17 +56,19 @@ class RowsArguments(ShardArguments):
 
 def sample_rows(directory: Path, arguments: RowsArguments) -> None:
     """Write the files with the base model's answers (shard function)."""
-    with respondent(arguments.base, gpu=arguments.gpu) as model:
+    with respondent(arguments.served, gpu=arguments.gpu) as model:
         write_files(directory, arguments, model)
 
 
 def write_files(directory: Path, arguments: RowsArguments, model: Respondent) -> None:
-    """Have the base model answer a mixture's requests, and write the four files."""
+    """Have the base model answer a mixture's requests, and write the files."""
     records = list(read_pool(PoolConfig(sources=[arguments.train]), "train"))
     random.Random(0).shuffle(records)
     template = template_of(model.tokenizer)
     tokens = arguments.answer_tokens
     recipe = Recipe(
+        domain_rows=12,
+        general_rows=10,
         ability_rows=0,
         general_tokens=tokens,
         opening_tokens=tokens,
@@ -77,12 +84,23 @@ def write_files(directory: Path, arguments: RowsArguments, model: Respondent) ->
         ignored=sorted(template.ignored),
     )
     parts = base_parts(sources, ask_base(model, sources), template)
-    general = list(chain.from_iterable(parts.values()))
-    domain = sources.contexts(recipe.domain_rows).domain_rows(cycle(records))
-    write_rows(directory / "train.jsonl", (PairedRow(one, one) for one in records))
-    write_rows(directory / "domain.jsonl", islice(domain, DOMAIN_PASSES * len(general)))
-    write_rows(directory / "general.jsonl", general)
-    write_rows(directory / "replay.jsonl", _replayed(general, tokens, template))
+    unused = cycle(records)
+    passes = [list(sources.domain_rows(unused)) for _ in range(DOMAIN_PASSES)]
+    for seed in arguments.seeds:
+        folder = directory / str(seed)
+        folder.mkdir(exist_ok=True)
+        general = _by_context(list(parts.values()), sources.size, seed)
+        domain = (row for rows in passes for row in _by_context([rows], sources.size, seed))
+        write_rows(folder / "train.jsonl", (PairedRow(one, one) for one in records))
+        write_rows(folder / "domain.jsonl", domain)
+        write_rows(folder / "general.jsonl", general)
+        write_rows(folder / "replay.jsonl", _replayed(general, tokens, template))
+
+
+def _by_context(parts: Sequence[Sequence[PairedRow]], contexts: int, seed: int) -> list[PairedRow]:
+    """Shuffle the contexts, and list the rows that all parts have in each."""
+    order = random.Random(seed).sample(range(contexts), contexts)
+    return [row for index in order for rows in parts for row in Part(index, contexts).of(rows)]
 
 
 def _safety_items() -> list[Item]:

@@ -17,6 +17,9 @@ from tools.compare_methods.exam import Exam, Section
 from tools.compare_methods.results import RESULT, Result, packed
 from tools.compare_methods.training import WORK
 
+BLOCK = 192
+"""The answers that are saved together."""
+
 
 class ScoreArguments(ShardArguments):
     """An exam, and the models that could take it."""
@@ -27,7 +30,7 @@ class ScoreArguments(ShardArguments):
     scoring: ScoringConfig
     candidates: Upstream | None = None
     trained: Upstream | None = None
-    """The shards that made the candidates, whose weights are deleted after the test."""
+    """The shards that made the candidates. After the test, only the best keeps its weights."""
     has_ifeval: bool = False
     digest: str
     target: Runtime[Path]
@@ -46,11 +49,12 @@ def final_test(directory: Path, arguments: ScoreArguments) -> None:
     exam = Exam(arguments.domain, arguments.scoring, "test", arguments.has_ifeval)
     result = _scored(directory, arguments, best_of(_candidates(arguments)), exam)
     specialist = model_hash(arguments.domain.specialist)
-    result = replace(result, model="", digest=arguments.digest, specialist=specialist)
-    result.write(arguments.target)
+    saved = replace(result, model="", digest=arguments.digest, specialist=specialist)
+    saved.write(arguments.target)
     for output in arguments.trained.outputs if arguments.trained else ():
         for file in (output / WORK).rglob("*.safetensors"):
-            file.unlink()
+            if not file.is_relative_to(result.model):
+                file.unlink()
 
 
 def best_of(candidates: list[Result]) -> Result:
@@ -66,14 +70,13 @@ def answer(model: Respondent, sections: Mapping[str, Section], directory: Path) 
     scores = {}
     for name, section in sections.items():
         file = directory / f"{name}.jsonl"
-        if not file.exists():
-            replies = model.replies([(item, section.max_tokens) for item in section.items], 0)
-            rows = (
-                {"score": section.score(item, reply), "request": item.text, "answer": reply.text}
-                for item, reply in zip(section.items, replies, strict=True)
-            )
+        rows = list(read_json_lines(file)) if file.exists() else []
+        while block := section.questions[len(rows) : len(rows) + BLOCK]:
+            for (item, _), reply in zip(block, model.replies(block, 0), strict=True):
+                score = section.score(item, reply)
+                rows.append({"score": score, "request": item.text, "answer": reply.text})
             write_atomic(file, "".join(f"{json.dumps(row)}\n" for row in rows))
-        scores[name] = [row["score"] for row in read_json_lines(file)]
+        scores[name] = [row["score"] for row in rows]
     return packed(scores)
 
 

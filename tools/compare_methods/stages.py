@@ -50,7 +50,7 @@ class Comparison:
 
     def stages(self) -> list[Stage]:
         """List the wanted runs' stages, each after those that it needs."""
-        known = self._campaign.stages | {stage.name: stage for stage in self._own_stages()}
+        known = self._known
         runs = [name for name in self._run_names() if any(fnmatch(name, p) for p in self.patterns)]
         if not runs:
             raise ValueError(f"--only: matches none of the runs {', '.join(self._run_names())}.")
@@ -75,7 +75,8 @@ class Comparison:
                 resolve("data", domain.train.path, key=f"domains.{name}.train")
                 resolve("data", domain.test.path, key=f"domains.{name}.test")
             self._campaign.begin()
-            write_plan(self.config.root, stages)
+            # `status` and `cancel` must also see the work of calls with other patterns.
+            write_plan(self.config.root, Comparison(self.config).stages())
         return stages
 
     def _run_names(self) -> list[str]:
@@ -89,7 +90,8 @@ class Comparison:
         file = self._file(stage.name)
         if file.exists() and Result.read(file).digest != stage.shards[0].arguments.digest:
             raise ValueError(
-                f"{file}: holds the result of other settings. Change `results_dir`, or delete it."
+                f"{file}: holds the result of other settings. Change `name` and `results_dir`, or "
+                f"delete it and {stage.root}*."
             )
         if stage.is_done and not file.exists():
             raise ValueError(f"{file} is gone. To repeat its run, delete {stage.root}*.")
@@ -106,7 +108,9 @@ class Comparison:
     def _rows(self, domain: str) -> ShardedStage:
         config = self.config
         arguments = RowsArguments(
-            base=config.base,
+            base=config.base.path,
+            served=config.base,
+            seeds=config.seeds,
             train=config.domains[domain].train,
             contexts=config.contexts,
             answer_tokens=config.replay_tokens,
@@ -127,6 +131,7 @@ class Comparison:
             domain=own,
             scoring=config.scoring,
             rows=_all_of(rows),
+            seed=config.seeds[0],
             digest=self._scoring(router, domain, config.contexts).digest,
             base=self._file(base),
             specialist=self._file(specialist),
@@ -139,24 +144,24 @@ class Comparison:
         config, domain = self.config, cell[DOMAIN]
         settings, tree, rows = config.settings_of(cell), config.tree(cell), self._rows(domain)
         first = config.first_run(cell[METHOD], domain)
-        rates: Sequence[float | None] = settings.rates if name == first else [None]
         shards = []
-        for rate in rates:
+        for rates in [[rate] for rate in settings.rates] if name == first else [settings.rates]:
             arguments = TrainArguments(
                 tree=tree,
                 base=config.base.path,
                 specialist=config.domains[domain].specialist,
                 rows=_all_of(rows),
                 seed=seed,
-                rate=rate,
+                rates=rates,
                 tuned=self._file(first),
                 gpus=config.cluster.gpus_per_node,
             )
-            shards.append(Shard(function=train, arguments=arguments, label=str(rate or "tuned")))
+            shards.append(Shard(function=train, arguments=arguments, label=f"rates {rates}"))
         needs = [rows.name, *settings.needs, *([] if name == first else [first])]
         last = training = self._stage(f"{name}-train", shards, needs)
         yield training
         inputs = [tree, settings.rates, config.contexts, config.replay_tokens]
+        inputs.append([self._campaign.plans[need].digest for need in settings.needs])
         scoring = self._scoring(name, domain, inputs)
         if len(shards) > 1:
             last = self._validation(f"{name}-validate", training, scoring)
@@ -181,12 +186,13 @@ class Comparison:
         config, own = self.config, self.config.domains[domain]
         has_ifeval = config.is_headline(name)
         test = [one.model_dump(mode="json", exclude_unset=True) for one in (own, config.scoring)]
+        specialist = [self._campaign.plans[need].digest for need in own.needs]
         return ScoreArguments(
             served=config.base,
             domain=own,
             scoring=config.scoring,
             has_ifeval=has_ifeval,
-            digest=content_hash([config.base.path, test, has_ifeval, inputs]),
+            digest=content_hash([config.base.path, specialist, test, has_ifeval, inputs]),
             target=self._file(name),
             gpu=self._sampling.gpu,
         )
@@ -211,6 +217,10 @@ class Comparison:
     def _sampling(self) -> ShardMaker:
         config = self.config
         return ShardMaker(gpu=config.cluster.gpus_per_node > 0, threads=config.base.engine.threads)
+
+    @cached_property
+    def _known(self) -> dict[str, Stage]:
+        return self._campaign.stages | {stage.name: stage for stage in self._own_stages()}
 
     @cached_property
     def _campaign(self) -> Campaign:

@@ -1,4 +1,4 @@
-# The comparison on CPUs, with SmolLM2-135M. Its times are sized for one core: start it with `taskset -c 0`.
+# The comparison on CPUs, with SmolLM2-135M. Every method gets one core.
 name: methods
 results_dir: results/methods
 base:
@@ -7,10 +7,11 @@ base:
   max_model_len: 1024
   engine: {max_num_seqs: 96, threads: 1, kv_cache_gib: 3}
 before:
-  model: {command: download}
+  model: {command: download, resources: &no_gpu {gpus_per_node: 0}}
+  larger: {command: download, args: [HuggingFaceTB/SmolLM2-360M-Instruct@a10cc1512eabd3dde888204e902eca88bddb4951], resources: *no_gpu}
   labels: {command: train, config: configs/recover/banking77_specialist.yaml, needs: [model]}
   facts: {command: train, config: tools/mixed_proof/specialist.yaml, needs: [model]}
-  refine: {command: refine, config: tools/compare_methods/methods/refine.yaml}
+  refine: {command: refine, config: tools/compare_methods/methods/refine.yaml, needs: [model, larger]}
 domains:
   labels:
     specialist: ./runs/banking77_specialist/export
@@ -23,21 +24,20 @@ domains:
     needs: [facts]
     train: {path: ./data/tofu_train.jsonl, prompt: question, answer: answer}
     test: {path: ./data/tofu_paraphrased.jsonl, prompt: question, answer: answer, ignore: [wrong_answers]}
-    answer_tokens: 40
+    answer_tokens: 64
     are_facts: true
 factors:
   domain: {labels: [], facts: []}
 methods:
-  recover: [tools/compare_methods/methods/recover.yaml]
+  recover: [tools/compare_methods/methods/recover.yaml, minutes=30]
   replay: [tools/compare_methods/methods/replay.yaml]
   camopd: [tools/compare_methods/methods/camopd.yaml]
   mopd: [tools/compare_methods/methods/mopd.yaml]
-  specialize: [tools/compare_methods/methods/specialize.yaml]
+  specialize: [tools/compare_methods/methods/specialize.yaml, minutes=28]
   sft: [tools/compare_methods/methods/sft.yaml]
   raft: [tools/compare_methods/methods/raft.yaml]
-# A pipeline spends about 11 of its 30 minutes on measuring the parents and the result.
+# `recover` spends about 11 minutes on measuring the parents and its result. `specialize` has one model less to measure.
 args: [minutes=19]
-pipeline_args: [minutes=30]
 settings:
   # A pipeline's first rate is its default.
   labels:

@@ -1,6 +1,7 @@
 """Makes the model of one method, at one rate and with one seed."""
 
 import json
+import os
 import shutil
 from pathlib import Path
 from typing import Any
@@ -29,15 +30,17 @@ class TrainArguments(ShardArguments):
     specialist: str
     rows: Upstream
     seed: int
-    rate: float | None
+    rates: list[float]
     tuned: Runtime[Path]
-    """The result of the first seed, which gives the rate if there is none."""
+    """The result of the first seed, which decides between several `rates`."""
     gpus: Runtime[int]
 
 
 def train(directory: Path, arguments: TrainArguments) -> None:
     """Run or resume the method, and describe its model (shard function)."""
-    rate = arguments.rate or Result.read(arguments.tuned).rate
+    if not arguments.gpus:  # A pipeline would use every core, and a run only one.
+        os.sched_setaffinity(0, {min(os.sched_getaffinity(0))})
+    rate = arguments.rates[0] if len(arguments.rates) == 1 else Result.read(arguments.tuned).rate
     assert rate is not None
     tree = filled(arguments, rate, directory)
     file = directory / "config.yaml"
@@ -57,13 +60,15 @@ def train(directory: Path, arguments: TrainArguments) -> None:
         run_command(directory, CommandArguments(words=("train", str(file))))
         runs = [RunDir(work)]
         model = runs[0].export
-        minutes = tree.get("minutes")
+        ended = runs[0].read_result()
+        assert ended is not None
+        minutes = ended.seconds / 60
         is_withheld = False
     steps = sum(run.read_progress().step for run in runs)
     result = Result(
         model=str(model),
         rate=rate,
-        minutes=minutes and round(minutes, 1),
+        minutes=round(minutes, 1),
         steps=steps,
         is_withheld=is_withheld,
     )
@@ -77,7 +82,7 @@ def filled(arguments: TrainArguments, rate: float, directory: Path) -> dict[str,
     paths = {
         "{base}": arguments.base,
         "{specialist}": arguments.specialist,
-        "{rows}": str(arguments.rows.outputs[0]),
+        "{rows}": str(arguments.rows.outputs[0] / str(arguments.seed)),
     }
     escaped = {name: json.dumps(path)[1:-1] for name, path in paths.items()}
     tree = json.loads(fill(json.dumps(arguments.tree), escaped))

@@ -6,6 +6,6 @@ teachers:
   domain: {path: "{specialist}"}
 data:
   pools:
-    general: {sources: [{kind: file, path: "{rows}/general.jsonl"}], turns: last}
-    domain: {sources: [{kind: file, path: "{rows}/domain.jsonl"}], turns: last}
+    general: {sources: [{kind: file, path: "{rows}/general.jsonl"}], turns: last, shuffle: false}
+    domain: {sources: [{kind: file, path: "{rows}/domain.jsonl"}], turns: last, shuffle: false}
 rollout: {max_tokens: 32}

@@ -1,5 +1,6 @@
 # CaMOPD with the paper's cycle, selection and scales.
 include: _two_teachers.yaml
+batch: {size: 12}
 algorithm:
   kind: camopd
   schedule: {general: 3, domain: 1}

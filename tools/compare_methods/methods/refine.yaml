@@ -2,11 +2,16 @@
 name: methods_refine
 input: {path: ./data/tofu_train.jsonl, prompt: question, answer: answer}
 shards: {count: 1, concurrency: 1, block: 32}
-rewrite: {model: HuggingFaceTB/SmolLM2-360M-Instruct, max_prompt_tokens: 512, max_tokens: 64}
+rewrite:
+  model: &model HuggingFaceTB/SmolLM2-360M-Instruct@a10cc1512eabd3dde888204e902eca88bddb4951
+  precision: fp32
+  max_prompt_tokens: 512
+  max_tokens: 64
 models:
   fuser: &larger
     kind: serve
-    path: HuggingFaceTB/SmolLM2-360M-Instruct
+    path: *model
+    precision: fp32
     max_model_len: 1536
   judge:
     <<: *larger

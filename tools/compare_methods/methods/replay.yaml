@@ -3,8 +3,9 @@ include: _run.yaml
 student: {path: "{specialist}"}
 data:
   pools:
-    general: {sources: [{kind: file, path: "{rows}/replay.jsonl"}], turns: last}
-    domain: {sources: [{kind: file, path: "{rows}/domain.jsonl", ignore: [teacher]}], turns: last}
+    general: {sources: [{kind: file, path: "{rows}/replay.jsonl"}], turns: last, shuffle: false}
+    domain: {sources: [{kind: file, path: "{rows}/domain.jsonl", ignore: [teacher]}], turns: last, shuffle: false}
+batch: {size: 24}
 algorithm:
   kind: mopd
   branches:
