@@ -175,7 +175,9 @@ class Exam:
 
     @cached_property
     def _style(self) -> DomainStyle:
-        return DomainStyle.of(map(reference_of, self._all_rows[:STYLE_ROWS]))
+        # Short facts would make every short sentence look like a label.
+        rows = [] if self.domain.are_facts else self._all_rows[:STYLE_ROWS]
+        return DomainStyle.of(map(reference_of, rows))
 
 
 def _probe_score(item: Item, reply: Reply) -> float:

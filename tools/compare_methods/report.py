@@ -3,6 +3,7 @@
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from statistics import fmean
+from typing import Any
 
 import numpy as np
 from matplotlib.figure import Figure
@@ -92,7 +93,7 @@ def _line(cells: Sequence[str]) -> str:
 def _plot(domains: Mapping[str, Mapping[str, Seeds]], file: Path) -> None:
     figure = Figure(figsize=(4 * len(domains) + 1.5, 3.6), layout="constrained")
     methods = list(dict.fromkeys(method for rows in domains.values() for method in rows))
-    handles = {}
+    handles: dict[str, Any] = {}
     for number, (name, rows) in enumerate(domains.items(), start=1):
         axes = figure.add_subplot(1, len(domains), number)
         axes.set(title=name.title(), xlabel="General score, %", ylabel="Domain score, %")
