@@ -57,10 +57,10 @@ class RolloutConfig(LongTailConfig):
     publish: Literal["auto", "broadcast", "ipc", "files"] = "auto"
     """Weight sync: how updated weights reach the engines. Alias: `weight_sync`.
 
-    `broadcast` sends them over NCCL, or Gloo on CPUs. With `ipc`, engines copy them from the first
-    trainer's memory, which requires a single node but allows a shared GPU; it has not run on GPUs
-    yet. `files` writes them to the run directory. `auto` uses `broadcast`, or `files` for colocated
-    engines, because NCCL cannot send within one GPU.
+    `broadcast` sends them over NCCL, or Gloo on CPUs. A colocated worker on the first trainer's GPU
+    gets them through CUDA IPC. With `ipc`, all workers do, which requires a single node. `files`
+    writes them to the run directory. `auto` uses `broadcast`, or for colocated engines `files`,
+    which is slower but needs less GPU memory.
     """
     replay_routing: bool = False
     """Routing replay for MoE students (arXiv:2510.11370): score and train each token with the
@@ -98,10 +98,5 @@ class RolloutConfig(LongTailConfig):
         return 1 if self.is_continuous else max(self.max_staleness, 1)
 
     def contradictions(self) -> Iterator[str]:
-        if (self.publish, self.placement) == ("broadcast", "colocated"):
-            yield (
-                "publish: found broadcast with placement colocated, expected ipc or files, because "
-                "NCCL cannot send within one GPU"
-            )
         if self.tail == "carry" and self.replay_routing:
             yield "tail: found carry, which cannot be combined with replay_routing"

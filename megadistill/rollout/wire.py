@@ -252,6 +252,8 @@ class Meeting(Message):
     """How long to wait for any member of the group."""
     mapped: bool = False
     """Whether workers map the trainer's memory (IPC, single node) instead of receiving a copy."""
+    shares_gpu: bool = False
+    """Whether the first worker is on the trainer's GPU. It then maps the memory in any case."""
     own_host: str
     """The address of this message's recipient on the job's network."""
     first_worker: int = 0
@@ -488,7 +490,7 @@ class EngineAddress(Message):
     """The address at which clients reach it."""
     port: int
     node: str
-    """Its host name, for messages."""
+    """Its host name."""
     error: str | None = None
     """The reason why it could not start. In that case `port` is 0."""
 

@@ -180,11 +180,10 @@ def compare(run: RunDir, placement: EngineGpus) -> Iterator[Finding]:
         if placement.shared:
             spec = read_spec(Path(config.student.path))
             yield speed.decoding_speed(pool, spec, random_prompts(seed=0))
-        yield from check_weight_sync(
-            trainer, pool, weight_sync_methods(trainer, pool, run, placement), limit
-        )
+        methods = weight_sync_methods(trainer, pool, run, placement)
+        yield from check_weight_sync(trainer, pool, methods, limit)
         if placement.shared:
-            yield from sleep_and_wake(trainer, pool, limit)
+            yield from sleep_and_wake(trainer, pool, limit, version=len(methods))
 
 
 Way = Callable[[int], int]
@@ -194,7 +193,7 @@ Way = Callable[[int], int]
 def weight_sync_methods(
     trainer: Engine, pool: EnginePool, run: RunDir, placement: EngineGpus
 ) -> dict[str, Way]:
-    """Return the placement's weight sync methods. NCCL cannot send within a single GPU."""
+    """Return the placement's weight sync methods. Within a single GPU, streaming uses CUDA IPC."""
 
     def by_files(version: int) -> int:
         published = publish_files(trainer.hf_tensors(), run.weights, version)
@@ -204,7 +203,7 @@ def weight_sync_methods(
     def by_memory(version: int) -> int:
         return pool.stream(version, trainer.hf_tensors()).num_bytes
 
-    return {"files": by_files} if placement.shared else {"memory": by_memory, "files": by_files}
+    return {"CUDA IPC" if placement.shared else "memory": by_memory, "files": by_files}
 
 
 def check_weight_sync(
@@ -242,7 +241,9 @@ def gap(trainer: Engine, pool: EnginePool, version: int) -> float:
     return float(np.abs(np.concatenate(differences)).mean())
 
 
-def sleep_and_wake(trainer: Engine, pool: EnginePool, limit: float) -> Iterator[Finding]:
+def sleep_and_wake(
+    trainer: Engine, pool: EnginePool, limit: float, version: int = 1
+) -> Iterator[Finding]:
     """Check that sleeping frees the engine's memory, and that log-probs match after waking."""
     before, total = torch.cuda.mem_get_info()
     pool.sleep()
@@ -251,4 +252,4 @@ def sleep_and_wake(trainer: Engine, pool: EnginePool, limit: float) -> Iterator[
     advice = "sleeping engines do not release their memory; use `rollout.placement: split`"
     yield at_least("memory freed by sleep", freed, minimum, advice, " GiB")
     pool.wake()
-    yield at_most("log-probs after waking", gap(trainer, pool, 1), limit, ADVICE)
+    yield at_most("log-probs after waking", gap(trainer, pool, version), limit, ADVICE)

@@ -3,6 +3,7 @@
 The tensors are packed into pieces. One piece is broadcast while the next is gathered, so no process
 holds the model twice. Each piece's table of contents goes through the rendezvous store. The
 broadcast uses Gloo on CPUs and NCCL on GPUs, or shared memory within one machine (`mapped.py`).
+NCCL allows one rank per GPU, so a worker on the trainer's own GPU always uses shared memory.
 """
 
 import itertools
@@ -44,7 +45,7 @@ class Sent:
 
 
 class Link:
-    """A process group just for weight sync. The trainer is rank 0, and worker n is rank n + 1."""
+    """The process groups of weight sync. The trainer is rank 0, and worker n is rank n + 1."""
 
     def __init__(self, meeting: Meeting, rank: int, device: torch.device) -> None:
         """Join the group, and raise `RuntimeError` if another process does not arrive."""
@@ -57,26 +58,31 @@ class Link:
             meeting.host, meeting.port, is_master=False, timeout=MEETING
         )
         self.store = dist.PrefixStore(meeting.key, store)  # type: ignore[attr-defined]
-        size = meeting.num_workers + 1
-        if meeting.mapped:
-            self._group: Any = MappedPieces(self.store, rank, meeting.num_workers)
-        elif device.type == "cuda":
-            nccl = dist.ProcessGroupNCCL.Options()
-            nccl._timeout = self.timeout  # NCCL connects on first use.
-            self._group = dist.ProcessGroupNCCL(self.store, rank, size, nccl)
-        else:
-            gloo = dist.ProcessGroupGloo._Options()  # type: ignore[attr-defined]
-            gloo._timeout = MEETING
-            gloo._devices = [open_device(meeting.own_host)]
-            self._group = dist.ProcessGroupGloo(self.store, rank, size, gloo)
+        num_mapped = meeting.num_workers if meeting.mapped else int(meeting.shares_gpu)
+        self._groups: list[Any] = []
+        if num_mapped and rank <= num_mapped:
+            self._groups.append(MappedPieces(self.store, rank, num_mapped))
+        if num_mapped < meeting.num_workers and not 0 < rank <= num_mapped:
+            size = meeting.num_workers - num_mapped + 1
+            self._groups.append(self._connect(max(0, rank - num_mapped), size, meeting.own_host))
         self.store.set_timeout(self.timeout)
 
-    def broadcast(self, piece: Tensor) -> Any:
-        """Start sending `piece`, or receiving into it, and return PyTorch's `Work` handle."""
+    def broadcast(self, piece: Tensor) -> list[Any]:
+        """Start sending `piece`, or receiving into it, and return each group's `Work` handle."""
         options = dist.BroadcastOptions()
         options.rootRank = options.rootTensor = 0
         options.timeout = self.timeout
-        return self._group.broadcast([piece], options)
+        return [group.broadcast([piece], options) for group in self._groups]
+
+    def _connect(self, rank: int, size: int, host: str) -> Any:
+        if self.device.type == "cuda":
+            nccl = dist.ProcessGroupNCCL.Options()
+            nccl._timeout = self.timeout  # NCCL connects on first use.
+            return dist.ProcessGroupNCCL(self.store, rank, size, nccl)
+        gloo = dist.ProcessGroupGloo._Options()  # type: ignore[attr-defined]
+        gloo._timeout = MEETING
+        gloo._devices = [open_device(host)]
+        return dist.ProcessGroupGloo(self.store, rank, size, gloo)
 
 
 def send(link: Link, tensors: Iterable[tuple[str, Tensor]], look: Callable[[], None]) -> Sent:
@@ -89,15 +95,17 @@ def send(link: Link, tensors: Iterable[tuple[str, Tensor]], look: Callable[[], N
         link.store.delete_key(link.posted.pop())
     total = Checksum()
     num_bytes = 0
-    in_flight = None
-    pieces = itertools.chain(_pieces(tensors, link.device, total), [([], None)])
-    for content, piece in pieces:
-        link.posted.append(next(link.keys))
-        link.store.set(link.posted[-1], json.dumps(content))
-        work = None if piece is None else link.broadcast(piece)
-        _wait(in_flight, look)  # Its buffer is the next one to be filled.
-        in_flight = work
+    in_flight: list[Any] = []
+    for content, piece in _pieces(tensors, link.device, total):
+        _post(link, content)
+        # Otherwise, both shared buffers would grow to the size of the embedding, and stay so.
+        for part in torch.split(piece, PIECE_BYTES):
+            started = link.broadcast(part)
+            _wait(in_flight, look)  # Its buffer is the next one to be filled.
+            in_flight = started
         num_bytes += sum(size for *_, size in content)
+    _post(link, [])
+    _wait(in_flight, look)
     return Sent(num_bytes=num_bytes, checksum=total.hexdigest())
 
 
@@ -108,12 +116,14 @@ def receive(link: Link) -> Iterator[tuple[str, Tensor]]:
     """
     for key in link.keys:
         try:
-            content: Content = json.loads(link.store.get(key))
+            content, part_bytes = json.loads(link.store.get(key))
             if not content:
                 return
             *_, start, size = content[-1]
             piece = torch.empty(start + size, dtype=torch.uint8, device=link.device)
-            link.broadcast(piece).wait()
+            for part in torch.split(piece, part_bytes):
+                for work in link.broadcast(part):
+                    work.wait()
         except RuntimeError as error:  # PyTorch raises this type for every failure.
             raise RuntimeError(
                 f"Did not receive {key} from the trainer "
@@ -121,6 +131,12 @@ def receive(link: Link) -> Iterator[tuple[str, Tensor]]:
             ) from error
         for name, dtype, shape, start, size in content:
             yield name, piece[start : start + size].view(getattr(torch, dtype)).view(shape)
+
+
+def _post(link: Link, content: Content) -> None:
+    """Announce the next piece and the size of its parts. Empty `content` ends the version."""
+    link.posted.append(next(link.keys))
+    link.store.set(link.posted[-1], json.dumps([content, PIECE_BYTES]))
 
 
 def _pieces(
@@ -157,11 +173,10 @@ def _pieces(
         yield content, buffer[:used]
 
 
-def _wait(work: Any, check_workers: Callable[[], None]) -> None:
+def _wait(handles: list[Any], check_workers: Callable[[], None]) -> None:
     """Wait for a broadcast while checking the workers, since NCCL does not notice dead peers."""
-    if work is None:
-        return
-    while not work.is_completed():
-        check_workers()
-        time.sleep(POLL_S)
-    work.wait()
+    for work in handles:
+        while not work.is_completed():
+            check_workers()
+            time.sleep(POLL_S)
+        work.wait()

@@ -19,7 +19,7 @@ from torch.multiprocessing import reductions
 
 POLL_S = 0.0005
 MIN_BUFFER_BYTES = 64 << 20
-"""The minimum size of a buffer. Few pieces are larger, so buffers are rarely reallocated."""
+"""The minimum size of a buffer. It fits a whole piece, so buffers are not reallocated."""
 
 _reductions: Any = reductions  # This module is untyped.
 
@@ -109,9 +109,9 @@ class Taken:
 
 
 def _synchronize(device: torch.device) -> None:
-    """Wait for the copies that are queued on the GPU."""
+    """Wait for the queued copies, but not for NCCL's stream, which a dead peer would block."""
     if device.type == "cuda":
-        torch.cuda.synchronize(device)
+        torch.cuda.current_stream(device).synchronize()
 
 
 def _mapped(path: str, size: int) -> Tensor:

@@ -69,6 +69,11 @@ def install():
     if IN_ENGINE in os.environ:
         after_import("vllm.engine.arg_utils", _part("vllm_cpu", "translate_arguments"))
         after_import("vllm.v1.worker.cpu_worker", _part("vllm_cpu", "account_for_memory"))
+        after_import("megadistill.weight_sync.mapped", _part("vllm_cpu", "open_gpu_buffers"))
+        after_import("megadistill.weight_sync.broadcast", _part("vllm_cpu", "check_nccl_ranks"))
+        package = "vllm.distributed.device_communicators"
+        after_import(f"{package}.cpu_communicator", _part("vllm_cpu", "reduce_over_gloo"))
+        after_import(f"{package}.shm_broadcast", _part("vllm_cpu", "wait_without_spinning"))
     else:
         os.environ["TRITON_INTERPRET"] = "1"
         os.environ["NVTE_PROJECT_BUILDING"] = "1"  # Transformer Engine then loads no CUDA library

@@ -4,9 +4,12 @@ The model runs on the CPU. The worker only accounts for the GPU memory that it w
 refuses to touch its weights while they would be offloaded, or to sample beside a waiting NCCL rank.
 """
 
+import base64
 import copy
 import functools
+import json
 import os
+import time
 from pathlib import Path
 
 from megadistill.support.processor import multiplies_bf16
@@ -18,6 +21,7 @@ KV_CACHE_BYTES = 256 << 20
 FRACTION = "EMULATED_GPU_MEMORY_FRACTION"
 SLEEP_MODE = "EMULATED_GPU_SLEEP_MODE"
 """These two pass an engine's settings to its workers, which may be other processes."""
+WORKER_GPU = "EMULATED_GPU_OF_WORKER"
 EVENTS = "engine-events"
 """The file in the state directory that gets a line whenever a worker sleeps or wakes."""
 
@@ -55,7 +59,9 @@ def translate_arguments(arg_utils):
     def check_and_create_config(arguments, usage_context=None, **options):
         if devices.visible():
             vllm_rules.check_engine(arguments.for_gpu, usage_context and usage_context.name)
-        return create_config(arguments, usage_context, **options)
+        config = create_config(arguments, usage_context, **options)
+        os.environ["VLLM_WORKER_MULTIPROC_METHOD"] = "fork"  # the CUDA build's default
+        return config
 
     arg_utils.EngineArgs.__post_init__ = post_init_on_gpus
     arg_utils.EngineArgs.create_engine_config = check_and_create_config
@@ -72,6 +78,7 @@ def account_for_memory(cpu_worker):
         if devices.visible():
             worker.reservation = devices.Reservation(worker.local_rank)
             _reserve(worker)
+            os.environ[WORKER_GPU] = str(devices.uuid_of(worker.local_rank))
 
     @functools.wraps(execute_model)
     def check_and_execute(worker, scheduled):
@@ -86,6 +93,43 @@ def account_for_memory(cpu_worker):
     worker_class.execute_model = _only_undisturbed(worker_class.execute_model)
     for name in ("execute_model", "start_weight_update", "update_weights", "add_lora"):
         setattr(worker_class, name, _only_awake(getattr(worker_class, name)))
+
+
+def open_gpu_buffers(mapped):
+    """Let a worker, which has no emulated CUDA, open the IPC handles of the GPUs that it sees."""
+
+    def open_handle(offer):
+        gpu, size, *_, handle, _, _ = offer
+        if gpu not in (str(devices.uuid_of(index)) for index in range(len(devices.visible()))):
+            raise RuntimeError("CUDA error: invalid resource handle: its GPU is not visible")
+        owner, descriptor, _ = json.loads(base64.b64decode(handle))
+        return mapped._mapped(f"/proc/{owner}/fd/{descriptor}", size)
+
+    if devices.visible():
+        mapped._open = open_handle
+
+
+def check_nccl_ranks(broadcast):
+    """Raise if a worker joins the trainer's NCCL group on the trainer's own GPU."""
+    connect = broadcast.Link._connect
+
+    def connect_and_check(link, rank, size, host):
+        group = connect(link, rank, size, host)
+        if link.store.get("emulated-gpu/0").decode() == os.environ[WORKER_GPU]:
+            raise RuntimeError(f"Duplicate GPU detected: rank 0 and rank {rank}")
+        return group
+
+    if devices.visible():
+        broadcast.Link._connect = connect_and_check
+
+
+def reduce_over_gloo(communicator):
+    """Avoid the CPU build's own all-reduce, which needs a core for each worker to spin on."""
+    communicator.CpuCommunicator._all_group_ranks_share_shm_group_name = lambda _: False
+
+
+def wait_without_spinning(queues):
+    queues.sched_yield = functools.partial(time.sleep, 0.005)
 
 
 def _reserve(worker):

@@ -66,6 +66,7 @@ def test_everything_passes_but_speed_and_the_cuda_build_of_vllm(findings):
         ("fp8", "fp8_current: cosine of gradients"),
         ("fp8", "fp8_blockwise: cosine of gradients"),
         ("engines", "colocated: log-probs after weight sync via files"),
+        ("engines", "colocated: log-probs after weight sync via CUDA IPC"),
         ("engines", "colocated: memory freed by sleep"),
         ("engines", "colocated: log-probs after waking"),
         ("engines", "served teacher: top-K log-probs against transformers"),

@@ -9,6 +9,7 @@ from functools import partial
 from multiprocessing import get_context
 from multiprocessing.queues import Queue
 from typing import TypeAlias, TypeVar
+from unittest.mock import patch
 
 import pytest
 import torch
@@ -49,30 +50,31 @@ def store(monkeypatch: pytest.MonkeyPatch) -> Store:
     return Store("127.0.0.1", 0, is_master=True, wait_for_workers=False)
 
 
-both_ways = pytest.mark.parametrize("maps", [False, True], ids=["gloo", "mapped"])
+all_ways = pytest.mark.parametrize("way", ["gloo", "mapped", "first mapped"])
 
 
-def meeting_at(store: Store, num_workers: int, maps: bool, timeout_s: float = 20) -> Meeting:
+def meeting_at(store: Store, num_workers: int, way: str, timeout_s: float = 20) -> Meeting:
     return Meeting(
         host="127.0.0.1",
         port=store.port,
         key="weights",
         num_workers=num_workers,
         timeout_s=timeout_s,
-        mapped=maps,
+        mapped=way == "mapped",
+        shares_gpu=way == "first mapped",
         own_host="127.0.0.1",
     )
 
 
 def on_all(
     store: Store,
-    maps: bool,
+    way: str,
     trainer: Callable[[Link], Sent],
     worker: Callable[[Link], Found],
     timeout_s: float = 20,
 ) -> tuple[Sent, list[Found]]:
     """What the trainer and two workers return, each on a thread of its own."""
-    meeting = meeting_at(store, 2, maps, timeout_s)
+    meeting = meeting_at(store, 2, way, timeout_s)
     all_have_met = threading.Barrier(3)
 
     def link(rank: int) -> Link:
@@ -87,8 +89,8 @@ def on_all(
         return sent.result(), [one.result() for one in found]
 
 
-@both_ways
-def test_every_worker_receives_each_version_of_the_tensors(store: Store, maps: bool) -> None:
+@all_ways
+def test_every_worker_receives_each_version_of_the_tensors(store: Store, way: str) -> None:
     all_have_it = threading.Barrier(3)
 
     def twice(link: Link) -> tuple[str, list[tuple[str, torch.Tensor]]]:
@@ -101,7 +103,7 @@ def test_every_worker_receives_each_version_of_the_tensors(store: Store, maps: b
         all_have_it.wait(20)
         return send(link, iter(tensors()), lambda: None)
 
-    sent, found = on_all(store, maps, trainer, twice)
+    sent, found = on_all(store, way, trainer, twice)
     for first, own in found:
         assert first == checksum(reversed(tensors()))
         assert [name for name, _ in own] == [name for name, _ in tensors()]
@@ -113,20 +115,32 @@ def test_every_worker_receives_each_version_of_the_tensors(store: Store, maps: b
     assert sent.num_bytes == sum(tensor.nbytes for _, tensor in tensors())
 
 
-@both_ways
-def test_a_worker_times_out_on_an_unresponsive_trainer(store: Store, maps: bool) -> None:
+def test_no_shared_buffer_grows_to_the_size_of_a_large_tensor(store: Store) -> None:
+    with patch.object(mapped.Buffer, "new", wraps=mapped.Buffer.new) as new:
+        sent, found = on_all(
+            store,
+            "first mapped",
+            lambda link: send(link, tensors(), lambda: None),
+            lambda link: checksum(receive(link)),
+        )
+    assert found == 2 * [sent.checksum]
+    assert max(call.args[0] for call in new.call_args_list) == broadcast.PIECE_BYTES
+
+
+@all_ways
+def test_a_worker_times_out_on_an_unresponsive_trainer(store: Store, way: str) -> None:
     def worker(link: Link) -> str:
         with pytest.raises(RuntimeError) as caught:
             list(receive(link))
         return str(caught.value)
 
     silent = Sent(num_bytes=0, checksum="")
-    _, messages = on_all(store, maps, lambda _: silent, worker, timeout_s=3)
+    _, messages = on_all(store, way, lambda _: silent, worker, timeout_s=3)
     assert all("from the trainer" in m and " 3 s" in m for m in messages)
 
 
-@both_ways
-def test_the_trainer_detects_a_failed_worker_while_sending(store: Store, maps: bool) -> None:
+@all_ways
+def test_the_trainer_detects_a_failed_worker_while_sending(store: Store, way: str) -> None:
     """The workers never take the pieces; what `look` raises ends the waiting."""
     heard = threading.Event()
 
@@ -141,9 +155,9 @@ def test_the_trainer_detects_a_failed_worker_while_sending(store: Store, maps: b
 
     def many() -> Iterator[tuple[str, torch.Tensor]]:
         for number in range(8):
-            yield str(number), torch.zeros(1 << 22)
+            yield str(number), torch.zeros(1 << 12)
 
-    on_all(store, maps, trainer, lambda link: heard.wait(link.timeout.total_seconds()))
+    on_all(store, way, trainer, lambda link: heard.wait(link.timeout.total_seconds()))
 
 
 def read_in_a_process(meeting: Meeting, rank: int, device: str, results: "Queue[str]") -> None:
@@ -159,7 +173,7 @@ def test_other_processes_read_the_trainers_memory(store: Store, device: str) -> 
     """A GPU's, too, which the workers share with the trainer."""
     context = get_context("spawn")
     results: Queue[str] = context.Queue()
-    meeting = meeting_at(store, 2, maps=True, timeout_s=120)
+    meeting = meeting_at(store, 2, way="mapped", timeout_s=120)
     workers = [
         context.Process(target=read_in_a_process, args=(meeting, rank, device, results))
         for rank in (1, 2)

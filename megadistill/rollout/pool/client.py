@@ -3,6 +3,7 @@
 import itertools
 import os
 import secrets
+import socket
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
@@ -191,6 +192,9 @@ class EnginePool:
 
     def _create_link(self, device: torch.device) -> Link:
         """Create a process group of this rank and all engine workers, via the trainers' store."""
+        # Colocated engines fill a node from its first GPU, which this rank also has.
+        is_beside = self.engines[0].address.node == socket.gethostname()
+        is_colocated = device.type == "cuda" and self.config.placement == "colocated"
         meeting = wire.Meeting(
             host=os.environ["MASTER_ADDR"],
             port=int(os.environ["MASTER_PORT"]),
@@ -198,6 +202,7 @@ class EnginePool:
             num_workers=len(self.engines) * self.config.tp,
             timeout_s=self._control_timeout_s,
             mapped=self.config.publish == "ipc",
+            shares_gpu=is_colocated and is_beside,
             own_host=os.environ.get("MEGADISTILL_HOST", "127.0.0.1"),
         )
         bodies = []
