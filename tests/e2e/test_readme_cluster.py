@@ -10,10 +10,11 @@ import pytest
 import torch
 from transformers import AutoModelForCausalLM, AutoTokenizer
 
+from megadistill.launch.runtime.attempts import read_attempts
 from megadistill.metrics import read_metrics
 from megadistill.rundir import RunDir
 from megadistill.verify.small_run import make_model, make_tokenizer
-from tests.e2e.local_slurm import ROOT, local_cluster
+from tests.e2e.local_slurm import ROOT, local_cluster, wait_until
 from tests.emulator.environment import emulated_environment
 from tests.prepare import mock_hub
 from tests.prepare.published import UNKNOWN_COMMIT, VOCABULARY, Repository
@@ -24,11 +25,14 @@ pytestmark = [
     pytest.mark.vllm,
     pytest.mark.slurm,
     pytest.mark.slow,
-    pytest.mark.timeout(1800),
+    pytest.mark.timeout(2700),
 ]
 
 GENERAL, SPECIALIST = "Qwen/Qwen3-8B", "Intelligent-Internet/II-Medical-8B"
 NODES = ["--nodes=3", "--gpus-per-node=2"]
+PLUGINS = ["tests.gpu.crash", "tests.gpu.thresholds"]
+PREEMPT_WITH_SIGTERM = "SlurmctldParameters=idle_on_node_suspend"
+"""This only replaces the local cluster's `preempt_send_user_signal`."""
 OVERRIDES = [
     "precision=fp8_current",
     # Layout: one pipeline stage on each of two nodes, and the engine on the third.
@@ -38,7 +42,8 @@ OVERRIDES = [
     "parallel.tp=2",
     "parallel.pp=2",
     "rollout.engines=1",
-    "rollout.tp=1",
+    "rollout.tp=2",
+    "rollout.max_num_seqs=2",
     # Steps: three general ones and a medical one.
     "steps=4",
     "checkpoint.every=2",
@@ -80,6 +85,18 @@ def tiny_repositories(directory):
     return repositories
 
 
+def preempt_when_waiting(cluster, job, run_dir):
+    def is_waiting():
+        assert cluster.state(job) not in ("COMPLETED", "FAILED"), f"see {run_dir}"
+        return (run_dir / "waiting-for-preemption").exists()
+
+    cluster.call("scontrol", "update", "PartitionName=main", "GraceTime=900")
+    wait_until(is_waiting, patience_s=1500, every_s=2)
+    hosts = cluster.call("squeue", "--noheader", f"--jobs={job}", "--format=%N")
+    urgent = ("--partition=high", f"--nodelist={hosts}", "--exclusive", "--output=/dev/null")
+    cluster.call("sbatch", *urgent, "--nodes=3", "--wrap=true")
+
+
 @pytest.fixture(scope="module")
 def directory(tmp_path_factory):
     """Run the section in a directory that stands for the user's clone, and return it."""
@@ -91,13 +108,15 @@ def directory(tmp_path_factory):
     with mock_hub.serve(tiny_repositories(directory / "models"), cache):
         for *_, name in readme_commands("hf", "download"):
             huggingface_hub.snapshot_download(name)
-    environment = emulated_environment(directory / "gpus", 2, ["tests.gpu.crash"])
+    environment = emulated_environment(directory / "gpus", 2, PLUGINS)
+    environment["MEGADISTILL_SLURM_SETTINGS"] = PREEMPT_WITH_SIGTERM
     environment["PATH"] = f"{Path(sys.executable).parent}:{environment['PATH']}"
     with local_cluster(HF_HUB_CACHE=str(cache), **environment) as cluster:
         for command in readme_commands("megadistill", "prepare"):
             cluster.call(*command, "recipe.total=200", cwd=directory)
         ((sbatch, script),) = readme_commands("sbatch", "slurm/camopd_medical.sh")
         job = cluster.call(sbatch, "--parsable", *NODES, script, *OVERRIDES, cwd=directory)
+        preempt_when_waiting(cluster, job, directory / "runs" / "camopd_medical")
         cluster.wait_for_state(job, "COMPLETED", "FAILED", patience_s=1500)
         log = (directory / f"camopd-medical-{job}.log").read_text()
         assert cluster.state(job) == "COMPLETED", log
@@ -120,16 +139,19 @@ def test_the_run_follows_the_schedule_in_fp8_on_gpus(run):
     assert run.read_progress().done
 
 
-def test_the_killed_run_resumed_from_its_checkpoint(run):
+def test_a_kill_loses_the_steps_since_the_checkpoint_and_preemption_loses_none(run):
     logs = [run.log_file("trainer-0", attempt).read_text() for attempt in range(run.num_attempts)]
     steps = [[int(step) for step in re.findall(r" step (\d+) +phase", log)] for log in logs]
-    assert steps == [[1, 2, 3], [3, 4]]
+    assert steps == [[1, 2, 3], [3], [4]]
+    assert [attempt.status for attempt in read_attempts(run)] == ["failed", "stopped", "done"]
+    assert "SIGTERM" in read_attempts(run)[1].message
     assert "deprecated" not in "".join(logs).lower()  # Megatron's notices to its callers
 
 
 def test_the_export_loads_in_transformers_and_has_moved_by_four_small_steps(run, directory):
     exported, loading = AutoModelForCausalLM.from_pretrained(run.export, output_loading_info=True)
     assert not any(loading.values())
+    assert len(list(run.export.glob("*.safetensors"))) > 1
     start = AutoModelForCausalLM.from_pretrained(directory / "models" / SPECIALIST).state_dict()
     changes = torch.cat(
         [(value - start[name]).abs().flatten() for name, value in exported.state_dict().items()]

@@ -10,9 +10,12 @@ import pytest
 import torch
 from transformers import AutoModelForCausalLM, AutoTokenizer
 
+from megadistill.launch.workflow.stages import read_jobs
 from megadistill.pipelines.outcome import Outcome
 from megadistill.rundir import RunDir
 from megadistill.verify.small_run import WORDS, make_model, save_model
+from tests.e2e.local_slurm import local_cluster
+from tests.emulator.environment import emulated_environment
 
 pytestmark = [pytest.mark.vllm, pytest.mark.megatron, pytest.mark.slow, pytest.mark.timeout(1200)]
 LABELS = dict(zip(WORDS[:4], WORDS[4:8], strict=True))
@@ -157,6 +160,34 @@ def test_the_mixture_trains_in_fp8_and_logs_to_wandb(folder):
     first, *_, last = (one.metrics["domain/nll"] for one in run.read_result().validations)
     assert last < first
     assert list(run.path.glob("wandb/offline-run-*/*.wandb"))
+
+
+@pytest.mark.extended
+@pytest.mark.slurm
+@pytest.mark.emulated
+@pytest.mark.timeout(3600)
+def test_a_slurm_job_specializes_in_fp8_on_an_emulated_gpu(folder):
+    root = folder / "job"
+    environment = emulated_environment(folder / "gpus", 1, ["tests.gpu.small_verify"])
+    with local_cluster(**environment) as cluster:
+        cluster.call(
+            *(sys.executable, "-m", "megadistill", "specialize", str(folder / "base")),
+            *(f"--data={folder / 'rows.jsonl'}", f"--output={root}", "--nodes=1", "--gpus=1"),
+            *("--fp8=current", SMALLEST_PLAN, "steps=64", "learning_rate=2e-3", "ifeval=0"),
+            *("cluster.gpu_memory_gb=80", "cluster.exclusive=false", "cluster.cpus_per_node=1"),
+            "cluster.time_minutes=120",
+        )
+        (job,) = read_jobs(root / "stages" / "allocation")
+        cluster.wait_for_state(job, "COMPLETED", "FAILED", patience_s=3400)
+        assert cluster.state(job) == "COMPLETED"
+    config = RunDir(root / "runs" / "conversations").load_config()
+    assert (config.precision, config.on_gpu) == ("fp8_current", True)
+    outcome = Outcome.read(root)
+    assert (outcome.returned, outcome.failures) == ("specialized", ())
+    tokenizer = AutoTokenizer.from_pretrained(outcome.model_dir)
+    domain = chats_in(root / "data" / "domain_test.jsonl")
+    before = label_loss(folder / "base", tokenizer, domain)
+    assert label_loss(outcome.model_dir, tokenizer, domain) < before / 2
 
 
 def test_sft_forgets_what_its_fit_and_the_default_method_keep(folder, fitted, default):

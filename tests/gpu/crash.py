@@ -1,6 +1,7 @@
 """An emulator plugin that kills the last trainer rank once, at a fixed point of a run.
 
 The rank dies as it begins the second step after the first checkpoint, so that one logged step is lost.
+The second attempt waits in its first step until it is asked to stop, so that a test can preempt it.
 """
 
 import os
@@ -15,8 +16,13 @@ def _die_once(train):
 
     def take_step_or_die(parts, samples, rate, accepts, state):
         engine, saved = parts.engine, parts.config.checkpoint.every
-        is_first_attempt = os.environ["MEGADISTILL_ATTEMPT"] == "0"
-        if is_first_attempt and engine.rank == engine.size - 1 and state.step == saved + 1:
+        attempt = int(os.environ["MEGADISTILL_ATTEMPT"])
+        is_last_rank = engine.rank == engine.size - 1
+        if is_last_rank and (attempt, state.step) == (1, saved):
+            (parts.run.path / "waiting-for-preemption").touch()
+            while not parts.run.stop_file.exists():
+                time.sleep(0.05)
+        if is_last_rank and (attempt, state.step) == (0, saved + 1):
             while not train.is_whole(parts.run.checkpoint(saved)):
                 time.sleep(0.05)
             os.kill(os.getpid(), signal.SIGKILL)

@@ -1,12 +1,17 @@
 """Merges on an emulated GPU, each beside the same merge on the host."""
 
+from unittest.mock import patch
+
 import torch
 
+from megadistill.convert import adapters, merging
 from megadistill.convert.merging import merge_tensor, weighted_mean
 from megadistill.convert.model_set import ModelSet
 from tests.convert.test_adapter_rounding import export, layer
 
 
+@patch.object(adapters, "ROUNDED_ROWS", 24)
+@patch.object(merging, "BLOCK", 3000)
 def on_host_and_gpu(model):
     """Return whether the GPU's results equal the host's, and where the averages were computed."""
     gpu = torch.device("cuda", torch.cuda.current_device())
@@ -24,5 +29,6 @@ def on_host_and_gpu(model):
     return {
         "adapters": torch.equal(adapted.cpu(), export(weight, down, up)),
         "average": torch.equal(*averages),
-        "devices": devices,
+        "devices": list(dict.fromkeys(devices)),
+        "has blocks": len(devices) > 2 and len(weight) > adapters.ROUNDED_ROWS,
     }

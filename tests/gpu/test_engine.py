@@ -236,7 +236,8 @@ def test_an_fp8_run_resumes_bit_for_bit(model, measured):
 
 @pytest.mark.needs("merges")
 def test_bf16_adapters_and_averages_are_merged_on_a_gpu_as_on_the_host(measured):
-    assert measured["merges"] == {"adapters": True, "average": True, "devices": ["cpu", "cuda"]}
+    checks = dict.fromkeys(("adapters", "average", "has blocks"), True)
+    assert measured["merges"] == checks | {"devices": ["cpu", "cuda"]}
 
 
 @pytest.mark.needs("dropout resumed")

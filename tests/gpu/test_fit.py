@@ -15,6 +15,7 @@ from megadistill.fitting.estimate import CHUNK_TOKENS
 from megadistill.fitting.mistakes import largest_divergences
 from megadistill.fitting.ranks import Ranks
 from megadistill.fitting.rows import Teacher, TokenRow
+from megadistill.fitting.scratch import LIMIT_VARIABLE
 from tests.convert.conftest import read_all
 from tests.fitting.chat_models import SINGLE_PROMPTS, divergence, questions, write_chat_models
 from tests.fitting.models import fine_tuned, fit, kl, logprobs, small_model, two_teachers
@@ -75,7 +76,7 @@ def fitted(tmp_path_factory, request):
     for name in (*families, DENSE):
         base = small_model(name, directory, torch.bfloat16, **FAMILIES.get(name, {}))
         fine_tuned(base, directory / f"{name}-tuned")
-    with emulated_gpus(directory / "gpus", 2):
+    with emulated_gpus(directory / "gpus", 2, ["tests.gpu.thresholds"]):
         return directory, *run_world(fit_on_gpus, 2, directory, families, timeout_s=1200)
 
 
@@ -103,7 +104,8 @@ def test_ten_times_the_tokens_need_no_more_gpu_memory(fitted):
 
 
 @pytest.mark.vllm
-def test_the_command_samples_and_fits_on_all_gpus(tmp_path):
+def test_the_command_samples_and_fits_on_all_gpus(tmp_path, monkeypatch):
+    monkeypatch.setenv(LIMIT_VARIABLE, "0.0001")  # Most activations spill to disk.
     chat = write_chat_models(tmp_path)
     words = [
         "convert",
@@ -115,7 +117,7 @@ def test_the_command_samples_and_fits_on_all_gpus(tmp_path):
         "16",
         SINGLE_PROMPTS,
     ]
-    with emulated_gpus(tmp_path / "gpus", 2):
+    with emulated_gpus(tmp_path / "gpus", 2, ["tests.gpu.thresholds"]):
         command = [sys.executable, "-m", "megadistill", *words]
         done = subprocess.run(command, capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stderr

@@ -1,0 +1,63 @@
+"""An emulator plugin that lowers the GPU path's size thresholds, so that tiny models cross them.
+
+results/test-coverage.md lists their real values.
+"""
+
+from functools import partial
+
+from tests.emulator.startup import after_import
+
+FILE_BYTES = 1 << 16
+LOWERED = {
+    "fitting.embeddings": {"SOLVED_TOKENS": 16},
+    "fitting.experts": {"EXPERT_TOKENS": 16},
+    "fitting.least_squares": {"SOLVED_ROWS": 24},
+    "fitting.mistakes": {"HEAD_TOKENS": 16},
+    "fitting.store": {"PAGE_BYTES": 4096},
+    "megatron.checkpoint.direct_file": {"BLOCK_BYTES": 1 << 14},
+    "megatron.checkpoint.reading": {"READ_BYTES": 4096},
+    "megatron.sketch": {"BLOCK": {"cpu": 3000, "cuda": 3000}},
+    "megatron.transport": {"SLAB_BYTES": 512},
+    "rollout.pool.connection": {"READ_BYTES": 64},
+    "rollout.store": {"GROUP_BYTES": 256},
+    "rundir": {"READ_BYTES": 4096},
+    "weight_sync.broadcast": {"PIECE_BYTES": 5000},
+    "weight_sync.mapped": {"MIN_BUFFER_BYTES": 5000},
+    "head.vocabulary": {"CHUNK_ELEMENTS_GPU": 1, "CHUNK_ROW_MULTIPLE": 4},
+    "head.projection": {"GPU_BLOCK_ELEMENTS": 1},
+}
+"""The constants of megadistill's modules."""
+
+
+def _lower(values, module):
+    for name, value in values.items():
+        assert hasattr(module, name), f"{module.__name__} has no {name}"
+        setattr(module, name, value)
+
+
+def _shrink_files(hf_files):
+    """Split the weights of exports, fits and weight syncs over several files."""
+    create = hf_files.SafetensorsWriter.__init__
+    hf_files.SafetensorsWriter.__init__ = lambda self, folder, _: create(self, folder, FILE_BYTES)
+
+
+def _shrink_buckets(training):
+    settings = training.DistributedDataParallelConfig
+    training.DistributedDataParallelConfig = partial(settings, bucket_size=5000)
+
+
+def _shrink_messages(executor):
+    """Make vLLM send all but the smallest messages to its workers through a socket."""
+    create = executor.MessageQueue.__init__
+
+    def create_small(queue, *args, **kwargs):
+        create(queue, *args, **kwargs | {"max_chunk_bytes": 256})
+
+    executor.MessageQueue.__init__ = create_small
+
+
+for _name, _values in LOWERED.items():
+    after_import(f"megadistill.{_name}", partial(_lower, _values))
+after_import("megadistill.convert.hf_files", _shrink_files)
+after_import("megadistill.megatron.training", _shrink_buckets)
+after_import("vllm.v1.executor.multiproc_executor", _shrink_messages)
