@@ -54,7 +54,7 @@ CPU_DELTA_NET_SIZES = {64, 128}
 MAX_UNSHARED_TOKENS = 1024
 """The number of the student's token IDs that a teacher may lack: vLLM's limit on a logit bias."""
 WEIGHT_COPIES = 4
-"""Copies of the weights on disk besides checkpoints: three for weight sync, and the export."""
+"""Copies of the weights on disk if weight sync uses files: three for that, and the export."""
 
 ADVICE = (
     "; build the papers' datasets with `megadistill prepare` (configs/prepare/), or refined "
@@ -597,10 +597,13 @@ def _disk_problems(specs: Mapping[str, ModelSpec], config: RunConfig) -> list[st
     run = RunDir.of(config)
     weight = 4 if config.precision == "fp32" else 2
     checkpoints = CHECKPOINT_BYTES * (config.checkpoint.keep + 1)
-    needed = specs["student"].num_parameters * weight * WEIGHT_COPIES
+    copies = WEIGHT_COPIES if config.rollout and config.publishes_files else 1
+    needed = specs["student"].num_parameters * weight * copies
     needed += num_trained(specs["student"], config.student.lora) * checkpoints
     if best := config.evaluate.best:  # The best models as of the last checkpoint stay too.
-        needed += 2 * (best.keep + len(best.metrics)) * export_bytes(specs["student"], config)
+        kept = 2 * (best.keep + len(best.single_metrics))
+        needed += kept * export_bytes(specs["student"], config)
+        copies += kept
     used = sum(
         file.stat().st_size
         for folder in ("checkpoints", "weights", "best")
@@ -617,6 +620,6 @@ def _disk_problems(specs: Mapping[str, ModelSpec], config: RunConfig) -> list[st
         f"runs_dir: {free / 2**30:.1f} GiB are free at {folder}, but the run needs "
         f"{(needed - used) / 2**30:.1f} GiB for {config.checkpoint.keep + 1} checkpoints "
         f"(checkpoint.keep = {config.checkpoint.keep}, plus one being written) of "
-        f"{CHECKPOINT_BYTES} bytes per parameter and {WEIGHT_COPIES} copies of the weights. Free "
-        "some space or choose another runs_dir."
+        f"{CHECKPOINT_BYTES} bytes per parameter and {copies} model(s). Free some "
+        "space or choose another runs_dir."
     ]

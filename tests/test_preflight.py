@@ -432,14 +432,16 @@ def free_space(monkeypatch: pytest.MonkeyPatch, free: int) -> None:
     )
 
 
+@pytest.mark.parametrize(("sync", "copies"), [("files", 4), ("broadcast", 1)])
 def test_disk_space_must_be_free_for_the_checkpoints_of_this_model(
-    models: Path, monkeypatch: pytest.MonkeyPatch
+    models: Path, monkeypatch: pytest.MonkeyPatch, sync: str, copies: int
 ) -> None:
-    """43,552 parameters: 3 checkpoints of 14 bytes each and 4 copies of 2, 2.2 MB."""
+    """43,552 parameters: 3 checkpoints of 14 bytes each and copies of 2."""
     spec = read_spec(models / "domain")
     assert spec.num_parameters == 43_552
     tree = tree_on(models, runs_dir=str(models / "not" / "yet"))
-    needed = 43_552 * (3 * 14 + 4 * 2)
+    tree["rollout"] = tree["rollout"] | {"publish": sync}
+    needed = 43_552 * (3 * 14 + copies * 2)
     free_space(monkeypatch, needed)
     assert not problems(tree)
     free_space(monkeypatch, needed - 1)
@@ -454,7 +456,7 @@ def test_the_disk_estimate_subtracts_existing_run_files(
     checkpoint = models / "tiny" / "checkpoints" / "step-000001"
     checkpoint.mkdir(parents=True)
     (checkpoint / "weights").write_bytes(bytes(10**6))
-    free_space(monkeypatch, 43_552 * (3 * 14 + 4 * 2) - 10**6)
+    free_space(monkeypatch, 43_552 * (3 * 14 + 2) - 10**6)
     assert not problems(tree)
 
 

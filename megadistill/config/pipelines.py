@@ -76,6 +76,10 @@ class PipelineConfig(Intent):
     """Train in FP8, with a scale per block or (`current`) per tensor. It needs Hopper GPUs, and
     CPUs only emulate it. A run that has taken a step keeps its precision.
     """
+    train_lora: bool = added_setting(False)
+    """Train LoRA adapters even if all weights fit in memory. Their checkpoints need almost no disk
+    space. The result is still a merged model.
+    """
     wandb: WandbMode = added_setting("off")
     """Weights & Biases mode of the training runs."""
     wandb_project: str | None = added_setting(None)

@@ -245,13 +245,23 @@ class BestConfig(Config):
     sum is the guide, and the step with the lowest guide becomes the run's export.
     """
     keep: PositiveInt = 2
-    """Number of steps with the lowest guide whose models are kept in `RUN/best`. The best step by
-    each single metric is kept as well.
-    """
+    """Number of steps with the lowest guide whose models are kept in `RUN/best`."""
+    keep_by: tuple[str, ...] | None = added_setting(None)
+    """The `metrics` whose own best step is kept as well. The default is all of them."""
     patience: PositiveInt | None = 3
     """Number of consecutive evaluations without a lower guide after which the run ends, or null to
     never end it early.
     """
+
+    @property
+    def single_metrics(self) -> tuple[str, ...]:
+        """The metrics whose own best step is kept."""
+        return tuple(self.metrics) if self.keep_by is None else self.keep_by
+
+    def contradictions(self) -> Iterator[str]:
+        for name in self.single_metrics:
+            if name not in self.metrics:
+                yield f"keep_by: found {name!r}, expected one of {', '.join(self.metrics)}"
 
 
 class ProbeConfig(Config):

@@ -47,6 +47,8 @@ class ComparisonSizes:
     """The longest sequence that the engines had memory for. It stays when the hardware changes."""
     harmful_requests: int = 0
     """The size of the refusal check."""
+    relative_speed: float | None = None
+    """That of the GPUs for which the work was first planned. It stays, and so does the batch."""
 
     @classmethod
     def of(
@@ -70,11 +72,11 @@ class ComparisonSizes:
         row_tokens = domain.prompt_tokens.mean + response_tokens
         fewest, most = defaults.domain_rows
         usual_rows = min(max(fewest, CPU_DOMAIN_TOKENS / row_tokens), most)
-        usual_rows *= row_share(machine, domain)
+        usual_rows *= row_share(machine, domain) * machine.measured_share
         domain_rows = max(32, round(min(root, scale) * usual_rows))
-        general_rows = max(16, round(root * defaults.general_rows))
+        general_rows = max(16, round(root * machine.measured_share * defaults.general_rows))
         harmful_requests = min(max(MIN_REQUESTS, round(root * MAX_REQUESTS)), MAX_REQUESTS)
-        ifeval = min(IFEVAL_PROMPTS, round(defaults.ifeval_prompts * scale**2))
+        ifeval = round(machine.measured_share * defaults.ifeval_prompts * scale**2)
         longest = max(domain.prompt_tokens.longest, general.prompt_tokens.longest, 256)
         prompt_tokens = min(
             longest + 32,
@@ -100,11 +102,12 @@ class ComparisonSizes:
             },
             general_tokens=general_thought + general_tokens,
             prompt_tokens=prompt_tokens,
-            ifeval_prompts=ifeval if ifeval >= MIN_IFEVAL_PROMPTS else 0,
+            ifeval_prompts=min(ifeval, IFEVAL_PROMPTS) if ifeval >= MIN_IFEVAL_PROMPTS else 0,
             ifeval_tokens=max(ifeval_tokens, min(general_thought + ifeval_tokens, free - 512)),
             dialogues=min(general_rows // 4, MAX_DIALOGUES),
             domain_thought_tokens=domain_thought,
             general_thought_tokens=general_thought,
             max_context=machine.max_context,
             harmful_requests=harmful_requests if machine.config.refusals else 0,
+            relative_speed=machine.relative_speed,
         )

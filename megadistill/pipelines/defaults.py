@@ -50,7 +50,7 @@ class Defaults:
     """The length limit of a response in on-policy training."""
     contexts_per_step: int
     fixed_answer_tokens: int
-    """The contexts in a step on fixed answers, and the trained start of a general answer."""
+    """The most contexts in a step on fixed answers, and the trained start of a general answer."""
     mixed_prompts: int
     mixed_answer_tokens: int
     """The prompts that the hinted teacher answers, and an answer's room beyond its reference."""

@@ -27,7 +27,7 @@ from megadistill.planning.estimate import (
     trainer_memory,
 )
 from megadistill.planning.gpus import Gpu, local_gpu, requested_gpu
-from megadistill.planning.hardware import Hardware, measured_cpu
+from megadistill.planning.hardware import H100, Hardware, measured_cpu
 from megadistill.planning.host import node_memory
 from megadistill.planning.host_limit import HostLimit, requested_memory
 from megadistill.planning.plan import kept_fraction
@@ -52,7 +52,10 @@ CACHED_SEQUENCES = 4
 CPU_SEQUENCES = 64
 MAX_MODELS = 6
 """The largest number of models in one phase."""
-COLOCATED: dict[str, Any] = {"rollout.placement": "colocated"}
+UNIT_PARAMETERS = 8e9
+"""The model size at which one H100 has a `relative_speed` of 1."""
+MIN_MEASURED_SHARE = 0.25
+COLOCATED: dict[str, Any] = {"rollout.placement": "colocated", "rollout.publish": "broadcast"}
 COLOCATED_FRACTIONS = (0.3, 0.45, 0.6, 0.75)
 """The shares of a GPU's memory to try for an engine that takes turns with a trainer."""
 ADAPTERS: dict[str, Any] = {"student.lora": {"rank": 64, "alpha": 64}}
@@ -146,6 +149,20 @@ class Machine:
     @property
     def defaults(self) -> Defaults:
         return GPU_DEFAULTS if self.on_gpu else CPU_DEFAULTS
+
+    @property
+    def relative_speed(self) -> float | None:
+        """The FLOP/s of all GPUs per parameter, rounded to a power of two, or None on CPUs."""
+        if not self.on_gpu:
+            return None
+        cluster = self.config.cluster
+        h100s = cluster.nodes * cluster.gpus_per_node * self.hardware.flops / H100.flops
+        return 2.0 ** round(math.log2(h100s * UNIT_PARAMETERS / self.student.num_parameters))
+
+    @property
+    def measured_share(self) -> float:
+        """The share of the default number of prompts on which slow GPUs measure a model."""
+        return min(max(self.relative_speed or 1.0, MIN_MEASURED_SHARE), 1.0)
 
     @property
     def precision(self) -> str:
@@ -358,6 +375,8 @@ class Machine:
         students = [{}, ADAPTERS] if may_adapt else [{}]
         if may_adapt and self.on_gpu and not has_engines:
             students += [ADAPTERS | OFFLOAD, SMALL_ADAPTERS, SMALL_ADAPTERS | OFFLOAD]
+        if may_adapt and self.config.train_lora:
+            students.remove({})
         for student in students:
             yield [size | student | placement for placement in placements]
 

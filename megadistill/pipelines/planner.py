@@ -23,6 +23,7 @@ from megadistill.pipelines.mixture.recipe import DOMAIN, HINTED, Recipe
 from megadistill.pipelines.mixture.run import CYCLE, FIXED_WARMUP, MixtureRun, RunStyle
 from megadistill.pipelines.mixture.sizes import (
     MixtureSizes,
+    batch_share,
     contexts_per_step,
     recipe_for,
     row_lengths,
@@ -69,6 +70,8 @@ def make_plan(context: Context, preset: Preset, spent_s: float = 0.0) -> Plan:
 def revised_plan(context: Context, preset: Preset, old: Plan, spent_s: float) -> Plan:
     """Plan the unfinished runs for other hardware, and keep what finished work depends on."""
     workspace = context.workspace
+    speed = old.sizes.relative_speed  # A run can resume only with the same batch.
+    context = replace(context, sizes=replace(context.sizes, relative_speed=speed))
     finished = {name: run for name, run in old.runs.items() if workspace.has_finished(name)}
     try:
         new = _Planner(context, preset, old).plan(spent_s)
@@ -271,7 +274,8 @@ class _Planner:
         steps: float = defaults.camopd_steps if self.preset.is_camopd else defaults.steps
         # Thoughts give each step many more tokens to learn from.
         steps /= math.sqrt(1 + context.lengths.usual_thought / defaults.response_tokens)
-        steps *= 1 if scale == 1 else MAX_STRETCH * scale  # The deadline ends the run earlier.
+        if scale != 1:  # The deadline ends the run earlier.
+            steps *= MAX_STRETCH * scale / batch_share(context)
         if self.old and self.old.mixture:  # It may have been sampled for much smaller batches.
             steps = min(steps, MAX_STRETCH * self.old.mixture.size // contexts_per_step(context))
         return max(MIN_STEPS, round(steps))

@@ -13,7 +13,8 @@ from megadistill.pipelines.context import Context
 from megadistill.pipelines.long_rows import check_lengths, length_warnings
 from megadistill.pipelines.machine import Machine, TrainingLayout, gpu_of
 from megadistill.pipelines.metric_doubts import ADVICE, blindness
-from megadistill.pipelines.mixture.recipe import MIXED
+from megadistill.pipelines.mixture.recipe import MIXED, Recipe
+from megadistill.pipelines.mixture.sizes import contexts_per_step, row_lengths
 from megadistill.pipelines.plan import Plan
 from megadistill.pipelines.preparation.domain import Domain
 from megadistill.pipelines.presets import Preset
@@ -66,6 +67,9 @@ def work_lines(context: Context, preset: Preset, plan: Plan) -> Iterator[str]:
         steps = f"{'about ' * run.is_timed}{run.steps:,} steps"
         ending = ", and turns on-policy near its end" if run.style.turns_on_policy else ""
         yield f"The run `{name}` trains {weights} for {steps}{ending}."
+        alternates = run.style.is_camopd or run.style.way == "camopd"
+        if plan.mixture and name == preset.run and not alternates:
+            yield _tokens_line(context, plan.mixture.recipe, run.steps)
     if not plan.runs:
         reason = "for lack of memory" if preset.run else "because the method is `fit`"
         yield f"Nothing is trained, {reason}. {plan.memory_problem}".rstrip()
@@ -78,6 +82,13 @@ def work_lines(context: Context, preset: Preset, plan: Plan) -> Iterator[str]:
         yield f"Only the result and the inputs are measured. They are {test}."
     else:
         yield f"Models are validated on {rows['validation']:,} domain rows, and {test}."
+
+
+def _tokens_line(context: Context, recipe: Recipe, steps: int) -> str:
+    lengths = row_lengths(context, recipe)
+    rows = {part: contexts_per_step(context) * count for part, count in recipe.rows.items()}
+    tokens = steps * sum(count * lengths[part].response for part, count in rows.items())
+    return f"At {sum(rows.values()):,} rows per step, that is about {tokens:,.0f} answer tokens."
 
 
 def cost_lines(context: Context, plan: Plan, seconds: Mapping[str, float], root: Path) -> list[str]:

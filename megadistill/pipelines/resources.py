@@ -1,6 +1,7 @@
 """The memory and disk space that a pipeline needs, which are checked before its first job."""
 
 import logging
+import math
 import shutil
 from dataclasses import dataclass, replace
 from pathlib import Path
@@ -14,14 +15,14 @@ from megadistill.pipelines.context import Context
 from megadistill.pipelines.durations import KEPT_PER_RUN
 from megadistill.pipelines.fits import fit_host_bytes, fit_scratch_bytes, fit_tokens
 from megadistill.pipelines.long_rows import check_lengths
-from megadistill.pipelines.machine import Machine, TrainingLayout, gpu_of
+from megadistill.pipelines.machine import ADAPTERS, Machine, gpu_of
 from megadistill.pipelines.mixture.recipe import ABILITIES, THINKING
 from megadistill.pipelines.plan import Plan, RunPlan
 from megadistill.pipelines.planner import has_output, make_plan, revised_plan
 from megadistill.pipelines.presets import Preset
 from megadistill.pipelines.replanning import PLAN
 from megadistill.planning.estimate import GIB
-from megadistill.preflight import CHECKPOINT_BYTES, WEIGHT_COPIES, num_trained
+from megadistill.preflight import CHECKPOINT_BYTES, num_trained
 from megadistill.resolve import resolve
 
 log = logging.getLogger(__name__)
@@ -41,6 +42,8 @@ class Needs:
     fit_scratch: float = 0.0
     disk_without_training: float | None = None
     """The disk space with `--method fit`, if that is less."""
+    disk_with_lora: float = math.inf
+    """The disk space with `train_lora`."""
 
 
 def check_feasibility(context: Context, preset: Preset) -> None:
@@ -68,17 +71,14 @@ def needs_of(context: Context, plan: Plan) -> Needs:
     others = (plan.average_share is not None) + has_adapter  # An adapter is merged for its test.
     fits = plan.start == "fit" and not has_output(workspace, "fit")
     disk = (others + (plan.start == "fit")) * model
-    peaks = [disk + fits * model]  # A fit saves its blocks before it writes the model.
-    for name, run in plan.runs.items():
-        if not workspace.has_finished(name):
-            kept = _kept_steps(plan, run) * model
-            # The best steps as of the last checkpoint stay until the next one.
-            peaks.append(disk + 2 * kept + _run_bytes(machine, run.layout))
-            disk += kept + model
-            disk += run.is_timed * _checkpoint_bytes(machine, run.layout)
+    saved = fits * model  # A fit saves its blocks before it writes the model.
     can_only_fit = is_recovery and plan.runs and plan.start == "fit"
     untrained = (others + 2) * model if can_only_fit else None
-    needs = Needs(disk=max(peaks), disk_without_training=untrained)
+    needs = Needs(
+        disk=disk + max(saved, _training_disk(context, plan, with_lora=False)),
+        disk_with_lora=disk + max(saved, _training_disk(context, plan, with_lora=True)),
+        disk_without_training=untrained,
+    )
     return _with_fit(context, needs, plan.fit_tokens) if fits or has_adapter else needs
 
 
@@ -133,6 +133,8 @@ def disk_problem(root: Path, needs: Needs) -> str | None:
     needed = needs.disk - _used_bytes(root)
     if free < needed:
         advice = "Free some space, or choose another directory."
+        if needs.disk_with_lora < needs.disk:
+            advice += f" With train_lora=true, {needs.disk_with_lora / GIB:.1f} GiB are enough."
         if needs.disk_without_training is not None:
             advice += f" With --method fit, {needs.disk_without_training / GIB:.1f} GiB are enough."
         return (
@@ -164,10 +166,30 @@ def memory_problem(machine: Machine, needs: Needs) -> str | None:
     return None
 
 
-def _kept_steps(plan: Plan, run: RunPlan) -> int:
-    """Count the steps that a run may keep: its best by the guide, and by each part's loss."""
+def _training_disk(context: Context, plan: Plan, *, with_lora: bool) -> float:
+    """Return the most space that the unfinished runs take at any time."""
+    machine = context.machine
+    model = _model_bytes(machine)
+    held = peak = 0.0
+    for name, run in plan.runs.items():
+        if context.workspace.has_finished(name):
+            continue
+        settings = (ADAPTERS if with_lora else {}) | run.layout.overrides
+        lora = LoraConfig(**settings["student.lora"]) if "student.lora" in settings else None
+        checkpoint = CHECKPOINT_BYTES * num_trained(machine.student, lora)
+        kept = _kept_steps(machine, plan, run) * model
+        # A checkpoint and the best steps as of then stay until the next checkpoint is complete.
+        peak = max(peak, held + 2 * (checkpoint + kept) + model)
+        held += kept + model + run.is_timed * checkpoint
+    return peak
+
+
+def _kept_steps(machine: Machine, plan: Plan, run: RunPlan) -> int:
+    """Count the steps that a run may keep: its best by the guide, and by single losses."""
     if plan.mixture is None or run.batch_size:
         return KEPT_PER_RUN + 1
+    if machine.on_gpu:
+        return KEPT_PER_RUN
     # The disk is checked before the models have shown whether they need these two parts.
     return 1 + len({*plan.mixture.recipe.rows, ABILITIES, THINKING})
 
@@ -195,16 +217,6 @@ def _model_bytes(machine: Machine) -> float:
 
 def _weight_bytes(machine: Machine) -> float:
     return machine.student.num_parameters * (2 if machine.training_precision == "bf16" else 4)
-
-
-def _checkpoint_bytes(machine: Machine, layout: TrainingLayout) -> float:
-    lora = LoraConfig(**layout.overrides["student.lora"]) if layout.has_adapters else None
-    return CHECKPOINT_BYTES * num_trained(machine.student, lora)
-
-
-def _run_bytes(machine: Machine, layout: TrainingLayout) -> float:
-    """Return the space that a run asks for: one checkpoint, the next, and copies of the weights."""
-    return 2 * _checkpoint_bytes(machine, layout) + WEIGHT_COPIES * _weight_bytes(machine)
 
 
 def _used_bytes(root: Path) -> int:

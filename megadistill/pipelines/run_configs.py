@@ -30,6 +30,7 @@ LAYOUT_KEYS = (
     "rollout.engines",
     "rollout.memory_fraction",
     "rollout.placement",
+    "rollout.publish",
     "rollout.tp",
     "student.offload",
 )

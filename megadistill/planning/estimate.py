@@ -498,9 +498,10 @@ def trainer_memory(job: PlannedJob) -> dict[str, float]:
     if job.offloads_student and sizes:  # A teacher replaces the student, or lends it its LM head.
         resident = max(resident - parameters, _head_parameters(job))
     lengths = job.lengths
-    batch_tokens = (
-        job.sequences / job.replicas * (lengths.prompt + max(lengths.response, lengths.answer))
-    )
+    row_tokens = lengths.prompt + max(lengths.response, lengths.answer)
+    if not (job.hardware.cores or job.keeps_graphs):  # A small batch can be far above its mean.
+        row_tokens = max(row_tokens, lengths.longest_row)
+    batch_tokens = job.sequences / job.replicas * row_tokens
     if not job.keeps_graphs:
         batch_tokens = min(batch_tokens, config.batch.micro_batch_tokens)
     tokens = max(lengths.longest_row, batch_tokens)

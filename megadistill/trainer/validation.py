@@ -57,10 +57,10 @@ def num_without_gain(validations: Sequence[Validation]) -> int:
 
 
 def best_steps(config: BestConfig, validations: Sequence[Validation]) -> set[int]:
-    """Return the best trained steps by the guide, and the best one by each of its metrics."""
+    """Return the best trained steps by the guide, and the best one by each single metric."""
     ranked = _ranked([one for one in validations if one.step])
     kept = ranked[: config.keep]
-    for name in config.metrics if ranked else ():
+    for name in config.single_metrics if ranked else ():
         values = [one.metrics[name] for one in ranked]
         kept.append(ranked[values.index(min(values))])
     return {one.step for one in kept}

@@ -21,6 +21,7 @@ from megadistill.pipelines import machine, replanning
 from megadistill.pipelines.defaults import GPU_DEFAULTS, MAX_STRETCH
 from megadistill.pipelines.fits import fit_host_bytes, fit_scratch_bytes, fit_tokens
 from megadistill.pipelines.machine import spec_of
+from megadistill.pipelines.mixture.sizes import contexts_per_step
 from megadistill.pipelines.mixture.stage import MixtureStage
 from megadistill.pipelines.plan import FIT, SAMPLE, VALIDATE, Plan
 from megadistill.pipelines.planner import revised_plan
@@ -113,11 +114,11 @@ def test_layouts_fit_in_the_requested_host_memory_and_follow_a_change_of_it(
         return node_memory(make_job(run, prompt_tokens=50, response_tokens=300)) / 2**30
 
     stages = []
-    shared = with_memory(on(2, 8), exclusive=False, memory_per_gpu_gib=25)
+    shared = with_memory(on(2, 8), exclusive=False, memory_per_gpu_gib=22)
     interrupt(simulate_recover, large | shared, RUN, on_stage=stages.append)
     simulation, _ = simulate_recover(large | on(2, 8))
     assert simulation.started[0] == RUN
-    assert host_gib(stages[-1].config) <= 200 < host_gib(simulation.runs[RUN])
+    assert host_gib(stages[-1].config) <= 176 < host_gib(simulation.runs[RUN])
 
 
 def test_a_local_run_stays_on_fixed_answers_if_the_host_has_no_memory_for_engines(
@@ -266,6 +267,31 @@ def test_no_run_is_rejected_with_the_disk_space_that_was_asked_for(
     assert len(spare) == 1
 
 
+def test_the_advice_to_train_lora_on_a_small_disk_works(simulate_recover, large, monkeypatch):
+    disk = SimpleNamespace(free=8 * WEIGHTS_8B)
+    monkeypatch.setattr(shutil, "disk_usage", lambda _: disk)
+    with pytest.raises(ValueError, match="train_lora=true"):
+        simulate_recover(large | on(1, 8))
+    simulation, findings = simulate_recover(large | on(1, 8) | {"train_lora": True})
+    run = simulation.runs[RUN]
+    assert (findings.returned, run.student.lora.rank) == ("recovered", 64)
+    assert run.evaluate.best.single_metrics == ("domain/forward_kl",)
+    assert not run.publishes_files
+
+
+@pytest.mark.parametrize(
+    ("gpu", "count", "contexts", "ifeval"),
+    [("rtx4090", 1, 1, 135), ("h100", 1, 1, 541), ("h100", 2, 2, 541)],
+)
+def test_batches_and_measurements_follow_the_speed_of_the_gpus(
+    large, tmp_path, gpu, count, contexts, ifeval
+):
+    site = {"slurm": True, "cluster": {"gpus_per_node": count, "gpu_type": gpu}}
+    context, plan = planned(large | site, tmp_path)
+    assert plan.mixture.size - plan.mixture.guide_size >= contexts * plan.runs[RUN].steps
+    assert (contexts_per_step(context), plan.sizes.ifeval_prompts) == (contexts, ifeval)
+
+
 def test_a_dry_run_prints_the_plan_and_writes_nothing(large, tmp_path, capsys):
     command = (
         f"recover {large['specialist']} --base {large['base']} --output {tmp_path / 'out'} "
@@ -278,7 +304,7 @@ def test_a_dry_run_prints_the_plan_and_writes_nothing(large, tmp_path, capsys):
     assert re.search(r"(?s)probed with 240 items.*\n  diagnose +\d", text)
     command += " probes=0"
     assert re.search(
-        r"(?s)room for 4,000.*all weights.*train .*total.*host memory, training.*disk, at most +\d{3}\.",
+        r"(?s)room for 4,000.*all weights.*answer tokens.*train .*total.*host memory, training.*disk, at most +\d{3}\.",
         text,
     )
     assert run_cli(f"{command} --gpus 1 cluster.gpu_memory_gb=23") == 0

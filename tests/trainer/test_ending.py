@@ -7,7 +7,7 @@ from dataclasses import replace
 import pytest
 from safetensors.torch import load_file
 
-from megadistill.config import ConfigError
+from megadistill.config import ConfigError, parse
 from megadistill.config.schema import BestConfig
 from megadistill.launch.workflow import on_export
 from megadistill.report.effect import effects
@@ -225,6 +225,21 @@ def test_ties_and_non_finite_guides_are_no_improvement():
     assert best_steps(BestConfig(metrics={"a": 1}, keep=1), validations) == {2}
     assert num_without_gain(validations) == 2
     assert num_without_gain(validations[:1]) == 1
+
+
+@pytest.mark.parametrize(("keep_by", "steps"), [(None, {1, 2, 3}), (["b"], {2, 3}), ([], {2})])
+def test_only_the_named_metrics_keep_their_own_best_step(keep_by, steps):
+    validations = [
+        Validation(step=step, metrics={"a": a, "b": b}, guide=a + b)
+        for step, (a, b) in enumerate([(1, 9), (3, 3), (9, 1)], 1)
+    ]
+    config = BestConfig(metrics={"a": 1, "b": 1}, keep=1, keep_by=keep_by)
+    assert best_steps(config, validations) == steps
+
+
+def test_no_step_is_kept_by_a_metric_that_the_guide_lacks():
+    with pytest.raises(ValueError, match=r"keep_by.*'b'"):
+        parse(BestConfig, {"metrics": {"a": 1}, "keep_by": ["b"]})
 
 
 CURVE = [(0, 0), (9, 1), (6, 2), (3, 2), (1, 4), (5, 5), (4, 3), (3, 3), (2, 2)]

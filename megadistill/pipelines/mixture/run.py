@@ -24,7 +24,12 @@ from megadistill.pipelines.mixture.recipe import (
     Recipe,
 )
 from megadistill.pipelines.mixture.records import TEACHER_CONTEXT
-from megadistill.pipelines.mixture.sizes import contexts_per_step, prompt_limit, row_lengths
+from megadistill.pipelines.mixture.sizes import (
+    batch_share,
+    contexts_per_step,
+    prompt_limit,
+    row_lengths,
+)
 from megadistill.pipelines.run_configs import run_tree
 from megadistill.planning.estimate import Lengths
 
@@ -92,6 +97,9 @@ class MixtureRun:
         )
         tree = apply_overrides(tree, settings | {"student": {"path": specialist}})
         tree = apply_overrides(tree, guide_settings(guides, self.recipe))
+        if context.machine.on_gpu:  # Large models fill the disk, and only two steps are measured.
+            best = tree["evaluate"]["best"]
+            best["keep_by"] = [name for name in best["metrics"] if name.startswith(f"{DOMAIN}/")]
         longest = tree["data"]["max_prompt_tokens"] + round(self._mean_lengths().longest)
         if longest > ROW_TOKENS and not (style.is_camopd or style.way == "camopd"):
             tree["algorithm"]["max_tokens"] = min(longest, context.machine.max_positions)
@@ -101,7 +109,8 @@ class MixtureRun:
             _sample_mixed(tree)
         if style.is_camopd or style.way == "camopd":
             _alternate(tree)
-            tree["batch"]["size"] = context.machine.defaults.camopd_batch
+            size = batch_share(context) * context.machine.defaults.camopd_batch
+            tree["batch"]["size"] = round(size)
         elif style.turns_on_policy:
             _turn_on_policy(tree)
         return tree

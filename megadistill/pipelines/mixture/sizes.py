@@ -118,11 +118,17 @@ class MixtureSizes:
         return max(1, min(self.engines, rows // ROWS_PER_ENGINE))
 
 
+def batch_share(context: Context) -> float:
+    """Return the share of the largest batch that suits the speed of the GPUs."""
+    most = context.machine.defaults.contexts_per_step
+    return min(max(context.sizes.relative_speed or most, 1), most) / most
+
+
 def contexts_per_step(context: Context) -> int:
     """Return the multiple of the recipe's rows that one step trains on."""
     config = context.workspace.config
     if isinstance(config, RecoverConfig):
-        share = row_share(context.machine, context.domain)
+        share = row_share(context.machine, context.domain) * batch_share(context)
         return max(1, round(share * context.machine.defaults.contexts_per_step))
     return max(1, config.cluster.nodes * config.cluster.gpus_per_node // GPUS_PER_CONTEXT)
 

@@ -59,7 +59,7 @@ class Probes:
         default = ITEMS[context.machine.on_gpu]
         limits = ProbeLimits.of(context)
         if config.minutes is None or config.probes is not None:
-            return cls(config, context, default, limits)
+            return cls(config, context, round(context.machine.measured_share * default), limits)
         for items in (default, *(count for count in FEWER_ITEMS if count < default)):
             probes = cls(config, context, items, limits)
             if probes.seconds(2) + probes.seconds(1) <= BUDGET_SHARE * 60 * config.minutes:
