@@ -70,7 +70,8 @@ def make_plan(context: Context, preset: Preset, spent_s: float = 0.0) -> Plan:
 def revised_plan(context: Context, preset: Preset, old: Plan, spent_s: float) -> Plan:
     """Plan the unfinished runs for other hardware, and keep what finished work depends on."""
     workspace = context.workspace
-    speed = old.sizes.relative_speed  # A run can resume only with the same batch.
+    # A run can resume on other GPUs only with the same batch.
+    speed = old.sizes.relative_speed or context.machine.relative_speed
     context = replace(context, sizes=replace(context.sizes, relative_speed=speed))
     finished = {name: run for name, run in old.runs.items() if workspace.has_finished(name)}
     try:
@@ -79,7 +80,7 @@ def revised_plan(context: Context, preset: Preset, old: Plan, spent_s: float) ->
         if len(finished) < len(old.runs):
             raise
         new = old
-    sizes = old.sizes
+    sizes = replace(old.sizes, relative_speed=speed)
     if not workspace.config_file("benchmarks").exists():
         ifeval = {key: getattr(new.sizes, key) for key in ("ifeval_prompts", "ifeval_tokens")}
         sizes = replace(sizes, **ifeval)

@@ -134,7 +134,8 @@ def disk_problem(root: Path, needs: Needs) -> str | None:
     if free < needed:
         advice = "Free some space, or choose another directory."
         if needs.disk_with_lora < needs.disk:
-            advice += f" With train_lora=true, {needs.disk_with_lora / GIB:.1f} GiB are enough."
+            lora_gib = needs.disk_with_lora / GIB
+            advice += f" With train_lora=true, in a new --output, {lora_gib:.1f} GiB are enough."
         if needs.disk_without_training is not None:
             advice += f" With --method fit, {needs.disk_without_training / GIB:.1f} GiB are enough."
         return (

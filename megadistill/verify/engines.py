@@ -203,7 +203,9 @@ def weight_sync_methods(
     def by_memory(version: int) -> int:
         return pool.stream(version, trainer.hf_tensors()).num_bytes
 
-    return {"CUDA IPC" if placement.shared else "memory": by_memory, "files": by_files}
+    if placement.shared:  # Files come first, because they are the fallback if IPC fails.
+        return {"files": by_files, "CUDA IPC": by_memory}
+    return {"memory": by_memory, "files": by_files}
 
 
 def check_weight_sync(
