@@ -3,6 +3,7 @@
 from collections.abc import Iterator
 from contextlib import suppress
 from dataclasses import replace
+from itertools import chain
 from pathlib import Path
 
 from megadistill.convert.adjusted import stopping_at_turn_end
@@ -90,7 +91,10 @@ def _outcome_of(workspace: Workspace, findings: Findings) -> Outcome:
         headlines |= figures.adapter_headlines(series, featured)
     else:
         headlines = figures.difference_headlines(series)
-        warnings = figures.unconfirmed_gain(series["domain"], findings.returned)
+        warnings = chain(
+            figures.unconfirmed_gain(series["domain"], findings.returned),
+            figures.short_answers(series, findings.returned),
+        )
     conversations = conversation_table(findings)
     role = "closest" if findings.closest else "returned"
     abilities = {} if findings.abilities is None else ability_outcomes(findings.abilities, role)

@@ -96,3 +96,14 @@ def test_no_share_is_given_of_a_domain_score_of_zero_or_an_infinite_kl(tmp_path)
     assert series["general_kl"].metric.figures["specialist"].value is None
     values = {name: one.figure.value for name, one in headlines.items()}
     assert values == {"gain_kept": None, "domain_kept": None}
+
+
+@pytest.mark.parametrize(("full", "count"), [(8, 1), (14, 0)])
+def test_a_specialized_model_with_clearly_shorter_answers_gets_a_warning(tmp_path, full, count):
+    findings = specialization(tmp_path)
+    tested = {}
+    for key, one in findings.tested.items():
+        answers = tuple(n < (15 if key == "base" else full) for n in range(16))
+        tested[key] = replace(one, measurement=replace(one.measurement, general_full=answers))
+    series = figures.all_series(replace(findings, tested=tested))
+    assert len(list(figures.short_answers(series, "sft"))) == count

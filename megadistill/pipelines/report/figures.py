@@ -422,6 +422,17 @@ def regressions(series: Mapping[str, MetricSeries], returned: str | None) -> Ite
             )
 
 
+def short_answers(series: Mapping[str, MetricSeries], returned: str | None) -> Iterator[str]:
+    """Yield a warning if a specialized model gives clearly fewer full answers than its base."""
+    full = series.get("general_full")
+    if returned and full and full.has("base", returned) and full.winner(returned, "base") == "base":
+        yield (
+            "The returned model gives a full answer to significantly fewer general prompts than "
+            f"the base model: {full.difference(returned, 'base')}. It has lost general ability, "
+            "which `megadistill recover` may restore."
+        )
+
+
 def unconfirmed_gain(domain: MetricSeries, returned: str | None) -> Iterator[str]:
     """Yield a warning unless the test rows confirm that a specialized model beats its base."""
     if returned is not None and domain.winner(returned, "base") != returned:
