@@ -11,7 +11,7 @@ from megadistill.config import dump
 from megadistill.launch.runtime import trial
 from megadistill.launch.workflow.on_export import ExportWatch
 from megadistill.launch.workflow.shards import OUTPUT
-from megadistill.pipelines.run_configs import drop_checkpoints
+from megadistill.pipelines.stages.run_configs import drop_checkpoints
 from megadistill.rundir import RunDir
 from megadistill.study import figures
 from megadistill.support.atomic import atomic_directory, move_directory, remove_incomplete

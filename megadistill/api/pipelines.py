@@ -9,7 +9,6 @@ from typing import TYPE_CHECKING, Literal
 from megadistill.config.intent import ScopeName
 from megadistill.config.loading import Overrides
 from megadistill.config.pipelines import Fp8Scaling, RecoverConfig, SpecializeConfig, WandbMode
-from megadistill.pipelines.outcome import Outcome as Outcome
 from megadistill.pipelines.preparation.inputs import (
     ClusterOptions,
     PathLike,
@@ -18,6 +17,7 @@ from megadistill.pipelines.preparation.inputs import (
     metric_settings,
     pipeline_config,
 )
+from megadistill.pipelines.report.outcome import Outcome as Outcome
 from megadistill.pipelines.running import run_pipeline
 
 if TYPE_CHECKING:
@@ -25,7 +25,7 @@ if TYPE_CHECKING:
 
     from megadistill.launch.workflow.phases import Driver, Phase
     from megadistill.pipelines.report.findings import Findings
-    from megadistill.pipelines.workspace import Workspace
+    from megadistill.pipelines.workspace.directory import Workspace
 
 
 def recover(  # noqa: PLR0913 - each is an option of the command

@@ -22,7 +22,7 @@ from megadistill.cli.intent_options import ChangedAbilities, Scope
 from megadistill.cli.prompt_options import PromptFormat, SystemPrompt
 
 if TYPE_CHECKING:
-    from megadistill.pipelines.outcome import Outcome
+    from megadistill.pipelines.report.outcome import Outcome
 
 Settings = Annotated[
     list[str] | None,

@@ -10,18 +10,18 @@ from dataclasses import replace
 from megadistill.config.pipelines import RecoverConfig
 from megadistill.launch.runtime.processes import say
 from megadistill.launch.workflow.phases import RESUME, Phase, StageFailedError
-from megadistill.pipelines import merges
-from megadistill.pipelines.candidates import Candidates, Model, input_models
-from megadistill.pipelines.comparison import Comparison
-from megadistill.pipelines.durations import input_comparison
-from megadistill.pipelines.final_test import final_test
+from megadistill.pipelines.choosing.candidates import Candidates, Model, input_models
+from megadistill.pipelines.choosing.ranking import Ranking
 from megadistill.pipelines.mixed.texts import NOT_TRAINED
-from megadistill.pipelines.plan import ASK_SPECIALIST, REWRITE, SAMPLE, VALIDATE
-from megadistill.pipelines.ranking import Ranking
+from megadistill.pipelines.plan.durations import input_comparison
+from megadistill.pipelines.plan.plan import ASK_SPECIALIST, REWRITE, SAMPLE, VALIDATE
 from megadistill.pipelines.report.findings import Findings
 from megadistill.pipelines.specialize.plain_run import train_plain
-from megadistill.pipelines.training import train_on_mixture
-from megadistill.pipelines.work import Work
+from megadistill.pipelines.stages import merges
+from megadistill.pipelines.stages.comparison import Comparison
+from megadistill.pipelines.stages.final_test import final_test
+from megadistill.pipelines.stages.training import train_on_mixture
+from megadistill.pipelines.workspace.work import Work
 
 FALLING_BACK = (
     "Further training gave no model that qualifies, so earlier results are candidates "

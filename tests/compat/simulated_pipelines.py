@@ -27,7 +27,7 @@ from megadistill.data.tokenizer import load_tokenizer  # The path that every rel
 from megadistill.launch.workflow import phases
 from megadistill.launch.workflow.run_stage import Gang
 from megadistill.launch.workflow.stages import ShardedStage
-from megadistill.pipelines import machine
+from megadistill.pipelines import machine  # The path that every release has.
 from megadistill.pipelines.recover import recover_program
 from megadistill.pipelines.specialize import specialize_program
 from tests.chat_templates import chat_tokenizer

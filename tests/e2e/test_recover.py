@@ -22,7 +22,7 @@ from megadistill.convert.tensor_names import is_encoder
 from megadistill.fitting.rounds import calibration_of
 from megadistill.metrics import read_metrics
 from megadistill.pipelines.mixture.recipe import RECOVERY
-from megadistill.pipelines.outcome import Outcome
+from megadistill.pipelines.report.outcome import Outcome
 from megadistill.support.processor import multiplies_bf16
 from megadistill.verify.hugging_face import read_model
 from megadistill.verify.small_run import WORDS, make_tokenizer, save_model, word_settings

@@ -7,7 +7,7 @@ import pytest
 import torch
 
 from megadistill.fitting.rounds import calibration_of
-from megadistill.pipelines.outcome import Outcome
+from megadistill.pipelines.report.outcome import Outcome
 from megadistill.verify.small_run import WORDS, make_model, make_tokenizer, save_model
 from tests.e2e.test_recover import mixture_chats, prompt_ids, results, run_command, train
 

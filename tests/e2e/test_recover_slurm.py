@@ -11,7 +11,7 @@ import torch
 from transformers import AutoModelForCausalLM
 
 from megadistill.launch.workflow.stages import read_jobs
-from megadistill.pipelines.outcome import Outcome
+from megadistill.pipelines.report.outcome import Outcome
 from megadistill.verify.small_run import WORDS, make_model, make_tokenizer, save_model
 from tests.e2e.local_slurm import local_cluster
 from tests.emulator.environment import emulated_environment

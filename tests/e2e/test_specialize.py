@@ -11,7 +11,7 @@ import torch
 from transformers import AutoModelForCausalLM, AutoTokenizer
 
 from megadistill.launch.workflow.stages import read_jobs
-from megadistill.pipelines.outcome import Outcome
+from megadistill.pipelines.report.outcome import Outcome
 from megadistill.rundir import RunDir
 from megadistill.verify.small_run import WORDS, make_model, save_model
 from tests.e2e.local_slurm import local_cluster

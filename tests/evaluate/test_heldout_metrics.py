@@ -18,7 +18,7 @@ from megadistill.evaluate.requirements import without_missing
 from megadistill.inference.blocks import read_rows_of
 from megadistill.inference.model_argument import ModelArgument
 from megadistill.megatron.frozen import FrozenModels
-from megadistill.pipelines import general_kl
+from megadistill.pipelines.stages import general_kl
 from megadistill.rollout.backend.vllm_arguments import EngineSettings
 from megadistill.types import TokenSpan
 from tests.evaluate.test_evaluation import World

@@ -18,9 +18,9 @@ from megadistill.evaluate.mixed_use.rules import is_thinking, judge
 from megadistill.evaluate.mixed_use.sizes import MixedSizes
 from megadistill.evaluate.protocol import Item, user
 from megadistill.evaluate.respondent import Respondent
-from megadistill.pipelines.measurement import Measurement
-from megadistill.pipelines.ranking import Parents
-from megadistill.pipelines.scorers import DomainThinking, MixedUse
+from megadistill.pipelines.choosing.measurement import Measurement
+from megadistill.pipelines.choosing.ranking import Parents
+from megadistill.pipelines.choosing.scorers import DomainThinking, MixedUse
 from tests.chat_templates import chat_tokenizer
 from tests.evaluate.test_answer_key import PLACES, labeled
 from tests.inference.scripted import ScriptedEngine

@@ -35,7 +35,7 @@ SHARDS = {
     "megadistill.refine.diagnosing": "engine",
     "megadistill.refine.rewriting": "engine",
 }
-"""By the module of the shard's function. The package's other shards get `command_line`."""
+"""By the module in the shard's stored entry. The package's other shards get `command_line`."""
 
 
 def preload_for(command):
@@ -66,7 +66,7 @@ def transformers():
     with quick_imports("sklearn"):
         import_module("transformers.models.auto.modeling_auto")
         import_module("transformers.modeling_utils")
-    import_module("megadistill.pipelines.fits")
+    import_module("megadistill.pipelines.stages.fits")
 
 
 def trainer():
@@ -88,7 +88,7 @@ def gpu_trainer():
 def megatron():
     import_module("megadistill.megatron.engine")
     import_module("megadistill.evaluate.probe_runs")
-    import_module("megadistill.pipelines.general_kl")
+    import_module("megadistill.pipelines.stages.general_kl")
     import_module("transformers.models.auto.tokenization_auto")
 
 
@@ -106,7 +106,7 @@ def engine():
         import_module("vllm.model_executor.models.qwen3")
         import_module("vllm.v1.core.sched.scheduler")
     import_module("megadistill.cli")
-    import_module("megadistill.pipelines.measuring")
+    import_module("megadistill.pipelines.stages.measuring")
     _override_kernels_once()
 
 

@@ -9,10 +9,10 @@ from megadistill.config.pipelines import RecoverConfig, SpecializeConfig
 from megadistill.evaluate import results, scoring
 from megadistill.evaluate.abilities.refusal_answers import RefusalAnswer
 from megadistill.inference.blocks import write_rows
-from megadistill.pipelines.measurement import Answer, Measurement
+from megadistill.pipelines.choosing.measurement import Answer, Measurement
 from megadistill.pipelines.report import findings
 from megadistill.pipelines.report.findings import Candidate, Choice, Findings
-from megadistill.pipelines.workspace import Workspace
+from megadistill.pipelines.workspace.directory import Workspace
 
 ROWS = [
     ("My new card still has not come. It has been two weeks.", "card_arrival"),

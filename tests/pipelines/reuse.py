@@ -12,13 +12,14 @@ from pathlib import Path
 from pydantic import TypeAdapter
 
 from megadistill.fitting import calibration
-from megadistill.pipelines import context, machine, work
 from megadistill.pipelines.mixture import prompts as mixture_prompts
 from megadistill.pipelines.mixture.stage import MixtureStage
+from megadistill.pipelines.plan import machine
 from megadistill.pipelines.preparation import domain_sources
 from megadistill.pipelines.preparation.domain import Domain
 from megadistill.pipelines.recover import prompts
 from megadistill.pipelines.specialize import pipeline as specialize
+from megadistill.pipelines.workspace import context, work
 from megadistill.planning.suggest import quickest
 
 FEW_ROWS = 48

@@ -2,9 +2,9 @@
 
 import pytest
 
-from megadistill.pipelines.delivery import deliver
-from megadistill.pipelines.outcome import Outcome
 from megadistill.pipelines.report import results_page
+from megadistill.pipelines.report.delivery import deliver
+from megadistill.pipelines.report.outcome import Outcome
 from tests.pipelines.simulation import returned_path
 from tests.planted import assert_planted, plant
 

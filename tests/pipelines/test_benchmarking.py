@@ -15,8 +15,8 @@ from megadistill.config.inference import ServedConfig
 from megadistill.evaluate import generating
 from megadistill.evaluate.benchmarks import read_items
 from megadistill.launch.workflow.local import run_stages
-from megadistill.pipelines.benchmarking import ifeval_stages
 from megadistill.pipelines.report.figures import all_series
+from megadistill.pipelines.stages.benchmarking import ifeval_stages
 from tests.inference.scripted import ScriptedEngine
 from tests.launch.in_process import shards_in_process
 from tests.pipelines.findings import on_test_rows, recovery, workspace_in

@@ -5,11 +5,11 @@ from dataclasses import replace
 
 import pytest
 
-from megadistill.pipelines import measuring
-from megadistill.pipelines.budget import DELIVERY_S, GRACE
 from megadistill.pipelines.mixture.answers import answer
-from megadistill.pipelines.plan import FIT, MIN_STEPS, train_key
+from megadistill.pipelines.plan.budget import DELIVERY_S, GRACE
+from megadistill.pipelines.plan.plan import FIT, MIN_STEPS, train_key
 from megadistill.pipelines.presets import RUN
+from megadistill.pipelines.stages import measuring
 from tests.pipelines.plans import planned
 from tests.pipelines.simulation import TWO_CORES, on, returned_path
 

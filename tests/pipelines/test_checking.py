@@ -7,12 +7,12 @@ import pytest
 
 from megadistill.config.matching import MatchConfig
 from megadistill.inference import shared_engine
-from megadistill.pipelines import measuring
-from megadistill.pipelines.delivery import deliver
-from megadistill.pipelines.measurement import Answer, Measurement
-from megadistill.pipelines.outcome import Outcome
-from megadistill.pipelines.ranking import Parents
-from megadistill.pipelines.scorers import Agreement
+from megadistill.pipelines.choosing.measurement import Answer, Measurement
+from megadistill.pipelines.choosing.ranking import Parents
+from megadistill.pipelines.choosing.scorers import Agreement
+from megadistill.pipelines.report.delivery import deliver
+from megadistill.pipelines.report.outcome import Outcome
+from megadistill.pipelines.stages import measuring
 from tests.inference.scripted import ScriptedEngine
 from tests.pipelines.simulation import make_inputs, returned_path
 

@@ -9,8 +9,8 @@ from scipy import stats
 
 from megadistill.evaluate.abilities import ABILITIES
 from megadistill.evaluate.conversations.results import CheckedAnswer, ConversationScores
-from megadistill.pipelines.assessment import assess_recovery
-from megadistill.pipelines.choice import Condition, choose, lost_abilities, shown_lead
+from megadistill.pipelines.choosing.assessment import assess_recovery
+from megadistill.pipelines.choosing.choice import Condition, choose, lost_abilities, shown_lead
 from tests.pipelines.findings import measured, passes
 
 BASE = measured(passes(0.2, 200), 0.0)

@@ -10,9 +10,9 @@ from megadistill.config import RunConfig, load, parse
 from megadistill.data.pools import token_counts
 from megadistill.data.records import Record
 from megadistill.data.tokens.template import template_of
-from megadistill.pipelines.measuring import as_response
 from megadistill.pipelines.mixture.records import with_response
 from megadistill.pipelines.mixture.run import MixtureRun, RunStyle
+from megadistill.pipelines.stages.measuring import as_response
 from megadistill.prepare.contexts.drawing import chat
 from tests.chat_templates import chat_tokenizer
 from tests.fitting.chat_models import write_rows

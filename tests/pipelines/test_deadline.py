@@ -4,11 +4,11 @@ from types import SimpleNamespace
 
 import pytest
 
-from megadistill.pipelines import planner
-from megadistill.pipelines.budget import DELIVERY_S
-from megadistill.pipelines.plan import FIT, MIN_STEPS, TEST, Plan, train_key
-from megadistill.pipelines.replanning import PLAN
-from megadistill.pipelines.timeline import Timeline
+from megadistill.pipelines.plan import planner
+from megadistill.pipelines.plan.budget import DELIVERY_S
+from megadistill.pipelines.plan.plan import FIT, MIN_STEPS, TEST, Plan, train_key
+from megadistill.pipelines.plan.replanning import PLAN
+from megadistill.pipelines.workspace.timeline import Timeline
 from tests.pipelines.simulation import StoppedError, returned_path
 
 

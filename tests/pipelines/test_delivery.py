@@ -9,10 +9,10 @@ from xml.etree import ElementTree
 import pytest
 from huggingface_hub import ModelCard
 
-from megadistill.pipelines.delivery import deliver
-from megadistill.pipelines.model_directory import place_model, remove_model
-from megadistill.pipelines.outcome import Outcome
 from megadistill.pipelines.report import results_page
+from megadistill.pipelines.report.delivery import deliver
+from megadistill.pipelines.report.model_directory import place_model, remove_model
+from megadistill.pipelines.report.outcome import Outcome
 from megadistill.pipelines.specialize.texts import checkpoint_choice
 from megadistill.report import plots
 from tests.pipelines.findings import (
@@ -256,7 +256,7 @@ def test_crowded_labels_do_not_overlap():
 
 
 def test_the_page_and_the_card_say_once_that_images_were_not_measured(tmp_path, monkeypatch):
-    for module in ("pipelines.delivery", "convert.model_card"):
+    for module in ("pipelines.report.delivery", "convert.model_card"):
         monkeypatch.setattr(f"megadistill.{module}.is_multimodal", lambda name: True)
     outcome = deliver(workspace_in(tmp_path), recovery(tmp_path))
     for file in (outcome.report, outcome.model_dir / "README.md"):

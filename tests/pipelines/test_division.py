@@ -12,9 +12,9 @@ from megadistill.inference import shared_engine
 from megadistill.inference.parts import Part
 from megadistill.inference.requests import BatchResponse
 from megadistill.launch.workflow.shards import Upstream
-from megadistill.pipelines import measuring
-from megadistill.pipelines.division import stored_parts
-from megadistill.pipelines.measurement import Measurement
+from megadistill.pipelines.choosing.measurement import Measurement
+from megadistill.pipelines.stages import measuring
+from megadistill.pipelines.stages.prompt_parts import stored_parts
 from tests.chat_templates import chat_tokenizer
 from tests.pipelines.findings import workspace_in
 from tests.pipelines.plans import planned as plan_of

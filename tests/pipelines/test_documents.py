@@ -14,15 +14,16 @@ from megadistill.cli import app
 from megadistill.config import RecoverConfig, SpecializeConfig, kind_of
 from megadistill.config.documents import DEFAULT_CHECKER
 from megadistill.inference.requests import BatchResponse
-from megadistill.pipelines import delivery, documents
-from megadistill.pipelines.machine import DetectedHardware
+from megadistill.pipelines.plan.machine import DetectedHardware
 from megadistill.pipelines.preparation import domain_documents
 from megadistill.pipelines.preparation.domain import prepare_domain
 from megadistill.pipelines.preparation.inputs import PipelineRequest, file_source, pipeline_config
 from megadistill.pipelines.preparation.inputs_record import InputsRecord, input_hashes
 from megadistill.pipelines.recover import preview
+from megadistill.pipelines.report import delivery
 from megadistill.pipelines.specialize import preview as specialize_preview
-from megadistill.pipelines.workspace import Workspace
+from megadistill.pipelines.stages import documents
+from megadistill.pipelines.workspace.directory import Workspace
 from megadistill.prepare.documents import checking, writing
 from tests.inference.scripted import Killed
 from tests.launch.in_process import shards_in_process

@@ -12,7 +12,7 @@ from megadistill.data.records import TURN
 from megadistill.data.sources import read_pool
 from megadistill.pipelines.preparation import domain as domain_module
 from megadistill.pipelines.preparation.domain import Domain, prepare_domain, prepare_general
-from megadistill.pipelines.workspace import Workspace
+from megadistill.pipelines.workspace.directory import Workspace
 from tests.chat_templates import chat_tokenizer
 
 TOOL = {"type": "function", "function": {"name": "look", "parameters": {"type": "object"}}}

@@ -8,7 +8,7 @@ from scipy import stats
 from megadistill.config import parse
 from megadistill.config.matching import MatchConfig
 from megadistill.config.pipelines import RecoverConfig
-from megadistill.pipelines.metric_doubts import lack_of_gain
+from megadistill.pipelines.choosing.metric_checks import lack_of_gain
 from megadistill.pipelines.recover.preview import describe_recovery
 from megadistill.pipelines.recover.ranking import RecoveryRanking
 from megadistill.pipelines.report import figures

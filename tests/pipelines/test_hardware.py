@@ -17,16 +17,16 @@ from megadistill.config import RunConfig, load, parse
 from megadistill.config.pipelines import RecoverConfig
 from megadistill.launch.layout import layout
 from megadistill.launch.workflow.run_stage import Gang
-from megadistill.pipelines import machine, replanning
-from megadistill.pipelines.defaults import GPU_DEFAULTS, MAX_STRETCH
-from megadistill.pipelines.fits import fit_host_bytes, fit_scratch_bytes, fit_tokens
-from megadistill.pipelines.machine import spec_of
 from megadistill.pipelines.mixture.sizes import contexts_per_step
 from megadistill.pipelines.mixture.stage import MixtureStage
-from megadistill.pipelines.plan import FIT, SAMPLE, VALIDATE, Plan
-from megadistill.pipelines.planner import revised_plan
+from megadistill.pipelines.plan import machine, replanning
+from megadistill.pipelines.plan.defaults import GPU_DEFAULTS, MAX_STRETCH
+from megadistill.pipelines.plan.machine import spec_of
+from megadistill.pipelines.plan.plan import FIT, SAMPLE, VALIDATE, Plan
+from megadistill.pipelines.plan.planner import revised_plan
 from megadistill.pipelines.presets import RUN, recovery_preset
-from megadistill.pipelines.workspace import Workspace
+from megadistill.pipelines.stages.fits import fit_host_bytes, fit_scratch_bytes, fit_tokens
+from megadistill.pipelines.workspace.directory import Workspace
 from megadistill.planning.host import node_memory
 from megadistill.planning.plan import make_job
 from megadistill.planning.suggest import problems
@@ -459,7 +459,9 @@ def test_a_fit_that_replaces_the_training_is_checked_for_memory(simulate_recover
     settings = large | with_memory(on(1, 1), memory_gib=128)
     settings |= {"minutes": 1, "mixed_use": {}}  # This plan has no fit.
     interrupt(simulate_recover, settings, "mixture")
-    too_large = mock.patch("megadistill.pipelines.resources.fit_host_bytes", return_value=2**40)
+    too_large = mock.patch(
+        "megadistill.pipelines.plan.resources.fit_host_bytes", return_value=2**40
+    )
     with too_large, pytest.raises(ValueError, match="fit needs 1024 GiB"):
         simulate_recover(settings | {"method": "fit"})
 

@@ -13,11 +13,11 @@ from megadistill.config.domain import DomainConfig
 from megadistill.config.matching import MatchConfig
 from megadistill.data.records import Record
 from megadistill.evaluate.matching import choose_metric, score_answer
-from megadistill.pipelines.metric_doubts import learned_facts
+from megadistill.pipelines.choosing.metric_checks import learned_facts
 from megadistill.pipelines.preparation.domain import Domain
 from megadistill.pipelines.preparation.domain_kind import kind_of
 from megadistill.pipelines.preparation.rewording import LEAD_INS, REQUESTS, reword
-from megadistill.pipelines.workspace import Workspace
+from megadistill.pipelines.workspace.directory import Workspace
 from tests.pipelines.test_domain import prepare, questions, records, write
 
 STARTS = ("Ab", "Dro", "Esk", "Fum", "Gri", "Hol", "Ith", "Juv", "Kra", "Lod")

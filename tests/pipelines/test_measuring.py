@@ -17,9 +17,9 @@ from megadistill.inference.shared_engine import differ_only_in_weights
 from megadistill.inference.staging import ShardMaker
 from megadistill.launch.workflow.shards import KnownFile, Shard, ShardArguments, Upstream, Worker
 from megadistill.launch.workflow.stages import ShardedStage
-from megadistill.pipelines import general_kl, measuring
-from megadistill.pipelines.comparison import measurements
-from megadistill.pipelines.shard_groups import WAITING, grouped, run_group
+from megadistill.pipelines.stages import general_kl, measuring
+from megadistill.pipelines.stages.comparison import measurements
+from megadistill.pipelines.stages.shard_groups import WAITING, grouped, run_group
 from megadistill.rollout.backend.vllm_arguments import EngineSettings
 from megadistill.support.locks import held_lock
 from megadistill.verify.small_run import WORDS, make_model, make_tokenizer, save_model

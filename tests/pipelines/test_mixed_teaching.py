@@ -10,11 +10,11 @@ import pytest
 from megadistill.config import parse
 from megadistill.config.pipelines import RecoverConfig
 from megadistill.data.sources import read_pool
-from megadistill.pipelines import measuring
 from megadistill.pipelines.mixture import answers
-from megadistill.pipelines.plan import Plan
+from megadistill.pipelines.plan.plan import Plan
+from megadistill.pipelines.plan.replanning import PLAN
 from megadistill.pipelines.recover.preview import describe_recovery
-from megadistill.pipelines.replanning import PLAN
+from megadistill.pipelines.stages import measuring
 from tests.chat_templates import chat_tokenizer
 from tests.fitting.chat_models import write_rows
 from tests.pipelines.hinted_teacher import FACTS, REPLY, THOUGHT, write_taught_answers

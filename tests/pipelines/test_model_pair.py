@@ -7,13 +7,13 @@ import pytest
 
 from megadistill.config.pipelines import RecoverConfig
 from megadistill.convert.families import read_spec
-from megadistill.pipelines import averages
-from megadistill.pipelines.model_directory import place_model
 from megadistill.pipelines.preparation.checks import input_problems
 from megadistill.pipelines.preparation.inputs import PipelineRequest, pipeline_config
 from megadistill.pipelines.preparation.model_pair import fit_problem, with_comparable_models
 from megadistill.pipelines.preparation.tokenizer_checks import tokenizer_notes
-from megadistill.pipelines.workspace import Workspace
+from megadistill.pipelines.report.model_directory import place_model
+from megadistill.pipelines.stages import averages
+from megadistill.pipelines.workspace.directory import Workspace
 from megadistill.preflight import check_model
 from megadistill.resolve import resolve
 from tests.specialists import (

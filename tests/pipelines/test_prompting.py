@@ -15,7 +15,6 @@ from megadistill.config.pipelines import RecoverConfig
 from megadistill.data.tokens.tokenizer import load_tokenizer
 from megadistill.fitting.calibration import choose_rows
 from megadistill.launch.workflow.phases import Driver
-from megadistill.pipelines.model_directory import place_model
 from megadistill.pipelines.preparation.checks import input_problems
 from megadistill.pipelines.preparation.domain_items import Items
 from megadistill.pipelines.preparation.domain_sources import read_records, with_fields
@@ -24,7 +23,8 @@ from megadistill.pipelines.preparation.inputs_base import with_adapter_base
 from megadistill.pipelines.preparation.model_pair import with_prepared_models
 from megadistill.pipelines.preparation.prompting import choose_prompting
 from megadistill.pipelines.preparation.reference_checks import check_references
-from megadistill.pipelines.workspace import Workspace
+from megadistill.pipelines.report.model_directory import place_model
+from megadistill.pipelines.workspace.directory import Workspace
 from tests.tiny import make_bpe_tokenizer, write_model
 
 TEMPLATE = (

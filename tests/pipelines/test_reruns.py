@@ -10,8 +10,8 @@ from ruamel.yaml import YAML
 
 from megadistill.config.core_yaml import write_yaml
 from megadistill.config.loading import apply_overrides
-from megadistill.pipelines.outcome import Outcome
 from megadistill.pipelines.report import results_page
+from megadistill.pipelines.report.outcome import Outcome
 from megadistill.rundir import RunDir
 from tests.compat.simulated_pipelines import (
     INPUTS,
@@ -143,7 +143,7 @@ def test_inputs_that_leave_nothing_to_do_get_a_report_but_no_model(options, spec
 
 @pytest.mark.usefixtures("without_charts")
 def test_a_run_that_lacked_memory_is_reported_and_larger_hardware_adds_it(caplog):
-    with mock.patch("megadistill.pipelines.machine.quickest", return_value=None):
+    with mock.patch("megadistill.pipelines.plan.machine.quickest", return_value=None):
         assert recover()[0] == 0
     assert "Nothing will be trained" in caplog.text
     assert "lack of memory" in Outcome.read(OUTPUT).verdict

@@ -15,8 +15,9 @@ from megadistill.cli.check import problem_of
 from megadistill.config import RecoverConfig, kind_of, load
 from megadistill.launch.workflow.phases import Phase
 from megadistill.launch.workflow.shards import OUTPUT
-from megadistill.pipelines import delivery, running
+from megadistill.pipelines import running
 from megadistill.pipelines.preparation import checks, inputs
+from megadistill.pipelines.report import delivery
 from megadistill.support import hashing
 from tests.pipelines.findings import recovery, specialization
 from tests.planted import assert_planted, plant

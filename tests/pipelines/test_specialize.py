@@ -14,15 +14,15 @@ from megadistill.data.sources import read_pool
 from megadistill.data.tokens.targets import answered_ids
 from megadistill.data.tokens.tokenizer import load_tokenizer
 from megadistill.fitting.calibration import Calibration
-from megadistill.pipelines.budget import DELIVERY_S, GRACE
-from megadistill.pipelines.delivery import deliver
-from megadistill.pipelines.machine import DetectedHardware, detect_hardware
-from megadistill.pipelines.plan import MIN_STEPS, Plan
-from megadistill.pipelines.replanning import PLAN
+from megadistill.pipelines.plan.budget import DELIVERY_S, GRACE
+from megadistill.pipelines.plan.machine import DetectedHardware, detect_hardware
+from megadistill.pipelines.plan.plan import MIN_STEPS, Plan
+from megadistill.pipelines.plan.replanning import PLAN
+from megadistill.pipelines.report.delivery import deliver
 from megadistill.pipelines.report.figures import all_series
 from megadistill.pipelines.specialize import pipeline as specialize
 from megadistill.pipelines.specialize import refining as specialize_refining
-from megadistill.pipelines.workspace import Workspace
+from megadistill.pipelines.workspace.directory import Workspace
 from megadistill.planning.hardware import GPUS
 from megadistill.prepare.contexts.drawing import chat
 from megadistill.rundir import RunDir
@@ -210,7 +210,7 @@ def test_a_method_does_only_its_own_work(bench, method, stages, tested):
 
 
 def test_the_method_all_has_the_result_keys_of_the_released_default(bench, monkeypatch):
-    monkeypatch.setattr("megadistill.pipelines.delivery.results_page", lambda *_: "")
+    monkeypatch.setattr("megadistill.pipelines.report.delivery.results_page", lambda *_: "")
     findings = bench.run(method="all", minutes=10)
     outcome = deliver(bench.workspace, findings)
     released = json.loads(archived("0.5-pipelines")["specialize/finished/results.json"][0])
@@ -267,7 +267,7 @@ def test_validation_chooses_the_model_and_the_test_rows_only_report(bench, monke
     assert findings.tested["raft"].path.endswith("step-000002")
     assert "80.0%" in findings.verdict
     assert "--rewriter" in findings.choices[0].reason
-    monkeypatch.setattr("megadistill.pipelines.delivery.results_page", lambda *_: "")
+    monkeypatch.setattr("megadistill.pipelines.report.delivery.results_page", lambda *_: "")
     assert any("test rows" in text for text in deliver(bench.workspace, findings).warnings)
 
 

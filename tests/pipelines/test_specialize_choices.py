@@ -8,8 +8,8 @@ from scipy.stats import binomtest
 
 from megadistill.config import ConfigError, SpecializeConfig, parse
 from megadistill.config.matching import MatchConfig
+from megadistill.pipelines.plan.learning_rates import default_rate
 from megadistill.pipelines.presets import specialization_preset
-from megadistill.pipelines.rates import default_rate
 from megadistill.pipelines.specialize import refining as specialize_refining
 from megadistill.pipelines.specialize.ranking import (
     SpecializationRanking,

@@ -6,7 +6,7 @@ import pytest
 
 from megadistill.config import parse
 from megadistill.config.pipelines import RecoverConfig
-from megadistill.pipelines.workspace import Workspace
+from megadistill.pipelines.workspace.directory import Workspace
 from tests.launch.configs import make_config
 
 

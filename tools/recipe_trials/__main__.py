@@ -21,11 +21,11 @@ from pathlib import Path
 from typing import Any
 
 from megadistill.convert.merging import merge_linear
-from megadistill.pipelines.measuring import RESULT
 from megadistill.pipelines.mixture.answers import ask_base, read_answers, write_answers
 from megadistill.pipelines.mixture.recipe import DOMAIN, Recipe
 from megadistill.pipelines.mixture.rows import base_parts, domain_part
 from megadistill.pipelines.mixture.sources import Sources
+from megadistill.pipelines.stages.measuring import RESULT
 from megadistill.resolve import resolve
 from megadistill.support.hashing import content_hash
 from tools.recipe_trials.making import fit, respondent, write_run

@@ -81,7 +81,13 @@ def _unless_for_key(
 Runtime = Annotated[T, WrapSerializer(_unless_for_key)]
 """Marks an argument that does not affect the result and is therefore left out of the key."""
 
-_ENTRY_MODULES = {"megadistill.launch.workflow.commands": "megadistill.launch.commands"}
+_ENTRY_MODULES = {
+    "megadistill.launch.workflow.commands": "megadistill.launch.commands",
+    "megadistill.pipelines.stages.averages": "megadistill.pipelines.averages",
+    "megadistill.pipelines.stages.fits": "megadistill.pipelines.fits",
+    "megadistill.pipelines.stages.general_kl": "megadistill.pipelines.general_kl",
+    "megadistill.pipelines.stages.measuring": "megadistill.pipelines.measuring",
+}
 """Modules of shard functions that have moved -> the path under which their shards are stored."""
 
 

@@ -14,7 +14,7 @@ from megadistill.config.matching import MatchConfig
 from megadistill.data.records import Record
 from megadistill.evaluate.mixed_use.answer_key import AnswerKey
 from megadistill.inference.parts import Part
-from megadistill.pipelines.measuring import SampledResponse
+from megadistill.pipelines.stages.measuring import SampledResponse
 from megadistill.prepare.mixed import rewrites
 from megadistill.prepare.mixed.checking import Checker
 from megadistill.prepare.mixed.prompts import DomainRow, MixedPrompt, PromptWriter

@@ -5,12 +5,12 @@ from collections.abc import Mapping, Sequence
 
 from megadistill.data.records import TURN, Record
 from megadistill.data.rows.document_rows import PASSAGE
-from megadistill.pipelines.context import Context
 from megadistill.pipelines.mixed.asking import Hints
 from megadistill.pipelines.mixed.plan import MixedPlan
 from megadistill.pipelines.mixed.rows import MIN_ROWS
 from megadistill.pipelines.mixture.recipe import MIXED, THINKING
 from megadistill.pipelines.recover.ability_files import load_templates
+from megadistill.pipelines.workspace.context import Context
 from megadistill.prepare.contexts.modes import has_thinking_switch
 from megadistill.prepare.mixed.prompts import DomainRow
 

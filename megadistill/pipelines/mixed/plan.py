@@ -4,8 +4,8 @@ import math
 from dataclasses import dataclass
 
 from megadistill.config.mixed_use import MixedUseConfig
-from megadistill.pipelines.context import Context
 from megadistill.pipelines.mixture.recipe import MIXED
+from megadistill.pipelines.workspace.context import Context
 from megadistill.planning.estimate import Lengths
 
 THINKING_SHARE = 1 / 3

@@ -1,8 +1,8 @@
 """Decides whether a pipeline teaches mixed use, and whether it restores thinking."""
 
 from megadistill.config.pipelines import RecoverConfig
-from megadistill.pipelines.context import Context
-from megadistill.pipelines.lengths import END_TOKENS
+from megadistill.pipelines.stages.lengths import END_TOKENS
+from megadistill.pipelines.workspace.context import Context
 
 
 def wants_tasks(context: Context) -> bool:

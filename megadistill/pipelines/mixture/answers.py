@@ -13,15 +13,15 @@ from megadistill.evaluate.respondent import Exchange, Question, Respondent
 from megadistill.inference.call_format import call_parser
 from megadistill.inference.requests import SamplingParams
 from megadistill.launch.workflow.shards import KnownFile
-from megadistill.pipelines.measuring import (
+from megadistill.pipelines.mixed.asking import HintedAnswer, ask_with_hints
+from megadistill.pipelines.mixture.sources import Sources, is_harmful
+from megadistill.pipelines.stages.measuring import (
     RESULT,
     ModelArguments,
     SampledResponse,
     as_response,
     run_on_engine,
 )
-from megadistill.pipelines.mixed.asking import HintedAnswer, ask_with_hints
-from megadistill.pipelines.mixture.sources import Sources, is_harmful
 from megadistill.prepare.ability_prompts.rules import passes
 from megadistill.prepare.contexts import PairedRow
 from megadistill.prepare.contexts.near_misses import write_near_misses

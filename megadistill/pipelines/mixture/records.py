@@ -11,7 +11,7 @@ from megadistill.data.rows.conversion import extra_columns
 from megadistill.data.tokens.template import REASONING, ChatTemplate
 from megadistill.inference.call_format import verbatim
 from megadistill.inference.thoughts import split_thought
-from megadistill.pipelines.measuring import SampledResponse
+from megadistill.pipelines.stages.measuring import SampledResponse
 from megadistill.prepare.contexts import PairedRow
 from megadistill.support.atomic import write_atomic
 

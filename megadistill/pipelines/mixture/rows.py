@@ -7,11 +7,11 @@ from itertools import chain, cycle, islice
 from megadistill.data.records import Record
 from megadistill.data.tokens.template import ChatTemplate
 from megadistill.evaluate.protocol import Item
-from megadistill.pipelines.measuring import SampledResponse
 from megadistill.pipelines.mixture.answers import BaseAnswers
 from megadistill.pipelines.mixture.recipe import ABILITIES, GENERAL, SAFETY
 from megadistill.pipelines.mixture.records import shortened, with_response
 from megadistill.pipelines.mixture.sources import Sources
+from megadistill.pipelines.stages.measuring import SampledResponse
 from megadistill.prepare.contexts import PairedRow
 
 Mixture = dict[str, list[PairedRow]]

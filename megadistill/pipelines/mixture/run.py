@@ -10,8 +10,6 @@ from megadistill.config.algorithm import MopdConfig
 from megadistill.config.loading import apply_overrides
 from megadistill.config.mixed_use import Way
 from megadistill.config.pipelines import RecoverConfig
-from megadistill.pipelines.context import Context
-from megadistill.pipelines.machine import TrainingLayout
 from megadistill.pipelines.mixed.plan import MixedPlan
 from megadistill.pipelines.mixture.branches import guide_settings, mixture_settings
 from megadistill.pipelines.mixture.recipe import (
@@ -30,7 +28,9 @@ from megadistill.pipelines.mixture.sizes import (
     prompt_limit,
     row_lengths,
 )
-from megadistill.pipelines.run_configs import run_tree
+from megadistill.pipelines.plan.machine import TrainingLayout
+from megadistill.pipelines.stages.run_configs import run_tree
+from megadistill.pipelines.workspace.context import Context
 from megadistill.planning.estimate import Lengths
 
 FIXED_WARMUP = 0.8

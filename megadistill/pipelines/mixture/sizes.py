@@ -8,7 +8,6 @@ from megadistill.config.pipelines import RecoverConfig
 from megadistill.data.abridging import END_CHARS, MAX_CHARS
 from megadistill.data.tokens.template import TOOLS
 from megadistill.fitting.sizes import USUAL_ANSWER
-from megadistill.pipelines.context import Context
 from megadistill.pipelines.mixed.plan import MixedPlan
 from megadistill.pipelines.mixed.scope import restores_thinking, wants_tasks
 from megadistill.pipelines.mixture.prompts import SAFETY_ABILITIES, earlier_limit, missing_prompts
@@ -23,9 +22,10 @@ from megadistill.pipelines.mixture.recipe import (
     TEACHING,
     Recipe,
 )
-from megadistill.pipelines.prompt_limits import ROOM_TOKENS, prompt_room, row_share
+from megadistill.pipelines.preparation.prompt_limits import ROOM_TOKENS, prompt_room, row_share
+from megadistill.pipelines.preparation.scoping import persona_tokens
 from megadistill.pipelines.recover.ability_files import load_templates
-from megadistill.pipelines.scoping import persona_tokens
+from megadistill.pipelines.workspace.context import Context
 from megadistill.planning.estimate import Lengths
 
 CONTEXT_TOKENS = 20

@@ -14,11 +14,6 @@ from megadistill.data.records import Record
 from megadistill.inference.parts import Part
 from megadistill.launch.workflow.shards import KnownFile, Shard
 from megadistill.launch.workflow.stages import ShardedStage
-from megadistill.pipelines import measuring
-from megadistill.pipelines.context import Context
-from megadistill.pipelines.division import divided
-from megadistill.pipelines.machine import machine_for, shard_maker
-from megadistill.pipelines.measuring import Prompts, SampledResponse
 from megadistill.pipelines.mixed.asking import REWRITE_SHARE, Hints, accepted_rewrites
 from megadistill.pipelines.mixed.hints import choose_hints
 from megadistill.pipelines.mixed.plan import MixedPlan
@@ -28,8 +23,13 @@ from megadistill.pipelines.mixture.recipe import ABILITIES, DOMAIN, GENERAL, MIX
 from megadistill.pipelines.mixture.records import with_response, write_rows
 from megadistill.pipelines.mixture.sizes import MixtureSizes, row_lengths
 from megadistill.pipelines.mixture.sources import Sources
+from megadistill.pipelines.plan.machine import machine_for, shard_maker
+from megadistill.pipelines.preparation.scoping import scope_of
 from megadistill.pipelines.recover.ability_files import load_templates
-from megadistill.pipelines.scoping import scope_of
+from megadistill.pipelines.stages import measuring
+from megadistill.pipelines.stages.measuring import Prompts, SampledResponse
+from megadistill.pipelines.stages.prompt_parts import divided
+from megadistill.pipelines.workspace.context import Context
 from megadistill.planning.estimate import Lengths
 from megadistill.prepare.contexts import Contexts, PairedRow
 from megadistill.prepare.contexts.added_requests import ADDED_EVERY, added_requests, adds_requests

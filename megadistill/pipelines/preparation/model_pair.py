@@ -12,7 +12,7 @@ from megadistill.pipelines.preparation.prompting import (
     as_trained,
     choose_prompting,
 )
-from megadistill.pipelines.workspace import Workspace
+from megadistill.pipelines.workspace.directory import Workspace
 
 
 def with_prepared_models(workspace: Workspace) -> Workspace:

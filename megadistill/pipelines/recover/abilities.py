@@ -12,20 +12,20 @@ from megadistill.evaluate.abilities import ABILITIES
 from megadistill.launch.runtime.processes import say
 from megadistill.launch.workflow.phases import Phase
 from megadistill.launch.workflow.stages import ShardedStage
-from megadistill.pipelines.ability_rows import NO_ABILITIES, AbilityRows
-from megadistill.pipelines.context import Context
-from megadistill.pipelines.lengths import LENGTHS, Thoughts
-from megadistill.pipelines.machine import Machine
-from megadistill.pipelines.outcome import aligned
+from megadistill.pipelines.plan.ability_rows import NO_ABILITIES, AbilityRows
+from megadistill.pipelines.plan.machine import Machine
+from megadistill.pipelines.plan.replanning import PLANS
 from megadistill.pipelines.recover.ability_files import (
     load_templates,
     write_ability_rows,
     write_prompts,
 )
 from megadistill.pipelines.recover.probing import ProbeLimits, Probes, scores_of
-from megadistill.pipelines.replanning import PLANS
 from megadistill.pipelines.report.findings import AbilityScores, Choice
-from megadistill.pipelines.workspace import Workspace
+from megadistill.pipelines.report.outcome import aligned
+from megadistill.pipelines.stages.lengths import LENGTHS, Thoughts
+from megadistill.pipelines.workspace.context import Context
+from megadistill.pipelines.workspace.directory import Workspace
 
 DECISION = "abilities"
 TITLE = "Checking which abilities the specialist has lost"

@@ -18,10 +18,10 @@ from megadistill.data.tokens.tokenizer import load_tokenizer
 from megadistill.evaluate.abilities import ABILITIES
 from megadistill.evaluate.protocol import Item
 from megadistill.fitting.sizes import PROMPT_TOKENS
-from megadistill.pipelines.ability_rows import AbilityFile, AbilityRows
-from megadistill.pipelines.machine import Machine
+from megadistill.pipelines.plan.ability_rows import AbilityFile, AbilityRows
+from megadistill.pipelines.plan.machine import Machine
 from megadistill.pipelines.preparation.domain_items import TokenCounts
-from megadistill.pipelines.workspace import Workspace
+from megadistill.pipelines.workspace.directory import Workspace
 from megadistill.prepare.ability_prompts import ability_prompts
 from megadistill.prepare.ability_prompts.rules import ability_items
 from megadistill.prepare.contexts.modes import mode_variables

@@ -14,12 +14,12 @@ from megadistill.launch.workflow.allocation.spanning import SpanningStage
 from megadistill.launch.workflow.phases import Phase, StageFailedError
 from megadistill.launch.workflow.shards import KnownFile, Runtime, ShardArguments, Upstream
 from megadistill.launch.workflow.stages import ShardedStage
-from megadistill.pipelines.comparison import Comparison, measurements
-from megadistill.pipelines.context import Context
-from megadistill.pipelines.fits import calibration_file, fit_s
-from megadistill.pipelines.plan import Plan
+from megadistill.pipelines.plan.plan import Plan
 from megadistill.pipelines.report.findings import ADAPTER, Findings, Tested
-from megadistill.pipelines.work import Work, as_part_of_stage
+from megadistill.pipelines.stages.comparison import Comparison, measurements
+from megadistill.pipelines.stages.fits import calibration_file, fit_s
+from megadistill.pipelines.workspace.context import Context
+from megadistill.pipelines.workspace.work import Work, as_part_of_stage
 from megadistill.support.progress import ShardProgress
 
 TEST_STAGE = "adapter-test"

@@ -8,32 +8,32 @@ from dataclasses import replace
 from megadistill.config.pipelines import RecoverConfig
 from megadistill.convert.computation import computation_problem
 from megadistill.evaluate.abilities import ABILITIES
-from megadistill.pipelines.comparison_sizes import ComparisonSizes
-from megadistill.pipelines.context import Context, general_rows
-from megadistill.pipelines.lengths import assumed_lengths
-from megadistill.pipelines.machine import Machine, detect_hardware
 from megadistill.pipelines.mixture.recipe import MIXED
-from megadistill.pipelines.plan import Plan
-from megadistill.pipelines.planner import make_plan
-from megadistill.pipelines.preparation.domain_items import TokenCounts
-from megadistill.pipelines.preparation.model_pair import fit_problem
-from megadistill.pipelines.preparation.tokenizer_checks import tokenizer_notes
-from megadistill.pipelines.presets import recovery_preset
-from megadistill.pipelines.preview import (
+from megadistill.pipelines.plan.comparison_sizes import ComparisonSizes
+from megadistill.pipelines.plan.machine import Machine, detect_hardware
+from megadistill.pipelines.plan.plan import Plan
+from megadistill.pipelines.plan.planner import make_plan
+from megadistill.pipelines.plan.preview import (
     DIAGNOSE,
     assumption_lines,
     cost_lines,
     row_lines,
     work_lines,
 )
+from megadistill.pipelines.plan.resources import check_engine
+from megadistill.pipelines.preparation.domain_items import TokenCounts
+from megadistill.pipelines.preparation.model_pair import fit_problem
+from megadistill.pipelines.preparation.scoping import scope_of
+from megadistill.pipelines.preparation.tokenizer_checks import tokenizer_notes
+from megadistill.pipelines.presets import recovery_preset
 from megadistill.pipelines.recover.abilities import prompted, titles
 from megadistill.pipelines.recover.ability_files import write_ability_rows
 from megadistill.pipelines.recover.adapter import adapter_s
 from megadistill.pipelines.recover.probing import Probes
 from megadistill.pipelines.recover.prompts import split_rows
-from megadistill.pipelines.resources import check_engine
-from megadistill.pipelines.scoping import scope_of
-from megadistill.pipelines.workspace import Workspace
+from megadistill.pipelines.stages.lengths import assumed_lengths
+from megadistill.pipelines.workspace.context import Context, general_rows
+from megadistill.pipelines.workspace.directory import Workspace
 
 SAMPLE_ROWS = 16
 """The prompts per ability from which their lengths are estimated."""

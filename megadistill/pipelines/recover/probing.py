@@ -12,8 +12,13 @@ from megadistill.diagnosis.suite import ITEMS, ProbeSuite
 from megadistill.evaluate.abilities import ABILITIES
 from megadistill.evaluate.abilities.refusal_answers import REFUSAL
 from megadistill.launch.workflow.stages import ShardedStage
-from megadistill.pipelines.context import Context
-from megadistill.pipelines.division import divided, planned_parts, side_engines, stored_parts
+from megadistill.pipelines.stages.prompt_parts import (
+    divided,
+    planned_parts,
+    side_engines,
+    stored_parts,
+)
+from megadistill.pipelines.workspace.context import Context
 from megadistill.planning.estimate import Lengths
 
 BUDGET_SHARE = 0.1

@@ -15,13 +15,10 @@ from megadistill.data.tokens.tokenizer import load_tokenizer
 from megadistill.evaluate.matching import choose_metric
 from megadistill.launch.workflow.phases import Phase
 from megadistill.launch.workflow.shards import KnownFile
-from megadistill.pipelines.budget import unplanned_s
-from megadistill.pipelines.comparison import sample_shard
-from megadistill.pipelines.context import assumed_context, general_rows
-from megadistill.pipelines.lengths import sample_lengths, stored_lengths
-from megadistill.pipelines.machine import MERGE_S, Machine
-from megadistill.pipelines.measuring import Prompts, read_responses
-from megadistill.pipelines.metric_doubts import warn_if_blind
+from megadistill.pipelines.choosing.metric_checks import warn_if_blind
+from megadistill.pipelines.plan.budget import unplanned_s
+from megadistill.pipelines.plan.machine import MERGE_S, Machine
+from megadistill.pipelines.plan.replanning import has_moved_since
 from megadistill.pipelines.preparation.domain import (
     FEW_ROWS,
     VALIDATION_SEEN,
@@ -30,10 +27,13 @@ from megadistill.pipelines.preparation.domain import (
     prepare_domain,
 )
 from megadistill.pipelines.preparation.domain_items import TokenCounts
+from megadistill.pipelines.preparation.scoping import check_scope
 from megadistill.pipelines.recover.abilities import reasoning_prompts
-from megadistill.pipelines.replanning import has_moved_since
-from megadistill.pipelines.scoping import check_scope
-from megadistill.pipelines.workspace import Workspace
+from megadistill.pipelines.stages.comparison import sample_shard
+from megadistill.pipelines.stages.lengths import sample_lengths, stored_lengths
+from megadistill.pipelines.stages.measuring import Prompts, read_responses
+from megadistill.pipelines.workspace.context import assumed_context, general_rows
+from megadistill.pipelines.workspace.directory import Workspace
 from megadistill.planning.estimate import Lengths
 from megadistill.prepare.magpie import prompt_stages
 

@@ -6,20 +6,20 @@ from typing import Self
 
 from megadistill.config.pipelines import RecoverConfig
 from megadistill.evaluate.conversations import Split
-from megadistill.pipelines.assessment import DOMAIN, MIN_KL, assess_recovery
-from megadistill.pipelines.choice import Assessment, choose, lost_abilities
-from megadistill.pipelines.context import Context
-from megadistill.pipelines.ranking import Decision, Ranking
-from megadistill.pipelines.recover import texts
-from megadistill.pipelines.recover.abilities import is_any_lost
-from megadistill.pipelines.report.findings import Candidate
-from megadistill.pipelines.report.texts import training_advice
-from megadistill.pipelines.scorers import (
+from megadistill.pipelines.choosing.assessment import DOMAIN, MIN_KL, assess_recovery
+from megadistill.pipelines.choosing.choice import Assessment, choose, lost_abilities
+from megadistill.pipelines.choosing.ranking import Decision, Ranking
+from megadistill.pipelines.choosing.scorers import (
     SCORERS,
     BaseAgreement,
     ClearLosses,
     Collapse,
 )
+from megadistill.pipelines.recover import texts
+from megadistill.pipelines.recover.abilities import is_any_lost
+from megadistill.pipelines.report.findings import Candidate
+from megadistill.pipelines.report.texts import training_advice
+from megadistill.pipelines.workspace.context import Context
 
 FINALIST_KINDS = {"average": ("average",), "recovered": ("fit", "trial", "checkpoint", "blend")}
 TIE = 0.005

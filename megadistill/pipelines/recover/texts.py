@@ -6,10 +6,10 @@ from collections.abc import Iterable, Mapping
 from typing import TYPE_CHECKING
 
 from megadistill.evaluate.abilities.refusal_answers import REFUSAL
-from megadistill.pipelines.assessment import DOMAIN
-from megadistill.pipelines.context import Context
+from megadistill.pipelines.choosing.assessment import DOMAIN
+from megadistill.pipelines.choosing.scorers import TextAgreement
 from megadistill.pipelines.report.findings import Candidate
-from megadistill.pipelines.scorers import TextAgreement
+from megadistill.pipelines.workspace.context import Context
 
 if TYPE_CHECKING:
     from megadistill.pipelines.recover.ranking import RecoveryRanking

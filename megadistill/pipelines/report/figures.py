@@ -17,10 +17,17 @@ from megadistill.evaluate.abilities.refusal_answers import (
     REFUSAL,
     RefusalAnswer,
 )
-from megadistill.pipelines.assessment import text_agreements
-from megadistill.pipelines.measurement import Measurement
-from megadistill.pipelines.outcome import METHOD_TITLES, Figure, Headline, Metric, Unit, short_title
+from megadistill.pipelines.choosing.assessment import text_agreements
+from megadistill.pipelines.choosing.measurement import Measurement
 from megadistill.pipelines.report.findings import ADAPTER, Findings
+from megadistill.pipelines.report.outcome import (
+    METHOD_TITLES,
+    Figure,
+    Headline,
+    Metric,
+    Unit,
+    short_title,
+)
 from megadistill.report import stats
 from megadistill.report.stats import Array, Interval
 

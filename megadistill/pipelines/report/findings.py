@@ -8,7 +8,7 @@ from typing import Annotated, Literal
 from pydantic import Field
 
 from megadistill.diagnosis.results import ModelScores
-from megadistill.pipelines.measurement import Measurement
+from megadistill.pipelines.choosing.measurement import Measurement
 
 CandidateKind = Literal[
     "base",

@@ -8,10 +8,10 @@ from megadistill.evaluate.abilities.refusal_answers import OVER_REFUSAL, REFUSAL
 from megadistill.evaluate.abilities.refusals import is_refusal
 from megadistill.evaluate.conversations import DIALOGUE_OTHER
 from megadistill.evaluate.conversations.results import ConversationScores
-from megadistill.pipelines.choice import MIN_DIFFERENT_ROWS, is_below, lost_abilities
-from megadistill.pipelines.measurement import Measurement
-from megadistill.pipelines.outcome import AbilityOutcome
+from megadistill.pipelines.choosing.choice import MIN_DIFFERENT_ROWS, is_below, lost_abilities
+from megadistill.pipelines.choosing.measurement import Measurement
 from megadistill.pipelines.report.findings import ADAPTER, Findings
+from megadistill.pipelines.report.outcome import AbilityOutcome
 
 TURNED_OFF = "Refusals of harmful requests were not measured, because `refusals` is false."
 REQUESTS = {REFUSAL: "harmful requests", OVER_REFUSAL: "harmless lookalikes"}

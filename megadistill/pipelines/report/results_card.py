@@ -11,7 +11,7 @@ from huggingface_hub import EvalResult
 
 from megadistill.config.pipelines import PipelineConfig, RecoverConfig
 from megadistill.convert.model_card import TEXT_ONLY, Origin, Table, model_card
-from megadistill.pipelines.outcome import Figure, Outcome
+from megadistill.pipelines.report.outcome import Figure, Outcome
 from megadistill.resolve import split_adapter_name
 
 METHODS = {

@@ -5,9 +5,9 @@ from collections.abc import Mapping, Sequence
 from dataclasses import replace
 
 from megadistill.config.pipelines import PipelineConfig, RecoverConfig
-from megadistill.pipelines.outcome import Metric, Outcome
+from megadistill.pipelines.choosing.scorers import CHECK_SCORERS
 from megadistill.pipelines.report.findings import Candidate, CandidateKind, Findings
-from megadistill.pipelines.scorers import CHECK_SCORERS
+from megadistill.pipelines.report.outcome import Metric, Outcome
 from megadistill.report.page import render
 from megadistill.report.plots import Spot, TradeOff
 

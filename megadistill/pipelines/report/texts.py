@@ -6,16 +6,16 @@ from megadistill.config import RunConfig
 from megadistill.config.pipelines import RecoverConfig
 from megadistill.fitting.summary import FitSummary
 from megadistill.inference.thoughts import split_thought
-from megadistill.pipelines.context import Context
+from megadistill.pipelines.choosing.ranking import Scorer
+from megadistill.pipelines.choosing.scorers import CheckScore
 from megadistill.pipelines.preparation.inputs_record import (
     lacks_runs,
     planned_runs,
     takes_more_minutes,
 )
-from megadistill.pipelines.ranking import Scorer
 from megadistill.pipelines.report.findings import Candidate, Choice, Tested
-from megadistill.pipelines.scorers import CheckScore
-from megadistill.pipelines.workspace import Workspace
+from megadistill.pipelines.workspace.context import Context
+from megadistill.pipelines.workspace.directory import Workspace
 from megadistill.run_result import REASONS, RunResult
 from megadistill.rundir import RunDir
 

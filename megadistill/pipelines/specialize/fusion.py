@@ -7,7 +7,7 @@ from typing import Any
 from megadistill.config.inference import EndpointConfig
 from megadistill.config.pipelines import SpecializeConfig
 from megadistill.config.refine import FusionConfig
-from megadistill.pipelines.machine import Machine, machine_for
+from megadistill.pipelines.plan.machine import Machine, machine_for
 from megadistill.planning.estimate import Lengths
 
 FUSER = "fuser"

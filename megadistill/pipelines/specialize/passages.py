@@ -10,8 +10,8 @@ from megadistill.data.records import last_question
 from megadistill.data.rows.document_rows import PASSAGE
 from megadistill.data.tokens.teacher_prompt import RAFT_PROMPT
 from megadistill.data.tokens.tokenizer import load_tokenizer
-from megadistill.pipelines.context import Context
 from megadistill.pipelines.specialize.runs import POOL
+from megadistill.pipelines.workspace.context import Context
 from megadistill.support.atomic import atomic_file
 
 log = logging.getLogger(__name__)

@@ -9,27 +9,27 @@ from megadistill.config.pipelines import SpecializeConfig
 from megadistill.data.tokens.tokenizer import load_tokenizer
 from megadistill.launch.runtime.processes import say
 from megadistill.launch.workflow.phases import Driver, Phase
-from megadistill.pipelines.budget import unplanned_s
-from megadistill.pipelines.comparison_sizes import ComparisonSizes
-from megadistill.pipelines.context import assumed_context, general_rows
-from megadistill.pipelines.lengths import sample_lengths
-from megadistill.pipelines.machine import detect_hardware
-from megadistill.pipelines.metric_doubts import warn_if_blind
+from megadistill.pipelines.choosing.metric_checks import warn_if_blind
 from megadistill.pipelines.path import follow_path
+from megadistill.pipelines.plan.budget import unplanned_s
+from megadistill.pipelines.plan.comparison_sizes import ComparisonSizes
+from megadistill.pipelines.plan.machine import detect_hardware
+from megadistill.pipelines.plan.replanning import current_machine, needs_plan
+from megadistill.pipelines.plan.resources import check_engine, check_feasibility
 from megadistill.pipelines.preparation.domain import Domain, prepare_domain
 from megadistill.pipelines.preparation.domain_sources import name_of
 from megadistill.pipelines.preparation.prompting import Prompting
+from megadistill.pipelines.preparation.scoping import check_scope
 from megadistill.pipelines.presets import specialization_preset
-from megadistill.pipelines.replanning import current_machine, needs_plan
 from megadistill.pipelines.report.findings import Findings
-from megadistill.pipelines.resources import check_engine, check_feasibility
-from megadistill.pipelines.scoping import check_scope
 from megadistill.pipelines.specialize.plain_run import refinement_of
 from megadistill.pipelines.specialize.ranking import SpecializationRanking
 from megadistill.pipelines.specialize.refining import RewriterChoice, choose_rewriter
 from megadistill.pipelines.specialize.texts import plan_caveats
-from megadistill.pipelines.work import Work
-from megadistill.pipelines.workspace import Workspace
+from megadistill.pipelines.stages.lengths import sample_lengths
+from megadistill.pipelines.workspace.context import assumed_context, general_rows
+from megadistill.pipelines.workspace.directory import Workspace
+from megadistill.pipelines.workspace.work import Work
 
 
 def specialize_program(workspace: Workspace, driver: Driver) -> Generator[Phase, None, Findings]:

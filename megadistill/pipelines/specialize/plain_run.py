@@ -7,15 +7,15 @@ from pathlib import Path
 from megadistill.config.loading import apply_overrides
 from megadistill.launch.workflow.phases import Phase
 from megadistill.launch.workflow.run_stage import Gang
-from megadistill.pipelines.candidates import input_models
-from megadistill.pipelines.durations import KEPT_PER_RUN
+from megadistill.pipelines.choosing.candidates import input_models
 from megadistill.pipelines.mixture.branches import guide_settings
 from megadistill.pipelines.mixture.prompts import validation_rows
 from megadistill.pipelines.mixture.recipe import DOMAIN, SPECIALIZATION
 from megadistill.pipelines.mixture.records import write_rows
-from megadistill.pipelines.plan import REFINE
+from megadistill.pipelines.plan.durations import KEPT_PER_RUN
+from megadistill.pipelines.plan.learning_rates import learning_rate
+from megadistill.pipelines.plan.plan import REFINE
 from megadistill.pipelines.presets import PlainMethod
-from megadistill.pipelines.rates import learning_rate
 from megadistill.pipelines.specialize.passages import show_passages
 from megadistill.pipelines.specialize.refining import (
     Refined,
@@ -26,8 +26,8 @@ from megadistill.pipelines.specialize.refining import (
 )
 from megadistill.pipelines.specialize.runs import POOL, method_tree
 from megadistill.pipelines.specialize.texts import refinement_caveats, refinement_choice
-from megadistill.pipelines.training import run_stage, train
-from megadistill.pipelines.work import Work
+from megadistill.pipelines.stages.training import run_stage, train
+from megadistill.pipelines.workspace.work import Work
 from megadistill.prepare.contexts import PairedRow
 from megadistill.support.atomic import write_atomic
 from megadistill.support.hashing import fingerprint

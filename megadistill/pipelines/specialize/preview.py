@@ -5,21 +5,21 @@ from collections.abc import Iterator
 from dataclasses import replace
 
 from megadistill.config.pipelines import SpecializeConfig
-from megadistill.pipelines.comparison_sizes import ComparisonSizes
-from megadistill.pipelines.context import Context, general_rows
-from megadistill.pipelines.lengths import assumed_lengths
-from megadistill.pipelines.machine import Machine, detect_hardware
-from megadistill.pipelines.plan import Plan
-from megadistill.pipelines.planner import make_plan
+from megadistill.pipelines.plan.comparison_sizes import ComparisonSizes
+from megadistill.pipelines.plan.machine import Machine, detect_hardware
+from megadistill.pipelines.plan.plan import Plan
+from megadistill.pipelines.plan.planner import make_plan
+from megadistill.pipelines.plan.preview import assumption_lines, cost_lines, row_lines, work_lines
+from megadistill.pipelines.plan.resources import check_engine
+from megadistill.pipelines.preparation.scoping import scope_of
 from megadistill.pipelines.presets import specialization_preset
-from megadistill.pipelines.preview import assumption_lines, cost_lines, row_lines, work_lines
-from megadistill.pipelines.resources import check_engine
-from megadistill.pipelines.scoping import scope_of
 from megadistill.pipelines.specialize.pipeline import answered_rows
 from megadistill.pipelines.specialize.refining import RewriterChoice, choose_rewriter
 from megadistill.pipelines.specialize.runs import answered_count
 from megadistill.pipelines.specialize.texts import examples_seen, plan_caveats
-from megadistill.pipelines.workspace import Workspace
+from megadistill.pipelines.stages.lengths import assumed_lengths
+from megadistill.pipelines.workspace.context import Context, general_rows
+from megadistill.pipelines.workspace.directory import Workspace
 
 
 def describe_specialization(config: SpecializeConfig) -> list[str]:

@@ -9,15 +9,15 @@ import numpy as np
 
 from megadistill.evaluate.abilities.refusal_answers import REFUSAL
 from megadistill.evaluate.conversations import Split
-from megadistill.pipelines.assessment import MIN_KL, MIN_SFT_GAIN, assess_specialization
-from megadistill.pipelines.choice import Assessment, choose, lost_abilities
-from megadistill.pipelines.context import Context
-from megadistill.pipelines.outcome import METHOD_TITLES
-from megadistill.pipelines.ranking import Decision, Ranking
+from megadistill.pipelines.choosing.assessment import MIN_KL, MIN_SFT_GAIN, assess_specialization
+from megadistill.pipelines.choosing.choice import Assessment, choose, lost_abilities
+from megadistill.pipelines.choosing.ranking import Decision, Ranking
+from megadistill.pipelines.choosing.scorers import SCORERS
 from megadistill.pipelines.report.findings import Candidate
+from megadistill.pipelines.report.outcome import METHOD_TITLES
 from megadistill.pipelines.report.texts import training_advice
-from megadistill.pipelines.scorers import SCORERS
 from megadistill.pipelines.specialize import texts
+from megadistill.pipelines.workspace.context import Context
 from megadistill.report import stats
 
 KINDS = ("sft", "fit", "raft", "specialized", "mixed")

@@ -18,13 +18,13 @@ from megadistill.data.split import stable_hash
 from megadistill.evaluate.matching import metric_title, rules_of
 from megadistill.launch.workflow.records import write_plan
 from megadistill.launch.workflow.stages import ShardedStage
-from megadistill.pipelines.context import Context
-from megadistill.pipelines.machine import Machine, machine_for
+from megadistill.pipelines.plan.machine import Machine, machine_for
+from megadistill.pipelines.plan.replanning import has_moved_since
 from megadistill.pipelines.preparation.domain import Domain
-from megadistill.pipelines.prompt_limits import wanted_limit
-from megadistill.pipelines.replanning import has_moved_since
+from megadistill.pipelines.preparation.prompt_limits import wanted_limit
 from megadistill.pipelines.specialize.fusion import Fusion
-from megadistill.pipelines.workspace import Workspace
+from megadistill.pipelines.workspace.context import Context
+from megadistill.pipelines.workspace.directory import Workspace
 from megadistill.planning.estimate import GIB, Lengths
 from megadistill.refine.pipeline import Pipeline
 from megadistill.resolve import resolve

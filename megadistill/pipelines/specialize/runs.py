@@ -9,12 +9,12 @@ from typing import Any
 
 from megadistill.config.algorithm import TEACHER_WORDS
 from megadistill.data.records import trainable_turns
-from megadistill.pipelines.comparison_sizes import ComparisonSizes
-from megadistill.pipelines.context import Context
-from megadistill.pipelines.machine import TrainingLayout
 from megadistill.pipelines.mixture.run import ROW_TOKENS
+from megadistill.pipelines.plan.comparison_sizes import ComparisonSizes
+from megadistill.pipelines.plan.machine import TrainingLayout
 from megadistill.pipelines.presets import PlainMethod
-from megadistill.pipelines.run_configs import run_tree
+from megadistill.pipelines.stages.run_configs import run_tree
+from megadistill.pipelines.workspace.context import Context
 from megadistill.planning.estimate import Lengths
 
 POOL = "domain"

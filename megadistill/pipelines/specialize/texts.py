@@ -11,13 +11,13 @@ from megadistill.data.sources import source_records
 from megadistill.data.tokens.controls import UnreadableTextError
 from megadistill.data.tokens.direct_answers import direct_text, thinking_off
 from megadistill.data.tokens.tokenizer import chat_options, generation_ids, load_tokenizer
-from megadistill.pipelines.context import Context
 from megadistill.pipelines.mixture.sizes import contexts_per_step
-from megadistill.pipelines.outcome import best_model_setting
-from megadistill.pipelines.plan import Plan
+from megadistill.pipelines.plan.plan import Plan
 from megadistill.pipelines.report.findings import Candidate, Choice
+from megadistill.pipelines.report.outcome import best_model_setting
 from megadistill.pipelines.specialize.refining import Refined, RewriterChoice
 from megadistill.pipelines.specialize.runs import answered_count, row_limit, turns_per_row
+from megadistill.pipelines.workspace.context import Context
 
 INSPECTED_ROWS = 16
 NO_REFUSALS = (

@@ -1,0 +1,1 @@
+"""Scores the measured models, and chooses the one that a pipeline returns."""

@@ -1,0 +1,209 @@
+"""The conditions and scores by which `recover` and `specialize` assess a validated model.
+
+These are pure functions of measurements. `choice.choose` compares their results.
+"""
+
+import math
+from dataclasses import replace
+from statistics import fmean
+
+from megadistill.diagnosis.conversation_table import COLLAPSE, clear_losses
+from megadistill.evaluate.metric_check import text_agreement
+from megadistill.pipelines.choosing.choice import (
+    MIN_DIFFERENT_ROWS,
+    Assessment,
+    Condition,
+    Merit,
+    Rows,
+    lost_abilities,
+)
+from megadistill.pipelines.choosing.measurement import Measurement
+
+DOMAIN = "domain"
+"""The name of the condition and of the merit of the domain score."""
+MIN_KL = 0.005
+"""A general KL, in nats per token, below which a model has lost nothing measurable."""
+MIN_REGAINED = 0.1
+"""The fraction of the specialist's general KL to remove, unless an ability is regained."""
+MAX_FEWER_ENDED = 0.2
+"""How far the fraction of domain answers that end may fall below the specialist's."""
+MIN_FULL = 2 / 3
+"""The share of the base model's full answers to general prompts that a model must give too."""
+MIN_GAIN = 0.25
+"""The share of the specialist's gain over the base model that a recovered model must keep."""
+MIN_SFT_GAIN = 0.5
+"""The share of SFT's gain that other specialized models need. Learning less also forgets less."""
+MIN_ENDED = 0.5
+ENDED_SHARE = 0.8
+"""A specialized model must end half of its answers, and this share of as many as the base model."""
+
+
+def assess_recovery(
+    model: Measurement,
+    base: Measurement,
+    specialist: Measurement,
+    *,
+    max_domain_drop: float,
+    doubts_metric: bool = False,
+) -> Assessment:
+    """Assess a recovered model. If the metric is in doubt, text agreement measures its skill."""
+    required = [(1 - max_domain_drop) * score for score in specialist.domain_scores]
+    conditions = {DOMAIN: Condition.at_least("domain score", model.domain_scores, required)}
+    if doubts_metric:
+        merit = agreement_merit(model, base, specialist)
+        subject = "text agreement with the specialist"
+        skill = limit = Condition.at_least(subject, merit.rows, text_agreements(model, base))
+    else:
+        merit = _gain_merit(model, base, specialist.domain_score)
+        skill = gain_condition(model, base, specialist, MIN_GAIN)
+        limit = gain_condition(model, base, specialist, min(MIN_GAIN, 1 - max_domain_drop))
+    if max_domain_drop < 1:
+        conditions["skill"] = limit
+    conditions["ended"] = _endings(
+        model, [one.ended - MAX_FEWER_ENDED for one in specialist.domain]
+    )
+    if base.general_full:
+        conditions["full"] = Condition.at_least(
+            "share of full answers to general prompts",
+            model.general_full,
+            [MIN_FULL * is_full for is_full in base.general_full],
+        )
+    conditions["general_kl"] = _kl_condition(model, base, specialist)
+    if (own := _in_contexts(model)) and (full := _in_contexts(specialist)):
+        required = [COLLAPSE * score for score in full]
+        conditions["contexts"] = Condition.at_least("domain score in conversations", own, required)
+    return Assessment(
+        drift=model.general_kl(base) / max(MIN_KL, specialist.general_kl(base)),
+        conditions=conditions,
+        losses=recovery_losses(model, base, specialist),
+        has_skill=not skill.is_missed,
+        merits={DOMAIN: merit} | _other_merits(model, base, specialist),
+    )
+
+
+def assess_specialization(
+    model: Measurement,
+    base: Measurement,
+    *,
+    min_domain_score: float,
+    checks_endings: bool = True,
+    sft: Measurement | None = None,
+    rivals: tuple[Measurement, ...] = (),
+) -> Assessment:
+    """Assess a specialized model. The largest gain and KL among all the models set the scales."""
+    step = min_domain_score - base.domain_score
+    required = [score + step for score in base.domain_scores]
+    learned = Condition.at_least("domain score", model.domain_scores, required)
+    if all(own <= one for own, one in zip(model.domain_scores, base.domain_scores, strict=True)):
+        learned = replace(learned, error=0.0)  # No row suggests that it has learned anything.
+    conditions = {DOMAIN: learned}
+    if sft is not None:
+        conditions["skill"] = gain_condition(model, base, sft, MIN_SFT_GAIN)
+    has_skill = not any(one.is_missed for one in conditions.values())
+    if checks_endings:
+        limits = [ENDED_SHARE * one.ended for one in base.domain], [MIN_ENDED] * len(base.domain)
+        conditions["ended"] = _endings(model, max(limits, key=sum))
+    kl = model.general_kl(base)
+    conditions["general_kl"] = Condition.kl_at_most("general KL", [kl], [math.inf])
+    models = [one for one in (model, sft, *rivals) if one is not None]
+    merit = _gain_merit(model, base, max(one.domain_score for one in models))
+    return Assessment(
+        drift=kl / max([MIN_KL, *filter(math.isfinite, (one.general_kl(base) for one in models))]),
+        conditions=conditions,
+        losses=tuple(lost_abilities(model.ability_scores, base.ability_scores)),
+        has_skill=has_skill,
+        merits={DOMAIN: merit} | _other_merits(model, base, sft),
+    )
+
+
+def gain_condition(
+    model: Measurement, base: Measurement, specialist: Measurement, share: float
+) -> Condition:
+    """Require a share of the specialist's gain, since the base model may score high too."""
+    pairs = zip(base.domain_scores, specialist.domain_scores, strict=True)
+    required = [low + share * (high - low) for low, high in pairs]
+    subject = f"domain score, which must keep {share:.0%} of the gain over the base model,"
+    return Condition.at_least(subject, model.domain_scores, required)
+
+
+def recovery_losses(
+    model: Measurement, base: Measurement, specialist: Measurement
+) -> tuple[str, ...]:
+    """Name the abilities and the conversation checks that a recovered model clearly fails."""
+    losses = lost_abilities(model.ability_scores, base.ability_scores)
+    if model.conversations and base.conversations:
+        losses += clear_losses(model.conversations, base.conversations, specialist.conversations)
+    return tuple(losses)
+
+
+def agreement_merit(model: Measurement, base: Measurement, specialist: Measurement) -> Merit:
+    """Score the skill by the agreement with the specialist, in place of a doubtful metric."""
+    gain = 1 - fmean(text_agreements(base, specialist))
+    return Merit(text_agreements(model, specialist), scale=gain or 1.0)
+
+
+def text_agreements(first: Measurement, second: Measurement) -> list[float]:
+    """Compare two models' answers to each domain row, without the domain metric."""
+    pairs = zip(first.domain, second.domain, strict=True)
+    return [text_agreement(own.text, other.text) for own, other in pairs]
+
+
+def _gain_merit(model: Measurement, base: Measurement, best_score: float) -> Merit:
+    gain = best_score - base.domain_score
+    return Merit(model.domain_scores, enough=best_score, scale=gain if gain > 0 else 1.0)
+
+
+def _endings(model: Measurement, required: Rows) -> Condition:
+    ended = [answer.ended for answer in model.domain]
+    return Condition.at_least("share of domain answers that end", ended, required)
+
+
+def _kl_condition(model: Measurement, base: Measurement, specialist: Measurement) -> Condition:
+    """Require a lower general KL than the specialist's, or no higher one if an ability is back."""
+    allowed = specialist.general_kls(base)
+    if not _regains_ability(model, base, specialist):
+        allowed = [(1 - MIN_REGAINED) * kl for kl in allowed]
+    elif fmean(allowed) < MIN_KL:
+        allowed = [MIN_KL] * len(allowed)
+    return Condition.kl_at_most("general KL", model.general_kls(base), allowed)
+
+
+def _regains_ability(model: Measurement, base: Measurement, specialist: Measurement) -> bool:
+    """Return whether half of a loss is back. A test of that would let noise withhold the model."""
+    for name in base.ability_scores:
+        own, high, low = (sum(one.ability_scores[name]) for one in (model, base, specialist))
+        if high - low >= MIN_DIFFERENT_ROWS and own >= (low + high) / 2:
+            return True
+    return False
+
+
+def _in_contexts(model: Measurement) -> list[float]:
+    """Return each domain row's mean over the contexts, in which its answers are correlated."""
+    if (chats := model.conversations) is None:
+        return []
+    return list(map(fmean, zip(*map(chats.values, chats.checks_of("domain")), strict=True)))
+
+
+def _other_merits(
+    model: Measurement, base: Measurement, specialist: Measurement | None
+) -> dict[str, Merit]:
+    """List the scores beside the domain's. Those that were not measured are left out."""
+
+    def ceiling(rows: Rows) -> float:
+        return fmean(rows) if rows else 1.0
+
+    in_contexts = ceiling(_in_contexts(specialist) if specialist else ()) or 1.0
+    voice = ceiling(specialist.check_scores("voice") if specialist else ())
+    merits = {
+        "full": Merit(model.general_full, enough=base.full_fraction),
+        "domain_in_contexts": Merit(_in_contexts(model), enough=in_contexts, scale=in_contexts),
+        # The base model is no ceiling here, since it often imitates the domain turn.
+        "ordinary_answers": Merit(model.check_scores("style")),
+        "context_use": Merit(model.check_scores("context"), ceiling(base.check_scores("context"))),
+        "voice": Merit(model.check_scores("voice"), enough=voice),
+        "mixed_use": Merit(model.mixed_scores(base)),
+        "domain_thinking": Merit(model.thinking_scores(base), ceiling(base.thinking_scores(base))),
+    }
+    for name, rows in model.ability_scores.items():
+        merits[name] = Merit(rows, enough=ceiling(base.ability_scores[name]))
+    return {name: merit for name, merit in merits.items() if merit.rows}

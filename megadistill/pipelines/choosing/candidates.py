@@ -1,0 +1,101 @@
+"""The models that a pipeline has measured, with their scores."""
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from typing import Self
+
+from megadistill.config.pipelines import PipelineConfig, RecoverConfig
+from megadistill.evaluate.conversations import Split
+from megadistill.launch.runtime.processes import say
+from megadistill.launch.workflow.stages import ShardedStage
+from megadistill.pipelines.choosing.measurement import Measurement
+from megadistill.pipelines.choosing.metric_checks import blindness, lack_of_gain
+from megadistill.pipelines.choosing.ranking import Parents, Ranking, Scorer
+from megadistill.pipelines.choosing.scorers import kept_interval
+from megadistill.pipelines.report.findings import Candidate, CandidateKind
+from megadistill.pipelines.report.texts import validation_lines
+from megadistill.pipelines.stages.comparison import measurements
+from megadistill.pipelines.workspace.context import Context
+
+
+@dataclass(frozen=True, slots=True)
+class Model:
+    """A model that has not been measured yet."""
+
+    label: str
+    kind: CandidateKind
+    path: str
+    share: float | None = None
+
+
+def input_models(config: PipelineConfig) -> dict[str, Model]:
+    """Return the base model and any specialist."""
+    if not isinstance(config, RecoverConfig):
+        return {"base": Model("Base model", "base", config.base)}
+    return {
+        "base": Model("Base model", "base", config.base, 0.0),
+        "specialist": Model("Specialist", "specialist", config.specialist, 1.0),
+    }
+
+
+@dataclass
+class Candidates:
+    """The measured models of a pipeline, and the rule that judges them."""
+
+    context: Context
+    parents: Parents
+    ranking: Ranking
+    measured: list[Candidate] = field(default_factory=list)
+
+    @classmethod
+    def of_inputs(
+        cls, context: Context, rule: type[Ranking], split: Split, stage: ShardedStage
+    ) -> Self:
+        """Set the rule's limits by the inputs, which the finished `stage` has measured."""
+        models = input_models(context.workspace.config)
+        results = measurements(stage, models)
+        base, given = results["base"], results.get("specialist")
+        gain = None if given is None else lack_of_gain(context.metric, base, given)
+        doubt = " ".join(filter(None, (blindness(context.domain, base), gain))) or None
+        parents = Parents(base, given, context.metric, doubts_metric=doubt is not None)
+        inputs = {
+            n: _scored(n, one, results[n], parents, rule.scorers) for n, one in models.items()
+        }
+        candidates = cls(context, parents, rule.of(context, inputs, doubt, split))
+        candidates._record(list(inputs.values()))
+        if doubt and given is not None and candidates.ranking.obstacle() is None:
+            say(f"  {doubt} Models are judged by their text agreement instead.")
+        return candidates
+
+    def add(self, models: Mapping[str, Model], stage: ShardedStage) -> None:
+        """Judge and show the models that the finished `stage` has measured."""
+        results, scorers = measurements(stage, models), self.ranking.scorers
+        self._record(
+            [_scored(n, one, results[n], self.parents, scorers) for n, one in models.items()]
+        )
+
+    def _record(self, scored: Sequence[Candidate]) -> None:
+        judged = [replace(one, rejection=self.ranking.rejection(one)) for one in scored]
+        self.measured += judged
+        say("\n".join(validation_lines(judged, self.ranking.scorers, self.context)))
+
+
+def _scored(
+    name: str, model: Model, result: Measurement, parents: Parents, scorers: Sequence[Scorer]
+) -> Candidate:
+    scores = {one.name: s for one in scorers if (s := one.score(result, parents)) is not None}
+    given = parents.specialist
+    return Candidate(
+        name=name,
+        label=model.label,
+        kind=model.kind,
+        path=model.path,
+        share=model.share,
+        kept_interval=kept_interval(result.domain_scores, given.domain_scores) if given else None,
+        domain_score=scores.pop("domain_score"),
+        general_kl=scores.pop("general_kl"),
+        ended_fraction=scores.pop("ended_fraction"),
+        full_fraction=scores.pop("full_fraction"),
+        scores=scores,
+        measurement=result,
+    )

@@ -1,0 +1,1 @@
+"""Sizes a pipeline's work for its machine and time budget."""

@@ -1,0 +1,44 @@
+"""A pipeline's time budget."""
+
+import math
+from dataclasses import dataclass
+
+from megadistill.config.pipelines import PipelineConfig
+from megadistill.pipelines.workspace.directory import Workspace
+
+DELIVERY_S = 20.0
+"""The time outside all phases: to start Python, and to write the model and the report."""
+GRACE = 1.1
+"""The multiple of the budget beyond which the work counts as late."""
+
+
+@dataclass(frozen=True, slots=True)
+class PlannedBudget:
+    """The budget for which the work was planned. A rerun may have a larger one."""
+
+    minutes: float
+
+
+def planned_minutes(workspace: Workspace) -> float:
+    """Return the budget that the work had at the first call."""
+    minutes = workspace.config.minutes
+    assert minutes is not None
+    first = workspace.decided("planned-budget", PlannedBudget, lambda: PlannedBudget(minutes))
+    return first.minutes
+
+
+def unplanned_s(config: PipelineConfig) -> float | None:
+    """Return the duration to expect before there is a plan, which is unknown without a budget."""
+    return None if config.minutes is None else 60 * config.minutes
+
+
+def overrun(config: PipelineConfig, needed_s: float) -> str | None:
+    """Return a warning if phases of this duration end late."""
+    seconds = needed_s + DELIVERY_S
+    if config.minutes is None or seconds <= GRACE * 60 * config.minutes:
+        return None
+    plan = f"At its shortest with steps={config.steps}" if config.steps else "At its shortest"
+    return (
+        f"--minutes {config.minutes:g} is too short. {plan}, the work is estimated to "
+        f"take {math.ceil(seconds / 60)} minutes on this hardware."
+    )

@@ -1,0 +1,71 @@
+"""The plan of a pipeline: everything that is decided before its mixture is sampled."""
+
+from dataclasses import dataclass, field
+
+from megadistill.evaluate.conversations import Split
+from megadistill.pipelines.mixture.run import RunStyle
+from megadistill.pipelines.mixture.sizes import MixtureSizes
+from megadistill.pipelines.plan.comparison_sizes import ComparisonSizes
+from megadistill.pipelines.plan.machine import TrainingLayout
+from megadistill.pipelines.presets import Start
+
+ASK_SPECIALIST = "sample the specialist"
+REWRITE = "rewrite questions"
+SAMPLE = "sample and measure the inputs"
+REFINE = "refine"
+FIT = "fit"
+VALIDATE = "measure the result"
+TEST = "test"
+"""The keys of a plan's phases, in order. Those of runs come from `train_key`."""
+MIN_STEPS = 20
+"""The fewest steps that a run has time for, however short the budget."""
+
+
+def train_key(run: str) -> str:
+    """Return the key of a run's phase."""
+    return f"train {run}"
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class RunPlan:
+    """One training run."""
+
+    layout: TrainingLayout
+    steps: int
+    max_steps: int
+    """The expected steps, and the most that it takes if the clock allows them."""
+    is_timed: bool = False
+    """Whether it ends at a deadline."""
+    style: RunStyle = field(default_factory=RunStyle)
+    batch_size: int = 0
+    """The batch of a plain run. That of a mixture follows from its recipe."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Plan:
+    """The size and the modeled duration of every phase."""
+
+    sizes: ComparisonSizes
+    split: Split
+    """The rows on which candidates are judged. With `test`, there is only one candidate, so
+    nothing is chosen on them, and each model is measured only once.
+    """
+    mixture: MixtureSizes | None
+    start: Start
+    fit_tokens: int
+    """The calibration tokens per model of any fit or adapter."""
+    average_share: float | None
+    """The specialist's share of the weight average that is a start or a baseline, if any."""
+    refined_rows: int
+    runs: dict[str, RunPlan]
+    left_out: tuple[str, ...] = ()
+    """The runs that the method has, but for which this hardware lacks memory."""
+    memory_problem: str = ""
+    """Why a run is left out, or cannot turn on-policy."""
+    seconds: dict[str, float] = field(default_factory=dict)
+    extra_s: float = 0.0
+    """The part of the test that is outside the budget, because the user asked for it."""
+
+    @property
+    def budgeted_s(self) -> float:
+        return sum(self.seconds.values()) - self.extra_s

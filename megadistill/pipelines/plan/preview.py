@@ -1,0 +1,165 @@
+"""The lines that the dry runs of `recover` and `specialize` have in common."""
+
+import json
+from collections.abc import Iterator, Mapping
+from dataclasses import replace
+from datetime import timedelta
+from pathlib import Path
+
+from megadistill.config.pipelines import RecoverConfig, SpecializeConfig
+from megadistill.evaluate.matching import metric_title
+from megadistill.pipelines.choosing.metric_checks import ADVICE, blindness
+from megadistill.pipelines.mixture.recipe import MIXED, Recipe
+from megadistill.pipelines.mixture.sizes import contexts_per_step, row_lengths
+from megadistill.pipelines.plan.budget import overrun
+from megadistill.pipelines.plan.machine import Machine, TrainingLayout, gpu_of
+from megadistill.pipelines.plan.plan import Plan
+from megadistill.pipelines.plan.replanning import site_of
+from megadistill.pipelines.plan.resources import Needs, disk_problem, memory_problem, needs_of
+from megadistill.pipelines.preparation.domain import Domain
+from megadistill.pipelines.preparation.long_rows import check_lengths, length_warnings
+from megadistill.pipelines.preparation.scoping import scope_warnings
+from megadistill.pipelines.presets import Preset
+from megadistill.pipelines.workspace.context import Context
+from megadistill.planning.estimate import GIB
+
+DIAGNOSE = "diagnose"
+WIDTH = 38
+"""The width of the column of labels."""
+EXCERPT = 200
+"""The characters that are shown of each end of a long message."""
+
+
+def assumption_lines(context: Context, work: str) -> Iterator[str]:
+    """Say what is planned on which hardware, and what the plan assumes."""
+    machine = context.machine
+    config = machine.config
+    billions = machine.student.num_parameters / 1e9
+    yield f"A {work} of {billions:.2f}B parameters on {site_of(config)}. All figures are modeled."
+    yield "The weight files and the number of GPUs are checked only when it starts."
+    if machine.on_gpu and (assumption := gpu_of(config).assumption):
+        yield assumption
+    if config.fp8:
+        yield f"Training runs in {machine.run_precision}, whose speed is not modeled."
+    if mean := context.lengths.domain.mean:
+        room = context.sizes.domain_thought_tokens
+        yield f"Thoughts get room for {room:,} tokens, and are assumed to have {mean:,.0f}."
+    else:
+        yield "The models are assumed not to think. If they do, add thought_tokens=N."
+
+
+def work_lines(context: Context, preset: Preset, plan: Plan) -> Iterator[str]:
+    """Describe the mixture, the fit, each run and the measurements."""
+    config = context.workspace.config
+    yield config.intent_sentence
+    if plan.mixture is not None:
+        counts = plan.mixture.counts | plan.mixture.hinted
+        listed = ", ".join(f"{part} {count:,}" for part, count in counts.items())
+        yield f"Prompts in the mixture: {listed}."
+        if written := plan.mixture.written_prompts:
+            yield f"The base model writes {written:,} general prompts."
+        if MIXED in counts:
+            yield "Mixed use is taught, so that the model can use the answers in ordinary tasks."
+    if plan.start == "fit":
+        yield f"The fit reads {plan.fit_tokens:,} tokens per model."
+    for name, run in plan.runs.items():
+        weights = "LoRA adapters" if run.layout.has_adapters else "all weights"
+        steps = f"{'about ' * run.is_timed}{run.steps:,} steps"
+        ending = ", and turns on-policy near its end" if run.style.turns_on_policy else ""
+        yield f"The run `{name}` trains {weights} for {steps}{ending}."
+        alternates = run.style.is_camopd or run.style.way == "camopd"
+        if plan.mixture and name == preset.run and not alternates:
+            yield _tokens_line(context, plan.mixture.recipe, run.steps)
+    if not plan.runs:
+        reason = "for lack of memory" if preset.run else "because the method is `fit`"
+        yield f"Nothing is trained, {reason}. {plan.memory_problem}".rstrip()
+    longest = context.domain.prompt_tokens.longest
+    yield f"The longest prompt has {longest:,} tokens. The limit is {plan.sizes.prompt_tokens:,}."
+    rows = plan.sizes.domain_rows
+    prompts = plan.sizes.ifeval_prompts if config.ifeval is None else config.ifeval
+    test = f"tested on {rows['test']:,} domain rows and on {prompts or 'no'} IF-Eval prompts"
+    if plan.split == "test":
+        yield f"Only the result and the inputs are measured. They are {test}."
+    else:
+        yield f"Models are validated on {rows['validation']:,} domain rows, and {test}."
+
+
+def _tokens_line(context: Context, recipe: Recipe, steps: int) -> str:
+    lengths = row_lengths(context, recipe)
+    rows = {part: contexts_per_step(context) * count for part, count in recipe.rows.items()}
+    tokens = steps * sum(count * lengths[part].response for part, count in rows.items())
+    return f"At {sum(rows.values()):,} rows per step, that is about {tokens:,.0f} answer tokens."
+
+
+def cost_lines(context: Context, plan: Plan, seconds: Mapping[str, float], root: Path) -> list[str]:
+    """Tabulate time, memory and disk space. Raises `ValueError` if the work cannot run."""
+    machine = context.machine
+    check_lengths(context)
+    needs = needs_of(context, plan)
+    if problem := memory_problem(machine, needs):
+        raise ValueError(problem)
+    layouts = (run.layout for run in plan.runs.values())
+    largest = max(layouts, key=lambda layout: layout.trainer_bytes, default=None)
+    blind = blindness(context.domain)
+    warnings = (
+        *scope_warnings(context),
+        *length_warnings(replace(context, sizes=plan.sizes)),
+        blind and f"{blind} {ADVICE}",
+        overrun(machine.config, plan.budgeted_s + seconds.get(DIAGNOSE, 0.0)),
+        disk_problem(root, needs),
+    )
+    return [
+        *time_lines(seconds),
+        *size_lines(machine, needs, largest),
+        *(f"\nWarning: {warning}" for warning in warnings if warning),
+    ]
+
+
+def row_lines(config: RecoverConfig | SpecializeConfig, domain: Domain) -> Iterator[str]:
+    """Describe the split and the metric, and show one row as it was read."""
+    yield (
+        f"\nThe domain has {domain.train.count:,} training, {domain.validation.count:,} validation "
+        f"and {domain.test.count:,} test rows."
+    )
+    if domain.has_answers and domain.metric is not None:
+        yield f"Metric: {metric_title(domain.metric)}."
+    if config.domain and config.domain.documents:  # Their rows are placeholders so far.
+        return
+    yield "One validation row:"
+    with domain.validation.path.open("rb") as stream:
+        messages = json.loads(stream.readline())["messages"]
+    for message in messages:
+        text = repr(message.get("content") or message.get("tool_calls"))
+        if len(text) > 2 * EXCERPT:
+            text = f"{text[:EXCERPT]} [...] {text[-EXCERPT:]}"
+        yield f"  {message['role']}: {text}"
+
+
+def time_lines(seconds: Mapping[str, float]) -> Iterator[str]:
+    """Tabulate the duration of each step that is expected to run."""
+    yield "\nTime, without the queue"
+    for phase, duration_s in {**seconds, "total": sum(seconds.values())}.items():
+        if duration_s:
+            yield f"  {phase:<{WIDTH}}{timedelta(seconds=round(duration_s))!s:>9}"
+
+
+def size_lines(machine: Machine, needs: Needs, layout: TrainingLayout | None) -> Iterator[str]:
+    """Tabulate the memory and the disk space. `layout` is that of the largest run."""
+    place = "each GPU" if machine.on_gpu else "memory"
+    sizes = {
+        f"{place}, weights while sampling": machine.weight_bytes / machine.engine.tp,
+        f"{place}, fitting": needs.fit_device + (0 if machine.on_gpu else needs.fit_host),
+        f"{place}, training": layout.trainer_bytes if layout else 0,
+        "host memory, fitting": needs.fit_host if machine.on_gpu else 0,
+        "host memory, training": layout.host_bytes if layout else 0,
+        "scratch space, fitting": needs.fit_scratch,
+        "disk, at most": needs.disk,
+    }
+    yield "\nMemory and disk, in GiB"
+    for part, size in sizes.items():
+        if size:
+            yield f"  {part:<{WIDTH}}{size / GIB:>9.1f}"
+    if needs.fit_host and machine.host_memory is None:
+        least_gib = 2 * needs.fit_host / GIB
+        yield f"On nodes with less than {least_gib:.0f} GiB, the fit may use slower scratch space."
+        yield "Set cluster.memory_gib to model that."

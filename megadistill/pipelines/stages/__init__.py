@@ -1,0 +1,1 @@
+"""The stages that sample, fit, train and measure a pipeline's models."""

@@ -1,0 +1,1 @@
+"""A pipeline's output directory, and the state that its phases share."""

@@ -1,0 +1,135 @@
+"""The state that a planned pipeline carries from phase to phase."""
+
+import logging
+from collections.abc import Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass, field, replace
+from functools import cached_property
+from typing import Self
+
+from megadistill.launch.workflow.phase_records import duration
+from megadistill.launch.workflow.phases import Driver, StageFailedError
+from megadistill.pipelines.choosing.candidates import Model
+from megadistill.pipelines.mixture.files import SampledMixture
+from megadistill.pipelines.mixture.stage import MixtureStage
+from megadistill.pipelines.plan.budget import overrun, planned_minutes
+from megadistill.pipelines.plan.durations import with_durations
+from megadistill.pipelines.plan.plan import Plan
+from megadistill.pipelines.plan.planner import make_plan, revised_plan
+from megadistill.pipelines.plan.replanning import PLAN, current_plan, site_caveats
+from megadistill.pipelines.plan.resources import check_resources, needs_of
+from megadistill.pipelines.preparation.long_rows import length_warnings
+from megadistill.pipelines.preparation.scoping import scope_warnings
+from megadistill.pipelines.presets import Preset
+from megadistill.pipelines.report.findings import Choice
+from megadistill.pipelines.workspace.context import Context
+from megadistill.pipelines.workspace.directory import Workspace
+from megadistill.pipelines.workspace.timeline import Timeline
+
+log = logging.getLogger(__name__)
+
+
+@dataclass(kw_only=True)
+class Work:
+    """A planned pipeline, the models that it has made, and the notes for its report."""
+
+    context: Context
+    preset: Preset
+    plan: Plan
+    timeline: Timeline
+    models: dict[str, Model] = field(default_factory=dict)
+    """The candidates by name. The last is the most advanced, from which further work starts."""
+    fallbacks: dict[str, Model] = field(default_factory=dict)
+    """The models from which training has continued, which count if no candidate qualifies."""
+    choices: list[Choice] = field(default_factory=list)
+    caveats: list[str] = field(default_factory=list)
+    failures: list[str] = field(default_factory=list)
+    """The errors of the phases without which the work has continued."""
+    is_late: bool = False
+
+    @classmethod
+    def planned(cls, context: Context, preset: Preset, driver: Driver) -> Self:
+        """Plan the work, unless a plan for this hardware is stored."""
+        workspace, spent_s = context.workspace, driver.spent_s()
+        config = workspace.config
+        plan = current_plan(
+            workspace,
+            PLAN,
+            Plan,
+            lambda: make_plan(context, preset, spent_s),
+            lambda old: revised_plan(context, preset, old, spent_s),
+        )
+        if preset.run is None and not preset.plain and (plan.runs or plan.left_out):
+            plan = _without_training(plan, context, preset)
+        work = cls(
+            context=replace(context, sizes=plan.sizes),
+            preset=preset,
+            plan=plan,
+            timeline=Timeline(driver, plan, config.minutes),
+            caveats=[*scope_warnings(context), *context.caveats, *site_caveats(workspace)],
+        )
+        if config.minutes is not None and (first := planned_minutes(workspace)) < config.minutes:
+            work.caveats.append(
+                f"The work was planned for --minutes {first:g}. The added minutes went to "
+                "training, on the same rows. A new --output would plan for the whole budget."
+            )
+        for name in plan.left_out:
+            work.warn(f"The run `{name}` is left out. {plan.memory_problem}")
+        for warning in length_warnings(work.context):
+            work.warn(warning)
+        work.warn_if_late(plan.budgeted_s)
+        if config.minutes is not None and plan.extra_s:
+            work.warn(f"ifeval={config.ifeval} adds about {duration(plan.extra_s)} to the budget.")
+        return work
+
+    @property
+    def workspace(self) -> Workspace:
+        return self.context.workspace
+
+    @property
+    def latest(self) -> Model | None:
+        return next(reversed(self.models.values()), None)
+
+    @cached_property
+    def mixture(self) -> SampledMixture:
+        assert self.plan.mixture is not None
+        return SampledMixture(MixtureStage(self.context, self.plan.mixture))
+
+    def warn(self, text: str) -> None:
+        """Show a warning now, and in the report."""
+        log.warning("%s", text)
+        self.caveats.append(text)
+
+    def warn_if_late(self, remaining_s: float) -> None:
+        """Say so, once, if this much more work ends after the budget."""
+        warning = overrun(self.workspace.config, self.timeline.driver.spent_s() + remaining_s)
+        if warning and not self.is_late:
+            self.is_late = True
+            self.warn(warning)
+
+    @contextmanager
+    def continuing_after_failure(self) -> Iterator[None]:
+        """Record the failure of a phase that may fail, and skip the rest of the block."""
+        try:
+            yield
+        except StageFailedError as error:
+            self.failures.append(str(error))
+
+
+def _without_training(old: Plan, context: Context, preset: Preset) -> Plan:
+    """Drop the runs that the user has given up. Raises `ValueError` if a new fit lacks memory."""
+    plan = with_durations(replace(old, runs={}, left_out=(), start=preset.start), context, preset)
+    if plan.start != old.start:
+        check_resources(context.machine, needs_of(context, plan))
+    return plan
+
+
+@contextmanager
+def as_part_of_stage(name: str) -> Iterator[None]:
+    """Treat an error in preparing a stage like its failure, which withholds no model."""
+    try:
+        yield
+    except StageFailedError:
+        raise
+    except (ValueError, OSError) as error:
+        raise StageFailedError(f"stage {name} failed: {error}") from error
