@@ -17,8 +17,8 @@ from megadistill.evaluate.answers.text import standard_characters
 from megadistill.evaluate.protocol import Item
 from megadistill.evaluate.respondent import Respondent
 from megadistill.prepare.contexts.drawing import chat
+from tools.persona_proof.engine import respondent
 from tools.persona_proof.rows import TEXTS
-from tools.recover_proof.engine import respondent
 
 RESULTS = Path("results/persona")
 ORDERS = (
