@@ -44,7 +44,8 @@ nav:
       - Personas and languages: scope.md
       - Serving: serving.md
       - The closed-form fit: fit.md
-      - Specialize and RAFT: raft.md
+      - Specialize: specialize.md
+      - RAFT: raft.md
       - Pipeline rules: reference/pipeline-rules.md
       - The mixture: reference/contexts.md
       - Training for mixed use: reference/mixed-training.md
