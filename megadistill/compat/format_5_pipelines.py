@@ -12,9 +12,7 @@ from typing import Self
 
 from megadistill.config import RunConfig, load
 from megadistill.config.pipelines import RecoverConfig, SpecializeConfig
-from megadistill.inference.staging import ShardMaker
 from megadistill.launch.runtime.processes import say
-from megadistill.launch.workflow.allocation.spanning import SpanningStage
 from megadistill.launch.workflow.phase_records import PipelineRecord
 from megadistill.launch.workflow.phases import Phase
 from megadistill.launch.workflow.run_stage import Gang
@@ -24,7 +22,7 @@ from megadistill.pipelines.choosing.candidates import Model
 from megadistill.pipelines.plan.replanning import RELEASED_PLANS, has_moved_since
 from megadistill.pipelines.presets import RUN, START_SHARE, Preset, specialization_preset
 from megadistill.pipelines.report.findings import CandidateKind
-from megadistill.pipelines.stages.fits import FitArguments, fit_round
+from megadistill.pipelines.stages.fits import FitArguments, fit_round, solver_stage
 from megadistill.pipelines.stages.run_configs import drop_checkpoints
 from megadistill.pipelines.workspace.directory import Workspace
 from megadistill.pipelines.workspace.work import Work
@@ -256,12 +254,9 @@ def _run(workspace: Workspace, record: StageRecord) -> Gang:
 def _fit(work: Work, record: StageRecord) -> ShardedStage:
     """Create a fit's stage from its stored call. Unlike a run, it continues on any hardware."""
     (folder,) = _folders(record)
-    machine = work.context.machine
     gpus = work.workspace.config.cluster.gpus_per_node
     arguments = FitArguments.model_validate(folder.read()["arguments"] | {"gpus": gpus})
-    make = ShardMaker(gpu=machine.on_gpu, threads=None if gpus else machine.hardware.cores)
-    shard = make(record.name, fit_round, arguments, gpus)
-    return SpanningStage.of(work.workspace.stage(record.name, [shard], concurrency=1))
+    return solver_stage(work.context, record.name, fit_round, arguments)
 
 
 def _models(workspace: Workspace, stage: EarlierStage) -> dict[str, Model]:

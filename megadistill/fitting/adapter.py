@@ -11,7 +11,7 @@ Shape legend: I input features, O output features.
 import logging
 from collections.abc import Callable, Collection, Sequence
 from contextlib import ExitStack, closing
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import partial
 from pathlib import Path
 
@@ -58,16 +58,10 @@ METHOD = (
 
 def adapter_rows(calibration: Calibration, general_weight: float = 1.0) -> list[Teacher]:
     """Weight a fit's rows as it did. The model that is imitated reads each with its context."""
-    *specialists, _ = calibration.teachers
-    weights = [*(1 / len(specialists) for _ in specialists), general_weight]
     return [
-        Teacher(
-            path=teacher.path,
-            rows=tuple(TokenRow(row.token_ids, row.prompt_length) for row in teacher.rows),
-            weight=weight,
-        )
-        for teacher, weight in zip(calibration.teachers, weights, strict=True)
-        if weight > 0
+        replace(one, rows=tuple(TokenRow(row.token_ids, row.prompt_length) for row in one.rows))
+        for one in calibration.weighted(general_weight)
+        if one.weight > 0
     ]
 
 

@@ -60,19 +60,14 @@ class AnswerLength:
         return self.thought_tokens > 0
 
 
-def answer_shards(
-    file: Path, engine: EngineConfig, *, engines: int, gpu: bool, bf16: bool | None = None
-) -> list[Shard[Any]]:
-    """Create the shards for the calibration in `file`, of which `engines` can run at once.
-
-    By default, they sample in bf16 on GPUs and in fp32 on CPUs.
-    """
-    return _shards(answer, file, engine, engines=engines, gpu=gpu, bf16=bf16)
+def answer_shards(file: Path, engine: EngineConfig, *, engines: int, gpu: bool) -> list[Shard[Any]]:
+    """Create the shards for the calibration in `file`, of which `engines` can run at once."""
+    return _shards(answer, file, engine, engines=engines, gpu=gpu)
 
 
 def length_shards(file: Path, engine: EngineConfig, *, gpu: bool) -> list[Shard[Any]]:
     """Create one shard for each model of the length sample in `file`."""
-    return _shards(probe, file, engine, engines=1, gpu=gpu, bf16=None)
+    return _shards(probe, file, engine, engines=1, gpu=gpu)
 
 
 def _shards(
@@ -82,7 +77,6 @@ def _shards(
     *,
     engines: int,
     gpu: bool,
-    bf16: bool | None,
 ) -> list[Shard[Any]]:
     calibration = Calibration.read(file)
     known = KnownFile.of(file)
@@ -97,7 +91,7 @@ def _shards(
         context = longest + calibration.answer_tokens + 1
         served = ServedConfig(
             path=teacher.path,
-            precision="bf16" if (gpu if bf16 is None else bf16) else "fp32",
+            precision="bf16" if gpu else "fp32",
             max_model_len=context,
             engine=engine if gpu else _with_cache(engine, teacher.path, context),
         )

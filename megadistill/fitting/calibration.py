@@ -36,6 +36,7 @@ from megadistill.fitting.pools import Pool
 from megadistill.fitting.rows import (
     OMITTED_IF_EMPTY,
     Packing,
+    Teacher,
     TokenCounter,
     TokenRow,
     count_tokens,
@@ -153,6 +154,15 @@ class Calibration:
     """How the tokens are counted. Version 0.4 counted every shared prefix once."""
     checked_share: Annotated[float, Field(exclude_if=lambda share: share == 1)] = 1.0
     """The spare tokens that a round checks, as a fraction of the first round's."""
+
+    def weighted(self, general_weight: float) -> list[Teacher]:
+        """Return each model's rows with their weight. The specialists share a weight of 1."""
+        *specialists, _ = self.teachers
+        weights = [*(1 / len(specialists) for _ in specialists), general_weight]
+        return [
+            Teacher(path=teacher.path, rows=teacher.rows, weight=weight)
+            for teacher, weight in zip(self.teachers, weights, strict=True)
+        ]
 
     def write(self, file: Path) -> None:
         write_atomic(file, TypeAdapter(Calibration).dump_json(self).decode())

@@ -11,13 +11,16 @@ from megadistill.fitting.answers import read_lengths, wordy_limit
 from megadistill.fitting.calibration import Calibration, choose_rows
 from megadistill.fitting.estimate import tokens_in_memory
 from megadistill.fitting.scratch import activation_limit, usable_memory
-from megadistill.fitting.sizes import ANSWER_TOKENS, tokens_for_rows, wanted_tokens
+from megadistill.fitting.sizes import (
+    ANSWER_TOKENS,
+    ROOM_FACTOR,
+    reasoning_style,
+    tokens_for_rows,
+    wanted_tokens,
+)
 from megadistill.resolve import resolve
 
 log = logging.getLogger(__name__)
-
-ROOM_FACTOR = 2
-"""The room that reasoning gets in an answer, as a multiple of its mean length."""
 
 
 def choose_sized_rows(
@@ -30,12 +33,11 @@ def choose_sized_rows(
     for number, answers in read_lengths(outputs).items():
         teacher = sample.teachers[number]
         lengths = [one.tokens for one in answers]
-        if 2 * sum(one.thinks for one in answers) > len(answers):
-            reasoning = statistics.fmean(one.thought_tokens for one in answers)
-        elif (limit := wordy_limit(teacher)) and statistics.median(lengths) > limit:
-            reasoning = statistics.fmean(lengths)
-        else:
+        style = reasoning_style(lengths, sum(one.thinks for one in answers), wordy_limit(teacher))
+        if style is None:
             continue
+        thoughts = [one.thought_tokens for one in answers]
+        reasoning = statistics.fmean(thoughts if style == "thoughts" else lengths)
         log.info(
             "%s reasons for about %d tokens, so its answers are read.", teacher.path, reasoning
         )

@@ -31,7 +31,7 @@ from megadistill.fitting.ranks import (
     on_all_ranks,
     outside_launcher,
 )
-from megadistill.fitting.rounds import Round, calibration_of
+from megadistill.fitting.rounds import Round, RoundStart
 from megadistill.fitting.summary import FitSummary, TeacherSummary, read_summary
 from megadistill.fitting.work import Work
 from megadistill.launch.workflow.shards import Shard
@@ -116,32 +116,28 @@ class _Rounds:
     def run(self, ranks: Ranks) -> FitSummary:
         work = self.work
         ranks.of_first(0)  # Rank 0 arrives once it has written the rows.
-        calibration = Calibration.read(work.calibration)
+        start = RoundStart(Calibration.read(work.calibration))
         for number in range(1, work.rounds + 1):
-            last = read_summary(work.round(number - 1))
             if ranks.is_first:
                 place = f", on {ranks.size} ranks" if ranks.size > 1 else ""
                 log.info("Round %d of %d%s.", number, work.rounds, place)
             Round(
-                calibration=calibration,
-                previous=work.model(number - 1) if number > 1 else None,
-                previous_fallbacks=last.fallbacks if last else {},
+                start=start,
                 general_weight=self.general_weight,
                 target=work.model(number),
                 work=work.round(number),
             ).run(ranks)
             if ranks.is_first:
                 work.record_model(number)
-            calibration = calibration_of(work.round(number))
+            start = RoundStart.after(work.round(number), work.model(number))
         if self.adapter_rank is not None:
-            self._fit_adapter(calibration, self.adapter_rank, ranks)
+            self._fit_adapter(start.calibration, self.adapter_rank, ranks)
         summary = self.summary()
         ranks.of_first(0)  # Rank 0 deletes the work after this.
         return summary
 
     def summary(self) -> FitSummary:
         summary = read_summary(self.work.round(self.work.rounds))
-        assert summary is not None
         return replace(summary, adapter=self._adapter) if self.adapter_rank else summary
 
     @property

@@ -1,10 +1,14 @@
-"""One round of a fit: add the rows that the last round's model gets wrong, and solve the model."""
+"""One round of a fit: add the rows that the last round's model gets wrong, and solve the model.
+
+The `fit` command runs several rounds (`program.py`), and `recover` and `specialize` run one.
+"""
 
 import filecmp
 import logging
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field, replace
 from pathlib import Path
+from typing import Self
 
 from pydantic import TypeAdapter
 
@@ -14,7 +18,7 @@ from megadistill.convert.model_set import ModelSet
 from megadistill.fitting.calibration import Calibration
 from megadistill.fitting.mistakes import with_wrong_rows
 from megadistill.fitting.ranks import Ranks
-from megadistill.fitting.rows import Teacher, num_distinct_tokens
+from megadistill.fitting.rows import num_distinct_tokens
 from megadistill.fitting.solver import drop_saved_blocks, solve_model
 from megadistill.fitting.summary import (
     SUMMARY_FILE,
@@ -22,6 +26,7 @@ from megadistill.fitting.summary import (
     FitSummary,
     TeacherSummary,
     fallback_sentences,
+    read_summary,
 )
 from megadistill.support.atomic import write_atomic
 from megadistill.support.json_files import read_as
@@ -54,17 +59,29 @@ def calibration_of(work: Path) -> Calibration:
     return rows.calibration
 
 
+@dataclass(frozen=True, slots=True)
+class RoundStart:
+    """The rows from which a round starts, and the result of the previous round."""
+
+    calibration: Calibration
+    """The rows so far, all with their answers."""
+    previous: Path | None = None
+    """The model whose mistakes are added to the rows first, if there is one."""
+    previous_fallbacks: Mapping[Fallback, int] = field(default_factory=dict)
+
+    @classmethod
+    def after(cls, work: Path, model: Path | None) -> Self:
+        """Start from the rows of the finished round in `work`, and any mistakes of its `model`."""
+        return cls(calibration_of(work), model, read_summary(work).fallbacks)
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Round:
     """A round of a fit, which all ranks run together. Running it again resumes it."""
 
-    calibration: Calibration
-    """The rows so far, all with their answers."""
-    previous: Path | None
-    """The model whose mistakes are added to the rows first, if there is one."""
-    previous_fallbacks: Mapping[Fallback, int] = field(default_factory=dict)
+    start: RoundStart
     copies_previous: bool = True
-    """Whether a round that adds no row copies that model to `target`, or only names it."""
+    """Whether a round that adds no row copies the previous model to `target`, or only names it."""
     general_weight: float
     target: Path
     work: Path
@@ -82,13 +99,8 @@ class Round:
 
     def _solve(self, ranks: Ranks) -> None:
         rows = self._rows(ranks)
-        *specialists, base = rows.calibration.teachers
-        teachers = [
-            Teacher(path=one.path, rows=one.rows, weight=1 / len(specialists))
-            for one in specialists
-        ]
-        teachers.append(Teacher(path=base.path, rows=base.rows, weight=self.general_weight))
-        names = [f"specialist {n}" for n in range(1, len(specialists) + 1)]
+        teachers = rows.calibration.weighted(self.general_weight)
+        names = [f"specialist {n}" for n in range(1, len(teachers))]
         roles = [*(names if len(names) > 1 else ["specialist"]), "base"]
         table = [(r, one.rows, one.tokens) for r, one in zip(roles, rows.teachers, strict=True)]
         origin = Origin(
@@ -98,15 +110,16 @@ class Round:
             relation="merge",
             tables={"Calibration": [("Model", "Rows", "Tokens"), *table]},
         )
-        model, fallbacks = self.target, self.previous_fallbacks
-        if self.previous is None or any(one.wrong for one in rows.teachers):
+        model = self.target
+        fallbacks = self.start.previous_fallbacks
+        if self.start.previous is None or any(one.wrong for one in rows.teachers):
             fallbacks = solve_model(teachers, model, origin, ranks, self.work, self.on_block)
         elif ranks.is_first:
             log.info("No row is added, so the model of the last round is kept.")
             if self.copies_previous:
-                _copy_model(self.previous, model, origin, fallbacks)
+                _copy_model(self.start.previous, model, origin, fallbacks)
             else:
-                model = self.previous
+                model = self.start.previous
         if ranks.is_first:
             summary = FitSummary(model=model, teachers=rows.teachers, fallbacks=dict(fallbacks))
             text = TypeAdapter(FitSummary).dump_json(summary).decode()
@@ -120,11 +133,11 @@ class Round:
             return stored
         teachers = []
         summaries = []
-        for teacher in self.calibration.teachers:
+        for teacher in self.start.calibration.teachers:
             checked = wrong = 0
-            if self.previous is not None:
+            if self.start.previous is not None:
                 teacher, checked, wrong = with_wrong_rows(
-                    teacher, self.previous, self.calibration, ranks
+                    teacher, self.start.previous, self.start.calibration, ranks
                 )
             if checked and ranks.is_first:
                 log.info(
@@ -140,7 +153,7 @@ class Round:
                     wrong=wrong,
                 )
             )
-        calibration = replace(self.calibration, teachers=tuple(teachers))
+        calibration = replace(self.start.calibration, teachers=tuple(teachers))
         rows = RoundRows(calibration=calibration, teachers=tuple(summaries))
         if ranks.is_first:
             self.work.mkdir(mode=0o700, parents=True, exist_ok=True)

@@ -1,7 +1,9 @@
 """The default size of a fit, which follows from the hardware and the lengths of the answers."""
 
 import math
+import statistics
 from collections.abc import Sequence
+from typing import Literal
 
 from megadistill.convert.model_spec import ModelSpec
 from megadistill.fitting.rows import TokenRow, num_distinct_tokens
@@ -25,6 +27,8 @@ GPU_TOKENS_PER_INPUT = 100
 MIN_TOKENS = 12_000
 MAX_THOUGHT_FACTOR = 2.5
 """The largest factor by which thoughts raise the tokens that the solver needs."""
+ROOM_FACTOR = 2
+"""The tokens reserved for reasoning in an answer, as a multiple of its mean length."""
 WORDY_FACTOR = 2
 WORDY_MARGIN = 32
 """An answer is much longer than the references beyond this multiple of them, plus these tokens."""
@@ -83,3 +87,16 @@ def tokens_for_rows(prompts: Sequence[TokenRow], in_memory: float) -> int:
 def wordy_tokens(reference_tokens: float) -> int:
     """Return the length beyond which a specialist's answers are unlike references of this mean."""
     return round(WORDY_FACTOR * reference_tokens) + WORDY_MARGIN
+
+
+def reasoning_style(
+    lengths: Sequence[int], num_thinking: int, wordy_limit: int
+) -> Literal["thoughts", "wordy"] | None:
+    """Classify a model by the lengths of a few answers, of which `num_thinking` have a thought.
+
+    A wordy model reasons without marking it, so its answers exceed `wordy_limit`, unless that is 0.
+    Returns None if the model does not reason.
+    """
+    if 2 * num_thinking > len(lengths):
+        return "thoughts"
+    return "wordy" if 0 < wordy_limit < statistics.median(lengths) else None

@@ -59,9 +59,11 @@ class FitSummary:
         return fallback_sentences(self.fallbacks)
 
 
-def read_summary(work: Path) -> FitSummary | None:
-    """Return the summary of the round with the directory `work`, or None if it is unfinished."""
-    return read_as(FitSummary, work / SUMMARY_FILE)
+def read_summary(work: Path) -> FitSummary:
+    """Return the summary of the finished round that used the directory `work`."""
+    summary = read_as(FitSummary, work / SUMMARY_FILE)
+    assert summary is not None
+    return summary
 
 
 def fallback_sentences(fallbacks: Mapping[Fallback, int]) -> list[str]:

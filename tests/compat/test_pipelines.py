@@ -16,7 +16,7 @@ import megadistill
 from megadistill.compat.format_5_pipelines import EarlierWork
 from megadistill.compat.formats import CURRENT_FORMAT, read_format
 from megadistill.config import RecoverConfig, SpecializeConfig, load
-from megadistill.launch.workflow.shards import load_entry
+from megadistill.launch.workflow.shards import Shard, load_entry
 from megadistill.pipelines.preparation.inputs_record import RECORD_FILE
 from megadistill.pipelines.presets import Preset, specialization_preset
 from megadistill.pipelines.report import delivery
@@ -278,8 +278,10 @@ def test_a_queued_job_finds_its_shard_function_and_arguments(version):
     }
     assert calls
     for call in calls.values():
-        _, arguments_type = load_entry(call["entry"])
+        function, arguments_type = load_entry(call["entry"])
         arguments = arguments_type.model_validate(call["arguments"])
+        # The entry is part of the key, so it must survive a move of the function.
+        assert Shard(function=function, arguments=arguments).entry == call["entry"]
         assert_includes(arguments.model_dump(mode="json"), call["arguments"], call["entry"])
 
 

@@ -13,7 +13,7 @@ from megadistill.config import kind_of
 from megadistill.fitting import solver
 from megadistill.fitting.calibration import Calibration
 from megadistill.fitting.ranks import Ranks
-from megadistill.fitting.rounds import Round
+from megadistill.fitting.rounds import Round, RoundStart
 from tests.convert.conftest import assert_same, read_all
 from tests.fitting.chat_models import SMALL, questions, write_rows
 from tests.fitting.models import fine_tuned
@@ -202,9 +202,9 @@ def test_the_command_samples_with_vllm_and_resumes_after_sigkill(chat, tmp_path,
     assert len(lengths) == len(prompts.teachers[-1].unanswered)
     assert max(lengths) == SMALL["answer_tokens"]
     whole = tmp_path / "whole"
-    Round(
-        calibration=calibration, previous=None, general_weight=1, target=whole, work=tmp_path / "w"
-    ).run(Ranks())
+    Round(start=RoundStart(calibration), general_weight=1, target=whole, work=tmp_path / "w").run(
+        Ranks()
+    )
     solved = []
     save = solver._Solver._save
     monkeypatch.setattr(solver._Solver, "_save", lambda *a: (save(*a), solved.append(a[1])))

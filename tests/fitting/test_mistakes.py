@@ -10,7 +10,7 @@ from megadistill.fitting import mistakes
 from megadistill.fitting.calibration import Calibration, CalibrationRows, SpareGroup
 from megadistill.fitting.mistakes import largest_divergences, with_wrong_rows
 from megadistill.fitting.ranks import Ranks
-from megadistill.fitting.rounds import Round
+from megadistill.fitting.rounds import Round, RoundStart
 from megadistill.fitting.rows import TokenRow, num_distinct_tokens
 from megadistill.fitting.summary import read_summary
 from megadistill.verify.hugging_face import read_model
@@ -61,10 +61,9 @@ def test_a_long_answer_is_checked_at_its_start_and_after_its_thought(tmp_path, m
 def test_a_round_without_wrong_rows_can_name_the_last_model_instead_of_copying_it(tmp_path):
     base = small_model("qwen3_untied", tmp_path)
     teacher = CalibrationRows(path=str(base), rows=(), spare=random_rows(DOMAIN_IDS, 2))
+    calibration = Calibration(teachers=(teacher, teacher), tokens=99, answer_tokens=8, seed=0)
     Round(
-        calibration=Calibration(teachers=(teacher, teacher), tokens=99, answer_tokens=8, seed=0),
-        previous=base,
-        previous_fallbacks={"no tokens": 3},
+        start=RoundStart(calibration, base, {"no tokens": 3}),
         copies_previous=False,
         general_weight=1,
         target=tmp_path / "fit",

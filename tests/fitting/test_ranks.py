@@ -23,7 +23,7 @@ from megadistill.fitting.ranks import (
     on_all_ranks,
     outside_launcher,
 )
-from megadistill.fitting.rounds import Round
+from megadistill.fitting.rounds import Round, RoundStart
 from tests.convert.conftest import read_all
 from tests.fitting.models import fine_tuned, fit, small_model, two_teachers
 from tests.megatron.worlds import run_world
@@ -145,7 +145,7 @@ def test_only_the_first_rank_looks_for_unfinished_work(tmp_path, monkeypatch):
     teachers = tuple(CalibrationRows(path=t.path, rows=t.rows) for t in two_teachers(base, base, 2))
     calibration = Calibration(teachers=teachers, tokens=1, answer_tokens=1, seed=0)
     paths = {"target": tmp_path / "fit", "work": tmp_path / "work"}
-    one = Round(calibration=calibration, previous=None, general_weight=1.0, **paths)
+    one = Round(start=RoundStart(calibration), general_weight=1.0, **paths)
     monkeypatch.setattr("megadistill.fitting.rounds.drop_saved_blocks", lambda work: None)
     one.run(Ranks())
     # Alone, the second rank is told that nothing exists, and then reads the first one's blocks.

@@ -21,11 +21,11 @@ from megadistill.pipelines.mixture.sizes import contexts_per_step
 from megadistill.pipelines.mixture.stage import MixtureStage
 from megadistill.pipelines.plan import machine, replanning
 from megadistill.pipelines.plan.defaults import GPU_DEFAULTS, MAX_STRETCH
+from megadistill.pipelines.plan.fit_sizes import fit_host_bytes, fit_scratch_bytes, fit_tokens
 from megadistill.pipelines.plan.machine import spec_of
 from megadistill.pipelines.plan.plan import FIT, SAMPLE, VALIDATE, Plan
 from megadistill.pipelines.plan.planner import revised_plan
 from megadistill.pipelines.presets import RUN, recovery_preset
-from megadistill.pipelines.stages.fits import fit_host_bytes, fit_scratch_bytes, fit_tokens
 from megadistill.pipelines.workspace.directory import Workspace
 from megadistill.planning.host import node_memory
 from megadistill.planning.plan import make_job

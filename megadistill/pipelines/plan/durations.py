@@ -4,6 +4,7 @@ from dataclasses import replace
 
 from megadistill.config.pipelines import RecoverConfig
 from megadistill.pipelines.mixture.stage import MixtureStage
+from megadistill.pipelines.plan.fit_sizes import fit_s
 from megadistill.pipelines.plan.machine import Machine
 from megadistill.pipelines.plan.plan import (
     ASK_SPECIALIST,
@@ -20,7 +21,6 @@ from megadistill.pipelines.plan.plan import (
 from megadistill.pipelines.presets import Preset
 from megadistill.pipelines.specialize.refining import refining_s
 from megadistill.pipelines.stages.comparison import Comparison
-from megadistill.pipelines.stages.fits import fit_s
 from megadistill.pipelines.stages.prompt_parts import side_engines
 from megadistill.pipelines.workspace.context import Context
 

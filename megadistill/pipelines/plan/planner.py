@@ -25,6 +25,7 @@ from megadistill.pipelines.mixture.sizes import (
 from megadistill.pipelines.plan.budget import DELIVERY_S
 from megadistill.pipelines.plan.defaults import MAX_STRETCH
 from megadistill.pipelines.plan.durations import with_durations
+from megadistill.pipelines.plan.fit_sizes import fit_tokens, with_long_rows
 from megadistill.pipelines.plan.machine import TrainingLayout
 from megadistill.pipelines.plan.plan import (
     ASK_SPECIALIST,
@@ -38,7 +39,6 @@ from megadistill.pipelines.plan.plan import (
 )
 from megadistill.pipelines.presets import Preset, Start
 from megadistill.pipelines.specialize import runs as plain_runs
-from megadistill.pipelines.stages.fits import fit_tokens, with_long_rows
 from megadistill.pipelines.workspace.context import Context
 from megadistill.pipelines.workspace.directory import Workspace
 

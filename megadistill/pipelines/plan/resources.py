@@ -13,13 +13,13 @@ from megadistill.fitting.scratch import scratch_problem
 from megadistill.pipelines.mixture.recipe import ABILITIES, THINKING
 from megadistill.pipelines.plan.budget import overrun
 from megadistill.pipelines.plan.durations import KEPT_PER_RUN
+from megadistill.pipelines.plan.fit_sizes import fit_host_bytes, fit_scratch_bytes, fit_tokens
 from megadistill.pipelines.plan.machine import ADAPTERS, Machine, gpu_of
 from megadistill.pipelines.plan.plan import Plan, RunPlan
 from megadistill.pipelines.plan.planner import has_output, make_plan, revised_plan
 from megadistill.pipelines.plan.replanning import PLAN
 from megadistill.pipelines.preparation.long_rows import check_lengths
 from megadistill.pipelines.presets import Preset
-from megadistill.pipelines.stages.fits import fit_host_bytes, fit_scratch_bytes, fit_tokens
 from megadistill.pipelines.workspace.context import Context
 from megadistill.planning.estimate import GIB
 from megadistill.preflight import CHECKPOINT_BYTES, num_trained

@@ -9,15 +9,14 @@ from megadistill.config.fields import added_setting
 from megadistill.config.pipelines import RecoverConfig
 from megadistill.fitting.calibration import Calibration
 from megadistill.inference.model_argument import model_hash
-from megadistill.inference.staging import ShardMaker
-from megadistill.launch.workflow.allocation.spanning import SpanningStage
 from megadistill.launch.workflow.phases import Phase, StageFailedError
 from megadistill.launch.workflow.shards import KnownFile, Runtime, ShardArguments, Upstream
 from megadistill.launch.workflow.stages import ShardedStage
+from megadistill.pipelines.plan.fit_sizes import fit_s
 from megadistill.pipelines.plan.plan import Plan
 from megadistill.pipelines.report.findings import ADAPTER, Findings, Tested
 from megadistill.pipelines.stages.comparison import Comparison, measurements
-from megadistill.pipelines.stages.fits import calibration_file, fit_s
+from megadistill.pipelines.stages.fits import calibration_file, solver_stage
 from megadistill.pipelines.workspace.context import Context
 from megadistill.pipelines.workspace.work import Work, as_part_of_stage
 from megadistill.support.progress import ShardProgress
@@ -109,11 +108,10 @@ def with_adapter(
 
 def _stage(work: Work, model: str, base: str, rows: Upstream | None) -> ShardedStage:
     """Create the stage that writes `models/adapter-HASH` and `models/adapter-HASH-merged`."""
-    workspace, machine = work.workspace, work.context.machine
+    workspace = work.workspace
     config = workspace.config
     assert isinstance(config, RecoverConfig)
     assert config.adapter_rank is not None
-    gpus = config.cluster.gpus_per_node
     calibration = None
     if rows is None:
         file = calibration_file(work.mixture, config.specialist, work.plan.fit_tokens)
@@ -125,13 +123,9 @@ def _stage(work: Work, model: str, base: str, rows: Upstream | None) -> ShardedS
         rows=rows,
         calibration=calibration,
         model=model,
-        gpus=gpus,
+        gpus=config.cluster.gpus_per_node,
         adapter=workspace.models,
         merged=workspace.models,
     )
-    make = ShardMaker(gpu=machine.on_gpu, threads=None if gpus else machine.hardware.cores)
-    shard = make(ADAPTER, fit_adapter, arguments, gpus)
-    name = f"{ADAPTER}-{shard.key[:8]}"
-    paths = {"adapter": workspace.models / name, "merged": workspace.models / f"{name}-merged"}
-    shard = replace(shard, arguments=arguments.model_copy(update=paths))
-    return SpanningStage.of(workspace.stage(ADAPTER, [shard], concurrency=1))
+    outputs = {"adapter": "adapter-{hash}", "merged": "adapter-{hash}-merged"}
+    return solver_stage(work.context, ADAPTER, fit_adapter, arguments, **outputs)

@@ -14,7 +14,7 @@ from megadistill.config.data import FileSource
 from megadistill.config.pipelines import RecoverConfig
 from megadistill.data.sources import source_records
 from megadistill.data.tokens.tokenizer import load_tokenizer
-from megadistill.fitting.sizes import wordy_tokens
+from megadistill.fitting.sizes import ROOM_FACTOR, reasoning_style, wordy_tokens
 from megadistill.inference.model_argument import ModelArgument
 from megadistill.inference.thoughts import split_thought
 from megadistill.launch.runtime.processes import say
@@ -70,7 +70,7 @@ class Thoughts:
     @property
     def usual(self) -> int:
         """The room that most thoughts need. It is enough for a response that is only imitated."""
-        return min(self.limit, round(THOUGHT_FACTOR * self.mean))
+        return min(self.limit, round(ROOM_FACTOR * self.mean))
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -102,7 +102,7 @@ class SampledLengths:
     @property
     def reasoning_room(self) -> int:
         """The same, or the room for the reasoning of a wordy specialist if that is more."""
-        return max(self.usual_thought, round(THOUGHT_FACTOR * self.response_mean) * self.is_wordy)
+        return max(self.usual_thought, round(ROOM_FACTOR * self.response_mean) * self.is_wordy)
 
 
 def stored_lengths(workspace: Workspace) -> SampledLengths:
@@ -227,11 +227,10 @@ class _LengthSample:
             if (problem := self._cut_off(role, kind, responses[role][kind])) is not None:
                 raise ValueError(f"{problem} {self._advice()}")
         caveat = self._cut_off("base", "domain", on_domain["base"])
-        thinks = 2 * sum(_thought_length(one) > END_TOKENS for one in on_domain[main])
-        mean = statistics.fmean(len(one.token_ids) for one in on_domain[main])
-        median = statistics.median(len(one.token_ids) for one in on_domain[main])
-        is_thinker = thinks > len(on_domain[main])
-        is_wordy = self._can_be_wordy(main) and median > self._wordy_tokens and not is_thinker
+        lengths = [len(one.token_ids) for one in on_domain[main]]
+        num_thinking = sum(_thought_length(one) > END_TOKENS for one in on_domain[main])
+        wordy_limit = self._wordy_tokens if self._can_be_wordy(main) else 0
+        style = reasoning_style(lengths, num_thinking, wordy_limit)
         return SampledLengths(
             domain=self._with_references(self._thoughts(list(on_domain.values()))),
             general=self._thoughts([on_general]),
@@ -240,8 +239,8 @@ class _LengthSample:
                 self._answer_limit(answers) * self._whole[role]
                 for role, answers in on_domain.items()
             ),
-            response_mean=mean if is_thinker or is_wordy else 0.0,
-            is_wordy=is_wordy,
+            response_mean=statistics.fmean(lengths) if style else 0.0,
+            is_wordy=style == "wordy",
             caveats=(f"{caveat} Its domain score is too low.",) if caveat else (),
         )
 

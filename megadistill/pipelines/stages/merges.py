@@ -5,6 +5,7 @@ from contextlib import nullcontext
 from pathlib import Path
 
 from megadistill.config.pipelines import RecoverConfig
+from megadistill.fitting.summary import read_summary
 from megadistill.launch.runtime.processes import say
 from megadistill.launch.workflow.phases import Phase
 from megadistill.launch.workflow.stages import ShardedStage
@@ -15,7 +16,7 @@ from megadistill.pipelines.presets import cannot_fit
 from megadistill.pipelines.report.findings import Choice
 from megadistill.pipelines.report.texts import NOT_MERGED, fit_caveats, fit_choice
 from megadistill.pipelines.stages import averages
-from megadistill.pipelines.stages.fits import fit_stage, summary_of
+from megadistill.pipelines.stages.fits import fit_stage
 from megadistill.pipelines.workspace.work import Work, as_part_of_stage
 
 
@@ -61,7 +62,7 @@ def make_start(work: Work, given: Model) -> Generator[Phase, None, Model]:
     with as_part_of_stage(FIT) if has_model else nullcontext():
         stage = fit_stage(work.mixture, given.path, plan.fit_tokens)
     yield from work.timeline.phase(FIT, "Fitting the two models", [stage], may_fail=has_model)
-    summary = summary_of(stage)
+    summary = read_summary(stage.outputs[0])
     say(f"  The fit is in {summary.model}.")
     work.choices.append(fit_choice(summary, given.label))
     work.caveats += fit_caveats(summary)
