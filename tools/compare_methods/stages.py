@@ -52,6 +52,7 @@ class Comparison:
         """List the wanted runs' stages, each after those that it needs."""
         known = self._known
         runs = [name for name in self._run_names() if any(fnmatch(name, p) for p in self.patterns)]
+        runs += [name for name in self.patterns if name in known]  # A stage, without its test.
         if not runs:
             raise ValueError(f"--only: matches none of the runs {', '.join(self._run_names())}.")
         saved = {name for name in self._run_names() if self._is_saved(known[name])}
@@ -184,7 +185,7 @@ class Comparison:
     def _scoring(self, name: str, domain: str, inputs: object = None) -> ScoreArguments:
         """Describe a run's test. Its digest covers `inputs`, but nothing of this machine."""
         config, own = self.config, self.config.domains[domain]
-        has_ifeval = config.is_headline(name)
+        has_ifeval = config.is_headline(name) and name.endswith(f"-s{config.seeds[0]}")
         test = [one.model_dump(mode="json", exclude_unset=True) for one in (own, config.scoring)]
         specialist = [self._campaign.plans[need].digest for need in own.needs]
         return ScoreArguments(
