@@ -30,7 +30,7 @@ factors:
   domain: {labels: [], facts: []}
 methods:
   recover: [tools/compare_methods/methods/recover.yaml, minutes=30]
-  replay: [tools/compare_methods/methods/replay.yaml]
+  replay: [tools/compare_methods/methods/replay.yaml, minutes=13]    # Sampling its rows takes the rest.
   camopd: [tools/compare_methods/methods/camopd.yaml]
   mopd: [tools/compare_methods/methods/mopd.yaml]
   specialize: [tools/compare_methods/methods/specialize.yaml, minutes=28]
