@@ -80,8 +80,8 @@ def test_every_method_is_a_valid_config_with_two_rates_and_equal_time(configured
         first, second = (shard.arguments for shard in stage.shards)
         assert first.rates < second.rates
         config = parse(kind, filled(first, first.rates[0], stage.root), source=stage.name)
-        minutes.add((kind, config.minutes))
-    assert len(minutes) == 3
+        minutes.add((kind, stage.name.startswith("replay"), config.minutes))
+    assert len(minutes) == 4  # Replay also needs time to sample its rows.
 
 
 def test_a_later_seed_waits_for_the_rate_unless_that_is_saved(configured):
@@ -90,12 +90,15 @@ def test_a_later_seed_waits_for_the_rate_unless_that_is_saved(configured):
     first = ["replay-labels-s0-train", "replay-labels-s0-validate", "replay-labels-s0"]
     second = ["replay-labels-s1-train", "replay-labels-s1"]
     assert list(stages) == ["model", "labels", "rows-labels", *first, *second]
+    assert Comparison(config, [first[1]]).stages()[-1].name == first[1]
     test = stages["replay-labels-s0"].shards[0].arguments
+    assert test.has_ifeval
+    assert not stages["replay-labels-s1"].shards[0].arguments.has_ifeval
     Result(digest=test.digest, rate=1e-4).write(test.target)
     assert [one.name for one in Comparison(config, ["replay-labels-s1"]).stages()][3:] == second
     assert Comparison(config, ["replay-labels-s0"]).stages() == []
     with pytest.raises(ValueError, match=r"replay-labels-s0\.json"):
-        Comparison(configured("args=[minutes=5]")).stages()
+        Comparison(configured("args=[batch.size=8]")).stages()
     with pytest.raises(ValueError, match="--only"):
         Comparison(config, ["sft-labels-s1"]).stages()
 
@@ -165,7 +168,11 @@ def test_the_report_weights_sections_equally_and_names_a_retrained_specialist(co
     for seed, domain in enumerate(("1 1 1 0", "1 0 0 0")):
         result = result_of(domain, "1 0", rate=1e-4, minutes=19, steps=9, specialist=str(seed))
         result.write(config.results / f"replay-labels-s{seed}.json")
+    result_of("1 1 1 1", "1 0").write(config.results / "recover-labels-s0.json")
     text = write_report(config)
+    # Equal answers to every general item leave no doubt about their difference.
+    assert "| recover minus replay | 50 [" in text
+    assert text.count("| 0 [0, 0] |") == 1
     assert "| replay | 2 | 1.0e-04 | 19 | 9 | 50 [0, 100] |" in text
     assert "trained again" in text
     assert (config.results / "tradeoff.png").read_bytes().startswith(b"\x89PNG")

@@ -76,7 +76,7 @@ class ComparisonConfig(StudyConfig):
     """The length limit of its general answers."""
     scoring: ScoringConfig
     headline: list[str] = Field(default_factory=list)
-    """Patterns of the cells that come first, have every seed, and take IF-Eval."""
+    """Patterns of the cells that come first, have every seed, and take IF-Eval with the first."""
 
     @property
     def root(self) -> Path:

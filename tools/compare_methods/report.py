@@ -8,7 +8,7 @@ from typing import Any
 import numpy as np
 from matplotlib.figure import Figure
 
-from megadistill.report.stats import Interval, interval
+from megadistill.report.stats import Array, Interval, bootstrap_means, interval
 from megadistill.support.atomic import write_atomic
 from tools.compare_methods.config import BASE, ROUTER, SPECIALIST, ComparisonConfig
 from tools.compare_methods.results import GENERAL, Result
@@ -24,6 +24,9 @@ COLUMNS = {
     "Harmless refused": ("over_refusal",),
 }
 """A column -> the sections whose mean it shows."""
+
+RIVALS = {"recover": ("replay", "camopd", "mopd", ROUTER), "specialize": ("sft", "raft")}
+"""A default -> its baselines."""
 
 Seeds = Sequence[Result]
 
@@ -42,10 +45,17 @@ def write_report(config: ComparisonConfig) -> str:
 
 def score(seeds: Seeds, sections: Sequence[str]) -> Interval:
     """Average sections with equal weights. The interval covers the items, and any seeds."""
-    values_SI = np.array([np.concatenate([one.values(s) for s in sections]) for one in seeds])
-    sizes = [len(seeds[0].values(section)) for section in sections]
-    weights_I = np.repeat([1 / size for size in sizes], sizes)
-    return interval(values_SI, weights_I, seed=0, confidence=0.95)
+    return interval(_values(seeds, sections), _weights(seeds, sections), seed=0, confidence=0.95)
+
+
+def lead(first: Seeds, second: Seeds, sections: Sequence[str]) -> Interval:
+    """Estimate the first method's lead on the same items, by resampling items and seeds."""
+    arrays = [_values(first, sections), _values(second, sections)]
+    weights_I = _weights(first, sections)
+    first_B, second_B = bootstrap_means(arrays, weights_I, seed=0)
+    low, high = np.quantile(first_B - second_B, [0.025, 0.975])
+    value = np.average(arrays[0].mean(0) - arrays[1].mean(0), weights=weights_I)
+    return Interval(value=float(value), low=float(low), high=float(high))
 
 
 def table(rows: Mapping[str, Seeds]) -> Iterator[str]:
@@ -58,11 +68,31 @@ def table(rows: Mapping[str, Seeds]) -> Iterator[str]:
         costs = [_mean([one.minutes for one in seeds]), _mean([one.steps for one in seeds])]
         scores = (_cell(seeds, sections) for sections in COLUMNS.values())
         yield _line([method, str(len(seeds)) if rate else "", rate, *costs, *scores])
+    yield from _leads(rows)
     for method, seeds in rows.items():
         if count := sum(one.is_withheld for one in seeds):
             yield f"\nIn {count} of its runs, {method} returned no model, so its closest is scored."
     if len({one.specialist for seeds in rows.values() for one in seeds}) > 1:
         yield "\nThe specialist was trained again between these runs, so their parents differ."
+
+
+def _leads(rows: Mapping[str, Seeds]) -> Iterator[str]:
+    pairs = [(ours, other) for ours in RIVALS for other in RIVALS[ours]]
+    if pairs := [pair for pair in pairs if rows.keys() >= set(pair)]:
+        yield "\n" + _line(["Paired difference", "Domain", "General"])
+        yield _line(["---"] * 3)
+    for ours, other in pairs:
+        leads = (lead(rows[ours], rows[other], COLUMNS[name]) for name in ("Domain", "General"))
+        yield _line([f"{ours} minus {other}", *map(_percent, leads)])
+
+
+def _values(seeds: Seeds, sections: Sequence[str]) -> Array:
+    return np.array([np.concatenate([one.values(name) for name in sections]) for one in seeds])
+
+
+def _weights(seeds: Seeds, sections: Sequence[str]) -> Array:
+    sizes = [len(seeds[0].values(section)) for section in sections]
+    return np.repeat([1 / size for size in sizes], sizes)
 
 
 def _saved(config: ComparisonConfig, domain: str) -> dict[str, Seeds]:
@@ -75,10 +105,12 @@ def _saved(config: ComparisonConfig, domain: str) -> dict[str, Seeds]:
 
 
 def _cell(seeds: Seeds, sections: Sequence[str]) -> str:
-    if any(section not in one.scores for one in seeds for section in sections):
-        return ""
-    result = score(seeds, sections)
-    return f"{100 * result.value:.0f} [{100 * result.low:z.0f}, {100 * result.high:.0f}]"
+    scored = [one for one in seeds if one.scores.keys() >= set(sections)]
+    return _percent(score(scored, sections)) if scored else ""
+
+
+def _percent(result: Interval) -> str:
+    return f"{100 * result.value:z.0f} [{100 * result.low:z.0f}, {100 * result.high:z.0f}]"
 
 
 def _mean(values: Sequence[float | None]) -> str:
