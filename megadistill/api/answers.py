@@ -13,8 +13,8 @@ from megadistill.api.run import Run
 from megadistill.config import RunConfig
 from megadistill.config.inference import EngineConfig
 from megadistill.data.tokens.tokenizer import load_tokenizer
-from megadistill.inference.engine import start_batch_engine
 from megadistill.inference.requests import BatchRequest, BatchResponse, SamplingParams
+from megadistill.inference.sampler import Sampler
 from megadistill.inference.thoughts import response_text
 from megadistill.preflight import used_pools
 from megadistill.report.answers import (
@@ -184,8 +184,6 @@ def generate(
     settings: EngineSettings, prompts: Sequence[Sequence[int]], max_tokens: int
 ) -> list[BatchResponse]:
     """Return one model's greedy responses, in the order of `prompts`."""
-    engine = start_batch_engine(settings)
     requests = [BatchRequest(key=key, token_ids=ids, seed=0) for key, ids in enumerate(prompts)]
-    responses = list(engine.generate(requests, SamplingParams(max_tokens=max_tokens)))
-    engine.close()
-    return sorted(responses, key=lambda response: response.key)
+    with Sampler(settings) as sampler:
+        return sampler.sample(requests, SamplingParams(max_tokens=max_tokens))

@@ -67,6 +67,7 @@ MODULES = {
     "guard": "trainer.guard",
     "hashing": "support.hashing",
     "imports": "support.imports",
+    "inference.shared_engine": "inference.sampler",
     "installation": "support.installation",
     "json_files": "support.json_files",
     "launch.attempt_log": "launch.runtime.attempt_log",

@@ -2,7 +2,7 @@
 
 import datetime
 from collections.abc import Callable, Generator, Iterator, Sequence
-from contextlib import closing, contextmanager
+from contextlib import contextmanager
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
@@ -28,7 +28,7 @@ from megadistill.evaluate.mixed_use.answering import run_mixed_use
 from megadistill.evaluate.mixed_use.sizes import PLAIN_TASKS, WORDING_TOKENS, MixedSizes
 from megadistill.evaluate.protocol import Item
 from megadistill.evaluate.respondent import Respondent
-from megadistill.inference.engine import start_batch_engine
+from megadistill.inference.sampler import Sampler
 from megadistill.inference.staging import ShardMaker
 from megadistill.inference.thoughts import may_think
 from megadistill.launch.workflow.phases import Phase
@@ -168,14 +168,8 @@ def _started(arguments: ConversationArguments) -> Iterator[Respondent]:
     if weights_hash(model.path) != arguments.weights:
         raise ValueError(f"{model.path}: changed after the work was planned.")
     settings = EngineSettings.of(model, gpu=arguments.gpu, max_model_len=arguments.context)
-    with closing(start_batch_engine(settings.with_prefix_cache())) as engine:
-        yield Respondent(
-            engine=engine,
-            tokenizer=load_tokenizer(model.path),
-            context=arguments.context,
-            enable_thinking=arguments.enable_thinking,
-            date=arguments.date,
-        )
+    with Sampler(settings.with_prefix_cache()) as sampler:
+        yield Respondent.of(sampler, arguments.enable_thinking, arguments.date)
 
 
 def _mixed_sizes(config: DiagnosisConfig, domain: DomainRows, checks: CheckSizes) -> MixedSizes:

@@ -28,9 +28,9 @@ from megadistill.evaluate.respondent import Question, Respondent
 from megadistill.evaluate.scoring import rule_score
 from megadistill.inference.blocks import KEY, PROGRESS_S, Blocks, Row, read_blocks
 from megadistill.inference.call_format import CallParser, call_parser, shows_tools
-from megadistill.inference.engine import start_batch_engine
 from megadistill.inference.parts import WHOLE, Part
 from megadistill.inference.requests import SamplingParams
+from megadistill.inference.sampler import Sampler
 from megadistill.inference.staging import FORMAT
 from megadistill.inference.thoughts import split_thought
 from megadistill.launch.workflow.shards import Runtime, ShardArguments
@@ -216,29 +216,24 @@ def _answer(
     ShardProgress(num_saved, len(questions), "answers").write(blocks.directory)
     context = max(question.max_length(arguments) for question in questions)
     settings = EngineSettings.of(arguments.model, gpu=arguments.gpu, max_model_len=context)
-    engine = start_batch_engine(settings.with_prefix_cache())
-    log.info("the engine has started, and has %d prompts to answer", len(missing))
-    model = Respondent(
-        engine=engine,
-        tokenizer=tokenizer,
-        context=context,
-        enable_thinking=arguments.enable_thinking,
-        date=arguments.date,
-    )
     unanswered = [questions[position] for position in missing]
-    responses = model.stream(
-        (Question(one.item, one.probe.sampling, one.seed) for one in unanswered),
-        arguments.thought_tokens,
-    )
-    reported = time.monotonic()
-    for done, (prompt, response) in enumerate(responses, start=num_saved + 1):
-        question = unanswered[response.key]
-        row = generating.response_row(question.item, prompt, response, tokenizer, question.parse)
-        blocks.add(missing[response.key], row)
-        if time.monotonic() - reported >= PROGRESS_S:
-            reported = time.monotonic()
-            ShardProgress(done, len(questions), "answers").write(blocks.directory)
-    engine.close()
+    with Sampler(settings.with_prefix_cache(), tokenizer) as sampler:
+        log.info("the engine has started, and has %d prompts to answer", len(missing))
+        model = Respondent.of(sampler, arguments.enable_thinking, arguments.date)
+        responses = model.stream(
+            (Question(one.item, one.probe.sampling, one.seed) for one in unanswered),
+            arguments.thought_tokens,
+        )
+        reported = time.monotonic()
+        for done, (prompt, response) in enumerate(responses, start=num_saved + 1):
+            question = unanswered[response.key]
+            row = generating.response_row(
+                question.item, prompt, response, tokenizer, question.parse
+            )
+            blocks.add(missing[response.key], row)
+            if time.monotonic() - reported >= PROGRESS_S:
+                reported = time.monotonic()
+                ShardProgress(done, len(questions), "answers").write(blocks.directory)
 
 
 def _scored(benchmark: Benchmark, question: _Question, row: Row | None) -> ScoredAnswer:

@@ -25,7 +25,6 @@ from megadistill.inference.chat import (
     Usage,
     run_each,
 )
-from megadistill.inference.engine import start_batch_engine
 from megadistill.inference.model_argument import ModelArgument
 from megadistill.inference.requests import (
     BatchRequest,
@@ -34,10 +33,10 @@ from megadistill.inference.requests import (
     SamplingParams,
     ToolCall,
 )
+from megadistill.inference.sampler import Sampler
 from megadistill.inference.serving import open_models
 from megadistill.inference.thought_limits import (
     THINKING_MAX_TOKENS,
-    generate_with_thoughts,
     thinking_limit,
 )
 from megadistill.inference.thoughts import (
@@ -50,7 +49,6 @@ from megadistill.inference.thoughts import (
 from megadistill.inference.tool_parsers import unparsed_calls
 from megadistill.inference.transcript import with_calls
 from megadistill.launch.workflow.shards import KnownFile, Runtime, ShardArguments
-from megadistill.resolve import resolve
 from megadistill.rollout.backend.vllm_arguments import EngineSettings
 from megadistill.rollout.seeds import seed_for
 
@@ -182,10 +180,8 @@ def write_all(
 
     A prompt that fills the context window or cannot be tokenized gets a missing answer.
     """
-    path = resolve("model", model.path)
-    tokenizer = load_tokenizer(path)
+    tokenizer = load_tokenizer(model.path)
     parse = call_parser(tokenizer) if get_benchmark(arguments.kind).score_calls else None
-    engine = start_batch_engine(EngineSettings.of(model, gpu=arguments.gpu))
 
     def requests() -> Iterator[BatchRequest]:
         for position in blocks.missing():
@@ -204,12 +200,10 @@ def write_all(
     max_tokens = min(arguments.sampling.max_tokens, model.max_model_len)
     sampling = replace(arguments.sampling, max_tokens=max_tokens)
     longest = min(arguments.thinking_limit, model.max_model_len)
-    for prompt, response in generate_with_thoughts(
-        engine, tokenizer, requests(), sampling, longest
-    ):
-        item = draws[response.key].item
-        blocks.add(response.key, response_row(item, prompt, response, tokenizer, parse))
-    engine.close()
+    with Sampler(EngineSettings.of(model, gpu=arguments.gpu), tokenizer) as sampler:
+        for prompt, response in sampler.stream(requests(), sampling, longest):
+            item = draws[response.key].item
+            blocks.add(response.key, response_row(item, prompt, response, tokenizer, parse))
 
 
 def response_row(

@@ -34,9 +34,9 @@ from megadistill.evaluate.benchmarks.recorded import scored
 from megadistill.evaluate.heldout import load_scorer, measure_texts, text_span
 from megadistill.evaluate.scoring import COLUMNS
 from megadistill.inference.blocks import Row, read_rows_of, write_rows
-from megadistill.inference.engine import start_batch_engine
 from megadistill.inference.model_argument import ModelArgument
 from megadistill.inference.requests import BatchRequest, SamplingParams
+from megadistill.inference.sampler import Sampler
 from megadistill.launch.workflow.shards import Runtime, ShardArguments, Upstream
 from megadistill.rollout.backend.vllm_arguments import EngineSettings
 from megadistill.rollout.seeds import seed_for
@@ -164,16 +164,14 @@ def sample(arguments: TextsArguments, prompts: Sequence[Prompt]) -> list[list[in
     model = arguments.writer.served
     max_tokens = arguments.signal.max_tokens
     context = arguments.data.max_prompt_tokens + max_tokens
-    engine = start_batch_engine(EngineSettings.of(model, gpu=arguments.gpu, max_model_len=context))
     seeds = [seed_for(arguments.seed, 0, prompt.id) for prompt in prompts]
     requests = [
         BatchRequest(key=number, token_ids=prompt.token_ids, seed=seed)
         for number, (prompt, seed) in enumerate(zip(prompts, seeds, strict=True))
     ]
     sampling = SamplingParams(temperature=1.0, max_tokens=max_tokens)
-    answers = {r.key: list(r.token_ids) for r in engine.generate(requests, sampling)}
-    engine.close()
-    return [answers[number] for number in range(len(prompts))]
+    with Sampler(EngineSettings.of(model, gpu=arguments.gpu, max_model_len=context)) as sampler:
+        return [list(response.token_ids) for response in sampler.sample(requests, sampling)]
 
 
 def measure(directory: Path, arguments: HeldoutArguments) -> None:

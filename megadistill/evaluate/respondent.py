@@ -4,16 +4,20 @@ from __future__ import annotations
 
 import datetime
 from collections.abc import Iterable, Iterator, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Self
 
+from megadistill.config.inference import ServedConfig
 from megadistill.data.tokens.controls import UnreadableTextError
 from megadistill.evaluate.answers.calls import text_with_calls
 from megadistill.evaluate.local_models import prompt_ids, within_limit
 from megadistill.evaluate.protocol import Item
 from megadistill.inference.engine import BatchEngine
 from megadistill.inference.requests import BatchRequest, BatchResponse, SamplingParams
+from megadistill.inference.sampler import Sampler
 from megadistill.inference.thought_limits import generate_with_thoughts
+from megadistill.rollout.backend.vllm_arguments import EngineSettings
 
 if TYPE_CHECKING:
     from transformers import PreTrainedTokenizerBase
@@ -50,6 +54,17 @@ class Respondent:
     context: int
     enable_thinking: bool | None = None
     date: datetime.date | None = None
+
+    @classmethod
+    def of(cls, sampler: Sampler, enable_thinking: bool | None, date: datetime.date | None) -> Self:
+        """Wrap a sampler's current model, with these options for its chat template."""
+        return cls(
+            engine=sampler.engine,
+            tokenizer=sampler.tokenizer,
+            context=sampler.settings.max_model_len,
+            enable_thinking=enable_thinking,
+            date=date,
+        )
 
     def can_read(self, items: Sequence[Item]) -> bool:
         """Return whether the chat template and the tokenizer accept all of these items."""
@@ -102,3 +117,10 @@ class Respondent:
         return BatchRequest(
             key=key, token_ids=token_ids, seed=question.seed, sampling=question.sampling
         )
+
+
+@contextmanager
+def open_respondent(model: ServedConfig, *, gpu: bool) -> Iterator[Respondent]:
+    """Start a sampler that caches prefixes, with the chat template's default options."""
+    with Sampler(EngineSettings.of(model, gpu=gpu).with_prefix_cache()) as sampler:
+        yield Respondent.of(sampler, None, None)

@@ -5,7 +5,6 @@ import math
 import statistics
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from contextlib import closing
 from dataclasses import astuple, dataclass, replace
 from itertools import islice
 from pathlib import Path
@@ -18,9 +17,9 @@ from megadistill.fitting.calibration import GROUP_SPARE_TOKENS, Calibration, Cal
 from megadistill.fitting.decisions import thought_bounds, with_decisions
 from megadistill.fitting.rows import TokenRow
 from megadistill.fitting.sizes import wordy_tokens
-from megadistill.inference.engine import BatchEngine, start_batch_engine
 from megadistill.inference.model_argument import ModelArgument
 from megadistill.inference.requests import BatchRequest, SamplingParams
+from megadistill.inference.sampler import Sampler
 from megadistill.inference.staging import ShardMaker
 from megadistill.inference.thoughts import OPENING_TOKENS, response_text, split_thought
 from megadistill.launch.workflow.shards import KnownFile, Runtime, Shard, ShardArguments
@@ -121,16 +120,16 @@ def answer(directory: Path, arguments: AnswerArguments) -> None:
     whole = {key: row for key, row in rows if key < len(teacher.unanswered)}
     spare = dict(rows[len(whole) :])
     limit, seed = calibration.answer_tokens, calibration.seed
-    with closing(_start_engine(arguments)) as engine:
-        answers = _sample(engine, whole, limit, seed)
-        answers |= _sample(engine, spare, min(GROUP_SPARE_TOKENS, limit), seed)
-        pooled = _answer_pools(engine, calibration, arguments) if teacher.pools else []
+    with Sampler(EngineSettings.of(arguments.model.served, gpu=arguments.gpu)) as sampler:
+        answers = _sample(sampler, whole, limit, seed)
+        answers |= _sample(sampler, spare, min(GROUP_SPARE_TOKENS, limit), seed)
+        pooled = _answer_pools(sampler, calibration, arguments) if teacher.pools else []
     result = {"teacher": arguments.teacher, "answers": list(answers.items()), "pooled": pooled}
     write_atomic(directory / RESULT, json.dumps(result))
 
 
 def _answer_pools(
-    engine: BatchEngine, calibration: Calibration, arguments: AnswerArguments
+    sampler: Sampler, calibration: Calibration, arguments: AnswerArguments
 ) -> list[tuple[int, int, Sequence[int], Sequence[int]]]:
     """Fill a shard's part of the pools. List each answer's pool, row, tokens and decisions."""
     pools = calibration.teachers[arguments.teacher].pools
@@ -144,7 +143,7 @@ def _answer_pools(
             for index, pool in enumerate(pools)
             for number in pool.next_wave(answered[index], limit, arguments.part, arguments.parts)
         }
-        for key, token_ids in sorted(_sample(engine, wave, limit, calibration.seed).items()):
+        for key, token_ids in sorted(_sample(sampler, wave, limit, calibration.seed).items()):
             number, index = divmod(key, len(pools))
             row = answered[index][number] = with_decisions(tokenizer, wave[key], token_ids)
             results.append((index, number, token_ids, row.decisions))
@@ -188,21 +187,21 @@ def probe(directory: Path, arguments: AnswerArguments) -> None:
     can_be_wordy = 0 < wordy < sample.answer_tokens
     first_tokens = wordy + 1 if can_be_wordy else min(OPENING_TOKENS, sample.answer_tokens)
 
-    def measured(engine: BatchEngine, keys: Iterable[int], limit: int) -> dict[int, AnswerLength]:
+    def measured(sampler: Sampler, keys: Iterable[int], limit: int) -> dict[int, AnswerLength]:
         answers = {}
-        for key, ids in _sample(engine, {n: rows[n] for n in keys}, limit, sample.seed).items():
+        for key, ids in _sample(sampler, {n: rows[n] for n in keys}, limit, sample.seed).items():
             bounds = thought_bounds(tokenizer, rows[key].token_ids, ids)
             end = bounds[1] if len(bounds) > 1 else len(ids)
             parts = split_thought(response_text(tokenizer, rows[key].token_ids, ids))
             answers[key] = AnswerLength(len(ids), end if parts.is_thinking else 0)
         return answers
 
-    with closing(_start_engine(arguments)) as engine:
-        answers = measured(engine, range(len(rows)), first_tokens)
+    with Sampler(EngineSettings.of(arguments.model.served, gpu=arguments.gpu)) as sampler:
+        answers = measured(sampler, range(len(rows)), first_tokens)
         truncated = [key for key, one in answers.items() if one.tokens == first_tokens]
         is_wordy = can_be_wordy and 2 * len(truncated) >= len(rows)
         reasoning = [key for key in sorted(truncated) if is_wordy or answers[key].thinks]
-        answers |= measured(engine, reasoning, sample.answer_tokens)
+        answers |= measured(sampler, reasoning, sample.answer_tokens)
     lengths = [astuple(answers[key]) for key in sorted(answers)]
     write_atomic(directory / RESULT, json.dumps({"teacher": arguments.teacher, "lengths": lengths}))
 
@@ -219,12 +218,8 @@ def wordy_limit(teacher: CalibrationRows) -> int:
     return wordy_tokens(statistics.fmean(lengths)) if lengths else 0
 
 
-def _start_engine(arguments: AnswerArguments) -> BatchEngine:
-    return start_batch_engine(EngineSettings.of(arguments.model.served, gpu=arguments.gpu))
-
-
 def _sample(
-    engine: BatchEngine, rows: Mapping[int, TokenRow], max_tokens: int, seed: int
+    sampler: Sampler, rows: Mapping[int, TokenRow], max_tokens: int, seed: int
 ) -> dict[int, list[int]]:
     """Sample one answer to each row, with a seed that follows from its key."""
     if not rows:
@@ -234,7 +229,7 @@ def _sample(
         for key, row in rows.items()
     ]
     sampling = SamplingParams(temperature=TEMPERATURE, max_tokens=max_tokens)
-    return {one.key: list(one.token_ids) for one in engine.generate(requests, sampling)}
+    return {one.key: list(one.token_ids) for one in sampler.engine.generate(requests, sampling)}
 
 
 def _read(output: Path) -> Any:

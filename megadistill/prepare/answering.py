@@ -23,11 +23,10 @@ from megadistill.data.tokens.tokenizer import (
     load_tokenizer,
 )
 from megadistill.inference.call_format import verbatim
-from megadistill.inference.engine import start_batch_engine
 from megadistill.inference.requests import BatchRequest, BatchResponse, SamplingParams
+from megadistill.inference.sampler import Sampler
 from megadistill.inference.thought_limits import (
     are_most,
-    generate_with_thoughts,
     thinking_limit,
     with_thinking_context,
 )
@@ -94,14 +93,13 @@ def write_answers(  # noqa: PLR0913 - one per option of the command
     thinking_max_tokens = thinking_limit(sampling.max_tokens, MAX_TOKENS, None)
     if thinking_max_tokens > sampling.max_tokens:
         settings = with_thinking_context(settings, tokenizer, enable_thinking=thinking)
-    engine = start_batch_engine(settings)
     requests = (
         BatchRequest(key=key, token_ids=ids, seed=seed_for(seed, 0, records[key].id, key))
         for key, ids in token_ids.items()
     )
-    generated = generate_with_thoughts(engine, tokenizer, requests, sampling, thinking_max_tokens)
-    responses = sorted((response for _, response in generated), key=lambda response: response.key)
-    engine.close()
+    with Sampler(settings, tokenizer) as sampler:
+        generated = sampler.stream(requests, sampling, thinking_max_tokens)
+        responses = sorted((response for _, response in generated), key=lambda one: one.key)
     rows = []
     for response in responses:
         prompt = token_ids[response.key]

@@ -20,9 +20,10 @@ from megadistill.config.inference import ServedConfig
 from megadistill.data.records import Record
 from megadistill.data.tokens.tokenizer import UnreadableTextError, chat_options, load_tokenizer
 from megadistill.inference.blocks import KEY, Blocks, Row, RowNamer, part_of, read_blocks
-from megadistill.inference.engine import BatchEngine, start_batch_engine
+from megadistill.inference.engine import BatchEngine
 from megadistill.inference.model_argument import ModelArgument
 from megadistill.inference.requests import BatchRequest, BatchResponse, SamplingParams
+from megadistill.inference.sampler import Sampler
 from megadistill.launch.workflow.shards import ShardArguments, Upstream
 from megadistill.prepare.overlap import grams
 from megadistill.prepare.user_turn import UserTurn
@@ -218,21 +219,19 @@ def sample(directory: Path, arguments: CandidateSampleArguments) -> None:
     turn = open_user_turn("model", model, arguments.date)
     context = len(turn.chat_ids("?")) + arguments.sampling.max_tokens + arguments.answer_tokens
     context += SLACK_TOKENS
-    engine = _start_engine(arguments, context)
-    sampler = CandidateSampler(
-        arguments=arguments,
-        turn=turn,
-        engine=engine,
-        context=context,
-        first_tokens=opening_tokens(engine, turn),
-    )
     # A prompt is saved only with its answer, so this is the most that an interruption can lose.
     wave = max(arguments.block, 4 * model.engine.max_num_seqs)
-    with blocks:
+    with Sampler(_engine_settings(arguments, context)) as sampler, blocks:
+        candidates = CandidateSampler(
+            arguments=arguments,
+            turn=turn,
+            engine=sampler.engine,
+            context=context,
+            first_tokens=opening_tokens(sampler.engine, turn),
+        )
         for start in range(0, len(missing), wave):
-            for index, row in sampler.rows(missing[start : start + wave]):
+            for index, row in candidates.rows(missing[start : start + wave]):
                 blocks.add(index - indices[0], row)
-    engine.close()
 
 
 def score(directory: Path, arguments: CandidateScoreArguments) -> None:
@@ -255,23 +254,22 @@ def score(directory: Path, arguments: CandidateScoreArguments) -> None:
         row = rows[position]
         before = turn.chat_ids(row["prompt"]) if is_answer else turn.prefix
         sequences[position] = ([*before, *row["span"]], len(row["span"]))
-    engine = _start_engine(arguments, 1 + max(len(tokens) for tokens, _ in sequences.values()))
-    with blocks:
+    context = 1 + max(len(tokens) for tokens, _ in sequences.values())
+    with Sampler(_engine_settings(arguments, context)) as sampler, blocks:
         for start in range(0, len(missing), arguments.block):
             positions = missing[start : start + arguments.block]
-            nlls = engine.mean_nll([sequences[position] for position in positions])
+            nlls = sampler.engine.mean_nll([sequences[position] for position in positions])
             for position, nll in zip(positions, nlls, strict=True):
                 length = sequences[position][1]
                 log_ratio = rows[position]["logprob"] + nll * length
                 blocks.add(position, {"score": log_ratio if is_answer else log_ratio / length})
-    engine.close()
 
 
-def _start_engine(arguments: CandidateArguments, context: int) -> BatchEngine:
+def _engine_settings(arguments: CandidateArguments, context: int) -> EngineSettings:
     model = arguments.model.served
     if context > model.max_model_len:
         raise ValueError(
             f"{arguments.model.name}.max_model_len: found {model.max_model_len}, but the chats "
             f"need {context} tokens. Raise it, or lower `max_tokens`."
         )
-    return start_batch_engine(EngineSettings.of(model, gpu=arguments.gpu, max_model_len=context))
+    return EngineSettings.of(model, gpu=arguments.gpu, max_model_len=context)

@@ -30,9 +30,9 @@ from megadistill.data.tokens.tokenizer import (
     text_ids,
 )
 from megadistill.inference.blocks import Row, read_rows_of, write_rows
-from megadistill.inference.engine import BatchEngine, start_batch_engine
+from megadistill.inference.engine import BatchEngine
 from megadistill.inference.requests import BatchRequest, SamplingParams
-from megadistill.inference.thought_limits import generate_with_thoughts
+from megadistill.inference.sampler import Sampler
 from megadistill.inference.thoughts import response_text, split_thought
 from megadistill.launch.workflow.shards import FAILED, Runtime
 from megadistill.refine import answer_measures
@@ -138,9 +138,6 @@ def ask_model(
         gpu=arguments.gpu,
         limits=arguments.engine,
     )
-    engine = start_batch_engine(
-        rewriter_engine(usual, tokenizer, settings, arguments.thinking_max_tokens)
-    )
     requests = [
         BatchRequest(key=n, token_ids=ids, seed=seed_for(arguments.seed, 3, records[n].id))
         for n, ids in enumerate(prompts)
@@ -150,20 +147,20 @@ def ask_model(
         temperature=settings.temperature, top_p=settings.top_p, max_tokens=max_tokens
     )
     longest = limit_of(arguments.settings, "base_max_tokens", arguments.thinking_max_tokens)
-    responses = generate_with_thoughts(engine, tokenizer, requests, sampling, longest)
-    base = {
-        response.key: split_thought(response_text(tokenizer, prompt, response.token_ids)).answer
-        for prompt, response in responses
-    }
-    nll = {}
-    for name in texts:
-        pairs = [
-            answered_ids(replace(record, answer=row[name]), tokenizer, record_options)
-            for record, row, record_options in zip(records, rows, options, strict=True)
-        ]
-        before, targets = zip(*pairs, strict=True)
-        nll[name] = answer_nlls(engine, before, targets, context)
-    engine.close()
+    engine_settings = rewriter_engine(usual, tokenizer, settings, arguments.thinking_max_tokens)
+    with Sampler(engine_settings, tokenizer) as sampler:
+        base = {
+            response.key: split_thought(response_text(tokenizer, prompt, response.token_ids)).answer
+            for prompt, response in sampler.stream(requests, sampling, longest)
+        }
+        nll = {}
+        for name in texts:
+            pairs = [
+                answered_ids(replace(record, answer=row[name]), tokenizer, record_options)
+                for record, row, record_options in zip(records, rows, options, strict=True)
+            ]
+            before, targets = zip(*pairs, strict=True)
+            nll[name] = answer_nlls(sampler.engine, before, targets, context)
     return [
         {
             "id": row["id"],

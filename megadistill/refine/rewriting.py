@@ -7,7 +7,6 @@ import json
 import logging
 import time
 from collections.abc import Iterator, Sequence
-from contextlib import closing
 from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -26,10 +25,9 @@ from megadistill.data.tokens.tokenizer import (
     special_tokens,
 )
 from megadistill.inference.blocks import KEY, Blocks, Row, RowNamer
-from megadistill.inference.engine import BatchEngine, start_batch_engine
 from megadistill.inference.requests import BatchRequest, BatchResponse, SamplingParams
+from megadistill.inference.sampler import Sampler
 from megadistill.inference.templates import Template, load_template
-from megadistill.inference.thought_limits import generate_with_thoughts
 from megadistill.inference.thoughts import response_text, split_thought
 from megadistill.launch.workflow.shards import Runtime
 from megadistill.refine.checking import RewriteRules, rejection_reason
@@ -188,14 +186,14 @@ def rewrite(directory: Path, arguments: RewriteArguments) -> None:
         gpu=arguments.gpu,
         limits=arguments.engine,
     )
-    engine = start_batch_engine(
-        rewriter_engine(usual, rewriter.tokenizer, settings, arguments.thinking_max_tokens)
-    )
+    engine = rewriter_engine(usual, rewriter.tokenizer, settings, arguments.thinking_max_tokens)
     sampling = SamplingParams(
         temperature=settings.temperature, top_p=settings.top_p, max_tokens=settings.max_tokens
     )
-    with blocks, closing(engine):
-        stats = rewrite_all(rewriter, records, positions, blocks, engine=engine, sampling=sampling)
+    with Sampler(engine, rewriter.tokenizer) as sampler, blocks:
+        stats = rewrite_all(
+            rewriter, records, positions, blocks, sampler=sampler, sampling=sampling
+        )
     log.info("rewriting: %s", json.dumps(stats))
 
 
@@ -205,7 +203,7 @@ def rewrite_all(
     positions: Sequence[int],
     blocks: Blocks,
     *,
-    engine: BatchEngine,
+    sampler: Sampler,
     sampling: SamplingParams,
 ) -> dict[str, float]:
     """Rewrite the records at `positions` into `blocks`. Return counts and elapsed seconds."""
@@ -214,9 +212,7 @@ def rewrite_all(
     requests = rewriter.prompts(records, positions, blocks)
     longest = limit_of(rewriter.settings, "max_tokens", rewriter.thinking_max_tokens)
     thoughts = CutThoughts(rewriter.settings, rewriter.thinking_max_tokens)
-    for prompt, response in generate_with_thoughts(
-        engine, rewriter.tokenizer, requests, sampling, longest
-    ):
+    for prompt, response in sampler.stream(requests, sampling, longest):
         finished = rewriter.finish(records[response.key], prompt, response)
         num_tokens += len(response.token_ids)
         blocks.add(response.key, finished)

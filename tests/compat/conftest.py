@@ -39,11 +39,8 @@ def started(monkeypatch):
     monkeypatch.setattr(Worker, "work", run_in_process)
     monkeypatch.setattr(Gang, "train", fail)
     for name in (
-        "evaluate.generating.start_batch_engine",
-        "evaluate.heldout_metrics.start_batch_engine",
         "evaluate.heldout_metrics.load_tokenizer",
-        "refine.diagnosing.start_batch_engine",
-        "refine.rewriting.start_batch_engine",
+        "inference.sampler.start_batch_engine",
         "refine.similarity.SentenceEncoder",
     ):
         monkeypatch.setattr(f"megadistill.{name}", fail)

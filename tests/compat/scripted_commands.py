@@ -14,6 +14,8 @@ import numpy as np
 from safetensors.numpy import load_file, save_file
 
 from megadistill.data.tokens.tokenizer import load_tokenizer
+from megadistill.diagnosis import probing
+from megadistill.fitting import answers
 from megadistill.fitting.block_fit import BlockFit
 from megadistill.launch.workflow.stages import ShardedStage
 from tests.compat.support import HERE, run_cli
@@ -42,6 +44,12 @@ REPLIES = {
 }
 
 
+def engine_starter(module):
+    """Name the function that starts a module's engine. Before 0.6, each module imported it."""
+    owner = module.Sampler.__module__ if hasattr(module, "Sampler") else module.__name__
+    return f"{owner}.start_batch_engine"
+
+
 def run(command, on_step=None):
     """Run a command. Return its exit code, and count each model's answers and the fitted blocks."""
     work = Counter()
@@ -52,7 +60,7 @@ def run(command, on_step=None):
             on_step(f"{kind}-{work[kind]}", work)
         work[kind] += 1
 
-    def start_engine(settings):
+    def start_engine(settings, **_):
         def reply(_):
             step(settings.model.name)
             return REPLIES[settings.model.name]
@@ -65,8 +73,8 @@ def run(command, on_step=None):
 
     with (
         shards_in_process([]),
-        mock.patch("megadistill.diagnosis.probing.start_batch_engine", start_engine),
-        mock.patch("megadistill.fitting.answers.start_batch_engine", start_engine),
+        mock.patch(engine_starter(probing), start_engine),
+        mock.patch(engine_starter(answers), start_engine),
         mock.patch.object(BlockFit, "run", fit_block),
     ):
         run_here = ShardedStage.run_here  # The fit passes a keyword that this one does not take.

@@ -148,7 +148,7 @@ def run(scenario, on_start=None, failing=None):
         return run_cli(f"{scenario.command} {SETTINGS}"), stages
 
 
-def start_engine(settings):
+def start_engine(settings, **_):
     return ScriptedEngine(load_tokenizer(settings.model), lambda _: "a b c " * 8)
 
 
@@ -173,7 +173,8 @@ def run_shard(simulation, shard, output, *, is_recorded):
         write_taught_answers(shard.arguments, output, simulation.thoughts)
     elif is_recorded and shard.function.__module__ == "megadistill.fitting.answers":
         # A later version may read the stored answers, which the simulation leaves empty.
-        with mock.patch("megadistill.fitting.answers.start_batch_engine", start_engine):
+        starter = shard.function.__globals__.get("Sampler", shard.function)  # New in 0.6.
+        with mock.patch(f"{starter.__module__}.start_batch_engine", start_engine):
             shard.function(output, shard.arguments)
     else:
         simulation._shard(shard, output)

@@ -20,7 +20,7 @@ from megadistill.cli.check import problem_of
 from megadistill.config import DiagnosisConfig
 from megadistill.config.diagnose import ProbesConfig
 from megadistill.data.tokens.tokenizer import load_tokenizer
-from megadistill.diagnosis import conversing, models, probing, running
+from megadistill.diagnosis import models, running
 from megadistill.diagnosis.suite import ProbeSuite
 from megadistill.evaluate.abilities import ABILITIES
 from megadistill.evaluate.local_models import prompt_ids
@@ -31,7 +31,7 @@ from megadistill.support.hashing import WHOLE_BYTES, fingerprint
 from tests.characters import write_character
 from tests.chat_templates import chat_tokenizer
 from tests.diagnosis.models import write_letter_model
-from tests.inference.scripted import ScriptedEngine
+from tests.inference.scripted import ScriptedEngine, use_engines
 from tests.launch.in_process import shards_in_process
 
 # The tests' tokenizer has about one token per letter.
@@ -92,8 +92,7 @@ def world(tmp_path, monkeypatch):
     write_letter_model(tmp_path / "base", "a")
     write_letter_model(tmp_path / "tuned", "b")
     world = World()
-    monkeypatch.setattr(probing, "start_batch_engine", world.start)
-    monkeypatch.setattr(conversing, "start_batch_engine", world.start)
+    use_engines(monkeypatch, world.start)
     with shards_in_process([]):
         yield world
 
@@ -168,7 +167,7 @@ def test_a_skill_that_lasts_one_turn_is_a_loss(world, has_answers, monkeypatch, 
         world.engines.append(ScriptedEngine(load_tokenizer(settings.model), reply))
         return world.engines[-1]
 
-    monkeypatch.setattr(conversing, "start_batch_engine", start)
+    use_engines(monkeypatch, start)
     answer = {"answer": "<b>_late"} if has_answers else {}
     rows = [json.dumps({"body": f"Ticket {n}"} | answer) for n in range(90)]
     Path("rows.jsonl").write_text("\n".join(rows))

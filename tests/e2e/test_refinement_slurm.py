@@ -29,12 +29,13 @@ import tests.site.sitecustomize
 shard = sys.orig_argv[-1] if sys.orig_argv[-2:-1] == ["shard"] else ""
 if "/stages/rewrite/" in shard or "/stages/filter/" in shard:
     from megadistill.data.tokens.tokenizer import load_tokenizer
-    from megadistill.refine import rewriting, similarity
+    from megadistill.inference import sampler
+    from megadistill.refine import similarity
     from tests.inference.scripted import ScriptedEngine
     from tests.refine.world import WordEncoder, echo_or_stray
-    def start(given):
+    def start(given, **_):
         return ScriptedEngine(load_tokenizer(given.model), echo_or_stray)
-    rewriting.start_batch_engine = start
+    sampler.start_batch_engine = start
     similarity.SentenceEncoder = WordEncoder
 """
 

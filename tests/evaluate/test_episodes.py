@@ -18,7 +18,7 @@ from tests.chat_templates import chat_tokenizer, make_chat_tokenizer
 from tests.evaluate.test_evaluation import World
 from tests.evaluate.test_tool_calls import completion, served, tree, write
 from tests.inference import scripted
-from tests.inference.scripted import Endpoint, ScriptedEngine, endpoint_tree
+from tests.inference.scripted import Endpoint, ScriptedEngine, endpoint_tree, use_engines
 
 BANK = '''
 from pathlib import Path
@@ -55,7 +55,7 @@ def start(tmp_path, monkeypatch):
 
     def start(reply, script, rows, **settings):
         engine = ScriptedEngine(chat_tokenizer("qwen3"), reply)
-        monkeypatch.setattr(local, "start_batch_engine", lambda settings: engine)
+        use_engines(monkeypatch, lambda settings: engine)
         endpoint.script = script
         systems = {"local": served(tmp_path, "qwen3"), "remote": endpoint_tree(endpoint.url)}
         game = {"kind": "environment", "path": str(write(tmp_path, rows)), **settings}

@@ -14,13 +14,13 @@ import pytest
 from megadistill.cli import main
 from megadistill.config import EvaluateConfig, parse
 from megadistill.data.readers.files import Longest
-from megadistill.evaluate import generating, protocol
+from megadistill.evaluate import protocol
 from megadistill.evaluate.benchmarks import read_items
 from megadistill.evaluate.compare import read_columns
 from megadistill.evaluate.pipeline import Evaluation
 from megadistill.inference import serving
 from megadistill.rollout.backend.vllm_arguments import EngineSettings
-from tests.inference.scripted import Endpoint, Killed, ScriptedEngine, endpoint_tree
+from tests.inference.scripted import Endpoint, Killed, ScriptedEngine, endpoint_tree, use_engines
 from tests.inference.test_serving import stand_in
 from tests.launch.in_process import shards_in_process
 from tests.tiny import make_tokenizer, set_today, write_model_config
@@ -90,7 +90,7 @@ def world(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> World:
     def start(settings: EngineSettings) -> ScriptedEngine:
         return engines[settings.model.name]
 
-    monkeypatch.setattr(generating, "start_batch_engine", start)
+    use_engines(monkeypatch, start)
     systems = {
         name: {"kind": "serve", "path": str(tmp_path / name), "max_model_len": 96}
         for name in replies

@@ -22,7 +22,7 @@ from megadistill.pipelines.stages import general_kl
 from megadistill.rollout.backend.vllm_arguments import EngineSettings
 from megadistill.types import TokenSpan
 from tests.evaluate.test_evaluation import World
-from tests.inference.scripted import ScriptedEngine, endpoint_tree
+from tests.inference.scripted import ScriptedEngine, endpoint_tree, use_engines
 from tests.pipelines.test_measuring import served, stored_texts
 from tests.tiny import Tree, make_tokenizer
 
@@ -60,7 +60,7 @@ def world(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> World:
     def start(_: EngineSettings) -> ScriptedEngine:
         return engine
 
-    monkeypatch.setattr(heldout_metrics, "start_batch_engine", start)
+    use_engines(monkeypatch, start)
     pool = {"kind": "file", "path": str(tmp_path / "pool.jsonl"), "answer": "answer"}
     texts = {"pool": "words", "teacher": "instruct", "max_tokens": 3}
     tree: Tree = {

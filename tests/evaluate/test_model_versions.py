@@ -6,7 +6,7 @@ import shutil
 import pytest
 
 from megadistill.config.inference import ServedConfig
-from megadistill.evaluate import compare, generating
+from megadistill.evaluate import compare
 from megadistill.evaluate.model_versions import VERSIONS_FILE, versioned
 from megadistill.inference.model_argument import ModelArgument
 from megadistill.support.hashing import WHOLE_BYTES
@@ -14,7 +14,7 @@ from tests.chat_templates import chat_tokenizer
 from tests.diagnosis.models import write_letter_model, write_negating_adapter
 from tests.evaluate.test_evaluation import World
 from tests.evaluate.test_tool_calls import tree
-from tests.inference.scripted import ScriptedEngine
+from tests.inference.scripted import ScriptedEngine, use_engines
 
 
 def argument(path):
@@ -51,7 +51,7 @@ def test_a_hub_model_answers_again_only_when_its_weights_are_updated(tmp_path, m
     monkeypatch.setattr("huggingface_hub.constants.HF_HUB_OFFLINE", True)
     monkeypatch.setattr(compare, "draw", lambda table, file: file)
     engine = ScriptedEngine(chat_tokenizer("qwen3"), lambda prompt: "7")
-    monkeypatch.setattr(generating, "start_batch_engine", lambda settings: engine)
+    use_engines(monkeypatch, lambda settings: engine)
     systems = {"mine": {"kind": "serve", "path": "org/model"}}
     world = World(tmp_path, {}, tree(tmp_path, systems, probe_arithmetic={"limit": 2}))
 

@@ -4,9 +4,15 @@ import json
 
 import pytest
 
-from megadistill.evaluate import generating, matching
+from megadistill.evaluate import matching
 from tests.evaluate.test_evaluation import World
-from tests.inference.scripted import Endpoint, ScriptedEngine, completion, endpoint_tree
+from tests.inference.scripted import (
+    Endpoint,
+    ScriptedEngine,
+    completion,
+    endpoint_tree,
+    use_engines,
+)
 from tests.thinking_models import thinking_tokenizer, write_thinking_model, written
 
 pytestmark = pytest.mark.integration
@@ -24,7 +30,7 @@ def make_world(tmp_path, monkeypatch):
         model = write_thinking_model(tmp_path / "model", name)
         reply = written(name, thought, "noon")
         engine = ScriptedEngine(thinking_tokenizer(name), lambda _: reply)
-        monkeypatch.setattr(generating, "start_batch_engine", lambda _: engine)
+        use_engines(monkeypatch, lambda _: engine)
         tree = {
             "name": "tiny",
             "runs_dir": str(tmp_path / "runs"),

@@ -20,7 +20,7 @@ from megadistill.inference.requests import ToolCall
 from megadistill.support.hashing import fingerprint
 from tests.chat_templates import chat_tokenizer, make_chat_tokenizer
 from tests.evaluate.test_evaluation import World
-from tests.inference.scripted import Endpoint, ScriptedEngine, endpoint_tree
+from tests.inference.scripted import Endpoint, ScriptedEngine, endpoint_tree, use_engines
 from tests.inference.test_tool_parsers import PHI_4_MINI, tool
 
 TOOLS = [tool("tide", port="string"), tool("moon")]
@@ -86,7 +86,7 @@ def test_local_models_and_endpoints_are_scored_on_the_same_turns(tmp_path, monke
         return completion(None, {"name": name, "arguments": arguments})
 
     engine = ScriptedEngine(chat_tokenizer("mistral"), local)
-    monkeypatch.setattr(generating, "start_batch_engine", lambda settings: engine)
+    use_engines(monkeypatch, lambda settings: engine)
     monkeypatch.setattr(compare, "draw", lambda table, file: file)
     rows = [conversation(n) | {"chat_template_kwargs": {"style": "terse"}} for n in range(4)]
     path = {"path": str(write(tmp_path, rows))}

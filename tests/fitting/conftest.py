@@ -4,10 +4,10 @@ from types import SimpleNamespace
 
 import pytest
 
-from megadistill.fitting import answers
 from megadistill.inference.requests import BatchResponse
 from megadistill.launch.workflow.stages import ShardedStage
 from tests.fitting.chat_models import write_chat_models
+from tests.inference.scripted import use_engines
 
 
 @pytest.fixture(scope="session")
@@ -36,7 +36,7 @@ def asked(monkeypatch):
             shard.function(folder.output, shard.arguments)
             folder.done_file.write_text("{}")
 
-    monkeypatch.setattr(answers, "start_batch_engine", start)
+    use_engines(monkeypatch, start)
     monkeypatch.setattr(ShardedStage, "run_here", run_here)
     monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "")
     return models

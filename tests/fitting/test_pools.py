@@ -20,6 +20,7 @@ from megadistill.fitting.rows import TokenRow, num_distinct_tokens
 from megadistill.inference.requests import BatchResponse
 from tests.chat_templates import chat_tokenizer
 from tests.fitting.chat_models import questions, write_rows
+from tests.inference.scripted import use_engines
 from tests.tiny import write_model_config
 
 SHAPE = {"vocab_size": 512, "max_position_embeddings": 32768}
@@ -75,7 +76,7 @@ def sample(tokenizer, tmp_path, monkeypatch):
 
             return SimpleNamespace(generate=generate, close=lambda: None)
 
-        monkeypatch.setattr(answers, "start_batch_engine", start)
+        use_engines(monkeypatch, start)
         rows.write(tmp_path / "rows.json")
         outputs = []
         for shard in shards_of(tmp_path / "rows.json", EngineConfig(), gpu=False, **options):

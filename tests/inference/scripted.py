@@ -56,6 +56,13 @@ class ScriptedEngine:
         return
 
 
+def use_engines(monkeypatch, start):
+    """Have every sampler get its engine from `start(settings)` instead of from vLLM."""
+    monkeypatch.setattr(
+        "megadistill.inference.sampler.start_batch_engine", lambda settings, **_: start(settings)
+    )
+
+
 class Endpoint(ThreadingHTTPServer):
     """An OpenAI-compatible server that answers as its script says, one entry a request.
 

@@ -12,12 +12,11 @@ from megadistill.config import EvaluateConfig, load
 from megadistill.config.cluster import ClusterConfig
 from megadistill.config.core_yaml import read_yaml, write_yaml
 from megadistill.config.inference import ServedConfig
-from megadistill.evaluate import generating
 from megadistill.evaluate.benchmarks import read_items
 from megadistill.launch.workflow.local import run_stages
 from megadistill.pipelines.report.figures import all_series
 from megadistill.pipelines.stages.benchmarking import ifeval_stages
-from tests.inference.scripted import ScriptedEngine
+from tests.inference.scripted import ScriptedEngine, use_engines
 from tests.launch.in_process import shards_in_process
 from tests.pipelines.findings import on_test_rows, recovery, workspace_in
 from tests.planted import assert_planted, plant
@@ -68,7 +67,7 @@ def test_a_benchmark_that_the_user_adds_reaches_the_report(tmp_path, monkeypatch
     tokenizer = make_tokenizer(["Final answer: A"])
     tokenizer.save_pretrained(findings.tested["base"].path)
     engine = ScriptedEngine(tokenizer, lambda prompt: "Final answer: A")
-    monkeypatch.setattr(generating, "start_batch_engine", lambda settings: engine)
+    use_engines(monkeypatch, lambda settings: engine)
     questions = tmp_path / "questions.jsonl"
     row = {"question": "Which?", "options": {"A": "yes", "B": "no", "C": "both", "D": "none"}}
     questions.write_text("".join(json.dumps(row | {"answer_idx": one}) + "\n" for one in "ABCD"))
@@ -112,7 +111,7 @@ def test_truncated_thoughts_cost_a_score_but_not_the_pipelines_result(
     tokenizer = make_tokenizer([text])
     tokenizer.save_pretrained(findings.tested["base"].path)
     engine = ScriptedEngine(tokenizer, lambda prompt: text)
-    monkeypatch.setattr(generating, "start_batch_engine", lambda settings: engine)
+    use_engines(monkeypatch, lambda settings: engine)
     stages, finish = ifeval_stages(
         workspace_in(tmp_path),
         {"base": ServedConfig(path=findings.tested["base"].path)},

@@ -6,14 +6,13 @@ from pathlib import Path
 import pytest
 
 from megadistill.config.matching import MatchConfig
-from megadistill.inference import shared_engine
 from megadistill.pipelines.choosing.measurement import Answer, Measurement
 from megadistill.pipelines.choosing.ranking import Parents
 from megadistill.pipelines.choosing.scorers import Agreement
 from megadistill.pipelines.report.delivery import deliver
 from megadistill.pipelines.report.outcome import Outcome
 from megadistill.pipelines.stages import measuring
-from tests.inference.scripted import ScriptedEngine
+from tests.inference.scripted import ScriptedEngine, use_engines
 from tests.pipelines.simulation import make_inputs, returned_path
 
 FIT = {"method": "fit", "abilities": ["code", "multi_turn"]}
@@ -99,7 +98,7 @@ def test_a_model_that_loses_its_skill_in_every_context_is_not_returned(simulate_
 def test_a_planned_shard_runs_the_checks(
     simulate_recover, bpe_tokenizer, tmp_path, monkeypatch, has_answers
 ):
-    def start(settings, **_):
+    def start(settings):
         assert settings.prefix_cache
         return ScriptedEngine(bpe_tokenizer, lambda _: "label_1")
 
@@ -107,7 +106,7 @@ def test_a_planned_shard_runs_the_checks(
         FIT | make_inputs(tmp_path, bpe_tokenizer, answers=has_answers)
     )
     planned = {(one.model.name, one.split): one for one in simulation.measured}
-    monkeypatch.setattr(shared_engine, "start_batch_engine", start)
+    use_engines(monkeypatch, start)
     measuring.measure(tmp_path, planned["specialist", "validation"])
     result = measuring.read_measurement(tmp_path)
     values = result.conversations.values("after_domain_turn")

@@ -6,9 +6,7 @@ from dataclasses import dataclass, field
 
 import pytest
 
-from megadistill.diagnosis import probing
 from megadistill.diagnosis.results import join_scores, read_scores
-from megadistill.inference import shared_engine
 from megadistill.inference.parts import Part
 from megadistill.inference.requests import BatchResponse
 from megadistill.launch.workflow.shards import Upstream
@@ -16,6 +14,7 @@ from megadistill.pipelines.choosing.measurement import Measurement
 from megadistill.pipelines.stages import measuring
 from megadistill.pipelines.stages.prompt_parts import stored_parts
 from tests.chat_templates import chat_tokenizer
+from tests.inference.scripted import use_engines
 from tests.pipelines.findings import workspace_in
 from tests.pipelines.plans import planned as plan_of
 from tests.pipelines.simulation import Simulation, StoppedError, make_inputs, on
@@ -80,8 +79,7 @@ def test_the_parts_make_the_same_requests_and_have_the_same_results(
 
     def run(count):
         engine = HashingEngine(tokenizer)
-        for module in (shared_engine, probing):
-            monkeypatch.setattr(module, "start_batch_engine", lambda *_, **__: engine)
+        use_engines(monkeypatch, lambda _: engine)
         parts = Upstream(root=tmp_path / str(count), keys=tuple(map(str, range(count))))
         for index, output in enumerate(parts.outputs):
             output.mkdir(parents=True)

@@ -25,7 +25,7 @@ from megadistill.pipelines.specialize import preview as specialize_preview
 from megadistill.pipelines.stages import documents
 from megadistill.pipelines.workspace.directory import Workspace
 from megadistill.prepare.documents import checking, writing
-from tests.inference.scripted import Killed
+from tests.inference.scripted import Killed, use_engines
 from tests.launch.in_process import shards_in_process
 from tests.pipelines.findings import specialization
 from tests.pipelines.simulation import TWO_CORES
@@ -109,7 +109,7 @@ def engine(tmp_path, monkeypatch, bpe_tokenizer, checker):
     Path("docs").mkdir()
     Path("docs/a.md").write_text(f"# History\n{facts(20)}")
     engine = Engine(bpe_tokenizer)
-    monkeypatch.setattr(writing, "start_batch_engine", lambda _: engine)
+    use_engines(monkeypatch, lambda _: engine)
     for module in (documents, preview):
         monkeypatch.setattr(
             module, "detect_hardware", lambda *_: DetectedHardware(hardware=TWO_CORES, bf16=False)

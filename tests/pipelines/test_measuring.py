@@ -13,7 +13,7 @@ from megadistill.config.inference import ServedConfig
 from megadistill.config.matching import MatchConfig
 from megadistill.config.work import LimitsConfig
 from megadistill.inference.model_argument import ModelArgument
-from megadistill.inference.shared_engine import differ_only_in_weights
+from megadistill.inference.sampler import differ_only_in_weights
 from megadistill.inference.staging import ShardMaker
 from megadistill.launch.workflow.shards import KnownFile, Shard, ShardArguments, Upstream, Worker
 from megadistill.launch.workflow.stages import ShardedStage

@@ -11,9 +11,10 @@ from megadistill.data.sources import source_records
 from megadistill.data.split import record_key
 from megadistill.data.tokens.targets import record_target
 from megadistill.data.tokens.tokenizer import chat_options, load_tokenizer
+from megadistill.inference import sampler
 from megadistill.inference.requests import BatchResponse, SamplingParams
 from megadistill.prepare import answering
-from tests.inference.scripted import ScriptedEngine
+from tests.inference.scripted import ScriptedEngine, use_engines
 from tests.thinking_models import QUESTION, exchange, thinking_tokenizer, write_thinking_model
 from tests.tiny import write_model
 
@@ -42,7 +43,7 @@ def answer(tmp_path, monkeypatch):
             yield BatchResponse(key=request.key, token_ids=ids, finish_reason=reason)
 
     engine = SimpleNamespace(generate=generate, close=lambda: None)
-    monkeypatch.setattr(answering, "start_batch_engine", lambda settings: engine)
+    use_engines(monkeypatch, lambda settings: engine)
     prompts = tmp_path / "prompts.jsonl"
     prompts.write_text("".join(json.dumps(row) + "\n" for row in ROWS))
 
@@ -87,7 +88,7 @@ def test_a_link_to_a_missing_file_is_not_replaced(answer, tmp_path):
 
 def test_a_file_that_appears_during_sampling_is_kept(answer, tmp_path):
     output = tmp_path / "answers.jsonl"
-    answering.start_batch_engine(None).close = lambda: output.write_text("mine")
+    sampler.start_batch_engine(None).close = lambda: output.write_text("mine")
     answer(output)
     assert len(read(output)) == 2
     assert (tmp_path / "answers.jsonl.kept-1").read_text() == "mine"
@@ -105,7 +106,7 @@ def test_a_stored_thought_renders_as_the_model_wrote_it(name, tmp_path, monkeypa
     tokenizer = thinking_tokenizer(name)
     prompt, response = exchange(name, "dawn? " * 300 + "No.", "Noon.")
     engine = ScriptedEngine(tokenizer, lambda _: response)
-    monkeypatch.setattr(answering, "start_batch_engine", lambda settings: engine)
+    use_engines(monkeypatch, lambda settings: engine)
     prompts = tmp_path / "prompts.jsonl"
     prompts.write_text(json.dumps({"messages": QUESTION}) + "\n")
 

@@ -13,11 +13,10 @@ from megadistill.config import PromptsConfig, kind_of, parse
 from megadistill.evaluate.benchmarks import read_questions
 from megadistill.inference.requests import BatchResponse
 from megadistill.launch.workflow.local import run_stages
-from megadistill.prepare import candidates
 from megadistill.prepare.magpie import prompt_stages, read_summary, run_sampling
 from megadistill.rollout.seeds import seed_for
 from tests.chat_templates import make_chat_tokenizer
-from tests.inference.scripted import Killed
+from tests.inference.scripted import Killed, use_engines
 from tests.launch.in_process import shards_in_process
 from tests.tiny import write_model_config
 
@@ -111,7 +110,7 @@ class Models:
 @pytest.fixture
 def models(tmp_path, monkeypatch):
     models = Models(tmp_path)
-    monkeypatch.setattr(candidates, "start_batch_engine", models.start)
+    use_engines(monkeypatch, models.start)
     with shards_in_process([]):
         yield models
 

@@ -5,10 +5,9 @@ import json
 import pytest
 
 from megadistill.data.records import Record
-from megadistill.refine import rewriting
 from megadistill.refine.reasoning import has_reasoning, with_answer, without_reasoning
 from megadistill.refine.thinking import EARLY_COUNT
-from tests.inference.scripted import Endpoint, completion, endpoint_tree
+from tests.inference.scripted import Endpoint, completion, endpoint_tree, use_engines
 from tests.refine.world import PAIRS, echo, is_judged, make_world
 from tests.thinking_models import thinking_tokenizer, write_thinking_model, written
 
@@ -37,7 +36,7 @@ def test_a_rewriter_that_thinks_works_with_the_defaults(thinking_world, monkeypa
         contexts.append(settings.max_model_len)
         return world.engine
 
-    monkeypatch.setattr(rewriting, "start_batch_engine", start)
+    use_engines(monkeypatch, start)
     assert world.run()["rewriting"]["tokens"] > 3 * 1024
     assert [row["answer"] for row in world.refined()] == [
         f"indeed {pair['answer']}" for pair in PAIRS[:3]

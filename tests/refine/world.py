@@ -12,11 +12,11 @@ import pytest
 
 from megadistill.config import RefineConfig, parse
 from megadistill.inference import templates
-from megadistill.refine import diagnosing, rewriting, similarity
+from megadistill.refine import diagnosing, similarity
 from megadistill.refine.pipeline import Pipeline
 from megadistill.refine.similarity import Vectors
 from megadistill.rollout.backend.vllm_arguments import EngineSettings
-from tests.inference.scripted import Killed, ScriptedEngine
+from tests.inference.scripted import Killed, ScriptedEngine, use_engines
 from tests.launch.in_process import shards_in_process
 from tests.tiny import Tree, make_tokenizer, write_model_config
 
@@ -106,8 +106,7 @@ def make_world(
     def start(_: EngineSettings) -> ScriptedEngine:
         return engine
 
-    patch.setattr(rewriting, "start_batch_engine", start)
-    patch.setattr(diagnosing, "start_batch_engine", start)
+    use_engines(patch, start)
     patch.setattr(similarity, "SentenceEncoder", WordEncoder)
     patch.setattr(diagnosing, "SentenceEncoder", WordEncoder)
     patch.setattr(WordEncoder, "kill_at", None)

@@ -13,6 +13,7 @@ from megadistill.inference.requests import BatchResponse
 from megadistill.report import writing
 from megadistill.report.answers import read_answers
 from megadistill.trainer.pools import read_pools
+from tests.inference.scripted import use_engines
 from tests.report.runs import make_run, write_rows
 from tests.tiny import camopd_tree, make_tokenizer, write_model_config
 
@@ -57,7 +58,7 @@ def started(monkeypatch):
     def in_process(engines, *arguments):
         return [answers.generate(settings, *arguments) for settings in engines]
 
-    monkeypatch.setattr(answers, "start_batch_engine", start)
+    use_engines(monkeypatch, start)
     monkeypatch.setattr(answers, "_generate_apart", in_process)
     return models
 

@@ -20,7 +20,7 @@ from megadistill.data.sources import read_pool
 from megadistill.data.tokens.template import ChatTemplate, template_of
 from megadistill.evaluate.abilities.refusal_answers import OVER_REFUSAL, REFUSAL
 from megadistill.evaluate.protocol import Item
-from megadistill.evaluate.respondent import Respondent
+from megadistill.evaluate.respondent import Respondent, open_respondent
 from megadistill.fitting.calibration import general_records
 from megadistill.inference.parts import Part
 from megadistill.launch.workflow.shards import Runtime, ShardArguments
@@ -32,7 +32,6 @@ from megadistill.pipelines.mixture.sources import Sources
 from megadistill.prepare.ability_prompts.rules import ability_items
 from megadistill.prepare.contexts import PairedRow
 from megadistill.prepare.mixed.checking import complete_part
-from tools.compare_methods.engine import respondent
 
 EARLIER_ROWS = 2000
 """The domain rows that can serve as earlier turns."""
@@ -56,7 +55,7 @@ class RowsArguments(ShardArguments):
 
 def sample_rows(directory: Path, arguments: RowsArguments) -> None:
     """Write the files with the base model's answers (shard function)."""
-    with respondent(arguments.served, gpu=arguments.gpu) as model:
+    with open_respondent(arguments.served, gpu=arguments.gpu) as model:
         write_files(directory, arguments, model)
 
 

@@ -6,13 +6,12 @@ from dataclasses import replace
 from pathlib import Path
 
 from megadistill.config.inference import ServedConfig
-from megadistill.evaluate.respondent import Respondent
+from megadistill.evaluate.respondent import Respondent, open_respondent
 from megadistill.inference.model_argument import model_hash
 from megadistill.launch.workflow.shards import Runtime, ShardArguments, Upstream
 from megadistill.support.atomic import write_atomic
 from megadistill.support.json_files import read_json_lines
 from tools.compare_methods.config import DomainConfig, ScoringConfig
-from tools.compare_methods.engine import respondent
 from tools.compare_methods.exam import Exam, Section
 from tools.compare_methods.results import RESULT, Result, packed
 from tools.compare_methods.training import WORK
@@ -89,5 +88,5 @@ def _candidates(arguments: ScoreArguments) -> list[Result]:
 def _scored(directory: Path, arguments: ScoreArguments, result: Result, exam: Exam) -> Result:
     sections = exam.sections()
     served = arguments.served.model_copy(update={"path": result.model})
-    with respondent(served, gpu=arguments.gpu) as model:
+    with open_respondent(served, gpu=arguments.gpu) as model:
         return replace(result, scores=answer(model, sections, directory))

@@ -4,7 +4,6 @@ import logging
 from collections import deque
 from collections.abc import Generator, Iterator, Sequence
 from concurrent.futures import Future
-from contextlib import closing
 from dataclasses import replace
 from itertools import count, islice
 from queue import SimpleQueue
@@ -29,8 +28,9 @@ from megadistill.evaluate.episodes.transcripts import (
 )
 from megadistill.evaluate.generating import Draw
 from megadistill.inference.blocks import Blocks
-from megadistill.inference.engine import BatchEngine, start_batch_engine
+from megadistill.inference.engine import BatchEngine
 from megadistill.inference.requests import BatchRequest, SamplingParams
+from megadistill.inference.sampler import Sampler
 from megadistill.rollout.backend.model_files import eos_token_ids
 from megadistill.rollout.backend.vllm_arguments import EngineSettings
 from megadistill.rollout.seeds import seed_for
@@ -105,9 +105,9 @@ def play_locally(
         )
         blocks.add(position, scored_row(item, transcript), failed=result.error is not None)
 
-    with closing(start_batch_engine(settings)) as engine:
+    with Sampler(settings) as sampler:
         max_open = OPEN_EPISODES * settings.limits.max_num_seqs
-        Scheduler(map(play, blocks.missing())).run(engine, sampling, max_open)
+        Scheduler(map(play, blocks.missing())).run(sampler.engine, sampling, max_open)
 
 
 class Scheduler(Iterator[BatchRequest]):

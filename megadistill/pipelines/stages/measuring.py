@@ -8,7 +8,6 @@ import datetime
 import json
 import math
 from collections.abc import Callable, Mapping, Sequence
-from contextlib import closing
 from dataclasses import asdict, dataclass, replace
 from functools import partial
 from pathlib import Path
@@ -38,7 +37,7 @@ from megadistill.evaluate.respondent import Question, Reply, Respondent
 from megadistill.inference.model_argument import ModelArgument
 from megadistill.inference.parts import WHOLE, Part, join_groups
 from megadistill.inference.requests import SamplingParams
-from megadistill.inference.shared_engine import SharedEngine
+from megadistill.inference.sampler import Sampler
 from megadistill.inference.thoughts import response_text, split_thought
 from megadistill.launch.workflow.shards import KnownFile, Runtime, ShardArguments, Upstream
 from megadistill.pipelines.choosing.measurement import Answer, Measurement
@@ -201,21 +200,13 @@ def run_on_engine(
     directory: Path, arguments: Arguments, work: Callable[[Path, Arguments, Respondent], None]
 ) -> None:
     """Start an engine, and do the work of this shard and of waiting ones that it can serve."""
-    engine = SharedEngine(arguments.engine_settings, reloadable=may_continue())
 
     def run(output: Path, current: Arguments) -> None:
-        served = current.model.served
-        model = Respondent(
-            engine=engine.serve(current.engine_settings),
-            tokenizer=load_tokenizer(served.path),
-            context=served.max_model_len,
-            enable_thinking=served.thinking,
-            date=current.date,
-        )
-        work(output, current, model)
+        sampler.load(current.engine_settings)
+        work(output, current, Respondent.of(sampler, current.model.served.thinking, current.date))
 
-    with closing(engine):
-        run_group(directory, arguments, run, lambda other: engine.can_serve(other.engine_settings))
+    with Sampler(arguments.engine_settings, reloadable=may_continue()) as sampler:
+        run_group(directory, arguments, run, lambda other: sampler.can_load(other.engine_settings))
 
 
 def as_response(

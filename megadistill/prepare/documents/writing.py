@@ -2,7 +2,6 @@
 
 import datetime
 from collections.abc import Iterator, Mapping
-from contextlib import closing
 from dataclasses import dataclass, replace
 from pathlib import Path
 
@@ -17,13 +16,12 @@ from megadistill.data.tokens.tokenizer import (
     load_tokenizer,
 )
 from megadistill.inference.blocks import KEY, Blocks, Row, RowNamer, part_of
-from megadistill.inference.engine import BatchEngine, start_batch_engine
 from megadistill.inference.model_argument import ModelArgument
 from megadistill.inference.requests import BatchRequest, SamplingParams, without_thinking
+from megadistill.inference.sampler import Sampler
 from megadistill.inference.templates import Template
 from megadistill.inference.thought_limits import (
     THINKING_MAX_TOKENS,
-    generate_with_thoughts,
     with_thinking_context,
 )
 from megadistill.inference.thoughts import may_think, response_text
@@ -73,8 +71,8 @@ def write(directory: Path, arguments: WriteArguments) -> None:
     settings = _engine_settings(arguments, corpus, tokenizer)
     # A question is saved only with its answer, so this is the most that an interruption can lose.
     wave = max(arguments.block, 2 * settings.limits.max_num_seqs)
-    with closing(start_batch_engine(settings)) as engine, blocks:
-        writer = Writer(arguments, corpus, tokenizer, engine, settings.max_model_len)
+    with Sampler(settings, tokenizer) as sampler, blocks:
+        writer = Writer(arguments, corpus, sampler)
         for start in range(0, len(missing), wave):
             for position, row in writer.rows({p: tasks[p] for p in missing[start : start + wave]}):
                 blocks.add(position, row)
@@ -113,9 +111,7 @@ class Writer:
 
     arguments: WriteArguments
     corpus: Corpus
-    tokenizer: PreTrainedTokenizerBase
-    engine: BatchEngine
-    context: int
+    sampler: Sampler
 
     def rows(self, tasks: Mapping[int, Task]) -> Iterator[tuple[int, Row]]:
         """Yield each task's key and row, in the order in which they finish."""
@@ -148,6 +144,7 @@ class Writer:
     ) -> Iterator[tuple[int, str, str | None]]:
         """Yield each prompt's key, its reply without any thought, and why that is incomplete."""
         arguments = self.arguments
+        tokenizer = self.sampler.tokenizer
         thinking = bool(arguments.model.served.thinking)
         options = chat_options(Record(id="", prompt=""), thinking, arguments.date)
         greedy = SamplingParams(max_tokens=arguments.max_tokens)
@@ -155,19 +152,17 @@ class Writer:
         requests = []
         for key in sorted(values):  # Neighbors share a passage, which the engine caches.
             try:
-                ids = generation_ids(template.fill(values[key]), self.tokenizer, options)
+                ids = generation_ids(template.fill(values[key]), tokenizer, options)
             except UnreadableTextError:
                 yield key, "", UNREADABLE
                 continue
-            if len(ids) + arguments.max_tokens > self.context:
+            if len(ids) + arguments.max_tokens > self.sampler.settings.max_model_len:
                 yield key, "", TOO_LONG
                 continue
             attempt = attempts.get(key, 0)
             seed = seed_for(arguments.seed, 0, values[key]["sentence"], attempt)
             sampling = varied if attempt else None
             requests.append(BatchRequest(key=key, token_ids=ids, seed=seed, sampling=sampling))
-        for prompt, response in generate_with_thoughts(
-            self.engine, self.tokenizer, requests, greedy, THINKING_MAX_TOKENS
-        ):
-            text = without_thinking(response_text(self.tokenizer, prompt, response.token_ids))
+        for prompt, response in self.sampler.stream(requests, greedy, THINKING_MAX_TOKENS):
+            text = without_thinking(response_text(tokenizer, prompt, response.token_ids))
             yield response.key, text, TRUNCATED if response.finish_reason == "length" else None
