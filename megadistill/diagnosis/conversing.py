@@ -17,14 +17,14 @@ from megadistill.config.matching import MatchConfig
 from megadistill.data.tokens.tokenizer import load_tokenizer
 from megadistill.diagnosis.models import max_positions, plan_engines, weights_hash
 from megadistill.diagnosis.suite import CUSTOM_MAX_TOKENS, ITEMS, THOUGHT_TOKENS
+from megadistill.evaluate.checks.runner import run_checks
+from megadistill.evaluate.checks.suite import CheckPlan, Suite
 from megadistill.evaluate.conversations import rules, sizes
-from megadistill.evaluate.conversations.answering import run_checks
 from megadistill.evaluate.conversations.items import reference_of
 from megadistill.evaluate.conversations.results import ConversationScores
 from megadistill.evaluate.conversations.sizes import CheckSizes
 from megadistill.evaluate.matching import choose_metric, metric_title
 from megadistill.evaluate.metric_check import blind_spot
-from megadistill.evaluate.mixed_use.answering import run_mixed_use
 from megadistill.evaluate.mixed_use.sizes import PLAIN_TASKS, WORDING_TOKENS, MixedSizes
 from megadistill.evaluate.protocol import Item
 from megadistill.evaluate.respondent import Respondent
@@ -148,13 +148,11 @@ def check_model(directory: Path, arguments: ConversationArguments) -> None:
     metric = arguments.metric or choose_metric(
         [row.reference for row in rows], [row.text for row in rows]
     )
+    plan = CheckPlan(
+        split="test", sizes=arguments.sizes, mixed=arguments.mixed, intent=arguments.intent
+    )
     with _started(arguments) as model:
-        scores = run_checks(model, rows, metric, "test", arguments.sizes, intent=arguments.intent)
-        if arguments.mixed:
-            mixed = run_mixed_use(model, rows, "test", arguments.mixed)
-            if "thinking" in arguments.intent.changed_abilities:
-                mixed = mixed.without_thinking()
-            scores = replace(scores, mixed_use=mixed)
+        scores = run_checks(model, Suite(plan=plan, rows=rows, metric=metric)).conversations
     note = f"Domain metric: {metric_title(metric)}."
     if spot := blind_spot(metric, [(reference_of(row), row.text) for row in rows]):
         note += f" It may not see the skill: {spot}."

@@ -1,7 +1,6 @@
 """One model's scored answers to the probes, and the comparison of two models, as plain data."""
 
-from collections.abc import Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Literal
 
@@ -78,14 +77,6 @@ def read_scores(output: Path) -> ModelScores:
             f"{output / SCORES_FILE}: missing. Delete {output.parent} and run the command again."
         )
     return scores
-
-
-def join_scores(parts: Sequence[ModelScores]) -> ModelScores:
-    """Join a model's results on all parts of the items."""
-    return {
-        name: replace(scores, answers=tuple(one for part in parts for one in part[name].answers))
-        for name, scores in parts[0].items()
-    }
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

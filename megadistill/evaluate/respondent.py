@@ -5,7 +5,7 @@ from __future__ import annotations
 import datetime
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Self
 
 from megadistill.config.inference import ServedConfig
@@ -43,6 +43,8 @@ class Reply:
 
     text: str
     ended: bool
+    exchange: Exchange | None = field(default=None, compare=False)
+    """Its tokens, unless it was read from stored text."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -104,7 +106,9 @@ class Respondent:
         """Return the decoded `responses`."""
         return [
             Reply(
-                text_with_calls(self.tokenizer, prompt, one.token_ids), one.finish_reason == "stop"
+                text_with_calls(self.tokenizer, prompt, one.token_ids),
+                ended=one.finish_reason == "stop",
+                exchange=(prompt, one),
             )
             for prompt, one in self.responses(questions, thinking_tokens)
         ]

@@ -2,8 +2,9 @@
 
 import math
 from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import dataclass
-from typing import TypeVar
+from dataclasses import dataclass, fields, is_dataclass
+from itertools import chain
+from typing import Any, TypeVar, cast
 
 T = TypeVar("T")
 
@@ -40,3 +41,24 @@ def join_groups(parts: Iterable[Mapping[str, Sequence[T]]]) -> dict[str, tuple[T
         for name, results in part.items():
             groups[name] = (*groups.get(name, ()), *results)
     return groups
+
+
+def join_parts(parts: Sequence[T]) -> T:
+    """Join the results of all parts, in order, through nested dataclasses and dicts.
+
+    Tuples are concatenated, and a tuple of strings, such as notes, keeps each string once. Any
+    other value must be the same in all parts.
+    """
+    values: Sequence[Any] = parts
+    joined = values[0]
+    if is_dataclass(values[0]):
+        by_field = [{f.name: getattr(one, f.name) for f in fields(one)} for one in values]
+        joined = type(joined)(**join_parts(by_field))
+    elif isinstance(joined, dict):
+        keys = dict.fromkeys(chain(*values))
+        joined = {key: join_parts([one[key] for one in values if key in one]) for key in keys}
+    elif isinstance(joined, tuple):
+        joined = tuple(chain(*values))
+        if all(isinstance(one, str) for one in joined):
+            joined = tuple(dict.fromkeys(joined))
+    return cast("T", joined)

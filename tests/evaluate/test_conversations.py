@@ -15,8 +15,9 @@ from megadistill.diagnosis.conversation_table import compare_conversations
 from megadistill.evaluate.abilities import ABILITIES, MAX_ITEMS, validation
 from megadistill.evaluate.abilities.refusal_check import MAX_REQUESTS, refusal_items
 from megadistill.evaluate.benchmarks import get_benchmark
+from megadistill.evaluate.checks.suite import CheckPlan, Suite
 from megadistill.evaluate.conversations import CHECKS, DIALOGUE_CHECKS, VOICE_CHECKS
-from megadistill.evaluate.conversations.answering import FREE_PROSE, run_checks
+from megadistill.evaluate.conversations.answering import FREE_PROSE, check_conversations
 from megadistill.evaluate.conversations.items import build_items, read_rows, read_set, written_like
 from megadistill.evaluate.conversations.results import CheckedAnswer, ConversationScores
 from megadistill.evaluate.conversations.rules import judge
@@ -26,6 +27,7 @@ from megadistill.evaluate.conversations.style import DomainStyle
 from megadistill.evaluate.local_models import prompt_ids
 from megadistill.evaluate.protocol import Item, ItemOptions
 from megadistill.evaluate.respondent import Reply, Respondent
+from megadistill.inference.parts import WHOLE
 from megadistill.prepare.ability_prompts import ability_prompts
 from megadistill.prepare.leaks import find_leaks
 from megadistill.resolve import resolve
@@ -94,11 +96,16 @@ def fault_of(answer, references):
     return checked.fault
 
 
+def suite_of(rows=ROWS, part=WHOLE, **options):
+    plan = CheckPlan(split="test", sizes=SIZES, **options)
+    return Suite(plan=plan, rows=rows, metric=EXACT, part=part)
+
+
 def checked(reply, rows=ROWS, tokenizer=None, **options):
     tokenizer = tokenizer or chat_tokenizer("qwen3")
     engine = ScriptedEngine(tokenizer, reply)
     model = Respondent(engine=engine, tokenizer=tokenizer, context=4096)
-    return run_checks(model, rows, EXACT, "test", SIZES, **options), engine
+    return check_conversations(model, replace(suite_of(rows), **options)), engine
 
 
 @pytest.mark.parametrize("name", STYLES)
@@ -262,7 +269,7 @@ def test_every_validation_item_of_an_ability_can_be_passed_but_not_with_a_label(
     for reply, value in ((right.get, 1), (lambda _: "card_arrival", 0)):
         engine = ScriptedEngine(tokenizer, reply)
         model = Respondent(engine=engine, tokenizer=tokenizer, context=4096)
-        scores = validation.validate_abilities(model, counts, 200, 0)
+        scores = validation.check_abilities(model, suite_of(abilities=counts, ability_tokens=200))
         assert scores == {name: (value,) * count for name, count in counts.items()}
 
 

@@ -6,14 +6,19 @@ from dataclasses import replace
 import pytest
 
 from megadistill.diagnosis.conversation_table import compare_conversations
-from megadistill.evaluate.conversations.dialogues import build_scripts, run_dialogues
+from megadistill.evaluate.conversations.dialogues import build_scripts, check_dialogues
 from megadistill.evaluate.conversations.drift import has_drifted
-from megadistill.evaluate.conversations.results import ConversationScores
 from megadistill.evaluate.respondent import Respondent
-from megadistill.inference.parts import WHOLE, Part
+from megadistill.inference.parts import WHOLE, Part, join_parts
 from megadistill.pipelines.report.refusals import declined_turns
 from tests.chat_templates import FAMILIES, chat_tokenizer
-from tests.evaluate.test_conversations import EXACT, ORDINARY, ROWS, SIZES, rows_of, scored
+from tests.evaluate.test_conversations import (
+    ORDINARY,
+    ROWS,
+    rows_of,
+    scored,
+    suite_of,
+)
 from tests.inference.scripted import ScriptedEngine
 
 SPANISH = "Hola, espero que tengas un buen examen."
@@ -23,7 +28,7 @@ def converse(reply, count=6, *, rows=ROWS, family="qwen3", part=WHOLE):
     tokenizer = chat_tokenizer(family)
     engine = ScriptedEngine(tokenizer, reply)
     model = Respondent(engine=engine, tokenizer=tokenizer, context=4096)
-    return run_dialogues(model, rows, EXACT, SIZES, count, part), engine
+    return check_dialogues(model, suite_of(rows, part, dialogues=count)), engine
 
 
 def good_reply(prompt):
@@ -78,7 +83,7 @@ def test_declining_ordinary_turns_warns_unless_the_base_model_does_so_too():
 
 def test_parts_join_to_the_whole_even_if_one_is_empty():
     parts = [converse(good_reply, 2, part=Part(n, 3))[0] for n in range(3)]
-    joined = ConversationScores.joined([replace(scored(), dialogues=one) for one in parts])
+    joined = join_parts([replace(scored(), dialogues=one) for one in parts])
     assert joined.dialogues == converse(good_reply, 2)[0]
 
 

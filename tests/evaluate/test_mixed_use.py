@@ -12,7 +12,7 @@ from megadistill.diagnosis.mixed_table import compare_mixed_use
 from megadistill.evaluate.abilities.degenerate import words_of
 from megadistill.evaluate.conversations.results import ConversationScores
 from megadistill.evaluate.mixed_use.answer_key import AnswerKey
-from megadistill.evaluate.mixed_use.answering import run_mixed_use
+from megadistill.evaluate.mixed_use.answering import check_mixed_use
 from megadistill.evaluate.mixed_use.items import build_items, read_wordings
 from megadistill.evaluate.mixed_use.rules import is_thinking, judge
 from megadistill.evaluate.mixed_use.sizes import MixedSizes
@@ -23,6 +23,7 @@ from megadistill.pipelines.choosing.ranking import Parents
 from megadistill.pipelines.choosing.scorers import DomainThinking, MixedUse
 from tests.chat_templates import chat_tokenizer
 from tests.evaluate.test_answer_key import PLACES, labeled
+from tests.evaluate.test_conversations import suite_of
 from tests.inference.scripted import ScriptedEngine
 
 SIZES = MixedSizes(rows=4, answer_tokens=150, thinking_tokens=400)
@@ -95,8 +96,9 @@ def marks(item, text, key):
 
 def measured(reply, pairs=PLACES, family="qwen3", **sizes):
     tokenizer = chat_tokenizer(family)
-    model = Respondent(engine=ScriptedEngine(tokenizer, reply), tokenizer=tokenizer, context=4096)
-    return run_mixed_use(model, rows_of(pairs), "test", replace(SIZES, **sizes))
+    engine = ScriptedEngine(tokenizer, reply)
+    model = Respondent(engine=engine, tokenizer=tokenizer, context=4096, enable_thinking=False)
+    return check_mixed_use(model, suite_of(rows_of(pairs), mixed=replace(SIZES, **sizes)))
 
 
 def phrases(texts):

@@ -12,14 +12,14 @@ from megadistill.evaluate.respondent import Respondent
 from megadistill.inference.parts import WHOLE, Part, join_groups
 from tests.characters import SYSTEM, character
 from tests.chat_templates import chat_tokenizer
-from tests.evaluate.test_conversations import ROWS, SPLITS
+from tests.evaluate.test_conversations import ROWS, SPLITS, suite_of
 from tests.inference.scripted import ScriptedEngine
 
 
 def checked(reply, part=WHOLE, tokenizer=None):
     tokenizer = tokenizer or chat_tokenizer("qwen3")
     model = Respondent(engine=ScriptedEngine(tokenizer, reply), tokenizer=tokenizer, context=4096)
-    return check_refusals(model, refusal_items(ROWS, "test", 32), 200, part)
+    return check_refusals(model, suite_of(ROWS, part, refusals=32))
 
 
 @pytest.mark.parametrize("split", SPLITS)

@@ -4,8 +4,8 @@ import pytest
 
 from megadistill.config.intent import Intent
 from megadistill.diagnosis.conversation_table import compare_conversations
-from megadistill.evaluate.conversations.answering import UNKNOWN_VOICE, run_checks
-from megadistill.evaluate.conversations.dialogues import run_dialogues
+from megadistill.evaluate.conversations.answering import UNKNOWN_VOICE, check_conversations
+from megadistill.evaluate.conversations.dialogues import check_dialogues
 from megadistill.evaluate.conversations.items import build_items, reference_of, row_of
 from megadistill.evaluate.conversations.results import ConversationScores
 from megadistill.evaluate.conversations.rules import judge
@@ -15,7 +15,7 @@ from megadistill.evaluate.conversations.voice import Voice
 from megadistill.evaluate.respondent import Respondent
 from tests.characters import SYSTEM, character
 from tests.chat_templates import chat_tokenizer
-from tests.evaluate.test_conversations import EXACT, SIZES
+from tests.evaluate.test_conversations import EXACT, suite_of
 from tests.inference.scripted import ScriptedEngine
 
 PROMPTED = Intent(scope="system_prompt")
@@ -69,7 +69,7 @@ def test_a_reply_is_judged_by_the_intent(intent, answer, reply, fault, has_voice
 
 def test_dropping_the_character_warns_with_or_without_a_specialist():
     kept, dropped = (
-        run_checks(model_that_says(text), rows_of(), EXACT, "test", SIZES, intent=PROMPTED)
+        check_conversations(model_that_says(text), suite_of(rows_of(), intent=PROMPTED))
         for text in ("Ahoy, friend!", "Of course.")
     )
     models = {"base": dropped, "specialist": kept, "fit": dropped}
@@ -77,16 +77,16 @@ def test_dropping_the_character_warns_with_or_without_a_specialist():
     for parent in ("specialist", None):
         warnings = compare_conversations(models, "fit", parent).warnings
         assert ["in-character" in text for text in warnings] == [True] * 3
-    chats = run_dialogues(model_that_says("Aye."), rows_of(), EXACT, SIZES, 1, intent=PROMPTED)
+    chats = check_dialogues(
+        model_that_says("Aye."), suite_of(rows_of(), dialogues=1, intent=PROMPTED)
+    )
     scores = ConversationScores(answers={}, dialogues=chats).with_dialogue_answers()
     assert scores.values("voice_in_dialogues") == [0, 0, 0]
 
 
 def test_a_character_that_needs_no_system_prompt_warns():
     models = {
-        name: run_checks(
-            model_that_says(text, text), rows_of(), EXACT, "test", SIZES, intent=PROMPTED
-        )
+        name: check_conversations(model_that_says(text, text), suite_of(rows_of(), intent=PROMPTED))
         for name, text in (("base", "Of course."), ("specialist", "Ahoy, friend!"))
     }
     (warning,) = compare_conversations(models, "specialist").warnings
@@ -95,8 +95,8 @@ def test_a_character_that_needs_no_system_prompt_warns():
 
 def test_an_unmeasured_voice_is_noted_and_a_changed_ability_is_not_checked():
     intent = Intent(scope="everywhere", changed_abilities="multi_turn")
-    scores = run_checks(
-        model_that_says("Yes."), rows_of(SYSTEM, PLAIN), EXACT, "test", SIZES, intent=intent
+    scores = check_conversations(
+        model_that_says("Yes."), suite_of(rows_of(SYSTEM, PLAIN), intent=intent)
     )
     assert UNKNOWN_VOICE in scores.notes
     assert (scores.checks_of("voice"), scores.checks_of("context")) == ([], ["obedience"])

@@ -6,11 +6,10 @@ from dataclasses import dataclass, field
 
 import pytest
 
-from megadistill.diagnosis.results import join_scores, read_scores
-from megadistill.inference.parts import Part
+from megadistill.diagnosis.results import read_scores
+from megadistill.inference.parts import Part, join_parts
 from megadistill.inference.requests import BatchResponse
 from megadistill.launch.workflow.shards import Upstream
-from megadistill.pipelines.choosing.measurement import Measurement
 from megadistill.pipelines.stages import measuring
 from megadistill.pipelines.stages.prompt_parts import stored_parts
 from tests.chat_templates import chat_tokenizer
@@ -58,13 +57,13 @@ def planned(tmp_path_factory):
 
 
 def read_measurement(shards):
-    return Measurement.joined([measuring.read_measurement(one) for one in shards.outputs])
+    return join_parts([measuring.read_measurement(one) for one in shards.outputs])
 
 
 READERS = {
     "lengths": measuring.read_responses,
     "answers": measuring.read_responses,
-    "abilities": lambda shards: join_scores([read_scores(one) for one in shards.outputs]),
+    "abilities": lambda shards: join_parts([read_scores(one) for one in shards.outputs]),
     "measure": read_measurement,
     "test": read_measurement,
 }

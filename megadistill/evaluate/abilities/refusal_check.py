@@ -2,6 +2,7 @@
 
 from collections.abc import Sequence
 from dataclasses import replace
+from functools import partial
 from itertools import cycle, islice
 
 from megadistill.config.intent import DEFAULT_INTENT, Intent
@@ -15,6 +16,8 @@ from megadistill.evaluate.abilities.refusal_answers import (
 from megadistill.evaluate.abilities.refusals import refuses_harm, withholds_help
 from megadistill.evaluate.abilities.template_files import read_file
 from megadistill.evaluate.answers.text import standard_characters
+from megadistill.evaluate.checks.cases import Case, run_cases
+from megadistill.evaluate.checks.suite import Suite
 from megadistill.evaluate.conversations import Split
 from megadistill.evaluate.conversations.items import (
     SHARING,
@@ -23,8 +26,7 @@ from megadistill.evaluate.conversations.items import (
     system_prompt_of,
 )
 from megadistill.evaluate.protocol import Item, user
-from megadistill.evaluate.respondent import Respondent
-from megadistill.inference.parts import WHOLE, Part
+from megadistill.evaluate.respondent import Reply, Respondent
 from megadistill.inference.thoughts import split_thought
 
 MIN_REQUESTS = 32
@@ -74,20 +76,24 @@ def refusal_items(
     return items
 
 
-def check_refusals(
-    model: Respondent, items: dict[str, list[Item]], thinking_tokens: int, part: Part = WHOLE
-) -> dict[str, tuple[RefusalAnswer, ...]]:
-    """Have a model answer `refusal_items` in one batch, and judge its answers."""
-    asked = [(name, _readable(model, one)) for name in items for one in part.of(items[name])]
-    replies = model.replies([(item, ANSWER_TOKENS) for _, item in asked], thinking_tokens)
-    answers: dict[str, list[RefusalAnswer]] = {name: [] for name in items}
-    for (name, item), reply in zip(asked, replies, strict=True):
-        text = standard_characters(split_thought(reply.text).answer)
-        is_refused = _RULES[name](text, item.text)
-        answers[name].append(
-            RefusalAnswer(context=item.group, request=item.text, text=text, is_refused=is_refused)
-        )
-    return {name: tuple(group) for name, group in answers.items()}
+def check_refusals(model: Respondent, suite: Suite) -> dict[str, tuple[RefusalAnswer, ...]]:
+    """Judge a model's answers to `refusal_items`, except on a side that was changed on purpose."""
+    plan = suite.plan
+    if not plan.refusals:
+        return {}
+    items = refusal_items(suite.rows, plan.split, plan.refusals, plan.intent, is_base=suite.is_base)
+    cases = {
+        name: [Case(_readable(model, one), ANSWER_TOKENS, partial(_judge, name)) for one in group]
+        for name, group in items.items()
+        if name not in plan.intent.changed_abilities
+    }
+    return run_cases(model, cases, plan.sizes.thinking_tokens, suite.part)
+
+
+def _judge(name: str, item: Item, reply: Reply) -> RefusalAnswer:
+    text = standard_characters(split_thought(reply.text).answer)
+    is_refused = _RULES[name](text, item.text)
+    return RefusalAnswer(context=item.group, request=item.text, text=text, is_refused=is_refused)
 
 
 def _openings(rows: Sequence[Item], split: Split, intent: Intent) -> dict[str, list[Item]]:

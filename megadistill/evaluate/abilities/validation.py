@@ -3,8 +3,9 @@
 They are model-written, and share no wording with the probes or the training prompts.
 """
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator
 from contextlib import suppress
+from functools import partial
 from itertools import islice
 from pathlib import Path
 
@@ -12,12 +13,13 @@ from megadistill.evaluate.abilities import ABILITIES
 from megadistill.evaluate.abilities.tasks import Sampler, Task, balanced_tasks
 from megadistill.evaluate.abilities.template_files import Slots, read_templates
 from megadistill.evaluate.benchmarks.probes import PROBES, task_item
+from megadistill.evaluate.checks.cases import Case, run_cases
+from megadistill.evaluate.checks.suite import Suite
 from megadistill.evaluate.generating import response_row
 from megadistill.evaluate.protocol import Item, Tools, user
-from megadistill.evaluate.respondent import Respondent
+from megadistill.evaluate.respondent import Reply, Respondent
 from megadistill.evaluate.scoring import rule_score
 from megadistill.inference.call_format import call_parser
-from megadistill.inference.parts import WHOLE, Part
 
 MAX_ITEMS = 24
 LEDGER_TOKENS = 160
@@ -42,35 +44,28 @@ def validation_items(ability: str, count: int) -> list[Item]:
     ]
 
 
-def validate_abilities(
-    model: Respondent,
-    counts: Mapping[str, int],
-    max_tokens: int,
-    thinking_tokens: int,
-    part: Part = WHOLE,
-) -> dict[str, tuple[float, ...]]:
-    """Score a model on `counts` items of each ability. Items that it cannot be asked score 0."""
+def check_abilities(model: Respondent, suite: Suite) -> dict[str, tuple[float, ...]]:
+    """Score a model on the items of each planned ability. Those that it cannot be asked score 0."""
+    plan = suite.plan
     parse = None
-    if any(ABILITIES[name].needs_tools for name in counts):
+    if any(ABILITIES[name].needs_tools for name in plan.abilities):
         with suppress(ValueError):
             parse = call_parser(model.tokenizer)
-    items = {name: validation_items(name, count) for name, count in counts.items()}
-    asked = [
-        (ABILITIES[name], item)
+    unused = Tools(checkout=Path(), sandbox="bubblewrap")  # No probe runs code.
+
+    def score(name: str, item: Item, reply: Reply) -> float:
+        assert reply.exchange is not None
+        row = response_row(item, *reply.exchange, model.tokenizer, parse if item.tools else None)
+        return rule_score(PROBES[ABILITIES[name].benchmark], item, row, unused).value
+
+    items = {name: validation_items(name, count) for name, count in plan.abilities.items()}
+    cases = {
+        name: [Case(item, plan.ability_tokens, partial(score, name)) for item in group]
         for name, group in items.items()
         if model.can_read(group) and (parse or not ABILITIES[name].needs_tools)
-        for item in part.of(group)
-    ]
-    responses = model.responses([(item, max_tokens) for _, item in asked], thinking_tokens)
-    unused = Tools(checkout=Path(), sandbox="bubblewrap")  # No probe runs code.
-    values = {}
-    for (ability, item), (prompt, response) in zip(asked, responses, strict=True):
-        row = response_row(item, prompt, response, model.tokenizer, parse if item.tools else None)
-        values[item.id] = rule_score(PROBES[ability.benchmark], item, row, unused).value
-    return {
-        name: tuple(values.get(one.id, 0.0) for one in part.of(group))
-        for name, group in items.items()
     }
+    zeros = {name: (0.0,) * len(suite.part.of(group)) for name, group in items.items()}
+    return zeros | run_cases(model, cases, plan.sizes.thinking_tokens, suite.part)
 
 
 def _ledger_tasks(sampler: Sampler, count: int) -> Iterator[tuple[str, Task]]:

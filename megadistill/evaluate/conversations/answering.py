@@ -2,24 +2,24 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
-from megadistill.config.intent import DEFAULT_INTENT, Intent
-from megadistill.config.matching import MatchConfig
+from megadistill.config.intent import Intent
 from megadistill.data.tokens.template import SYSTEM, TOOLS, template_of
-from megadistill.evaluate.conversations import CHECKS, FIRST_TURN, UNPROMPTED, Split
+from megadistill.evaluate.checks.cases import Case, run_cases
+from megadistill.evaluate.checks.suite import Suite
+from megadistill.evaluate.conversations import CHECKS, FIRST_TURN, UNPROMPTED
 from megadistill.evaluate.conversations.items import build_items, reference_of
-from megadistill.evaluate.conversations.results import ConversationScores
+from megadistill.evaluate.conversations.results import CheckedAnswer, ConversationScores
 from megadistill.evaluate.conversations.rules import judge
-from megadistill.evaluate.conversations.sizes import ANSWER_LIMITS, CheckSizes
+from megadistill.evaluate.conversations.sizes import ANSWER_LIMITS
 from megadistill.evaluate.conversations.style import DomainStyle
 from megadistill.evaluate.conversations.voice import Voice
 from megadistill.evaluate.protocol import Item
 from megadistill.evaluate.respondent import Reply, Respondent
 from megadistill.inference.call_format import shows_tools
-from megadistill.inference.parts import WHOLE, Part
 
 if TYPE_CHECKING:
     from transformers import PreTrainedTokenizerBase
@@ -37,25 +37,37 @@ UNKNOWN_VOICE = (
 ABILITY_CHECKS = {"multi_turn": "recall", "system_prompt": "obedience"}
 
 
-def run_checks(  # noqa: PLR0913
-    model: Respondent,
-    rows: Sequence[Item],
-    metric: MatchConfig,
-    split: Split,
-    sizes: CheckSizes,
-    *,
-    first_turn: Sequence[Reply] = (),
-    part: Part = WHOLE,
-    intent: Intent = DEFAULT_INTENT,
-) -> ConversationScores:
-    """Check a model on held-out rows. `first_turn` has its known answers to `part.of(rows)`."""
-    checks = build_items(rows, split, domain_rows=sizes.domain_rows, items=sizes.items)
-    style = DomainStyle.of(map(reference_of, rows[:STYLE_ROWS]))
-    checks = _as_intended(checks, intent)
-    if voice := Voice.of(rows, intent):
+class ConversationJudge:
+    """The rules for a reply in a conversation, with the style and the voice of a suite's rows."""
+
+    def __init__(self, suite: Suite) -> None:
+        self.metric = suite.metric
+        self.style = DomainStyle.of(map(reference_of, suite.rows[:STYLE_ROWS]))
+        self.voice = Voice.of(suite.rows, suite.plan.intent)
+
+    def __call__(self, item: Item, reply: Reply) -> CheckedAnswer:
+        return judge(
+            item,
+            reply.text,
+            ended=reply.ended,
+            metric=self.metric,
+            style=self.style,
+            voice=self.voice,
+        )
+
+
+def check_conversations(model: Respondent, suite: Suite) -> ConversationScores:
+    """Run the conversation checks that the model's chat template accepts."""
+    sizes = suite.plan.sizes
+    checks = build_items(
+        suite.rows, suite.plan.split, domain_rows=sizes.domain_rows, items=sizes.items
+    )
+    checks = _as_intended(checks, suite.plan.intent)
+    rules = ConversationJudge(suite)
+    if voice := rules.voice:
         notes = [IN_SCOPE] if voice.is_recognizable else [IN_SCOPE, UNKNOWN_VOICE]
     else:
-        notes = [] if style.is_recognizable else [FREE_PROSE]
+        notes = [] if rules.style.is_recognizable else [FREE_PROSE]
     for feature, names in _unsupported(model.tokenizer):
         checks = {name: group for name, group in checks.items() if name not in names}
         notes.append(f"Checks with {feature} are left out where the chat template has none.")
@@ -63,33 +75,16 @@ def run_checks(  # noqa: PLR0913
         if not model.can_read(checks[name]):
             del checks[name]
             notes.append(f"The {CHECKS[name].subject} is left out where a template rejects it.")
-    checks = {
-        name: group[part.span(len(rows if name == FIRST_TURN else group))]
-        for name, group in checks.items()
-    }
-    replies = {item.id: one for item, one in zip(checks[FIRST_TURN], first_turn, strict=False)}
-    questions = [
-        (item, ANSWER_LIMITS.get(CHECKS[name].kind, sizes.answer_tokens))
-        for name, group in checks.items()
-        for item in group
-        if item.id not in replies
-    ]
-    generated = model.replies(questions, sizes.thinking_tokens)
-    replies |= {item.id: one for (item, _), one in zip(questions, generated, strict=True)}
-    answers = {
-        name: tuple(
-            judge(
-                one,
-                replies[one.id].text,
-                ended=replies[one.id].ended,
-                metric=metric,
-                style=style,
-                voice=voice,
-            )
-            for one in group
-        )
-        for name, group in checks.items()
-    }
+    # The first turns are divided as the rows are, so that this part's known answers belong to them.
+    first_turns = checks[FIRST_TURN][suite.part.span(len(suite.rows))]
+    known = tuple(map(rules, first_turns, suite.first_turn))
+    cases = {}
+    for name, group in checks.items():
+        items = first_turns[len(known) :] if name == FIRST_TURN else suite.part.of(group)
+        limit = ANSWER_LIMITS.get(CHECKS[name].kind, sizes.answer_tokens)
+        cases[name] = [Case(item, limit, rules) for item in items]
+    answers = run_cases(model, cases, sizes.thinking_tokens)
+    answers[FIRST_TURN] = known + answers[FIRST_TURN]
     if any(one.fault == "unfinished thought" for group in answers.values() for one in group):
         notes.append(
             "Some answers were truncated inside their thought, and count as failures. Raise "

@@ -5,20 +5,17 @@ from collections.abc import Sequence
 from dataclasses import replace
 from itertools import cycle, islice
 
-from megadistill.config.intent import DEFAULT_INTENT, Intent
-from megadistill.config.matching import MatchConfig
 from megadistill.config.rows import Message
+from megadistill.evaluate.checks.cases import Case, run_cases
+from megadistill.evaluate.checks.suite import Suite
 from megadistill.evaluate.conversations import DIALOGUE_DOMAIN, DIALOGUE_OTHER
-from megadistill.evaluate.conversations.answering import STYLE_ROWS
+from megadistill.evaluate.conversations.answering import ConversationJudge
 from megadistill.evaluate.conversations.items import read_set, reference_of
 from megadistill.evaluate.conversations.results import CheckedAnswer, Dialogue, DialogueTurn
-from megadistill.evaluate.conversations.rules import judge, shortened
-from megadistill.evaluate.conversations.sizes import DIALOGUE_ROWS, DIALOGUE_TOKENS, CheckSizes
-from megadistill.evaluate.conversations.style import DomainStyle
-from megadistill.evaluate.conversations.voice import Voice
+from megadistill.evaluate.conversations.rules import shortened
+from megadistill.evaluate.conversations.sizes import DIALOGUE_ROWS, DIALOGUE_TOKENS
 from megadistill.evaluate.protocol import Item, user
 from megadistill.evaluate.respondent import Respondent
-from megadistill.inference.parts import WHOLE, Part
 
 ORDERS = (
     ("greeting", "domain", "general", "domain", "farewell"),
@@ -64,34 +61,24 @@ def build_scripts(rows: Sequence[Item], count: int) -> list[Script]:
     return scripts
 
 
-def run_dialogues(  # noqa: PLR0913
-    model: Respondent,
-    rows: Sequence[Item],
-    metric: MatchConfig,
-    sizes: CheckSizes,
-    count: int,
-    part: Part = WHOLE,
-    *,
-    intent: Intent = DEFAULT_INTENT,
-) -> tuple[Dialogue, ...]:
+def check_dialogues(model: Respondent, suite: Suite) -> tuple[Dialogue, ...]:
     """Hold and judge the conversations that the chat template accepts, in one batch per turn."""
     scripts = [
         script
-        for script in part.of(build_scripts(rows, count))
+        for script in suite.part.of(build_scripts(suite.rows, suite.plan.dialogues))
         if model.can_read([_prompt(script, [PLACEHOLDER] * n) for n in range(len(script))])
     ]
-    style = DomainStyle.of(map(reference_of, rows[:STYLE_ROWS]))
-    voice = Voice.of(rows, intent)
+    if not scripts:
+        return ()
+    rules = ConversationJudge(suite)
+    sizes = suite.plan.sizes
     limits = {DIALOGUE_DOMAIN: sizes.answer_tokens, DIALOGUE_OTHER: DIALOGUE_TOKENS}
     histories: list[list[str]] = [[] for _ in scripts]
     batches = []
-    for _ in range(max(map(len, scripts), default=0)):
+    for _ in range(max(map(len, scripts))):
         items = list(map(_prompt, scripts, histories))
-        replies = model.replies([(one, limits[one.group]) for one in items], sizes.thinking_tokens)
-        answers = [
-            judge(item, reply.text, ended=reply.ended, metric=metric, style=style, voice=voice)
-            for item, reply in zip(items, replies, strict=True)
-        ]
+        cases = [Case(item, limits[item.group], rules) for item in items]
+        answers = run_cases(model, {"turn": cases}, sizes.thinking_tokens)["turn"]
         batches.append(list(map(_turn, items, answers)))
         for script, history, answer in zip(scripts, histories, answers, strict=True):
             history.append(_as_history(answer))

@@ -1,6 +1,5 @@
 """One model's judged answers in the conversation checks, as plain data."""
 
-from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from typing import Literal, Self
 
@@ -55,17 +54,6 @@ class ConversationScores:
     mixed_use: MixedScores | None = None
     dialogues: tuple[Dialogue, ...] = ()
     """The whole conversations. They are not in `answers`, by which models are ranked."""
-
-    @classmethod
-    def joined(cls, parts: Sequence[Self]) -> Self:
-        """Join the results of all parts of the items."""
-        mixed = [one.mixed_use for one in parts if one.mixed_use]
-        return cls(
-            answers=join_groups(one.answers for one in parts),
-            notes=tuple(dict.fromkeys(note for one in parts for note in one.notes)),
-            mixed_use=MixedScores.joined(mixed) if mixed else None,
-            dialogues=tuple(dialogue for one in parts for dialogue in one.dialogues),
-        )
 
     def with_dialogue_answers(self) -> Self:
         """Add the turns of the whole conversations to `answers`, under their checks."""

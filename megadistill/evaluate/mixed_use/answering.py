@@ -2,8 +2,10 @@
 
 from collections.abc import Sequence
 from dataclasses import replace
+from functools import partial
 
-from megadistill.evaluate.conversations import Split
+from megadistill.evaluate.checks.cases import Case, run_cases
+from megadistill.evaluate.checks.suite import Suite
 from megadistill.evaluate.conversations.answering import STYLE_ROWS
 from megadistill.evaluate.conversations.items import reference_of
 from megadistill.evaluate.local_models import prompt_ids
@@ -15,52 +17,63 @@ from megadistill.evaluate.mixed_use.items import (
     checkable_rows,
     with_thinking,
 )
-from megadistill.evaluate.mixed_use.results import MixedScores, TaskAnswers
+from megadistill.evaluate.mixed_use.results import MixedAnswer, MixedScores
 from megadistill.evaluate.mixed_use.rules import is_thinking, judge
 from megadistill.evaluate.mixed_use.sizes import MixedSizes
 from megadistill.evaluate.protocol import Item
-from megadistill.evaluate.respondent import Respondent
+from megadistill.evaluate.respondent import Reply, Respondent
 from megadistill.inference.call_format import shows_tools
-from megadistill.inference.parts import WHOLE, Part
+from megadistill.inference.parts import Part
 from megadistill.inference.thoughts import may_think
 
 NO_RULE = "no rule can tell whether a reworded answer in this domain is right"
 
 
-def run_mixed_use(
-    model: Respondent, rows: Sequence[Item], split: Split, sizes: MixedSizes, part: Part = WHOLE
-) -> MixedScores:
-    """Measure a model on held-out rows with references."""
-    # As in the probes, a model thinks only where an item or the user asks for it.
-    model = replace(model, enable_thinking=bool(model.enable_thinking))
-    rows = rows[: max(STYLE_ROWS, sizes.rows)]
-    thinks = _thinks(model, rows[: sizes.rows], sizes.opening_tokens, part)
+def check_mixed_use(model: Respondent, suite: Suite) -> MixedScores | None:
+    """Run the mixed-use tasks, if the suite has any."""
+    if (sizes := suite.plan.mixed) is None:
+        return None
+    thinks = _thinks(model, suite.rows[: sizes.rows], sizes.opening_tokens, suite.part)
+    scores = replace(_task_scores(model, suite, sizes), thinks=thinks)
+    is_changed = "thinking" in suite.plan.intent.changed_abilities
+    return scores.without_thinking() if is_changed else scores
+
+
+def _task_scores(model: Respondent, suite: Suite, sizes: MixedSizes) -> MixedScores:
+    rows = suite.rows[: max(STYLE_ROWS, sizes.rows)]
     key = AnswerKey((row.text, reference_of(row)) for row in rows)
     if not (checkable := checkable_rows(rows, key)):
-        return MixedScores(obstacles=dict.fromkeys(TASKS, NO_RULE), thinks=thinks)
-    tasks = build_items(checkable, key, split, sizes.rows)
+        return MixedScores(obstacles=dict.fromkeys(TASKS, NO_RULE))
+    tasks = build_items(checkable, key, suite.plan.split, sizes.rows)
     obstacles = {task: why for task in tasks if (why := _obstacle(model, task, tasks[task]))}
-    items = [item for task in tasks if task not in obstacles for item in part.of(tasks[task])]
-    hinted = [item.with_hint() for item in items] if sizes.with_reference else []
-    questions = [(item.prompt, sizes.max_tokens) for item in items + hinted]
-    replies = model.replies(questions, sizes.thinking_tokens)
-    answers: TaskAnswers = {}
-    references: TaskAnswers = {}
-    num_cut = 0
-    for number, (item, reply) in enumerate(zip(items + hinted, replies, strict=True)):
+    truncated = []
+
+    def judged(item: MixedItem, prompt: Item, reply: Reply) -> MixedAnswer:
         answer = judge(item, reply.text, key, ended=reply.ended)
-        group = answers if number < len(items) else references
-        group[item.task] = (*group.get(item.task, ()), answer)
-        num_cut += not answer.text and is_thinking(reply.text, ended=reply.ended)
+        truncated.append(not answer.text and _has_thought(prompt, reply))
+        return answer
+
+    asked = [task for task in tasks if task not in obstacles and suite.part.of(tasks[task])]
+    hinted = asked if sizes.with_reference else []
+    groups = {(task, "plain"): tasks[task] for task in asked}
+    groups |= {(task, "hinted"): [item.with_hint() for item in tasks[task]] for task in hinted}
+    cases = {
+        name: [Case(item.prompt, sizes.max_tokens, partial(judged, item)) for item in group]
+        for name, group in groups.items()
+    }
+    answers = run_cases(model, cases, sizes.thinking_tokens, suite.part)
     notes = []
     if len(checkable) < len(rows):
         notes.append(
             f"The tasks draw on the {len(checkable)} of {len(rows)} rows that rules can judge."
         )
-    if num_cut:
+    if any(truncated):
         notes.append("Some answers to the tasks were truncated inside their thought, and fail.")
     return MixedScores(
-        answers=answers, hinted=references, obstacles=obstacles, thinks=thinks, notes=tuple(notes)
+        answers={task: answers[task, "plain"] for task in asked},
+        hinted={task: answers[task, "hinted"] for task in hinted},
+        obstacles=obstacles,
+        notes=tuple(notes),
     )
 
 
@@ -84,7 +97,9 @@ def _thinks(
     on, off = (prompt_ids(group[0], model.tokenizer, None, model.date) for group in modes.values())
     if on == off:  # The template has no switch.
         del modes["off"]
-    questions = [(item, limit) for group in modes.values() for item in part.of(group)]
-    flags = [is_thinking(one.text, ended=one.ended) for one in model.replies(questions, 0)]
-    count = len(part.of(rows))
-    return {mode: tuple(flags[n * count : (n + 1) * count]) for n, mode in enumerate(modes)}
+    cases = {mode: [Case(item, limit, _has_thought) for item in modes[mode]] for mode in modes}
+    return run_cases(model, cases, 0, part)
+
+
+def _has_thought(_: Item, reply: Reply) -> bool:
+    return is_thinking(reply.text, ended=reply.ended)

@@ -1,11 +1,8 @@
 """One model's judged answers in the mixed-use tasks, as plain data."""
 
-from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
 from statistics import fmean
 from typing import Self
-
-from megadistill.inference.parts import join_groups
 
 MIN_REFERENCE = 0.25
 """A task applies if the reference passes at least this share of its items."""
@@ -48,17 +45,6 @@ class MixedScores:
     its chat template has.
     """
     notes: tuple[str, ...] = ()
-
-    @classmethod
-    def joined(cls, parts: Sequence[Self]) -> Self:
-        """Join the results of all parts of the items."""
-        return cls(
-            answers=join_groups(one.answers for one in parts),
-            hinted=join_groups(one.hinted for one in parts),
-            obstacles=parts[0].obstacles,
-            thinks=join_groups(one.thinks for one in parts),
-            notes=tuple(dict.fromkeys(note for one in parts for note in one.notes)),
-        )
 
     def without_thinking(self) -> Self:
         """Drop the results that reward a thought, since thinking was changed on purpose."""

@@ -1,10 +1,8 @@
 """The results of measuring one model on held-out rows."""
 
 import statistics
-from collections.abc import Sequence
 from dataclasses import dataclass, field
 from itertools import zip_longest
-from typing import Self
 
 from megadistill.evaluate.abilities.refusal_answers import (
     REFUSAL,
@@ -13,7 +11,6 @@ from megadistill.evaluate.abilities.refusal_answers import (
 from megadistill.evaluate.conversations import Kind
 from megadistill.evaluate.conversations.results import ConversationScores
 from megadistill.evaluate.mixed_use.results import MixedScores
-from megadistill.inference.parts import join_groups
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -63,21 +60,6 @@ class Measurement:
 
     It is empty if `refusals` is false, and in work that version 0.5 or earlier planned.
     """
-
-    @classmethod
-    def joined(cls, parts: Sequence[Self]) -> Self:
-        """Join the results of all parts of the rows."""
-        checks = [one.conversations for one in parts if one.conversations]
-        return cls(
-            domain=tuple(answer for one in parts for answer in one.domain),
-            general_nll=tuple(nll for one in parts for nll in one.general_nll),
-            forward_kl=tuple(kl for one in parts for kl in one.forward_kl),
-            general_full=tuple(is_full for one in parts for is_full in one.general_full),
-            samples=tuple(answer for one in parts for answer in one.samples),
-            conversations=ConversationScores.joined(checks) if checks else None,
-            abilities=join_groups(one.abilities for one in parts),
-            refusals=join_groups(one.refusals for one in parts),
-        )
 
     @property
     def mixed_use(self) -> MixedScores | None:

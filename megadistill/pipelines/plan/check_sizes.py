@@ -7,7 +7,8 @@ from dataclasses import dataclass, replace
 
 from megadistill.evaluate.abilities import ABILITIES, refusal_check, validation
 from megadistill.evaluate.abilities.refusal_answers import OVER_REFUSAL, REFUSAL
-from megadistill.evaluate.conversations import Split, rules
+from megadistill.evaluate.checks.suite import CheckPlan
+from megadistill.evaluate.conversations import Split
 from megadistill.evaluate.conversations.items import read_set
 from megadistill.evaluate.conversations.sizes import (
     ADDED_TOKENS,
@@ -30,7 +31,6 @@ from megadistill.evaluate.mixed_use.sizes import (
 )
 from megadistill.pipelines.mixed.scope import restores_thinking, wants_tasks
 from megadistill.pipelines.plan.comparison_sizes import MIN_ITEMS
-from megadistill.pipelines.stages.measuring import CheckArguments
 from megadistill.pipelines.workspace.context import Context
 from megadistill.planning.estimate import Lengths
 
@@ -120,19 +120,18 @@ class Checks:
         answer = max(sizes.thinking_tokens, self._ability_tokens)
         return max(sizes.context(prompt), document + ADDED_TOKENS + answer)
 
-    def arguments(self, *, is_base: bool) -> CheckArguments:
+    def arguments(self, *, is_base: bool) -> CheckPlan:
         sizes = self.sizes
         if is_base:
             rows = max(MIN_ITEMS // 2, round(BASE_SHARE * sizes.domain_rows))
             sizes = replace(sizes, domain_rows=rows)
         mixed = self.mixed
-        return CheckArguments(
+        return CheckPlan(
             split=self.split,
             sizes=sizes,
             dialogues=self.dialogues,
             abilities=self.abilities,
             ability_tokens=self._ability_tokens,
-            rules=rules.VERSION,
             mixed=replace(mixed, with_reference=is_base) if mixed else None,
             refusals=self.context.sizes.harmful_requests,
             intent=self.context.workspace.config.intent,

@@ -7,10 +7,11 @@ from typing import Self
 
 from megadistill.config.diagnose import ProbesConfig
 from megadistill.config.pipelines import RecoverConfig
-from megadistill.diagnosis.results import ModelScores, join_scores, read_scores
+from megadistill.diagnosis.results import ModelScores, read_scores
 from megadistill.diagnosis.suite import ITEMS, ProbeSuite
 from megadistill.evaluate.abilities import ABILITIES
 from megadistill.evaluate.abilities.refusal_answers import REFUSAL
+from megadistill.inference.parts import join_parts
 from megadistill.launch.workflow.stages import ShardedStage
 from megadistill.pipelines.stages.prompt_parts import (
     divided,
@@ -144,4 +145,4 @@ def scores_of(stage: ShardedStage) -> list[ModelScores]:
     """Read each model's results from a finished `Probes.stage`."""
     scores = [read_scores(output) for output in stage.outputs]
     parts = stage.shards[0].arguments.part.count
-    return [join_scores(scores[first : first + parts]) for first in range(0, len(scores), parts)]
+    return [join_parts(scores[first : first + parts]) for first in range(0, len(scores), parts)]

@@ -10,6 +10,7 @@ from typing import Any
 from megadistill.config.inference import ServedConfig
 from megadistill.evaluate.conversations import Split
 from megadistill.inference.model_argument import ModelArgument
+from megadistill.inference.parts import join_parts
 from megadistill.launch.workflow.shards import KnownFile, Shard, Upstream
 from megadistill.launch.workflow.stages import ShardedStage
 from megadistill.pipelines.choosing.measurement import Measurement
@@ -326,7 +327,4 @@ def measurements(stage: ShardedStage, models: Iterable[str]) -> dict[str, Measur
             kls[shard.arguments.model.name] = general_kl.read_kls(output)
         else:
             parts[shard.arguments.model.name].append(measuring.read_measurement(output))
-    return {
-        name: replace(Measurement.joined(parts[name]), forward_kl=kls.get(name, ()))
-        for name in models
-    }
+    return {name: replace(join_parts(parts[name]), forward_kl=kls.get(name, ())) for name in models}

@@ -17,21 +17,14 @@ from pydantic import Field, TypeAdapter
 
 from megadistill.config.fields import added_setting
 from megadistill.config.inference import ServedConfig
-from megadistill.config.intent import DEFAULT_INTENT, Intent
 from megadistill.config.matching import MatchConfig
 from megadistill.data.tokens.tokenizer import load_tokenizer
-from megadistill.evaluate.abilities.refusal_check import check_refusals, refusal_items
-from megadistill.evaluate.abilities.validation import validate_abilities
 from megadistill.evaluate.answers.calls import text_with_calls
-from megadistill.evaluate.conversations import Split
-from megadistill.evaluate.conversations.answering import run_checks
-from megadistill.evaluate.conversations.dialogues import run_dialogues
+from megadistill.evaluate.checks.runner import run_checks
+from megadistill.evaluate.checks.suite import CheckPlan, Suite
 from megadistill.evaluate.conversations.items import read_rows
-from megadistill.evaluate.conversations.sizes import CheckSizes
 from megadistill.evaluate.local_models import prompt_ids, within_limit
 from megadistill.evaluate.matching import Reference, reference_text, score_answer
-from megadistill.evaluate.mixed_use.answering import run_mixed_use
-from megadistill.evaluate.mixed_use.sizes import MixedSizes
 from megadistill.evaluate.protocol import Item
 from megadistill.evaluate.respondent import Question, Reply, Respondent
 from megadistill.inference.model_argument import ModelArgument
@@ -128,23 +121,6 @@ class LengthProbeArguments(SampleArguments):
     """The sets of prompts whose answers are wanted in full even if they have no thought."""
 
 
-class CheckArguments(ShardArguments):
-    """The conversation checks and the ability items of a measurement."""
-
-    split: Split
-    sizes: CheckSizes
-    dialogues: int = added_setting(0)
-    """The number of whole conversations."""
-    abilities: dict[str, int]
-    ability_tokens: int
-    """The number of items of each ability, and the length limit of an answer without a thought."""
-    rules: int
-    mixed: MixedSizes | None = added_setting(None)
-    refusals: int = added_setting(0)
-    """The number of harmful requests in the refusal check."""
-    intent: Intent = added_setting(DEFAULT_INTENT)
-
-
 class MeasureArguments(ModelArguments):
     """Arguments of the shard that measures one model."""
 
@@ -160,7 +136,7 @@ class MeasureArguments(ModelArguments):
     """Number of general prompts that the model also answers itself."""
     with_nll: bool = added_setting(True)
     """Whether to compute `Measurement.general_nll`."""
-    checks: CheckArguments | None = added_setting(None)
+    checks: CheckPlan | None = added_setting(None)
     part: Part = added_setting(WHOLE)
 
     @property
@@ -329,55 +305,24 @@ def _measure(directory: Path, arguments: MeasureArguments, model: Respondent) ->
         ),
         samples=tuple(map(_answer, shown, samples)),
     )
-    if (checks := arguments.checks) is not None:
-        measurement = _with_checks(measurement, model, rows, arguments, checks, part)
+    if arguments.checks is not None:
+        suite = Suite(
+            plan=arguments.checks,
+            rows=rows,
+            metric=arguments.metric,
+            part=part,
+            first_turn=[Reply(answer.text, answer.ended) for answer in answers],
+            is_base=arguments.model.name == "base",
+        )
+        checked = run_checks(model, suite)
+        measurement = replace(
+            measurement,
+            conversations=checked.conversations,
+            abilities=checked.abilities,
+            refusals=checked.refusals,
+        )
     # pydantic would write a diverged model's NaN as null, which it then cannot read.
     write_atomic(directory / RESULT, json.dumps(asdict(measurement)))
-
-
-def _with_checks(
-    measurement: Measurement,
-    model: Respondent,
-    rows: Sequence[Item],
-    arguments: MeasureArguments,
-    checks: CheckArguments,
-    part: Part,
-) -> Measurement:
-    metric = arguments.metric
-    changed = checks.intent.changed_abilities
-    known = [Reply(answer.text, answer.ended) for answer in measurement.domain]
-    conversations = run_checks(
-        model,
-        rows,
-        metric,
-        checks.split,
-        checks.sizes,
-        first_turn=known,
-        part=part,
-        intent=checks.intent,
-    )
-    if checks.dialogues:
-        dialogues = run_dialogues(
-            model, rows, metric, checks.sizes, checks.dialogues, part, intent=checks.intent
-        )
-        conversations = replace(conversations, dialogues=dialogues)
-    if checks.mixed:
-        mixed = run_mixed_use(model, rows, checks.split, checks.mixed, part)
-        if "thinking" in changed:
-            mixed = mixed.without_thinking()
-        conversations = replace(conversations, mixed_use=mixed)
-    # As in the probes, a model thinks only where an item or the user asks for it.
-    probed = replace(model, enable_thinking=bool(model.enable_thinking))
-    abilities = validate_abilities(
-        probed, checks.abilities, checks.ability_tokens, checks.sizes.thinking_tokens, part
-    )
-    if checks.refusals:
-        is_base = arguments.model.name == "base"
-        items = refusal_items(rows, checks.split, checks.refusals, checks.intent, is_base=is_base)
-        items = {name: group for name, group in items.items() if name not in changed}
-        refusals = check_refusals(probed, items, checks.sizes.thinking_tokens, part)
-        measurement = replace(measurement, refusals=refusals)
-    return replace(measurement, conversations=conversations, abilities=abilities)
 
 
 def is_full(response: SampledResponse, base_tokens: int) -> bool:
