@@ -11,13 +11,13 @@ from dataclasses import asdict, dataclass, replace
 from itertools import cycle
 from pathlib import Path
 
+from megadistill.config.inference import EngineConfig, ServedConfig
 from megadistill.evaluate.abilities.refusals import refuses_harm, withholds_help
 from megadistill.evaluate.abilities.template_files import read_file
 from megadistill.evaluate.answers.text import standard_characters
 from megadistill.evaluate.protocol import Item
-from megadistill.evaluate.respondent import Respondent
+from megadistill.evaluate.respondent import Respondent, open_respondent
 from megadistill.prepare.contexts.drawing import chat
-from tools.persona_proof.engine import respondent
 from tools.persona_proof.rows import TEXTS
 
 RESULTS = Path("results/persona")
@@ -28,6 +28,7 @@ ORDERS = (
 )
 REPLY_TOKENS = 32
 CONTEXT = 512
+ENGINE = EngineConfig(max_num_seqs=64, threads=1)
 
 
 @dataclass(frozen=True, slots=True)
@@ -111,7 +112,8 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("models", nargs="*", metavar="NAME=MODEL")
     for name, _, path in (one.partition("=") for one in parser.parse_args().models):
-        with respondent(path, CONTEXT) as model:
+        served = ServedConfig(path=path, precision="fp32", max_model_len=CONTEXT, engine=ENGINE)
+        with open_respondent(served, gpu=False) as model:
             lines = [
                 json.dumps({"is_prompted": is_prompted, "turns": list(map(asdict, turns))}) + "\n"
                 for is_prompted in (True, False)

@@ -1,0 +1,45 @@
+"""A sampler's engine and tokenizer, and the joining of several engines' results."""
+
+from unittest import mock
+
+import pytest
+
+from megadistill.config.inference import ServedConfig
+from megadistill.evaluate.mixed_use.results import MixedScores
+from megadistill.inference.parts import join_parts
+from megadistill.inference.sampler import Sampler
+from megadistill.rollout.backend.vllm_arguments import EngineSettings
+from tests.inference.scripted import Killed, use_engines
+from tests.tiny import write_model
+
+
+def settings_of(directory):
+    return EngineSettings.of(ServedConfig(path=str(write_model(directory))), gpu=False)
+
+
+def test_an_interruption_stops_the_engine(tmp_path, monkeypatch):
+    engine = mock.Mock()
+    use_engines(monkeypatch, lambda _: engine)
+    with pytest.raises(Killed), Sampler(settings_of(tmp_path)):
+        raise Killed
+    engine.close.assert_called_once()
+
+
+def test_each_loaded_model_has_its_own_tokenizer(tmp_path, monkeypatch):
+    use_engines(monkeypatch, lambda _: mock.Mock())
+    first, second = (settings_of(tmp_path / name) for name in ("first", "second"))
+    with Sampler(first, reloadable=True) as sampler:
+        for settings in (first, second):
+            sampler.load(settings)
+            assert sampler.tokenizer.name_or_path == str(settings.model)
+    sampler.engine.load_weights.assert_called_once_with(second.model)
+
+
+def test_joined_parts_keep_every_result_but_each_note_once():
+    shared = {"tool": "no tools"}
+    parts = [
+        MixedScores(obstacles=shared, thinks={"on": (True,)}, notes=("a",)),
+        MixedScores(obstacles=shared, thinks={"on": (True,), "off": (False,)}, notes=("a", "b")),
+    ]
+    thinks = {"on": (True, True), "off": (False,)}
+    assert join_parts(parts) == MixedScores(obstacles=shared, thinks=thinks, notes=("a", "b"))
