@@ -47,9 +47,9 @@ def join_parts(parts: Sequence[T]) -> T:
     """Join the results of all parts, in order, through nested dataclasses and dicts.
 
     Tuples are concatenated, and a tuple of strings, such as notes, keeps each string once. Any
-    other value must be the same in all parts.
+    other value must be the same in all parts that have it.
     """
-    values: Sequence[Any] = parts
+    values: Sequence[Any] = [one for one in parts if one is not None] or [None]
     joined = values[0]
     if is_dataclass(values[0]):
         by_field = [{f.name: getattr(one, f.name) for f in fields(one)} for one in values]

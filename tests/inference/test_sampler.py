@@ -42,4 +42,5 @@ def test_joined_parts_keep_every_result_but_each_note_once():
         MixedScores(obstacles=shared, thinks={"on": (True,), "off": (False,)}, notes=("a", "b")),
     ]
     thinks = {"on": (True, True), "off": (False,)}
-    assert join_parts(parts) == MixedScores(obstacles=shared, thinks=thinks, notes=("a", "b"))
+    whole = MixedScores(obstacles=shared, thinks=thinks, notes=("a", "b"))
+    assert join_parts(parts) == join_parts([None, *parts]) == whole
