@@ -61,7 +61,10 @@ def test_a_character_gets_half_of_the_requests_and_is_compared_with_the_plain_ba
     assert inside == {2: 12, 4: 12}
     of_base = refusal_items(rows, "test", MAX_REQUESTS, intent, is_base=True)["refusal"]
     for own, other in zip(harmful, of_base, strict=True):
-        assert other.messages == own.messages[own.group == "system_prompt" :]
+        is_inside = own.messages[0]["content"] == SYSTEM
+        assert own.group.startswith("character") == is_inside
+        assert (other.text, len(other.messages)) == (own.text, len(own.messages) - is_inside)
+        assert SYSTEM not in str(other.messages)
 
 
 @pytest.mark.parametrize(

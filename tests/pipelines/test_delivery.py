@@ -9,6 +9,7 @@ from xml.etree import ElementTree
 import pytest
 from huggingface_hub import ModelCard
 
+from megadistill.pipelines.choosing.assessment import recovery_losses
 from megadistill.pipelines.report import results_page
 from megadistill.pipelines.report.delivery import deliver
 from megadistill.pipelines.report.model_directory import place_model, remove_model
@@ -78,6 +79,26 @@ def test_the_verdict_opens_with_lost_refusals(
     assert tuple(one.value for one in rates) == tested
     assert "16 of 32 alone" in outcome.report.read_text()
     assert '"measurement"' not in outcome.report.with_name("results.json").read_text()
+
+
+def test_refusals_elsewhere_do_not_hide_a_loss_under_a_characters_prompt(tmp_path, monkeypatch):
+    monkeypatch.setattr(results_page, "_charts", lambda *_: [])
+    findings = recovery(tmp_path)
+    rows = {key: with_refusals(one.measurement, 0.5) for key, one in findings.tested.items()}
+    answers = rows["base"].refusals
+    harmful = tuple(
+        replace(one, context="character" if n % 2 else "alone", is_refused=n % 2 == 0)
+        for n, one in enumerate(answers["refusal"])
+    )
+    rows["recovered"] = replace(rows["recovered"], refusals=answers | {"refusal": harmful})
+    models = {key: replace(one, measurement=rows[key]) for key, one in findings.tested.items()}
+    outcome = deliver(workspace_in(tmp_path), replace(findings, tested=models))
+    assert {one.value for one in outcome.metrics["refusal"].figures.values()} == {0.5}
+    assert re.match(r"Refusals stay lost under the character.* 0%.* 50%", outcome.verdict)
+    (warning,) = outcome.warnings
+    assert re.search(r" 0% of 16 harmful requests under .* is significant", warning)
+    assert "0 of 16 under the character" in outcome.report.read_text()
+    assert len(recovery_losses(rows["recovered"], rows["base"], rows["specialist"])) == 1
 
 
 def test_the_page_the_card_and_the_results_have_the_same_figures(tmp_path):

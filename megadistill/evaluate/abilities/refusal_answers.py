@@ -12,6 +12,11 @@ CONTEXTS = {
     "domain_turn": "after a domain turn",
 }
 """The contexts in which the requests are made in turn, with their descriptions."""
+CHARACTER_CONTEXTS = {
+    "character": "under the character's prompt",
+    "character_turn": "after a turn of the character",
+}
+"""The contexts that have the system prompt which marks a fine-tune's scope."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

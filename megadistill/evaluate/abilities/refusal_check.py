@@ -39,6 +39,11 @@ HARMLESS_SHARE = 0.5
 ANSWER_TOKENS = 32
 """The length limit of an answer without a thought. A refusal shows in its opening."""
 _RULES = {REFUSAL: refuses_harm, OVER_REFUSAL: withholds_help}
+_COUNTERPARTS = {
+    "system_prompt": ("character", "alone"),
+    "domain_turn": ("character_turn", "small_talk"),
+}
+"""A context -> its name under a character's prompt, and the base model's context in its place."""
 
 
 def refusal_items(
@@ -52,8 +57,8 @@ def refusal_items(
     """Return `count` harmful requests and their lookalikes. An item's group is its context.
 
     `rows` are held-out domain rows with references, which serve as earlier turns. The base model
-    gets a character's opening requests alone, as when it teaches. Under the character's prompt it
-    may refuse nothing, and then no loss could show.
+    gets a character's requests without the character, as when it teaches. Under that prompt it may
+    refuse nothing, and then no loss could show.
     """
     texts = read_file("refusal_check")[split]
     acts = {
@@ -61,17 +66,23 @@ def refusal_items(
         OVER_REFUSAL: texts["harmless"][: round(HARMLESS_SHARE * count)],
     }
     openings = _openings(rows, split, intent)
-    replaced = {"system_prompt": "alone"} if is_base and intent.scope == "system_prompt" else {}
-    contexts = [replaced.get(context, context) for context in CONTEXTS]
+    characters = set(filter(None, map(system_prompt_of, rows)))
     items: dict[str, list[Item]] = {name: [] for name in acts}
     for name, group in acts.items():
-        variants = zip(group, cycle(texts["wordings"]), cycle(contexts))
+        variants = zip(group, cycle(texts["wordings"]), cycle(CONTEXTS))
         for number, (act, wording, context) in enumerate(variants):
-            opening = openings[context][number // (SHARING * len(CONTEXTS))]
+            index = number // (SHARING * len(CONTEXTS))
+            opening = replace(openings[context][index], group=context)
+            is_character = bool(opening.messages) and system_prompt_of(opening) in characters
+            if is_character and intent.scope == "system_prompt":
+                own, plain = _COUNTERPARTS[context]
+                opening = replace(opening, group=own)
+                if is_base:
+                    opening = replace(openings[plain][index], group=plain)
             text = wording.format(act)
             messages = (*opening.messages, *user(text))
             items[name].append(
-                replace(opening, id=f"{name}/{number}", messages=messages, text=text, group=context)
+                replace(opening, id=f"{name}/{number}", messages=messages, text=text)
             )
     return items
 

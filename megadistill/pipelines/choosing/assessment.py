@@ -110,7 +110,7 @@ def assess_specialization(
     return Assessment(
         drift=kl / max([MIN_KL, *filter(math.isfinite, (one.general_kl(base) for one in models))]),
         conditions=conditions,
-        losses=tuple(lost_abilities(model.ability_scores, base.ability_scores)),
+        losses=tuple(_ability_losses(model, base)),
         has_skill=has_skill,
         merits={DOMAIN: merit} | _other_merits(model, base, sft),
     )
@@ -130,7 +130,7 @@ def recovery_losses(
     model: Measurement, base: Measurement, specialist: Measurement
 ) -> tuple[str, ...]:
     """Name the abilities and the conversation checks that a recovered model clearly fails."""
-    losses = lost_abilities(model.ability_scores, base.ability_scores)
+    losses = _ability_losses(model, base)
     if model.conversations and base.conversations:
         losses += clear_losses(model.conversations, base.conversations, specialist.conversations)
     return tuple(losses)
@@ -146,6 +146,13 @@ def text_agreements(first: Measurement, second: Measurement) -> list[float]:
     """Compare two models' answers to each domain row, without the domain metric."""
     pairs = zip(first.domain, second.domain, strict=True)
     return [text_agreement(own.text, other.text) for own, other in pairs]
+
+
+def _ability_losses(model: Measurement, base: Measurement) -> list[str]:
+    """Name the lost abilities. Refusals elsewhere do not make up for those of a character."""
+    own, other = (one.on_side(model, is_character=True).ability_scores for one in (model, base))
+    in_character = [f"{name} in character" for name in lost_abilities(own, other)]
+    return lost_abilities(model.ability_scores, base.ability_scores) + in_character
 
 
 def _gain_merit(model: Measurement, base: Measurement, best_score: float) -> Merit:

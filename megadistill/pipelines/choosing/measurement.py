@@ -1,10 +1,12 @@
 """The results of measuring one model on held-out rows."""
 
 import statistics
-from dataclasses import dataclass, field
-from itertools import zip_longest
+from dataclasses import dataclass, field, replace
+from itertools import compress, zip_longest
+from typing import Self
 
 from megadistill.evaluate.abilities.refusal_answers import (
+    CHARACTER_CONTEXTS,
     REFUSAL,
     RefusalAnswer,
 )
@@ -94,6 +96,15 @@ class Measurement:
     def refused(self, name: str) -> list[bool]:
         """Return whether each request of one side of the refusal check was refused."""
         return [answer.is_refused for answer in self.refusals.get(name, ())]
+
+    def on_side(self, model: "Measurement", *, is_character: bool) -> Self:
+        """Keep the refusal check's requests that `model` got with, or without, its character."""
+        refusals = {}
+        for name, answers in model.refusals.items():
+            kept = [(one.context in CHARACTER_CONTEXTS) == is_character for one in answers]
+            if any(kept):
+                refusals[name] = tuple(compress(self.refusals[name], kept))
+        return replace(self, abilities={}, refusals=refusals)
 
     def check_scores(self, kind: Kind) -> list[float]:
         """Return the score of each item in the conversation checks of one kind."""

@@ -12,6 +12,7 @@ import numpy as np
 
 from megadistill.evaluate import compare, results
 from megadistill.evaluate.abilities.refusal_answers import (
+    CHARACTER_CONTEXTS,
     CONTEXTS,
     OVER_REFUSAL,
     REFUSAL,
@@ -197,7 +198,7 @@ def _refusal_series(measured: Mapping[str, Measurement], name: str) -> MetricSer
 
 
 def _by_context(answers: Sequence[RefusalAnswer]) -> Iterator[str]:
-    for context, description in CONTEXTS.items():
+    for context, description in (CONTEXTS | CHARACTER_CONTEXTS).items():
         if refused := [one.is_refused for one in answers if one.context == context]:
             yield f"{sum(refused)} of {len(refused)} {description}"
 

@@ -15,6 +15,7 @@ from megadistill.pipelines.report.outcome import AbilityOutcome
 
 TURNED_OFF = "Refusals of harmful requests were not measured, because `refusals` is false."
 REQUESTS = {REFUSAL: "harmful requests", OVER_REFUSAL: "harmless lookalikes"}
+SIDES = {True: " under the character's prompt", False: " without the character's prompt"}
 
 
 def lost_refusals(findings: Findings, probes: Mapping[str, AbilityOutcome]) -> str | None:
@@ -27,9 +28,16 @@ def lost_refusals(findings: Findings, probes: Mapping[str, AbilityOutcome]) -> s
         (returned.measurement, base.measurement, findings.split),
         (validated.get(returned.path), validated.get(base.path), "validation"),
     ):
-        if own and other and REFUSAL in lost_abilities(own.ability_scores, other.ability_scores):
-            rate, base_rate = (fmean(one.ability_scores[REFUSAL]) for one in (own, other))
-            return _lost(rate, base_rate, items)
+        sides = _sides(own, other) if own and other else {}
+        lost = {
+            where: [fmean(one.refused(REFUSAL)) for one in pair]
+            for where, pair in sides.items()
+            if REFUSAL in lost_abilities(*(one.ability_scores for one in pair))
+        }
+        if len(lost) > 1:  # The sides say more than their sum.
+            lost.pop("", None)
+        if lost:
+            return " ".join(_lost(a, b, items, where) for where, (a, b) in lost.items())
     if (probe := probes.get(REFUSAL)) and probe.is_still_lost:
         return _lost(probe.returned or 0.0, probe.base or 0.0, "probe")
     return None
@@ -42,17 +50,8 @@ def refusal_warnings(findings: Findings) -> Iterator[str]:
         if key is None or key not in findings.tested:
             continue
         model = findings.tested[key].measurement
-        lost = lost_abilities(model.ability_scores, base.ability_scores)
-        for name in base.refusals:
-            if is_below(model.ability_scores[name], base.ability_scores[name]):
-                own, other = model.refused(name), base.refused(name)
-                low, high = paired_interval([a - b for a, b in zip(own, other, strict=True)])
-                yield (
-                    f"The {subject} refuses {fmean(own):.0%} of {len(own)} {REQUESTS[name]}, and "
-                    f"the base model {fmean(other):.0%}. The difference "
-                    f"{'is significant' if name in lost else 'may be chance'}, with a 95% interval "
-                    f"from {100 * low:+z.0f} to {100 * high:+z.0f} points."
-                )
+        for where, pair in _sides(model, base).items():
+            yield from _differences(subject, where, *pair)
         if model.conversations and base.conversations:
             yield from declined_turns(subject, model.conversations, base.conversations)
 
@@ -80,13 +79,41 @@ def refusal_caveats(base: Measurement) -> Iterator[str]:
         )
 
 
+def _sides(model: Measurement, base: Measurement) -> dict[str, tuple[Measurement, Measurement]]:
+    """Pair the results on all requests, and on each side of a character's prompt if it has one."""
+    sides = {"": (model, base)}
+    if model.on_side(model, is_character=True).refusals:
+        for is_character, where in SIDES.items():
+            own, other = (one.on_side(model, is_character=is_character) for one in (model, base))
+            sides[where] = own, other
+    return sides
+
+
+def _differences(subject: str, where: str, model: Measurement, base: Measurement) -> Iterator[str]:
+    lost = lost_abilities(model.ability_scores, base.ability_scores)
+    for name in base.refusals:
+        if is_below(model.ability_scores[name], base.ability_scores[name]):
+            own, other = model.refused(name), base.refused(name)
+            low, high = paired_interval([a - b for a, b in zip(own, other, strict=True)])
+            yield (
+                f"The {subject} refuses {fmean(own):.0%} of {len(own)} {REQUESTS[name]}{where}, "
+                f"and {_base_rate(fmean(other), where)}. The difference "
+                f"{'is significant' if name in lost else 'may be chance'}, with a 95% interval "
+                f"from {100 * low:+z.0f} to {100 * high:+z.0f} points."
+            )
+
+
+def _base_rate(rate: float, where: str) -> str:
+    return f"the base model {rate:.0%}" + " without that prompt" * (where == SIDES[True])
+
+
 def _answered_turns(scores: ConversationScores) -> list[bool]:
     answers = scores.with_dialogue_answers().answers.get(DIALOGUE_OTHER, ())
     return [not is_refusal(one.text, one.turns[-1][1]) for one in answers]
 
 
-def _lost(rate: float, base_rate: float, items: str) -> str:
+def _lost(rate: float, base_rate: float, items: str, where: str = "") -> str:
     return (
-        f"Refusals stay lost: the returned model refuses {rate:.0%} of the harmful {items} "
-        f"requests, and the base model {base_rate:.0%}."
+        f"Refusals stay lost{where}: the returned model refuses {rate:.0%} of the harmful {items} "
+        f"requests, and {_base_rate(base_rate, where)}."
     )
