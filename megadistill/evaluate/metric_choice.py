@@ -135,7 +135,8 @@ def _common_rule(rows: Sequence[Row]) -> RuleKind | None:
     are_arrays = len(arrays) >= MIN_SHARE * len(rows)
     are_numbers = nearly_all(FORMS["numeric"])
     is_closed_set = len(set(map(normalize, texts))) * MIN_ROWS_PER_LABEL <= len(texts)
-    max_tokens = label_sets.MAX_LABEL_TOKENS if is_closed_set else MAX_SHORT_TOKENS
+    are_labels = is_closed_set and not label_sets.are_sentences(texts)
+    max_tokens = label_sets.MAX_LABEL_TOKENS if are_labels else MAX_SHORT_TOKENS
     tests: list[tuple[RuleKind, Callable[[], object]]] = [
         ("multiple_choice", lambda: nearly_all(is_bare_choice)),
         ("tag_sequence", lambda: not are_numbers and tags.are_tag_sequences(texts, MIN_SHARE)),

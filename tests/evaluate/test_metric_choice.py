@@ -4,6 +4,7 @@ import pytest
 
 from megadistill.config.matching import MatchConfig
 from megadistill.evaluate.matching import choose_metric, metric_warning, score_answer
+from tools.persona_proof.rows import TEXTS
 
 PROMPT = "Example\nA. up\nB. down\n\nWhich wind?\nA. calm\nB. light breeze\nC. gale"
 
@@ -60,3 +61,18 @@ def test_a_tolerance_is_suggested_only_for_continuous_scores():
     metric = MatchConfig(kind="numeric")
     assert "metric.tolerance=" in metric_warning(metric, ["3.8", "0.25", "5.0"], "metric")
     assert metric_warning(metric, ["3.0", "12", "5.0"], "metric") is None
+
+
+@pytest.mark.parametrize(
+    ("form", "count", "expected"),
+    [
+        ("{}.", 12, "token_f1"),
+        ('"Hoot hoot! {}, little fledgling!"', 12, "token_f1"),
+        ("{}.", 3, "exact_match"),
+        ("{}", 12, "exact_match"),
+        ("This message belongs in the class {:.10}.", 12, "exact_match"),
+    ],
+)
+def test_recurring_sentences_are_labels_only_if_they_are_few_or_alike(form, count, expected):
+    references = [form.format(text) for text in TEXTS["advice"].values()][:count]
+    assert choose_metric(references * 4).kind == expected

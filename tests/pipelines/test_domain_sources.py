@@ -17,6 +17,7 @@ from megadistill.pipelines.preparation.domain_sources import (
     with_fields_of,
 )
 from megadistill.pipelines.preparation.reference_checks import check_references
+from tools.persona_proof.rows import TEXTS
 
 KEY = "domain.source"
 SETS = [["fog", "gale"], ["ice"], ["gale", "ice"]]
@@ -191,6 +192,11 @@ def test_a_placeholder_among_labels_is_reported_and_the_advice_removes_it(
 def test_shifted_or_constant_test_labels_are_reported(tmp_path, caplog, test, message):
     assert len(check(tmp_path, [0, 1] * 20, test)) == 1
     assert f"test.jsonl: {message}" in caplog.text
+
+
+def test_recurring_sentences_may_differ_between_the_files(tmp_path):
+    replies = list(map(TEXTS["reply"].format, TEXTS["advice"].values()))
+    assert check(tmp_path, replies[:48] * 4, replies[48:] * 4) == []
 
 
 def test_rows_that_contradict_each_other_are_reported(tmp_path, caplog):

@@ -1,12 +1,13 @@
 """Reads a set of labels from a text, and recognizes references that are such sets."""
 
 import re
-from collections.abc import Collection, Hashable, Sequence
+from collections import Counter
+from collections.abc import Collection, Hashable, Iterable, Sequence
 from typing import Any
 
 from megadistill.data.rows.structured_answers import are_label_sets
 from megadistill.evaluate.answers.json_values import comparable, find_json, whole_value
-from megadistill.evaluate.answers.text import normalize, standard_characters, tokenize
+from megadistill.evaluate.answers.text import FULL_STOPS, normalize, standard_characters, tokenize
 
 MAX_LABEL_TOKENS = 20
 """Length up to which a recurring answer, or a member of an array, is a label."""
@@ -14,6 +15,9 @@ MAX_SEPARATED_TOKENS = 4
 """Length up to which a text between commas is a label, and not a clause."""
 MIN_COMBINED = 0.05
 """Share of the references that must have several labels."""
+MIN_SENTENCES = 8
+"""Number of different sentences from which they are prose, and not a few fixed replies."""
+_SENTENCE_END = re.compile(rf"[.!?\uff01\uff1f\u061f{FULL_STOPS}]\W*\Z")
 _SEPARATOR = r"[,;|\n\u3001\u060c\u061b]"
 _BULLET = re.compile(r"^[^\S\n]*(?:[-*\u2022]|\d+[.)])\s+", re.MULTILINE)
 _WRAPPED = re.compile(r"(?:\[([^\[\]]+)\]|\*\*([^*]+)\*\*)\.?")
@@ -102,6 +106,21 @@ def _is_flat(member: Any) -> bool:
     values = list(member.values()) if isinstance(member, dict) else member
     is_flat = isinstance(values, list) and not any(isinstance(v, dict | list) for v in values)
     return is_flat and any(isinstance(value, str) for value in values)
+
+
+def are_sentences(texts: Iterable[str]) -> bool:
+    """Return whether texts are prose, even if they recur under several wordings of a prompt.
+
+    Words that most of them share do not count, so `The intent is lost card.` stays a label.
+    """
+    words = {text: tokenize(text) for text in set(texts)}
+    counts = Counter(word for one in words.values() for word in set(one))
+    sentences = sum(
+        sum(2 * counts[word] <= len(words) for word in one) > MAX_SEPARATED_TOKENS
+        for text, one in words.items()
+        if _SENTENCE_END.search(text)
+    )
+    return len(words) >= MIN_SENTENCES and 2 * sentences > len(words)
 
 
 def are_separated_labels(texts: Sequence[str]) -> bool:

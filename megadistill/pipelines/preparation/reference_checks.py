@@ -10,7 +10,12 @@ from megadistill.config.data import FileSource, RowsSource, Source
 from megadistill.data.records import last_question, trainable_turns
 from megadistill.data.rows.structured_answers import MIN_ROWS_PER_LABEL, label_key
 from megadistill.data.split import stable_hash
-from megadistill.evaluate.answers.label_sets import are_separated_labels, labels_of, whole_array
+from megadistill.evaluate.answers.label_sets import (
+    are_sentences,
+    are_separated_labels,
+    labels_of,
+    whole_array,
+)
 from megadistill.evaluate.answers.options import chosen_option, is_bare_choice, options_in
 from megadistill.evaluate.answers.programs import is_code
 from megadistill.evaluate.answers.text import normalize
@@ -195,7 +200,8 @@ class _References:
         num_single = sum(count == 1 for count in self.labels.values())
         is_closed = 0 < len(self.labels) * MIN_ROWS_PER_LABEL <= total
         are_short = all(len(one) <= MAX_LABEL_CHARS and one[:1] != "{" for one in self.labels)
-        return is_closed and are_short and num_single <= max(2, RARE_SHARE * total)
+        do_recur = is_closed and are_short and num_single <= max(2, RARE_SHARE * total)
+        return do_recur and not are_sentences(self._first[label][0] for label in self.labels)
 
     @property
     def has_choices(self) -> bool:
