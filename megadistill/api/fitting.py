@@ -166,20 +166,22 @@ def doubt_about_scope(config: FitConfig) -> str | None:
 
 
 def local_surveys(config: FitConfig) -> list[PromptSurvey]:
-    """Measure the domains' prompts for a plan, unless that would need a download.
+    """Measure the domains' prompts for a plan. Raises `ValueError` if they cannot be read locally.
 
     The base model's tokenizer reads them, since a specialist may be missing or need merging.
     """
-    with suppress(ValueError):  # A plan needs no rows, and a fit reports their problems itself.
-        base = resolve("model", config.base, download=False)
-        specialists = []
-        for one in config.specialists:
-            files_of(one.domain.location, key="domain", download=False)
-            update = {"path": str(base), "domain": with_fields(one.domain, "domain")}
-            specialists.append(one.model_copy(update=update))
-        if has_tokenizer(base):
-            return survey_prompts(config.model_copy(update={"specialists": specialists}))
-    return []
+    domains = []
+    for one in config.specialists:
+        files_of(one.domain.location, key="domain", download=False)
+        domains.append(with_fields(one.domain, "domain"))
+    base = resolve("model", config.base, key="base", download=False)
+    if not has_tokenizer(base):
+        raise ValueError(f"base: {config.base} has no tokenizer on this machine.")
+    specialists = [
+        one.model_copy(update={"path": str(base), "domain": domain})
+        for one, domain in zip(config.specialists, domains, strict=True)
+    ]
+    return survey_prompts(config.model_copy(update={"specialists": specialists}))
 
 
 def with_inputs(config: FitConfig, *, download: bool = True) -> FitConfig:

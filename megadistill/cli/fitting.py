@@ -151,7 +151,13 @@ def show_plan(config: FitConfig, hardware: HardwareName | None, price: float | N
     from megadistill.api.fitting import local_surveys
     from megadistill.fitting.plan import describe_plan
 
-    echo("\n".join(describe_plan(config, hardware, price, local_surveys(config))))
+    surveys = []
+    warnings = []
+    try:
+        surveys = local_surveys(config)
+    except ValueError as error:  # A plan needs no rows.
+        warnings.append(f"\nWarning: The rows were not measured. {error}")
+    echo("\n".join([*describe_plan(config, hardware, price, surveys), *warnings]))
 
 
 def _split(words: Sequence[str]) -> tuple[list[str], str | None, list[str]]:

@@ -191,6 +191,10 @@ def test_models_are_compared_on_the_tasks_that_the_reference_can_do():
     parents = Parents(results[0], results[1], MatchConfig(kind="token_f1"))
     assert [MixedUse().score(one, parents) for one in results] == [0, 0, 5 / 8]
     assert [DomainThinking().score(one, parents) for one in results] == [1, 0, 1]
+    weak = replace(models["base"], hinted=models["specialist"].answers)
+    assert "all" not in compare_mixed_use(models | {"base": weak}, None).tasks
+    base = replace(results[0], conversations=replace(chats[0], mixed_use=weak))
+    assert MixedUse().score(results[2], replace(parents, base=base)) is None
 
 
 def test_tasks_that_the_template_lacks_are_not_applicable():

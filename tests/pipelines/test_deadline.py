@@ -46,7 +46,7 @@ def test_a_budget_that_is_too_short_still_gives_a_model_and_one_warning(
     simulation, findings = simulate_recover({"minutes": minutes}, slowdown=slowdown)
     assert simulation.runs["conversations"].steps >= MIN_STEPS
     assert findings.returned == "recovered"
-    assert f"--minutes {minutes} " in caplog.text
+    assert caplog.text.count(f"--minutes {minutes} ") == 1
     assert sum("too short" in caveat for caveat in findings.caveats) == 1
 
 

@@ -101,6 +101,9 @@ def test_a_fits_dry_run_plans_for_long_rows_and_counts_those_left_out(tmp_path, 
     plan = capsys.readouterr().out
     assert "reads 48," in plan
     assert re.search(r"Of 7 .* 2 are left out .* context", plan)
+    (tmp_path / "domain.jsonl").write_text('{"prompt": "a", "answer": "b"}\n{"prompt": \n')
+    assert run_cli("fit", "not/trained", str(tmp_path / "out"), *inputs, "--dry-run") == 0
+    assert re.search(r"Warning: .*domain\.jsonl.* 2", capsys.readouterr().out)
 
 
 @pytest.mark.parametrize(

@@ -198,7 +198,8 @@ class MixedUse(CheckScore):
     title = "mixed use"
 
     def rows(self, result: Measurement, parents: Parents) -> Rows:
-        return result.mixed_scores(parents.base)
+        reference = parents.base.mixed_use
+        return result.mixed_scores(parents.base) if reference and reference.applicable else []
 
 
 class DomainThinking(CheckScore):

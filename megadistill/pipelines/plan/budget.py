@@ -1,10 +1,13 @@
 """A pipeline's time budget."""
 
+import logging
 import math
 from dataclasses import dataclass
 
 from megadistill.config.pipelines import PipelineConfig
 from megadistill.pipelines.workspace.directory import Workspace
+
+log = logging.getLogger(__name__)
 
 DELIVERY_S = 20.0
 """The time outside all phases: to start Python, and to write the model and the report."""
@@ -30,6 +33,15 @@ def planned_minutes(workspace: Workspace) -> float:
 def unplanned_s(config: PipelineConfig) -> float | None:
     """Return the duration to expect before there is a plan, which is unknown without a budget."""
     return None if config.minutes is None else 60 * config.minutes
+
+
+def warn_of_overrun(workspace: Workspace, needed_s: float) -> str | None:
+    """Return the `overrun`, and log it unless an earlier estimate was too long as well."""
+    warning = overrun(workspace.config, needed_s)
+    if warning and "minutes" not in workspace.warned:
+        workspace.warned.add("minutes")
+        log.warning("%s", warning)
+    return warning
 
 
 def overrun(config: PipelineConfig, needed_s: float) -> str | None:

@@ -11,7 +11,7 @@ from megadistill.config.pipelines import RecoverConfig
 from megadistill.fitting import estimate
 from megadistill.fitting.scratch import scratch_problem
 from megadistill.pipelines.mixture.recipe import ABILITIES, THINKING
-from megadistill.pipelines.plan.budget import overrun
+from megadistill.pipelines.plan.budget import warn_of_overrun
 from megadistill.pipelines.plan.durations import KEPT_PER_RUN
 from megadistill.pipelines.plan.fit_sizes import fit_host_bytes, fit_scratch_bytes, fit_tokens
 from megadistill.pipelines.plan.machine import ADAPTERS, Machine, gpu_of
@@ -54,8 +54,7 @@ def check_feasibility(context: Context, preset: Preset) -> None:
     else:
         check_lengths(context)
         plan = make_plan(context, preset)
-        if too_short := overrun(workspace.config, plan.budgeted_s):
-            log.warning("%s", too_short)
+        warn_of_overrun(workspace, plan.budgeted_s)
     check_resources(context.machine, needs_of(context, plan))
     if not plan.runs and plan.left_out:
         log.warning("Nothing will be trained on this hardware. %s", plan.memory_problem)

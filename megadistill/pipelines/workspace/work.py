@@ -12,7 +12,7 @@ from megadistill.launch.workflow.phases import Driver, StageFailedError
 from megadistill.pipelines.choosing.candidates import Model
 from megadistill.pipelines.mixture.files import SampledMixture
 from megadistill.pipelines.mixture.stage import MixtureStage
-from megadistill.pipelines.plan.budget import overrun, planned_minutes
+from megadistill.pipelines.plan.budget import planned_minutes, warn_of_overrun
 from megadistill.pipelines.plan.durations import with_durations
 from megadistill.pipelines.plan.plan import Plan
 from megadistill.pipelines.plan.planner import make_plan, revised_plan
@@ -102,10 +102,10 @@ class Work:
 
     def warn_if_late(self, remaining_s: float) -> None:
         """Say so, once, if this much more work ends after the budget."""
-        warning = overrun(self.workspace.config, self.timeline.driver.spent_s() + remaining_s)
+        warning = warn_of_overrun(self.workspace, self.timeline.driver.spent_s() + remaining_s)
         if warning and not self.is_late:
             self.is_late = True
-            self.warn(warning)
+            self.caveats.append(warning)
 
     @contextmanager
     def continuing_after_failure(self) -> Iterator[None]:
