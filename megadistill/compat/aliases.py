@@ -157,8 +157,14 @@ MODULES = {
     "pipelines.measurement": "pipelines.choosing.measurement",
     "pipelines.measuring": "pipelines.stages.measuring",
     "pipelines.metric_doubts": "pipelines.choosing.metric_checks",
+    "pipelines.mixed": "pipelines.mixed_use",
+    "pipelines.mixed.asking": "pipelines.mixed_use.asking",
+    "pipelines.mixed.plan": "pipelines.mixed_use.plan",
+    "pipelines.mixed.rows": "pipelines.mixed_use.rows",
     "pipelines.mixed.runs": "pipelines.mixture.run",
+    "pipelines.mixed.scope": "pipelines.mixed_use.plan",
     "pipelines.mixed.teaching": "pipelines.stages.training",
+    "pipelines.mixed.texts": "pipelines.mixed_use.texts",
     "pipelines.model_directory": "pipelines.report.model_directory",
     "pipelines.outcome": "pipelines.report.outcome",
     "pipelines.preview": "pipelines.plan.preview",
@@ -516,27 +522,34 @@ NAMES: dict[str, dict[str, str]] = {
         "by_sample": "megatron.released:by_sample",
         "own_batches": "megatron.batches:local_micro_batches",
     },
+    "pipelines.choosing.metric_checks": {
+        "blindness": "blind_spot_warning",
+        "lack_of_gain": "no_gain_warning",
+    },
     "pipelines.choosing.scorers": {
         "text_agreements": "pipelines.choosing.assessment:text_agreements"
     },
-    "pipelines.mixed.asking": {"prompt_limit": "pipelines.mixture.sizes:prompt_limit"},
+    "pipelines.mixed_use.asking": {"prompt_limit": "pipelines.mixture.sizes:prompt_limit"},
     "pipelines.mixture.prompts": {
         "shortened": "pipelines.mixture.records:shortened",
         "with_response": "pipelines.mixture.records:with_response",
         "with_text": "pipelines.mixture.records:with_text",
         "write_rows": "pipelines.mixture.records:write_rows",
     },
+    "pipelines.plan.budget": {"overrun": "overrun_warning"},
     "pipelines.plan.machine": {
         "Fit": "TrainingLayout",
         "Probe": "DetectedHardware",
         "probe": "detect_hardware",
     },
+    "pipelines.preparation.domain_facts": {"marks_of": "fact_hashes"},
     "pipelines.preparation.inputs": {"Request": "PipelineRequest", "Placement": "ClusterOptions"},
     "pipelines.recover": {
         "recover_program": "pipelines.recover.pipeline:recover_program",
         "MAX_STRETCH": "pipelines.plan.defaults:MAX_STRETCH",
         "Model": "pipelines.choosing.candidates:Model",
     },
+    "pipelines.recover.abilities": {"unchecked": "unchecked_caveat"},
     "pipelines.recover.prompts": {"PROBE_ROWS": "LENGTH_SAMPLE_ROWS"},
     "pipelines.report.figures": {"Series": "MetricSeries"},
     "pipelines.running": {"WORK_FOLDERS": "pipelines.workspace.starting_over:WORK_FOLDERS"},
@@ -555,6 +568,10 @@ NAMES: dict[str, dict[str, str]] = {
     },
     "pipelines.stages.measuring": {"Response": "SampledResponse"},
     "pipelines.workspace": {"Workspace": "pipelines.workspace.directory:Workspace"},
+    "pipelines.workspace.context": {
+        "general_rows": "pipelines.preparation.general_prompts:general_rows"
+    },
+    "pipelines.workspace.work": {"as_part_of_stage": "errors_as_stage_failure"},
     "planning.estimate": {"Job": "PlannedJob"},
     "planning.hardware": {"MOST_OPERATIONS": "MAX_OPERATIONS"},
     "planning.new": {

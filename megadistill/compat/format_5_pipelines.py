@@ -98,8 +98,8 @@ class EarlierWork:
         kinds = {stage.kind for stage in inventory.stages}
         has_progress = bool(kinds.difference(BYPRODUCTS))
         if inventory.is_tested and has_progress:
-            return Preset(start="earlier", run=None, has_rivals=True)
-        preset = replace(preset, run=preset.run and inventory.run, has_rivals=bool(kinds))
+            return Preset(start="earlier", run=None, has_earlier_models=True)
+        preset = replace(preset, run=preset.run and inventory.run, has_earlier_models=bool(kinds))
         if kinds.intersection(preset.plain):
             preset = replace(preset, plain=(), rewriter=None)
         has_start = "fit" in kinds if preset.needs_fit else has_progress or preset.start in kinds

@@ -1,4 +1,4 @@
-"""The path that `recover` and `specialize` share: one mixture, a fit, one run and one test.
+"""The steps that `recover` and `specialize` share: sample, fit, train, validate and test.
 
 Each choice is made from stored results, so running the program again repeats the choices and skips
 the finished phases.
@@ -12,7 +12,7 @@ from megadistill.launch.runtime.processes import say
 from megadistill.launch.workflow.phases import RESUME, Phase, StageFailedError
 from megadistill.pipelines.choosing.candidates import Candidates, Model, input_models
 from megadistill.pipelines.choosing.ranking import Ranking
-from megadistill.pipelines.mixed.texts import NOT_TRAINED
+from megadistill.pipelines.mixed_use.texts import NOT_TRAINED
 from megadistill.pipelines.plan.durations import input_comparison
 from megadistill.pipelines.plan.plan import ASK_SPECIALIST, REWRITE, SAMPLE, VALIDATE
 from megadistill.pipelines.report.findings import Findings
@@ -30,18 +30,28 @@ FALLING_BACK = (
 
 
 def follow_path(work: Work, rule: type[Ranking]) -> Generator[Phase, None, Findings]:
-    """Yield the phases of a planned pipeline, and return what it found."""
+    """Yield the phases of a planned pipeline, and return its findings."""
+    # 1. Sample the training mixture, and measure the inputs. Their scores set the limits that a
+    # new model must meet, and may show that there is nothing to recover.
     candidates = yield from _sample_and_measure_inputs(work, rule)
+
     if candidates.ranking.obstacle() is None:
+        # 2. Fit and train. The fit and the best steps of each run become candidates.
         yield from _make_models(work)
+
+        # 3. Validate. Measure the candidates on the same held-out rows as the inputs.
         yield from _measure_models(work, candidates)
+
+    # 4. Choose the best candidate that meets the limits, and measure it on the test rows.
     return (yield from final_test(work, candidates))
 
 
 def _sample_and_measure_inputs(
     work: Work, rule: type[Ranking]
 ) -> Generator[Phase, None, Candidates]:
-    context, timeline = work.context, work.timeline
+    """Sample the mixture's answers, and measure the base model and any specialist."""
+    context = work.context
+    timeline = work.timeline
     comparison = input_comparison(context, work.plan)
     answers = comparison.answers_stage()
     at_once = min(2, context.machine.workers)
@@ -49,23 +59,25 @@ def _sample_and_measure_inputs(
     if work.plan.mixture is not None:
         mixture = work.mixture.stage
         if mixture.asks_specialist:
-            title, first = "Sampling the specialist's answers", [mixture.specialist_stage()]
-            yield from timeline.phase(ASK_SPECIALIST, title, first)
+            title = "Sampling the specialist's answers"
+            yield from timeline.phase(ASK_SPECIALIST, title, [mixture.specialist_stage()])
         if mixture.rewriter is not None:
-            title, first = "Rewriting questions as tasks", [mixture.rewriter_stage()]
-            yield from timeline.phase(REWRITE, title, first)
+            title = "Rewriting questions as tasks"
+            yield from timeline.phase(REWRITE, title, [mixture.rewriter_stage()])
         stages.append(mixture.base_stage())
     inputs = input_models(work.workspace.config)
     paths = {name: model.path for name, model in inputs.items()}
     measure = comparison.measure_stage("measure", paths, work.plan.split)
-    stages += [answers, replace(measure, needs=[answers.name]), *merges.first_stages(work)]
+    stages += [answers, replace(measure, needs=[answers.name]), *merges.merge_stages(work)]
     title = "Sampling answers and measuring the inputs"
     yield from timeline.phase(SAMPLE, title, stages, side_by_side=at_once)
     return Candidates.of_inputs(context, rule, work.plan.split, measure)
 
 
 def _make_models(work: Work) -> Generator[Phase, None, None]:
-    config, preset = work.workspace.config, work.preset
+    """Run any SFT or RAFT, then the fit or weight average, then training on the mixture."""
+    config = work.workspace.config
+    preset = work.preset
     if work.plan.mixture is not None:
         files = work.mixture.files()
         work.choices += files.choices
@@ -79,7 +91,8 @@ def _make_models(work: Work) -> Generator[Phase, None, None]:
     start = (work.latest if given.kind == "base" or preset.start == "earlier" else None) or given
     for method in preset.plain[1:]:  # No later work starts from these.
         yield from train_plain(work, method)
-    with work.continuing_after_failure():  # A rerun could not give a begun run another start.
+    # If the fit fails, skip training too. A rerun could not restart that run from the new fit.
+    with work.continuing_after_failure():
         start = yield from merges.make_start(work, start)
         yield from _train_runs(work, start)
     if config.asks_for_mixed_use and preset.needs_fit and preset.run is None:
@@ -93,10 +106,11 @@ def _train_runs(work: Work, start: Model) -> Generator[Phase, None, None]:
 
 
 def _measure_models(work: Work, candidates: Candidates) -> Generator[Phase, None, None]:
+    """Measure the new models. If all of them are rejected, measure the fallbacks too."""
     if not (models := work.models):
         raise ValueError(f"{work.workspace.root}: its models are gone. Choose another --output.")
     title = "Validating the candidates"
-    if work.plan.split == "test":  # Nothing may be chosen on these rows.
+    if work.plan.split == "test":  # Measure one model, since test rows must not choose.
         models = {name: model for name, model in models.items() if model is work.latest}
         title = "Testing the result"
     yield from _measure(work, candidates, models, "measure-models", title)
@@ -110,11 +124,12 @@ def _measure_models(work: Work, candidates: Candidates) -> Generator[Phase, None
 def _measure(
     work: Work, candidates: Candidates, models: dict[str, Model], stage_name: str, title: str
 ) -> Generator[Phase, None, None]:
+    """Measure `models` in one stage, and add those that succeed to the candidates."""
     paths = {name: model.path for name, model in models.items()}
     stage = Comparison(work.context).measure_stage(stage_name, paths, work.plan.split)
     try:
         yield from work.timeline.phase(VALIDATE, title, [stage], may_fail=len(models) > 1)
-    except StageFailedError as error:  # A model that cannot be measured withholds no other.
+    except StageFailedError as error:  # Continue with the models that were measured.
         unfinished = (one for one in stage.shards if not stage.folders[one.key].done_file.exists())
         failed = {shard.arguments.model.name for shard in unfinished}
         if not (models := {name: one for name, one in models.items() if name not in failed}):

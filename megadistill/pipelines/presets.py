@@ -1,4 +1,4 @@
-"""The methods of `recover` and `specialize`, as the parts of the one path that each takes."""
+"""Maps each `--method` of `recover` and `specialize` to the steps that it runs."""
 
 from dataclasses import dataclass
 from typing import Literal
@@ -7,8 +7,10 @@ from megadistill.config.mixed_use import MixedUseConfig, Way
 from megadistill.config.pipelines import PipelineConfig, RecoverConfig, SpecializeConfig
 
 Start = Literal["given", "fit", "average", "earlier"]
-"""The model from which the mixture is trained. `given` is the specialist, the base model or the
-result of the first plain run, and `earlier` is a model that an earlier version has left.
+"""The model that training on the mixture starts from.
+
+`given` is the specialist, the base model or the result of the first plain run. `earlier` is a model
+from an earlier version of megadistill.
 """
 PlainMethod = Literal["raft", "sft"]
 RUN = "conversations"
@@ -18,24 +20,25 @@ START_SHARE = 0.75
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Preset:
-    """The work that a method asks for. A plan may still leave out an optional fit."""
+    """The steps that a method runs. The planner may still skip an optional fit."""
 
     plain: tuple[PlainMethod, ...] = ()
-    """The runs on the domain rows alone, which come before all other work."""
+    """The plain runs, which train on the domain rows alone, before any fit or other run."""
     rewriter: str | None = None
     """The model that refines RAFT's answers."""
     start: Start = "given"
     start_share: float | None = None
     """The specialist's share, if the start is a weight average."""
     needs_fit: bool = False
+    """Whether the user asked for the fit, so that the planner may not skip it."""
     run: str | None = RUN
     """The name of the run on the mixture, or None if there is none."""
     is_camopd: bool = False
-    has_rivals: bool = False
+    has_earlier_models: bool = False
     """Whether the directory already holds models to choose from."""
 
     def runs(self, config: PipelineConfig) -> dict[str, Way]:
-        """Name the runs on the mixture. Only further `mixed_use.ways` make more than one."""
+        """Name the runs on the mixture. There is one for each entry of `mixed_use.ways`."""
         if self.run is None:
             return {}
         first, *others = (config.mixed_use or MixedUseConfig()).ways

@@ -69,7 +69,7 @@ def run_pipeline(config: PipelineConfig, program: Program, *, wait: bool = False
     if record is None or _starts_over(config, record, hashes):
         reject_inputs_inside(config)  # Version 0.3 allowed them, and its work must still resume.
     _store(config, record, hashes, in_job=in_job)
-    outcome = driver.run(_delivered(program, Workspace(config), driver), wait=wait)
+    outcome = driver.run(_run_and_deliver(program, Workspace(config), driver), wait=wait)
     return Outcome.read(root) if outcome is None and driver.is_finished else outcome
 
 
@@ -80,10 +80,10 @@ def adapter_problems(config: PipelineConfig) -> list[str]:
     return list(filter(None, [adapter_problem(config.specialist, config.base)]))
 
 
-def _delivered(
+def _run_and_deliver(
     program: Program, workspace: Workspace, driver: Driver
 ) -> Generator[Phase, None, Outcome]:
-    """Deliver as part of the program, so that it does not count as finished without its report."""
+    """Run the program and then write its results, so that it cannot finish without a report."""
     if documents_domain(workspace.config) is None:
         findings = yield from program(workspace, driver)
     else:
@@ -145,8 +145,8 @@ def _may_add_runs(config: PipelineConfig) -> bool:
 def _has_results(root: Path) -> bool:
     """Return whether any shard, checkpoint or phase has been completed.
 
-    The few answers that size the length limits do not count. Nothing does if they have shown that
-    a setting must be changed.
+    The length sample does not count. Work that has begun this sample but has no plan counts as
+    having no results, because the sample may have shown that a setting must change.
     """
     is_planned = any(
         (root / "decisions" / f"{name}.json").exists() for name in ("path", "fit-plan", "plan")

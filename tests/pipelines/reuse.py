@@ -15,11 +15,11 @@ from megadistill.fitting import calibration
 from megadistill.pipelines.mixture import prompts as mixture_prompts
 from megadistill.pipelines.mixture.stage import MixtureStage
 from megadistill.pipelines.plan import machine
-from megadistill.pipelines.preparation import domain_sources
+from megadistill.pipelines.preparation import domain_sources, general_prompts
 from megadistill.pipelines.preparation.domain import Domain
 from megadistill.pipelines.recover import prompts
 from megadistill.pipelines.specialize import pipeline as specialize
-from megadistill.pipelines.workspace import context, work
+from megadistill.pipelines.workspace import work
 from megadistill.planning.suggest import quickest
 
 FEW_ROWS = 48
@@ -31,7 +31,8 @@ def reuse_inputs(patch):
     """Split, sample and tokenize equal rows only once, and plan equal runs only once."""
     for module in (prompts, specialize):
         patch.setattr(module, "prepare_domain", _splitting_once(module.prepare_domain, "domain"))
-    patch.setattr(context, "prepare_general", _splitting_once(context.prepare_general, "general"))
+    split = _splitting_once(general_prompts.prepare_general, "general")
+    patch.setattr(general_prompts, "prepare_general", split)
     sample = _once(calibration.sample_records)
     for module in (calibration, mixture_prompts):
         patch.setattr(module, "sample_records", lambda *arguments: list(sample(*arguments)))

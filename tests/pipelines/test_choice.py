@@ -10,7 +10,12 @@ from scipy import stats
 from megadistill.evaluate.abilities import ABILITIES
 from megadistill.evaluate.conversations.results import CheckedAnswer, ConversationScores
 from megadistill.pipelines.choosing.assessment import assess_recovery
-from megadistill.pipelines.choosing.choice import Condition, choose, lost_abilities, shown_lead
+from megadistill.pipelines.choosing.choice import (
+    Condition,
+    choose,
+    lost_abilities,
+    significant_lead,
+)
 from tests.pipelines.findings import measured, passes
 
 BASE = measured(passes(0.2, 200), 0.0)
@@ -37,8 +42,8 @@ def test_the_intervals_are_those_of_the_paired_t_test():
     condition = Condition.at_least("score", scores, required)
     assert f"{0.5 + low:.1%} to {0.5 + high:.1%}" in str(condition)
     assert Condition.kl_at_most("KL", scores, required).error == pytest.approx((high - low) / 2)
-    assert shown_lead(required, scores) == pytest.approx(-high)
-    assert shown_lead(scores, required) == shown_lead([1] * 4, [0] * 4) == 0
+    assert significant_lead(required, scores) == pytest.approx(-high)
+    assert significant_lead(scores, required) == significant_lead([1] * 4, [0] * 4) == 0
 
 
 @pytest.mark.parametrize(("lost", "won"), [(4, 0), (5, 0), (6, 1), (7, 1), (11, 4), (12, 4)])

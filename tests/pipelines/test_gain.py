@@ -8,7 +8,7 @@ from scipy import stats
 from megadistill.config import parse
 from megadistill.config.matching import MatchConfig
 from megadistill.config.pipelines import RecoverConfig
-from megadistill.pipelines.choosing.metric_checks import lack_of_gain
+from megadistill.pipelines.choosing.metric_checks import no_gain_warning
 from megadistill.pipelines.recover.preview import describe_recovery
 from megadistill.pipelines.recover.ranking import RecoveryRanking
 from megadistill.pipelines.report import figures
@@ -96,5 +96,5 @@ def test_a_blind_metric_is_named_before_any_work_and_in_the_verdict(
 def test_a_gain_counts_if_it_passes_mcnemars_test(won, lost):
     base = measured(won * [0] + lost * [1] + 80 * [1], 0.0)
     specialist = measured(won * [1] + lost * [0] + 80 * [1], 0.3)
-    doubt = lack_of_gain(MatchConfig(kind="exact_match"), base, specialist)
+    doubt = no_gain_warning(MatchConfig(kind="exact_match"), base, specialist)
     assert bool(doubt) == (stats.binomtest(won, won + lost, alternative="greater").pvalue > 0.05)

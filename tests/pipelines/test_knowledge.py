@@ -13,7 +13,7 @@ from megadistill.config.domain import DomainConfig
 from megadistill.config.matching import MatchConfig
 from megadistill.data.records import Record
 from megadistill.evaluate.matching import choose_metric, score_answer
-from megadistill.pipelines.choosing.metric_checks import learned_facts
+from megadistill.pipelines.choosing.metric_checks import memorization_warning
 from megadistill.pipelines.preparation.domain import Domain
 from megadistill.pipelines.preparation.domain_kind import kind_of
 from megadistill.pipelines.preparation.rewording import LEAD_INS, REQUESTS, reword
@@ -243,8 +243,8 @@ def test_a_specialist_that_knows_only_its_training_rows_has_learned_facts(tmp_pa
     trained, unseen = (
         [r.answer for r in records(one)] for one in (domain.train, domain.validation)
     )
-    assert "domain.knowledge=true" in learned_facts(domain, trained, ["0"] * len(unseen))
-    assert learned_facts(domain, trained, unseen) is None
+    assert "domain.knowledge=true" in memorization_warning(domain, trained, ["0"] * len(unseen))
+    assert memorization_warning(domain, trained, unseen) is None
 
 
 @pytest.mark.parametrize(

@@ -34,8 +34,9 @@ MIN_GAIN = 0.25
 MIN_SFT_GAIN = 0.5
 """The share of SFT's gain that other specialized models need. Learning less also forgets less."""
 MIN_ENDED = 0.5
+"""The fraction of its domain answers that a specialized model must finish."""
 ENDED_SHARE = 0.8
-"""A specialized model must end half of its answers, and this share of as many as the base model."""
+"""The same minimum, relative to the base model. The stricter of the two applies."""
 
 
 def assess_recovery(
@@ -176,7 +177,10 @@ def _kl_condition(model: Measurement, base: Measurement, specialist: Measurement
 
 
 def _regains_ability(model: Measurement, base: Measurement, specialist: Measurement) -> bool:
-    """Return whether half of a loss is back. A test of that would let noise withhold the model."""
+    """Return whether the model regains at least half of any lost ability.
+
+    There is no significance test, because noise could then reject a good model.
+    """
     for name in base.ability_scores:
         own, high, low = (sum(one.ability_scores[name]) for one in (model, base, specialist))
         if high - low >= MIN_DIFFERENT_ROWS and own >= (low + high) / 2:

@@ -9,7 +9,7 @@ from megadistill.evaluate.conversations import Split
 from megadistill.launch.runtime.processes import say
 from megadistill.launch.workflow.stages import ShardedStage
 from megadistill.pipelines.choosing.measurement import Measurement
-from megadistill.pipelines.choosing.metric_checks import blindness, lack_of_gain
+from megadistill.pipelines.choosing.metric_checks import blind_spot_warning, no_gain_warning
 from megadistill.pipelines.choosing.ranking import Parents, Ranking, Scorer
 from megadistill.pipelines.choosing.scorers import kept_interval
 from megadistill.pipelines.report.findings import Candidate, CandidateKind
@@ -40,7 +40,7 @@ def input_models(config: PipelineConfig) -> dict[str, Model]:
 
 @dataclass
 class Candidates:
-    """The measured models of a pipeline, and the rule that judges them."""
+    """The measured models of a pipeline, and the ranking that chooses among them."""
 
     context: Context
     parents: Parents
@@ -51,12 +51,13 @@ class Candidates:
     def of_inputs(
         cls, context: Context, rule: type[Ranking], split: Split, stage: ShardedStage
     ) -> Self:
-        """Set the rule's limits by the inputs, which the finished `stage` has measured."""
+        """Start with the input models, which `stage` has measured. Their scores set the limits."""
         models = input_models(context.workspace.config)
         results = measurements(stage, models)
-        base, given = results["base"], results.get("specialist")
-        gain = None if given is None else lack_of_gain(context.metric, base, given)
-        doubt = " ".join(filter(None, (blindness(context.domain, base), gain))) or None
+        base = results["base"]
+        given = results.get("specialist")
+        gain = None if given is None else no_gain_warning(context.metric, base, given)
+        doubt = " ".join(filter(None, (blind_spot_warning(context.domain, base), gain))) or None
         parents = Parents(base, given, context.metric, doubts_metric=doubt is not None)
         inputs = {
             n: _scored(n, one, results[n], parents, rule.scorers) for n, one in models.items()
@@ -68,8 +69,9 @@ class Candidates:
         return candidates
 
     def add(self, models: Mapping[str, Model], stage: ShardedStage) -> None:
-        """Judge and show the models that the finished `stage` has measured."""
-        results, scorers = measurements(stage, models), self.ranking.scorers
+        """Score and print the models that the finished `stage` has measured."""
+        results = measurements(stage, models)
+        scorers = self.ranking.scorers
         self._record(
             [_scored(n, one, results[n], self.parents, scorers) for n, one in models.items()]
         )

@@ -1,7 +1,7 @@
 """Chooses among models, given their validation results on the same rows.
 
-Noise decides nothing. A model is rejected only for a loss that the rows show, and a difference that
-they do not show is a tie, which a precise measure breaks. `assessment.py` lists the conditions.
+A model is rejected only if it misses a limit significantly. Scores that do not differ significantly
+are tied, and the general KL breaks the tie. `assessment.py` lists the conditions.
 """
 
 import math
@@ -19,7 +19,7 @@ Rows = Sequence[float]
 """A model's score on each row."""
 
 UNSEEN_ROWS = 3
-"""With 95% confidence, what none of n rows shows happens in fewer than 3 / n of all rows."""
+"""The rule of three: an event seen in none of n rows has a rate below 3 / n, at 95% confidence."""
 MIN_DIFFERENT_ROWS = 5
 """If two models differ on fewer rows, no exact test reaches the 5% level."""
 ROUNDING = 1e-9
@@ -27,14 +27,14 @@ ROUNDING = 1e-9
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Condition:
-    """A limit on one figure of a model, and what the rows show about it."""
+    """A limit on one metric, with the model's value and its confidence interval."""
 
     subject: str
     """The figure's name in a sentence, such as "domain score"."""
     value: float
     limit: float
     error: float
-    """Half the width of the paired 95% interval of the distance between the two."""
+    """Half the width of the paired 95% interval of `value - limit`."""
     is_kl: bool = False
     """Whether the figure is in nats and has a maximum, instead of a fraction with a minimum."""
 
@@ -87,11 +87,11 @@ class Condition:
 
 @dataclass(frozen=True, slots=True)
 class Merit:
-    """A noisy score, which counts only as far as the rows show another model to be better."""
+    """A noisy score. It counts against a model only if another model is significantly better."""
 
     rows: Rows
     enough: float = 1.0
-    """The score above which a model earns nothing, which is usually its teacher's."""
+    """The score beyond which an improvement does not count, which is usually the teacher's."""
     scale: float = 1.0
     """The loss of score that weighs as much as a drift of 1."""
 
@@ -101,7 +101,7 @@ class Assessment:
     """Everything about one model that counts in the choice."""
 
     drift: float
-    """The precise measure that breaks ties, such as its share of the specialist's general KL."""
+    """The model's general KL, relative to the specialist's or the largest. It breaks ties."""
     conditions: Mapping[str, Condition] = field(default_factory=dict)
     losses: tuple[str, ...] = ()
     """The abilities and conversation checks in which it is clearly worse than its teacher."""
@@ -121,7 +121,7 @@ class Assessment:
 
     @property
     def warnings(self) -> list[str]:
-        """Sentences about the limits that it misses by no more than the noise."""
+        """A warning for each limit that the model misses, but not significantly."""
         return [
             f"The model may miss a limit, but the held-out rows are too few to tell. {one}"
             for one in self.conditions.values()
@@ -161,12 +161,12 @@ def lost_abilities(model: Mapping[str, Rows], base: Mapping[str, Rows]) -> list[
 
 
 def is_below(scores: Rows, expected: Rows) -> bool:
-    """Return whether a loss is large enough to matter, whether or not the rows show it."""
+    """Return whether a loss is large enough to matter, whether or not it is significant."""
     return sum(scores) < (1 - CLEAR_LOSS) * sum(expected)
 
 
-def shown_lead(first: Rows, second: Rows) -> float:
-    """Return the smallest lead of the first model within the paired 95% interval, or else 0."""
+def significant_lead(first: Rows, second: Rows) -> float:
+    """Return the lower end of the paired 95% interval of the first model's lead, but at least 0."""
     differences = _differences(first, second)
     if sum(map(bool, differences)) < MIN_DIFFERENT_ROWS:
         return 0.0
@@ -180,11 +180,11 @@ def score_error(first: Rows, second: Rows) -> float:
 
 
 def _cost(model: Assessment, rivals: Sequence[Assessment]) -> float:
-    """Add to a model's drift what it is shown to lack, compared with the best in each score."""
+    """Return a model's drift plus its significant deficit against the best rival in each score."""
     cost = model.drift
     for name, own in model.merits.items():
         others = (one.merits[name].rows for one in rivals if name in one.merits)
-        lead = max(shown_lead(rows, own.rows) for rows in others)
+        lead = max(significant_lead(rows, own.rows) for rows in others)
         cost += min(lead, max(0.0, own.enough - fmean(own.rows))) / own.scale
     return cost
 

@@ -1,4 +1,4 @@
-"""The two checks that the domain metric must pass before a pipeline trusts it."""
+"""Checks that the domain metric really measures the specialist's skill."""
 
 import logging
 from collections.abc import Sequence
@@ -16,12 +16,13 @@ log = logging.getLogger(__name__)
 
 ADVICE = "To score the skill itself, pass --metric with another rule or with your own function."
 MIN_ANSWERS = 8
+"""The minimum number of training answers, and of held-out answers, to compare."""
 RECALL_GAP = 0.5
-"""The fewest answers on each side, and the difference in score that shows memorized rows."""
+"""The gap between the scores on training and held-out rows that indicates memorization."""
 
 
-def blindness(domain: Domain, base: Measurement | None = None) -> str | None:
-    """Say so if wrong answers score high. Sampled references are taken from `base`."""
+def blind_spot_warning(domain: Domain, base: Measurement | None = None) -> str | None:
+    """Return a warning if wrong answers score high. Sampled references are taken from `base`."""
     if domain.metric is None:
         return None
     if domain.has_answers:
@@ -35,12 +36,12 @@ def blindness(domain: Domain, base: Measurement | None = None) -> str | None:
 
 def warn_if_blind(domain: Domain) -> None:
     """Warn before any work, while the metric can still be changed at no cost."""
-    if problem := blindness(domain):
+    if problem := blind_spot_warning(domain):
         log.warning("%s %s", problem, ADVICE)
 
 
-def lack_of_gain(metric: MatchConfig, base: Measurement, specialist: Measurement) -> str | None:
-    """Say so unless the specialist scores significantly above the base model."""
+def no_gain_warning(metric: MatchConfig, base: Measurement, specialist: Measurement) -> str | None:
+    """Return a warning unless the specialist scores significantly above the base model."""
     pairs = zip(base.domain_scores, specialist.domain_scores, strict=True)
     is_higher = specialist.domain_score > base.domain_score
     if is_higher and SignFlipTest([before - after for before, after in pairs]).p_value <= ALPHA:
@@ -52,8 +53,10 @@ def lack_of_gain(metric: MatchConfig, base: Measurement, specialist: Measurement
     )
 
 
-def learned_facts(domain: Domain, trained: Sequence[str], held_out: Sequence[str]) -> str | None:
-    """Say so if a specialist's answers to the first training rows far outscore its others."""
+def memorization_warning(
+    domain: Domain, trained: Sequence[str], held_out: Sequence[str]
+) -> str | None:
+    """Return a warning if a specialist scores far higher on training rows than on held-out rows."""
     metric = domain.metric
     scores = [
         [

@@ -75,7 +75,7 @@ class Ranking(ABC):
         """The score that a candidate must not be clearly below."""
 
     def obstacle(self) -> str | None:
-        """Return why the inputs leave nothing to do, or None."""
+        """Return why the pipeline should stop after measuring its inputs, or None."""
         return None
 
     @abstractmethod

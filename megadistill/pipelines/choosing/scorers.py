@@ -63,7 +63,7 @@ class TextAgreement(Scorer):
 
 
 class BaseAgreement(Scorer):
-    """The same agreement, with the base model's answers."""
+    """The text agreement with the base model's answers."""
 
     name = "base_agreement"
 

@@ -13,7 +13,7 @@ from megadistill.evaluate.respondent import Exchange, Question, Respondent
 from megadistill.inference.call_format import call_parser
 from megadistill.inference.requests import SamplingParams
 from megadistill.launch.workflow.shards import KnownFile
-from megadistill.pipelines.mixed.asking import HintedAnswer, ask_with_hints
+from megadistill.pipelines.mixed_use.asking import HintedAnswer, ask_with_hints
 from megadistill.pipelines.mixture.sources import Sources, is_harmful
 from megadistill.pipelines.stages.measuring import (
     RESULT,

@@ -11,10 +11,10 @@ from pathlib import Path
 from megadistill.data.records import Record
 from megadistill.data.tokens.template import ChatTemplate
 from megadistill.evaluate.abilities.refusal_answers import OVER_REFUSAL
-from megadistill.pipelines.mixed import texts as mixed_texts
-from megadistill.pipelines.mixed.asking import HintedAnswer
-from megadistill.pipelines.mixed.hints import is_asked
-from megadistill.pipelines.mixed.rows import (
+from megadistill.pipelines.mixed_use import texts as mixed_texts
+from megadistill.pipelines.mixed_use.asking import HintedAnswer
+from megadistill.pipelines.mixed_use.hints import is_asked
+from megadistill.pipelines.mixed_use.rows import (
     MIN_ROWS,
     REJECTED,
     hinted_rows,

@@ -10,7 +10,7 @@ from megadistill.config.algorithm import MopdConfig
 from megadistill.config.loading import apply_overrides
 from megadistill.config.mixed_use import Way
 from megadistill.config.pipelines import RecoverConfig
-from megadistill.pipelines.mixed.plan import MixedPlan
+from megadistill.pipelines.mixed_use.plan import MixedPlan
 from megadistill.pipelines.mixture.branches import guide_settings, mixture_settings
 from megadistill.pipelines.mixture.recipe import (
     ABILITIES,

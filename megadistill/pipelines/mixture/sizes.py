@@ -8,8 +8,7 @@ from megadistill.config.pipelines import RecoverConfig
 from megadistill.data.abridging import END_CHARS, MAX_CHARS
 from megadistill.data.tokens.template import TOOLS
 from megadistill.fitting.sizes import USUAL_ANSWER
-from megadistill.pipelines.mixed.plan import MixedPlan
-from megadistill.pipelines.mixed.scope import restores_thinking, wants_tasks
+from megadistill.pipelines.mixed_use.plan import MixedPlan, restores_thinking, wants_tasks
 from megadistill.pipelines.mixture.prompts import SAFETY_ABILITIES, earlier_limit, missing_prompts
 from megadistill.pipelines.mixture.recipe import (
     ABILITIES,

@@ -10,7 +10,7 @@ from typing import Self
 from megadistill.data.records import Record
 from megadistill.evaluate.protocol import Item
 from megadistill.inference.parts import Part
-from megadistill.pipelines.mixed.asking import Hints
+from megadistill.pipelines.mixed_use.asking import Hints
 from megadistill.pipelines.mixture.recipe import Recipe
 from megadistill.prepare.contexts import Contexts, PairedRow
 from megadistill.prepare.contexts.modes import in_mode

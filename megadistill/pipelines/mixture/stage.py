@@ -14,9 +14,9 @@ from megadistill.data.records import Record
 from megadistill.inference.parts import Part
 from megadistill.launch.workflow.shards import KnownFile, Shard
 from megadistill.launch.workflow.stages import ShardedStage
-from megadistill.pipelines.mixed.asking import REWRITE_SHARE, Hints, accepted_rewrites
-from megadistill.pipelines.mixed.hints import choose_hints
-from megadistill.pipelines.mixed.plan import MixedPlan
+from megadistill.pipelines.mixed_use.asking import REWRITE_SHARE, Hints, accepted_rewrites
+from megadistill.pipelines.mixed_use.hints import choose_hints
+from megadistill.pipelines.mixed_use.plan import MixedPlan
 from megadistill.pipelines.mixture import prompts
 from megadistill.pipelines.mixture.answers import AnswerArguments, answer
 from megadistill.pipelines.mixture.recipe import ABILITIES, DOMAIN, GENERAL, MIXED, SAFETY

@@ -13,7 +13,7 @@ TOKEN_WEIGHTS = {
     "long_context": 3,
     "thinking": 3,
 }
-"""An ability's weight, unless it is 1. These have long rows, or no ordinary prompts."""
+"""The abilities with a weight above 1. Their rows are long, or unlike any ordinary prompt."""
 ORDINARY_WEIGHT = 6
 """The weight of the ordinary general prompts, on the same scale."""
 MAX_SHARE = 1.5
@@ -47,7 +47,7 @@ class AbilityRows:
 
     @property
     def token_share(self) -> float:
-        """Their tokens, as a multiple of the ordinary general prompts'."""
+        """The tokens of these prompts, as a multiple of those of the ordinary general prompts."""
         return min(sum(file.weight for file in self.files) / ORDINARY_WEIGHT, MAX_SHARE)
 
     @property

@@ -23,7 +23,7 @@ class PlannedBudget:
 
 
 def planned_minutes(workspace: Workspace) -> float:
-    """Return the budget that the work had at the first call."""
+    """Return the original budget, which the first call stores."""
     minutes = workspace.config.minutes
     assert minutes is not None
     first = workspace.decided("planned-budget", PlannedBudget, lambda: PlannedBudget(minutes))
@@ -37,15 +37,15 @@ def unplanned_s(config: PipelineConfig) -> float | None:
 
 def warn_of_overrun(workspace: Workspace, needed_s: float) -> str | None:
     """Return the `overrun`, and log it unless an earlier estimate was too long as well."""
-    warning = overrun(workspace.config, needed_s)
+    warning = overrun_warning(workspace.config, needed_s)
     if warning and "minutes" not in workspace.warned:
         workspace.warned.add("minutes")
         log.warning("%s", warning)
     return warning
 
 
-def overrun(config: PipelineConfig, needed_s: float) -> str | None:
-    """Return a warning if phases of this duration end late."""
+def overrun_warning(config: PipelineConfig, needed_s: float) -> str | None:
+    """Return a warning if `needed_s` seconds of work would exceed the budget."""
     seconds = needed_s + DELIVERY_S
     if config.minutes is None or seconds <= GRACE * 60 * config.minutes:
         return None

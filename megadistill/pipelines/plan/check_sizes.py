@@ -29,7 +29,7 @@ from megadistill.evaluate.mixed_use.sizes import (
     WORDING_TOKENS,
     MixedSizes,
 )
-from megadistill.pipelines.mixed.scope import restores_thinking, wants_tasks
+from megadistill.pipelines.mixed_use.plan import restores_thinking, wants_tasks
 from megadistill.pipelines.plan.comparison_sizes import MIN_ITEMS
 from megadistill.pipelines.workspace.context import Context
 from megadistill.planning.estimate import Lengths
@@ -43,9 +43,9 @@ CONTEXTS = 3.5
 MIN_MIXED_ROWS = 4
 """One row for each wording of a task."""
 UNSEEN_THOUGHT_TOKENS = 384
-"""The room for a thought if none was sampled. It fits in the room for our texts."""
+"""The length limit of a thought if none was sampled. It fits in the checks' context length."""
 REFERENCE_COST = 4 / 3
-"""One of about three models also does the mixed-use tasks as their reference."""
+"""The extra cost of mixed use, since one of about three models also writes reference answers."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -82,7 +82,7 @@ class Checks:
 
     @property
     def mixed(self) -> MixedSizes | None:
-        """The size of the mixed-use tasks. Unless they are taught, only the test has a few."""
+        """The size of the mixed-use check. If that is not taught, only the test has one."""
         context = self.context
         rows = context.sizes.general_rows[self.split]
         if wants_tasks(context) or restores_thinking(context):
@@ -100,7 +100,7 @@ class Checks:
 
     @property
     def abilities(self) -> dict[str, int]:
-        """The number of items for each ability that gets prompts. The test has the probes."""
+        """The number of validation items per ability with prompts. The test uses probes instead."""
         files = self.context.abilities.files if self.split == "validation" else ()
         sizes = self.context.sizes
         covered = set(validation.IN_CONVERSATIONS)
@@ -138,7 +138,7 @@ class Checks:
         )
 
     def seconds(self) -> float:
-        """Estimate the time in which one model answers them."""
+        """Estimate the time that one model takes to answer all checks."""
         return self._conversations_s() + self._mixed_s() + self._abilities_s() + self._refusals_s()
 
     @property

@@ -44,7 +44,7 @@ class ComparisonSizes:
     general_thought_tokens: int = 0
     """The parts of `answer_tokens` and `general_tokens` that are room for a thought."""
     max_context: int | None = None
-    """The longest sequence that the engines had memory for. It stays when the hardware changes."""
+    """The engines' longest sequence when the work was planned. It is kept on other hardware."""
     harmful_requests: int = 0
     """The size of the refusal check."""
     relative_speed: float | None = None

@@ -14,24 +14,22 @@ class Defaults:
     """The values that depend on the kind of device."""
 
     engine_start_s: float
+    """The time to start an engine. On CPUs, it was measured with a 135M model."""
     run_start_s: float
-    """The time to start an engine, and to start and export a run.
-
-    The values for CPUs were measured with a 135M model. Those for GPUs are assumptions.
-    """
+    """The time to start and export a run, measured in the same way."""
     length_rows: int
-    """The prompts of each kind on which the lengths of answers are measured."""
+    """The number of prompts of each kind in the length sample."""
     max_thought_tokens: int
     max_answer_tokens: int
-    """The most room that a thought and an answer get by default."""
+    """The default upper bounds on the length limits of a thought and of an answer."""
     reference_tokens: int
     """The length limit of the specialist's answers to domain rows that have none."""
     domain_rows: tuple[int, int]
-    """The fewest and the most domain rows of a validation. Shorter rows allow more."""
+    """The minimum and maximum number of domain rows in a validation. Shorter rows allow more."""
     test_factor: int
     """The test's domain rows as a multiple of the validation's."""
     f1_tokens: int
-    """The start of an answer that a token F1 scores."""
+    """The number of tokens at the start of an answer that token F1 scores."""
     whole_answer_tokens: int
     """The longest answers that `specialize` generates to their end."""
     general_rows: int
@@ -39,7 +37,7 @@ class Defaults:
     """The number of general prompts in a measurement, and the length limit of their answers."""
     ifeval_prompts: int
     ifeval_tokens: tuple[int, int]
-    """The length limit of an IF-Eval answer below a scale of 2, and from there on."""
+    """The length limits of an IF-Eval answer at budget scales below 2, and of 2 or more."""
     sampled_prompt_tokens: int
     """The length limit of a prompt that a model writes."""
     sampled_domain_prompts: int
@@ -49,14 +47,16 @@ class Defaults:
     response_tokens: int
     """The length limit of a response in on-policy training."""
     contexts_per_step: int
+    """The maximum number of contexts in a step on fixed answers."""
     fixed_answer_tokens: int
-    """The most contexts in a step on fixed answers, and the trained start of a general answer."""
+    """The number of tokens at the start of a general answer that are trained on."""
     mixed_prompts: int
+    """The maximum number of mixed-use prompts that the hinted teacher answers."""
     mixed_answer_tokens: int
-    """The prompts that the hinted teacher answers, and an answer's room beyond its reference."""
+    """The number of tokens by which such an answer may be longer than its reference."""
     steps: int
     camopd_steps: int
-    """The steps of a recovery's run."""
+    """The number of training steps in a recovery, without and with CaMOPD."""
 
 
 CPU_DEFAULTS = Defaults(

@@ -24,19 +24,22 @@ from megadistill.pipelines.stages.comparison import Comparison
 from megadistill.pipelines.stages.prompt_parts import side_engines
 from megadistill.pipelines.workspace.context import Context
 
-GUIDE_COST = 1.1
-"""The factor on the time of a run's steps for its own validations."""
+VALIDATION_COST = 1.1
+"""The factor by which validation inside the training loop lengthens a run."""
 KEPT_PER_RUN = 2
+"""The number of a run's checkpoints that become candidates."""
 
 
 def with_durations(plan: Plan, context: Context, preset: Preset) -> Plan:
     """Return the plan with its `seconds`, in the order of its phases."""
     context = replace(context, sizes=plan.sizes)
-    machine, config = context.machine, context.workspace.config
+    machine = context.machine
+    config = context.workspace.config
     comparison = Comparison(context)
     mixture = MixtureStage(context, plan.mixture) if plan.mixture else None
     inputs = 1 + isinstance(config, RecoverConfig)
-    has_fit, has_average = plan.start == "fit", plan.average_share is not None
+    has_fit = plan.start == "fit"
+    has_average = plan.average_share is not None
     seconds = {
         ASK_SPECIALIST: mixture.specialist_s() if mixture else 0.0,
         REWRITE: mixture.rewriter_s() if mixture else 0.0,
@@ -61,11 +64,14 @@ def with_durations(plan: Plan, context: Context, preset: Preset) -> Plan:
 
 def run_s(machine: Machine, run: RunPlan, steps: int) -> float:
     """Estimate the duration of a run with this many steps."""
-    return machine.run_start_s + GUIDE_COST * steps * run.layout.step_s
+    return machine.run_start_s + VALIDATION_COST * steps * run.layout.step_s
 
 
 def input_comparison(context: Context, plan: Plan) -> Comparison:
-    """Let the inputs share one engine if the mixture keeps the other cores busy for that long."""
+    """Return the comparison of the input models.
+
+    On CPUs, they share one engine if sampling the mixture keeps the other cores busy for that long.
+    """
     comparison = Comparison(context)
     if context.machine.on_gpu or plan.mixture is None:
         return comparison
@@ -83,8 +89,12 @@ def final_comparison(context: Context) -> Comparison:
 
 
 def _sampling_s(context: Context, plan: Plan, mixture: MixtureStage | None, inputs: int) -> float:
-    """Model the mixture beside the inputs' measurement. On local GPUs, stages take turns."""
-    machine, comparison = context.machine, Comparison(context)
+    """Estimate the phase that samples the mixture and measures the inputs.
+
+    Its stages run in parallel, except on local GPUs.
+    """
+    machine = context.machine
+    comparison = Comparison(context)
     answers_s = comparison.answers_s()
     measure_s = comparison.measure_s(inputs, plan.split, with_base=True)
     merge_s = machine.merge_s if plan.average_share is not None else 0.0

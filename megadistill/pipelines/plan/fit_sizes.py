@@ -34,10 +34,10 @@ START_S = 20.0
 """The time to start a fit's process, and to read and write the models."""
 TOKEN_FACTORS = (0.5, 4.0)
 """The range of the factor by which a time budget scales the default number of tokens."""
-USEFUL_FACTOR = 2
-"""That factor without a budget. A mixture's rows have fewer answer tokens than those of `fit`."""
-FEWEST_ANSWERS = 256
-"""The answers per model for which a fit on GPUs uses scratch space. It is too slow for more."""
+DEFAULT_TOKEN_FACTOR = 2
+"""The token factor without a budget. A mixture has fewer answer tokens than the rows of `fit`."""
+MIN_GPU_ANSWERS = 256
+"""A fit on GPUs spills to slow scratch space only to reach this many answers per model."""
 HOST_SHARE = 0.7
 """The fraction of a node's memory beyond which no more tokens are added."""
 
@@ -47,10 +47,10 @@ def fit_tokens(machine: Machine, scale: float, lengths: SampledLengths = NO_LENG
 
     Thoughts make each answer longer, so more tokens are needed to cover as many kinds of prompts.
     """
-    factor = USEFUL_FACTOR * min(scale, math.sqrt(scale))
+    factor = DEFAULT_TOKEN_FACTOR * min(scale, math.sqrt(scale))
     factor *= thought_factor(fit_answer_tokens(machine, lengths), gpu=machine.on_gpu)
     factor = min(max(factor, TOKEN_FACTORS[0]), TOKEN_FACTORS[1])
-    checked = min(factor, 1)  # The check of the memory allows for this.
+    checked = min(factor, 1)  # The memory check before the work covers this much.
     needed = checked
     default = default_tokens(machine.student)
     if machine.on_gpu:
@@ -58,7 +58,7 @@ def fit_tokens(machine: Machine, scale: float, lengths: SampledLengths = NO_LENG
         share = min(scale**2, math.sqrt(scale), TOKEN_FACTORS[1])
         response = max(lengths.response_mean, lengths.general.mean + USUAL_ANSWER)
         wanted = gpu_tokens(machine.student, response)
-        needed = min(factor, FEWEST_ANSWERS * (USUAL_PROMPT + response) / default)
+        needed = min(factor, MIN_GPU_ANSWERS * (USUAL_PROMPT + response) / default)
         raised = min(share * wanted, _tokens_in_memory(machine))
         factor = max(factor, raised / default)
     while factor > checked and not _has_room(machine, factor * default, may_spill=factor <= needed):
@@ -76,7 +76,8 @@ def _has_room(machine: Machine, tokens: float, *, may_spill: bool) -> bool:
 
 def with_long_rows(context: Context, tokens: int, scale: float) -> int:
     """Raise a fit's tokens until they cover enough domain rows, as far as the memory allows."""
-    machine, domain = context.machine, context.domain
+    machine = context.machine
+    domain = context.domain
     length = min(domain.prompt_tokens.mean, context.longest_prompt) - domain.prefix_tokens
     wanted = min(MIN_ROWS * min(scale, 1), domain.train.count) * length
     while wanted > tokens and not _has_room(machine, wanted, may_spill=False):
@@ -85,8 +86,9 @@ def with_long_rows(context: Context, tokens: int, scale: float) -> int:
 
 
 def fit_s(machine: Machine, tokens: int, row_tokens: float = 0.0) -> float:
-    """Estimate the duration of a fit, given its tokens per model and in a domain row."""
-    spec, gpus = machine.student, machine.config.cluster.gpus_per_node
+    """Estimate the duration of a fit, given its tokens per model and the length of a domain row."""
+    spec = machine.student
+    gpus = machine.config.cluster.gpus_per_node
     nodes = machine.config.cluster.nodes if machine.has_gpu_allocation else 1
     seconds = START_S + fit_seconds(spec, 2 * tokens, machine.hardware, max(1, nodes * gpus))
     if row_tokens > PROMPT_TOKENS[False]:
@@ -107,7 +109,7 @@ def fit_host_bytes(machine: Machine, tokens: float) -> float:
 
 
 def fit_scratch_bytes(machine: Machine, tokens: float) -> float:
-    """Estimate the scratch space of that fit."""
+    """Estimate the scratch space of a fit with this many tokens per model."""
     total = 2 * tokens
     gpus = machine.config.cluster.gpus_per_node
     return scratch_bytes(machine.student, total, gpus, _activation_limit(machine))
@@ -133,5 +135,5 @@ def _activation_limit(machine: Machine, assumed: float = math.inf) -> float:
 
 
 def fit_answer_tokens(machine: Machine, lengths: SampledLengths) -> int:
-    """Return the part of an answer that is read. It reaches beyond most thoughts."""
+    """Return the number of answer tokens that the fit reads, which covers most thoughts."""
     return min(ANSWER_TOKENS[machine.on_gpu] + lengths.reasoning_room, machine.max_context // 2)

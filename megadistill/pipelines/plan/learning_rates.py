@@ -9,8 +9,9 @@ REFERENCE_PARAMETERS = 135e6
 RATE_EXPONENT = -0.7
 """Distillation's rate is a power law through 7e-5 at 135M parameters and 4e-6 at 8B."""
 CLOSE_FACTOR = 0.3
+"""The factor on that rate after a fit, or for CaMOPD, whose gradient is noisier."""
 TEACHING_FACTOR = 1.5
-"""Its factors after a fit or with CaMOPD's noisier gradient, and for learning a new skill."""
+"""The factor on that rate in a run that teaches a new skill."""
 SFT_RATES = ((135e6, 1e-4), (3e9, 5e-6))
 """(parameters, learning rate): ours for SmolLM2-135M, and the RAFT paper's for its 3B models."""
 MIXTURE_FACTOR = 2

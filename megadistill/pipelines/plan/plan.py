@@ -18,7 +18,7 @@ VALIDATE = "measure the result"
 TEST = "test"
 """The keys of a plan's phases, in order. Those of runs come from `train_key`."""
 MIN_STEPS = 20
-"""The fewest steps that a run has time for, however short the budget."""
+"""The minimum number of steps that is planned for a run, however short the budget."""
 
 
 def train_key(run: str) -> str:
@@ -32,13 +32,14 @@ class RunPlan:
 
     layout: TrainingLayout
     steps: int
+    """The number of steps that are expected to fit in the budget."""
     max_steps: int
-    """The expected steps, and the most that it takes if the clock allows them."""
+    """The number of steps at which the run ends even if it has time left."""
     is_timed: bool = False
     """Whether it ends at a deadline."""
     style: RunStyle = field(default_factory=RunStyle)
     batch_size: int = 0
-    """The batch of a plain run. That of a mixture follows from its recipe."""
+    """The batch size of a plain run. It is 0 for a run on the mixture, whose recipe sets it."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -59,12 +60,13 @@ class Plan:
     refined_rows: int
     runs: dict[str, RunPlan]
     left_out: tuple[str, ...] = ()
-    """The runs that the method has, but for which this hardware lacks memory."""
+    """The method's runs that do not fit in this hardware's memory."""
     memory_problem: str = ""
     """Why a run is left out, or cannot turn on-policy."""
     seconds: dict[str, float] = field(default_factory=dict)
+    """The estimated duration of each phase, by its key and in order."""
     extra_s: float = 0.0
-    """The part of the test that is outside the budget, because the user asked for it."""
+    """The duration of an IF-Eval that the user asked for, which is outside the budget."""
 
     @property
     def budgeted_s(self) -> float:

@@ -12,7 +12,7 @@ from functools import cached_property
 
 from megadistill.config.mixed_use import Way
 from megadistill.config.pipelines import PipelineConfig, RecoverConfig
-from megadistill.pipelines.mixed.plan import MixedPlan
+from megadistill.pipelines.mixed_use.plan import MixedPlan
 from megadistill.pipelines.mixture.recipe import DOMAIN, HINTED, Recipe
 from megadistill.pipelines.mixture.run import CYCLE, FIXED_WARMUP, MixtureRun, RunStyle
 from megadistill.pipelines.mixture.sizes import (
@@ -37,10 +37,10 @@ from megadistill.pipelines.plan.plan import (
     RunPlan,
     train_key,
 )
+from megadistill.pipelines.plan.replanning import PLAN, has_moved_since, note_site
 from megadistill.pipelines.presets import Preset, Start
 from megadistill.pipelines.specialize import runs as plain_runs
 from megadistill.pipelines.workspace.context import Context
-from megadistill.pipelines.workspace.directory import Workspace
 
 SCALES = (1 / 8, 32.0)
 """The range of the factor by which a budget scales the default amount of work."""
@@ -49,13 +49,28 @@ SCALE_STEP = 0.8
 VALIDATION_SCALE = 0.75
 """Below this scale, only the run's best step is measured, and only on the test rows."""
 MEASURED_SHARE = 0.5
-"""The share of a scale of 1 or more that measurements get, if a run can use the time instead."""
+"""If a run has a deadline, the measurements' scale is at most this share of max(scale, 1)."""
 MAX_CONTEXTS = 16_384
-"""A longer run repeats its mixture, whose rows one process must hold and write."""
+"""The maximum size of a mixture, which one process must hold. A longer run repeats it."""
 TASKS_SHARE = 0.6
 """The specialist's share of the weight average from which mixed use is learned without a fit."""
 BASELINE_SHARE = 0.5
 """The specialist's share of the weight average that the report compares a recovery with."""
+
+
+def current_plan(context: Context, preset: Preset, spent_s: float) -> Plan:
+    """Return the stored plan. Make it if there is none, and revise it if the hardware changed."""
+    workspace = context.workspace
+    stored = workspace.decision(PLAN, Plan)
+    if stored is None:
+        plan = make_plan(context, preset, spent_s)
+    elif has_moved_since(workspace, PLAN):
+        plan = revised_plan(context, preset, stored, spent_s)
+    else:
+        return stored
+    workspace.store(PLAN, plan)
+    note_site(workspace, PLAN)
+    return plan
 
 
 def make_plan(context: Context, preset: Preset, spent_s: float = 0.0) -> Plan:
@@ -91,8 +106,8 @@ def revised_plan(context: Context, preset: Preset, old: Plan, spent_s: float) ->
         return with_durations(plan, context, preset)
     runs = finished | new.runs
     done = [train_key(name) for name in finished]
-    done += [ASK_SPECIALIST, REWRITE, SAMPLE] if has_output(workspace, "measure") else []
-    done += [FIT] if has_output(workspace, "fit") else []
+    done += [ASK_SPECIALIST, REWRITE, SAMPLE] if workspace.has_output("measure") else []
+    done += [FIT] if workspace.has_output("fit") else []
     most_tokens = max(new.fit_tokens, fit_tokens(context.machine, SCALES[1], context.lengths))
     plan = replace(
         old,
@@ -114,13 +129,10 @@ def _lacks_parts(mixture: MixtureSizes | None, context: Context) -> bool:
     return mixture is not None and mixture.recipe.rows.keys() < recipe_for(context).rows.keys()
 
 
-def has_output(workspace: Workspace, stage: str) -> bool:
-    """Return whether a shard of this stage has finished."""
-    return any(workspace.root.glob(f"stages/{stage}/shards/*/done.json"))
-
-
 @dataclass(frozen=True)
 class _Planner:
+    """Finds the largest plan that fits in the budget and in memory."""
+
     context: Context
     preset: Preset
     old: Plan | None = None
@@ -139,7 +151,7 @@ class _Planner:
         # Without a run, only the fit and the measurements can use the time.
         scale = min(max(free_s / default.budgeted_s, SCALES[0]), SCALES[1]) if runs else SCALES[1]
         if start == "fit" and not self.preset.needs_fit and self._recipe.mixed_rows and scale < 1:
-            start = "average"  # A new skill needs the time for steps.
+            start = "average"  # Skip the fit, because mixed use needs the time to train.
         plan = self._within(free_s, scale, start)
         while plan.budgeted_s > free_s and scale > SCALES[0]:  # Not all costs follow the scale.
             scale = max(SCALE_STEP * scale, SCALES[0])
@@ -160,7 +172,9 @@ class _Planner:
         return with_steps(MIN_STEPS + affordable)
 
     def _with_runs(self, runs: dict[str, RunPlan], scale: float, start: Start) -> Plan:
-        context, preset = self.context, self.preset
+        """Build a whole plan around these runs, with the other phases sized by `scale`."""
+        context = self.context
+        preset = self.preset
         is_recovery = isinstance(self._config, RecoverConfig)
         # Under a budget, a plain run needs the time more than the fit after it does.
         is_shared = any(runs[method].is_timed for method in preset.plain)
@@ -169,10 +183,12 @@ class _Planner:
         if any(run.is_timed for run in runs.values()):
             scale = min(scale, MEASURED_SHARE * max(scale, 1))
         share = preset.start_share
-        wants_baseline = is_recovery and scale >= 1 and not preset.has_rivals
+        wants_baseline = is_recovery and scale >= 1 and not preset.has_earlier_models
         if share is None and wants_baseline and (preset.run or preset.needs_fit):
             share = BASELINE_SHARE
-        has_choice = preset.has_rivals or share is not None or len(runs) + preset.needs_fit > 1
+        has_choice = (
+            preset.has_earlier_models or share is not None or len(runs) + preset.needs_fit > 1
+        )
         if start == "average" and preset.start == "fit":  # It replaces the fit.
             share = TASKS_SHARE
         refined = runs["raft"].steps * runs["raft"].batch_size if preset.rewriter else 0
@@ -191,7 +207,7 @@ class _Planner:
         return with_durations(plan, context, preset)
 
     def _start(self, *, is_trained: bool) -> Start:
-        """Leave out the fit if thoughts are restored, which works better from the specialist."""
+        """Choose the run's start. Thinking is restored better from the specialist than a fit."""
         if self.preset.start != "fit" or self.preset.needs_fit or not is_trained:
             return self.preset.start
         return "given" if self._recipe.thinking_rows else "fit"
@@ -212,8 +228,9 @@ class _Planner:
         domain_size = tokens / own.pop(DOMAIN)
         size = tokens / sum(own.values())
         if run is not None:
-            defaults, per_step = context.machine.defaults, contexts_per_step(context)
-            # In a specialization, general rows only hold what the model has, and may be repeated.
+            defaults = context.machine.defaults
+            per_step = contexts_per_step(context)
+            # In a specialization, general rows only prevent forgetting, so they may repeat.
             most = defaults.steps * defaults.contexts_per_step if recipe.learns_references else None
             size = max(size, min(run.steps * per_step, most or MAX_CONTEXTS))
             drawn = min(run.max_steps * per_step, math.inf if most else MAX_CONTEXTS)
@@ -221,7 +238,7 @@ class _Planner:
         return MixtureSizes.planned(context, recipe, math.ceil(size), math.ceil(domain_size))
 
     def _runs(self, scale: float) -> dict[str, RunPlan]:
-        """Plan each run with all the steps that it can use."""
+        """Plan each run at its full length, before the budget shortens it."""
         preset = self.preset
         runs: dict[str, RunPlan] = {}
         for method in preset.plain:
@@ -253,8 +270,10 @@ class _Planner:
                 sampling = replace(style, turns_on_policy=True)
                 if (late := self._layout(sampling)).has_adapters == layout.has_adapters:
                     step_s = FIXED_WARMUP * layout.step_s + (1 - FIXED_WARMUP) * late.step_s
-                    style, layout = sampling, replace(late, step_s=step_s)
-        given, wanted = self._config.steps, self._mixture_steps(scale)
+                    style = sampling
+                    layout = replace(late, step_s=step_s)
+        given = self._config.steps
+        wanted = self._mixture_steps(scale)
         if for_tasks := MixedPlan(self.context).config.steps:
             # These steps must not cut short the learning of the domain.
             learns_domain = self._recipe.learns_references and not self.preset.plain
@@ -265,7 +284,8 @@ class _Planner:
         return replace(run, steps=steps, max_steps=steps, style=style)
 
     def _mixture_steps(self, scale: float) -> int:
-        context, recipe = self.context, self._recipe
+        context = self.context
+        recipe = self._recipe
         defaults = context.machine.defaults
         if recipe.learns_references:
             batch = recipe.domain_rows * contexts_per_step(context)

@@ -8,10 +8,10 @@ from pathlib import Path
 
 from megadistill.config.pipelines import RecoverConfig, SpecializeConfig
 from megadistill.evaluate.matching import metric_title
-from megadistill.pipelines.choosing.metric_checks import ADVICE, blindness
+from megadistill.pipelines.choosing.metric_checks import ADVICE, blind_spot_warning
 from megadistill.pipelines.mixture.recipe import MIXED, Recipe
 from megadistill.pipelines.mixture.sizes import contexts_per_step, row_lengths
-from megadistill.pipelines.plan.budget import overrun
+from megadistill.pipelines.plan.budget import overrun_warning
 from megadistill.pipelines.plan.machine import Machine, TrainingLayout, gpu_of
 from megadistill.pipelines.plan.plan import Plan
 from megadistill.pipelines.plan.replanning import site_of
@@ -100,12 +100,12 @@ def cost_lines(context: Context, plan: Plan, seconds: Mapping[str, float], root:
         raise ValueError(problem)
     layouts = (run.layout for run in plan.runs.values())
     largest = max(layouts, key=lambda layout: layout.trainer_bytes, default=None)
-    blind = blindness(context.domain)
+    blind = blind_spot_warning(context.domain)
     warnings = (
         *scope_warnings(context),
         *length_warnings(replace(context, sizes=plan.sizes)),
         blind and f"{blind} {ADVICE}",
-        overrun(machine.config, plan.budgeted_s + seconds.get(DIAGNOSE, 0.0)),
+        overrun_warning(machine.config, plan.budgeted_s + seconds.get(DIAGNOSE, 0.0)),
         disk_problem(root, needs),
     )
     return [

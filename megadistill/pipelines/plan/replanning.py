@@ -1,12 +1,11 @@
-"""Notices that a pipeline is resumed on other hardware, and has the remaining work planned again.
+"""Detects that a pipeline is resumed on other hardware, so that the rest is planned again.
 
-Finished work is kept, and so is whatever makes later measurements comparable with it.
+Finished work is kept, as are the settings that make later measurements comparable with it.
 """
 
 import os
 from collections.abc import Callable
 from dataclasses import dataclass, field, replace
-from typing import TypeVar
 
 import psutil
 
@@ -19,7 +18,6 @@ from megadistill.pipelines.workspace.directory import Workspace
 from megadistill.planning.host_limit import requested_memory
 from megadistill.support.json_files import read_json
 
-Plan = TypeVar("Plan")
 SITES = "sites"
 RULES = "rules"
 PLAN = "path"
@@ -27,7 +25,7 @@ RELEASED_PLANS = ("fit-plan", "plan")
 PLANS = (PLAN, *RELEASED_PLANS)
 """The name of the stored plan, and those that it had up to version 0.5."""
 BEFORE_MEASURING = (*PLANS, "lengths", "abilities")
-"""The decisions that depend on the kind of device, and on which measurements then depend."""
+"""The decisions to redo after a move between CPUs and GPUs, unless a model has been measured."""
 UNKNOWN_SITE = "other hardware"
 
 
@@ -83,7 +81,8 @@ def current_machine(
     if sites.names[-1] != site:
         say(f"The work moves from {sites.names[-1]} to {site}, so the rest is planned again.")
         measured = detect()
-        if bool(measured.hardware.cores) == bool(stored.hardware.cores) or _has_measured(workspace):
+        is_same_device = bool(measured.hardware.cores) == bool(stored.hardware.cores)
+        if is_same_device or workspace.has_output("measure"):
             measured = replace(measured, bf16=stored.bf16)
         else:
             for name in BEFORE_MEASURING:
@@ -113,22 +112,6 @@ def has_other_hardware(workspace: Workspace) -> bool:
     return site != sites.names[sites.planned.get(PLAN, 0)]
 
 
-def current_plan(
-    workspace: Workspace,
-    name: str,
-    kind: type[Plan],
-    make: Callable[[], Plan],
-    revise: Callable[[Plan], Plan],
-) -> Plan:
-    """Return the stored plan. `make` makes the first, and `revise` one for other hardware."""
-    plan = workspace.decision(name, kind)
-    if plan is None or has_moved_since(workspace, name):
-        plan = make() if plan is None else revise(plan)
-        workspace.store(name, plan)
-        note_site(workspace, name)
-    return plan
-
-
 def has_moved_since(workspace: Workspace, name: str) -> bool:
     """Return whether the hardware has changed since `note_site` was last called with `name`."""
     sites = workspace.decision(SITES, Sites)
@@ -152,12 +135,8 @@ def site_caveats(workspace: Workspace) -> list[str]:
     ]
 
 
-def _has_measured(workspace: Workspace) -> bool:
-    return any(workspace.root.glob("stages/measure/shards/*/done.json"))
-
-
 def _first_site(workspace: Workspace, stored: DetectedHardware, site: str) -> str:
-    """Return `site`, unless version 0.3, which recorded none, has planned for other hardware."""
+    """Return the hardware on which the work began. For version 0.3, infer it from the plan."""
     config = workspace.config
     if bool(stored.hardware.cores) == config.on_gpu:
         return UNKNOWN_SITE

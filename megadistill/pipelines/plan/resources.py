@@ -16,7 +16,7 @@ from megadistill.pipelines.plan.durations import KEPT_PER_RUN
 from megadistill.pipelines.plan.fit_sizes import fit_host_bytes, fit_scratch_bytes, fit_tokens
 from megadistill.pipelines.plan.machine import ADAPTERS, Machine, gpu_of
 from megadistill.pipelines.plan.plan import Plan, RunPlan
-from megadistill.pipelines.plan.planner import has_output, make_plan, revised_plan
+from megadistill.pipelines.plan.planner import make_plan, revised_plan
 from megadistill.pipelines.plan.replanning import PLAN
 from megadistill.pipelines.preparation.long_rows import check_lengths
 from megadistill.pipelines.presets import Preset
@@ -33,12 +33,13 @@ MIN_CONTEXT = 4096
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Needs:
-    """The modeled peaks of a pipeline, in bytes."""
+    """The estimated peak memory and disk use of a pipeline, in bytes."""
 
     disk: float
     fit_device: float = 0.0
+    """The fit's working memory on each GPU, or on the CPU."""
     fit_host: float = 0.0
-    """The memory of the closed-form fit on a GPU or CPU, and beside that on its node."""
+    """The fit's additional host memory on each node."""
     fit_scratch: float = 0.0
     disk_without_training: float | None = None
     """The disk space with `--method fit`, if that is less."""
@@ -62,13 +63,14 @@ def check_feasibility(context: Context, preset: Preset) -> None:
 
 def needs_of(context: Context, plan: Plan) -> Needs:
     """Estimate the needs of a plan's unfinished work."""
-    machine, workspace = context.machine, context.workspace
+    machine = context.machine
+    workspace = context.workspace
     config = machine.config
     model = _model_bytes(machine)
     is_recovery = isinstance(config, RecoverConfig)
     has_adapter = isinstance(config, RecoverConfig) and config.adapter_rank is not None
     others = (plan.average_share is not None) + has_adapter  # An adapter is merged for its test.
-    fits = plan.start == "fit" and not has_output(workspace, "fit")
+    fits = plan.start == "fit" and not workspace.has_output("fit")
     disk = (others + (plan.start == "fit")) * model
     saved = fits * model  # A fit saves its blocks before it writes the model.
     can_only_fit = is_recovery and plan.runs and plan.start == "fit"
@@ -145,7 +147,7 @@ def disk_problem(root: Path, needs: Needs) -> str | None:
 
 
 def memory_problem(machine: Machine, needs: Needs) -> str | None:
-    """Return why the fit does not fit in memory, or None."""
+    """Return why there is too little memory for the fit, or None."""
     config = machine.config
     other = "average" if isinstance(config, RecoverConfig) else "sft"
     if machine.on_gpu and needs.fit_device > machine.hardware.memory:
@@ -185,7 +187,7 @@ def _training_disk(context: Context, plan: Plan, *, with_lora: bool) -> float:
 
 
 def _kept_steps(machine: Machine, plan: Plan, run: RunPlan) -> int:
-    """Count the steps that a run may keep: its best by the guide, and by single losses."""
+    """Count the models that a run may keep: the best overall, and the best by each loss."""
     if plan.mixture is None or run.batch_size:
         return KEPT_PER_RUN + 1
     if machine.on_gpu:
@@ -208,7 +210,7 @@ def _with_fit(context: Context, needs: Needs, tokens: int) -> Needs:
 
 
 def _model_bytes(machine: Machine) -> float:
-    """Return the size of one more model, which may be wider than training's and have a wrapper."""
+    """Return a model's size on disk. Its files may have wider dtypes or extra tensors."""
     config = machine.config
     name = config.specialist if isinstance(config, RecoverConfig) else config.base
     files = resolve("model", name, files=["config.json"]).glob("*.safetensors")

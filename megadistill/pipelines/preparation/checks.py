@@ -81,7 +81,7 @@ def input_problems(config: PipelineConfig, *, download: bool = True) -> list[str
                 files_of(source.location, key=flags[key], download=download)
             _check_rows(config, key, source)
         except ValueError as error:
-            problems.append(_under(flags[key], error))
+            problems.append(_flag_problem(flags[key], error))
     directories: dict[str, Path] = {}
     for key, name in models_of(config).items():
         flag = flags.get(key, key)
@@ -95,7 +95,7 @@ def input_problems(config: PipelineConfig, *, download: bool = True) -> list[str
             _check_model(key, directory)
             directories[key] = directory
         except ValueError as error:
-            problems.append(_under(flag, error))
+            problems.append(_flag_problem(flag, error))
     problems += _checker_problems(config, download=download)
     if directories.keys() >= {"base", "specialist"}:
         problems += _pair_problems(directories["base"], directories["specialist"])
@@ -131,7 +131,7 @@ def _checker_problems(config: PipelineConfig, *, download: bool) -> Iterator[str
             yield str(error)
 
 
-def _under(flag: str, error: ValueError) -> str:
+def _flag_problem(flag: str, error: ValueError) -> str:
     return f"{flag}: {str(error).removeprefix(f'{flag}: ')}"
 
 

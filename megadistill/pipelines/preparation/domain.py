@@ -222,7 +222,7 @@ class _Input:
         if paraphrase and isinstance(source, RowsSource):
             source = source.model_copy(update={"ignore": (*source.ignore, paraphrase)})
         self.paraphrase = paraphrase
-        self.sample = _Top(SAMPLE_ROWS)
+        self.sample = _TopRecords(SAMPLE_ROWS)
         self.name = name_of(source)
         self.items = items
         self.keys: list[str] = []
@@ -275,8 +275,8 @@ class _Input:
 
 
 @dataclass(slots=True)
-class _Top:
-    """The `size` records of the highest priority among those that were added."""
+class _TopRecords:
+    """Keeps the `size` records with the highest priority."""
 
     size: int
     num_added: int = 0
@@ -323,10 +323,10 @@ class _Split:
         self._trains_on_shared = self._is_test_unseen and not is_part
         self._fraction = fraction or self._default_fraction()
         num_test = 2 * MAX_ROWS if self._divides_test else MAX_ROWS
-        self._held_out = {"validation": _Top(MAX_ROWS), "test": _Top(num_test)}
-        self._sample = _Top(SAMPLE_ROWS)
-        self._longest_prompts = _Top(LONGEST_ROWS)
-        self._longest_answers = _Top(LONGEST_ROWS)
+        self._held_out = {"validation": _TopRecords(MAX_ROWS), "test": _TopRecords(num_test)}
+        self._sample = _TopRecords(SAMPLE_ROWS)
+        self._longest_prompts = _TopRecords(LONGEST_ROWS)
+        self._longest_answers = _TopRecords(LONGEST_ROWS)
         self._num_unanswered = 0
         self._unanswered_training_rows: set[int] = set()
         self._caveats: list[str] = []
@@ -341,7 +341,7 @@ class _Split:
         self._add_test_rows()
         try:
             train, sets = self._sets(train, name)
-            sample = _affordable(self._sample.records())
+            sample = _truncated_sample(self._sample.records())
             self._check_sizes(train.count, sets)
             prompt_tokens, prefix = self._items.prompt_lengths(
                 sample, self._longest_prompts.records()
@@ -372,7 +372,7 @@ class _Split:
         )
 
     def _side(self, key: str, fraction: float) -> str | None:
-        """Name the set of the source's rows with this key, or None if they are in no set."""
+        """Return the split of the source's rows with this key, or None if they are left out."""
         if key in self._test_keys:
             # Leaving a row out of training helps only if no model has been trained on it yet.
             return "train" if self._trains_on_shared else None
@@ -553,7 +553,7 @@ class _FactSplit(_Split):
         self._trains_on_shared = True
         shared = SharedText.of(last_question(row.messages) for row in source.sample.records())
         self._trained = TrainedFacts(source.facts(), shared)
-        rows = _Top(4 * MAX_ROWS)
+        rows = _TopRecords(4 * MAX_ROWS)
         for row in (test or source).facts():
             rows.add_at_random(row, record_key(row))
         questions = self._trained.questions(rows.records())
@@ -564,7 +564,7 @@ class _FactSplit(_Split):
         self._knowledge = self._trained.knowledge(self._asked)
 
     def obstacle(self) -> str | None:
-        """Say why this split should be used only if the user asks for it."""
+        """Return a reason not to choose this split automatically, or None."""
         if self._test:
             rows = self._test.sample.records()
             if 2 * sum(map(self._trained.states, rows)) < len(rows):
@@ -611,7 +611,7 @@ def _detected_kind(config: DomainConfig, source: _Input) -> Kind:
         return "facts"
     if config.knowledge is False or config.heldout_fraction or not source.has_answers:
         return "skill"
-    return kind_of(_affordable(source.sample.records()))
+    return kind_of(_truncated_sample(source.sample.records()))
 
 
 def _fact_split(
@@ -637,7 +637,8 @@ def _fact_split(
     return split
 
 
-def _affordable(sample: Sequence[Record]) -> Sequence[Record]:
+def _truncated_sample(sample: Sequence[Record]) -> Sequence[Record]:
+    """Truncate a sample of long rows, so that tokenizing it stays fast."""
     totals = accumulate(sum(len(turn["content"]) for turn in row.messages) for row in sample)
     return sample[: max(WANTED_ROWS, sum(total <= SAMPLE_CHARS for total in totals))]
 

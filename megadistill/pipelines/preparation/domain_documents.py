@@ -1,4 +1,4 @@
-"""Notices that a domain consists of documents, before any work."""
+"""Detects whether a domain consists of documents instead of prompts."""
 
 from contextlib import suppress
 from itertools import islice

@@ -44,8 +44,8 @@ class Question:
 
     row: Record
     wording: Wording
-    marks: frozenset[int]
-    """The `marks_of` the row before it was reworded."""
+    hashes: frozenset[int]
+    """The `fact_hashes` of the row before it was reworded."""
 
 
 class TrainedFacts:
@@ -54,33 +54,33 @@ class TrainedFacts:
     def __init__(self, rows: Iterable[Record], shared: SharedText) -> None:
         self._shared = shared
         self._prompts: set[int] = set()
-        self._marks: dict[str, frozenset[int]] = {}
+        self._hashes: dict[str, frozenset[int]] = {}
         for row in rows:
             self._prompts.add(_prompt_hash(last_question(row.messages)))
-            self._marks[row.id] = marks_of(row)
-        self._all_marks = frozenset().union(*self._marks.values())
+            self._hashes[row.id] = fact_hashes(row)
+        self._all_hashes = frozenset().union(*self._hashes.values())
 
     def states(self, row: Record) -> bool:
         """Return whether a training row has the same fact."""
-        return not self._all_marks.isdisjoint(marks_of(row))
+        return not self._all_hashes.isdisjoint(fact_hashes(row))
 
     def questions(self, rows: Iterable[Record]) -> list[Question]:
         """Ask about each different fact once, in its best wording. The order is kept."""
         questions = []
         seen: set[int] = set()
         for row in rows:
-            marks = marks_of(row)
-            if seen.isdisjoint(marks):
+            hashes = fact_hashes(row)
+            if seen.isdisjoint(hashes):
                 wording, text = next(self._wordings(row))
-                questions.append(Question(_asking(row, text), wording, marks))
-            seen |= marks
+                questions.append(Question(_with_question(row, text), wording, hashes))
+            seen |= hashes
         return questions
 
     def knowledge(self, asked: Sequence[Question]) -> Knowledge:
         """Find the training rows that state the facts of these questions."""
-        marks = frozenset().union(*(one.marks for one in asked))
+        hashes = frozenset().union(*(one.hashes for one in asked))
         return Knowledge(
-            asked_ids=tuple(name for name, own in self._marks.items() if own & marks),
+            asked_ids=tuple(name for name, own in self._hashes.items() if own & hashes),
             is_reworded=all(one.wording != "trained" for one in asked),
         )
 
@@ -100,8 +100,8 @@ class TrainedFacts:
         yield "trained", question
 
 
-def marks_of(row: Record) -> frozenset[int]:
-    """Return hashes of which two rows share at least one if they state the same fact."""
+def fact_hashes(row: Record) -> frozenset[int]:
+    """Hash a row's question and answer. Rows that state the same fact share at least one hash."""
     answer = normalize(answer_of(row))
     if len(tokenize(answer)) <= MAX_VALUE_WORDS:
         answer += str(sorted(names_in(last_question(row.messages))))
@@ -116,7 +116,7 @@ def leaks(paraphrase: str, question: str, answer: str) -> bool:
 
 
 def best_worded(questions: Sequence[Question], count: int, fewest: int) -> list[Question]:
-    """Choose up to `count`. Trained wordings are used only if there are not `fewest` others."""
+    """Choose up to `count` questions. Use only reworded ones if there are at least `fewest`."""
     reworded = [one for one in questions if one.wording != "trained"]
     usable = reworded if len(reworded) >= fewest else questions
     ranked = sorted(range(len(usable)), key=lambda n: list(WORDINGS).index(usable[n].wording))
@@ -138,7 +138,7 @@ def _prompt_hash(text: str) -> int:
     return stable_hash(" ".join(tokenize(text)))
 
 
-def _asking(row: Record, question: str) -> Record:
+def _with_question(row: Record, question: str) -> Record:
     turns = list(row.messages)
     last = max(index for index, turn in enumerate(turns) if turn["role"] == "user")
     turns[last] = {**turns[last], "content": question}

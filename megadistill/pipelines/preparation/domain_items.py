@@ -148,7 +148,7 @@ class Items:
         return TokenCounts.of(lengths[: len(sample)], lengths), len(prefix)
 
     def answer_lengths(self, sample: Sequence[Record], outliers: Sequence[Record]) -> TokenCounts:
-        """Return the lengths of the answers that there are."""
+        """Return the lengths of the answers, skipping rows that have none."""
 
         def lengths(records: Sequence[Record]) -> list[int]:
             return [len(self.answer_ids(r)) for r in records if r.answer is not None]

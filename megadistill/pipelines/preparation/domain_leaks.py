@@ -1,4 +1,4 @@
-"""Separates a pipeline's held-out rows from the training rows that give them away."""
+"""Finds held-out rows that are duplicated in the training rows, and removes one of the copies."""
 
 import json
 from collections.abc import Iterator, Mapping, Sequence
@@ -15,7 +15,7 @@ MAX_REMOVED_SHARE = 0.5
 
 @dataclass(frozen=True, slots=True)
 class Separation:
-    """The held-out rows that no training row leaks, and what was left out to that end."""
+    """The held-out rows that do not leak into training, and the rows that were removed."""
 
     held_out: dict[str, list[Record]]
     num_checked: int
@@ -58,7 +58,9 @@ def separate(
         _remove_lines(train_file, removed)
     kept = {
         side: [
-            row for row, twins in zip(rows, leaks[side], strict=True) if removed.issuperset(twins)
+            row
+            for row, duplicates in zip(rows, leaks[side], strict=True)
+            if removed.issuperset(duplicates)
         ]
         for side, rows in held_out.items()
     }
@@ -71,15 +73,15 @@ def _rows_to_remove(
     """Choose the training rows whose removal makes enough held-out rows of each set count."""
     candidates: list[tuple[int, Sequence[int]]] = []
     for rows in leaks.values():
-        leaked = [twins for twins in rows if twins]
+        leaked = [duplicates for duplicates in rows if duplicates]
         num_clean = len(rows) - len(leaked)
         target = min(wanted_rows, len(rows))
         if 2 * num_clean < target:
             candidates += enumerate(leaked[: target - num_clean], start=num_clean)
     removed: set[int] = set()
-    for _, twins in sorted(candidates, key=lambda one: one[0]):  # The smaller set comes first.
-        if len(removed) + len(set(twins) - removed) <= limit:
-            removed.update(twins)
+    for _, duplicates in sorted(candidates, key=lambda one: one[0]):  # The smaller set comes first.
+        if len(removed) + len(set(duplicates) - removed) <= limit:
+            removed.update(duplicates)
     return frozenset(removed)
 
 

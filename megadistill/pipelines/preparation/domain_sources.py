@@ -87,7 +87,7 @@ def with_fields_of(source: Source, other: Source, key: str) -> Source:
     model = other if names_fields(other) else None
     with suppress(ValueError):  # The problems of `other` are reported under its own key.
         detected = cast("FileSource", with_fields(other, key))
-        if model or _is_model_for(detected, source):
+        if model or _fields_apply_to(detected, source):
             model = detected
     row = detected.row
     letters_from = row.letters_from if row and (row.numbered or row.format == "medmcqa") else None
@@ -262,7 +262,7 @@ def _is_unlabeled(source: FileSource) -> bool:
     return all(is_unlabeled(value, source.unlabeled or ()) for value in values)
 
 
-def _is_model_for(detected: FileSource, source: FileSource) -> bool:
+def _fields_apply_to(detected: FileSource, source: FileSource) -> bool:
     """Return whether the fields that were found in a file with answers apply to another file."""
     tables = (_first_rows(detected), _first_rows(source))
     first, second = ({name for row in rows for name in row.values} for rows in tables)

@@ -1,14 +1,32 @@
-"""Adds packaged prompts to those that a small `--general` file holds out for the general KL."""
+"""Splits the general prompts. If `--general` holds out too few, packaged ones are added."""
 
 import json
 from dataclasses import replace
+from functools import partial
 from itertools import chain, zip_longest
 
-from megadistill.pipelines.preparation.domain import Domain, Rows
+from megadistill.data.tokens.tokenizer import load_tokenizer
+from megadistill.pipelines.preparation.domain import WANTED_ROWS, Domain, Rows, prepare_general
+from megadistill.pipelines.workspace.directory import Workspace
 from megadistill.support.atomic import write_atomic
 
 
-def with_packaged_prompts(own: Domain, packaged: Domain) -> Domain:
+def general_rows(workspace: Workspace) -> Domain:
+    """Split the user's general prompts, or else hold out the packaged ones."""
+    return workspace.decided("general", Domain, lambda: _split_general(workspace))
+
+
+def _split_general(workspace: Workspace) -> Domain:
+    config = workspace.config
+    tokenizer = load_tokenizer(config.base)
+    split = partial(prepare_general, enable_thinking=config.enable_thinking)
+    own = split(config.general, tokenizer, workspace.data)
+    if config.general is None or min(own.validation.count, own.test.count) >= WANTED_ROWS:
+        return own
+    return _with_packaged_prompts(own, split(None, tokenizer, workspace.data / "packaged"))
+
+
+def _with_packaged_prompts(own: Domain, packaged: Domain) -> Domain:
     """Alternate both kinds in the held-out files, so that their first rows have some of each."""
     known = {
         _request(line) for rows in (own.train, own.validation, own.test) for line in _lines(rows)

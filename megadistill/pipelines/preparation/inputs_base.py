@@ -96,7 +96,11 @@ def with_adapter_base(specialist: str, base: str) -> str:
         return specialist
     if not (directory / ADAPTER_CONFIG).is_file():
         borrows = (directory / "config.json").is_file() and tokenizer_home(directory) is None
-        return f"{specialist}{BASE_SEPARATOR}{base}" if borrows and _lends(base) else specialist
+        return (
+            f"{specialist}{BASE_SEPARATOR}{base}"
+            if borrows and _has_tokenizer(base)
+            else specialist
+        )
     own = _base_of_adapter(directory) or base
     if looks_quantized(own):
         if own != base:
@@ -117,7 +121,7 @@ def with_adapter_base(specialist: str, base: str) -> str:
 
 
 def other_base_note(specialist: str, base: str) -> str | None:
-    """Say so if an adapter is merged into other weights than those of `base`."""
+    """Return a warning if an adapter is merged into weights other than those of `base`."""
     own = split_adapter_name(specialist)[1]
     if own is None or own == base:
         return None
@@ -131,7 +135,7 @@ def other_base_note(specialist: str, base: str) -> str | None:
     )
 
 
-def _lends(base: str) -> bool:
+def _has_tokenizer(base: str) -> bool:
     """Return whether a model has a tokenizer. The checks report why it has none."""
     try:
         return has_tokenizer(resolve("model", base))

@@ -177,7 +177,8 @@ def _may_change_method(config: PipelineConfig, old: str, new: str) -> bool:
 
 def _budget_problem(stored: PipelineConfig, config: PipelineConfig) -> str | None:
     """Describe a change of the budget, unless it has grown and a run can use the time."""
-    old, new = stored.minutes, config.minutes
+    old = stored.minutes
+    new = config.minutes
     if old == new:
         return None
     found = f"minutes: found {_brief(new)}, but the work"

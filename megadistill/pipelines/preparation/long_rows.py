@@ -18,7 +18,7 @@ from megadistill.pipelines.workspace.context import Context
 
 @dataclass(frozen=True, slots=True)
 class _Counts:
-    """The rows that were read, the chats that fit without old turns, and the rows that never do."""
+    """The numbers of rows that were read, that lose their oldest turns, and that are too long."""
 
     read: int
     shortened: int
@@ -27,7 +27,8 @@ class _Counts:
 
 def check_lengths(context: Context) -> None:
     """Raise `ValueError` if the length limit leaves hardly any domain row to train on."""
-    domain, limit = context.domain, context.sizes.prompt_tokens
+    domain = context.domain
+    limit = context.sizes.prompt_tokens
     if domain.prompt_tokens.p95 <= limit:
         return
     counts = _count(context, domain.train, MAX_RECORDS, limit)
@@ -70,7 +71,7 @@ def length_warnings(context: Context) -> Iterator[str]:
 
 
 def _count(context: Context, rows: Rows, count: int, limit: int) -> _Counts:
-    """Count among a file's first rows. The result is stored, since long rows tokenize slowly."""
+    """Count the long rows among the first `count`. Tokenizing is slow, so the result is stored."""
 
     def read() -> _Counts:
         records = source_records(FileSource(path=str(rows.path), ignore=(PASSAGE,)))

@@ -31,5 +31,5 @@ def prompt_room(machine: Machine, domain: Domain, lengths: SampledLengths) -> in
 
 
 def row_share(machine: Machine, domain: Domain) -> float:
-    """Return the factor on a number of rows that keeps their tokens bounded if they are long."""
+    """Return the fraction of the usual number of rows to measure. It is below 1 for long rows."""
     return min(1.0, PROMPT_TOKENS[machine.on_gpu] / max(1.0, domain.prompt_tokens.mean))

@@ -17,7 +17,7 @@ from megadistill.support.tokenizer_location import tokenizer_home
 
 NUM_ROWS = 2000
 MIN_SHARE = 0.05
-"""The share of these rows from which a token of the base model is a marker, and not a quotation."""
+"""A base model's special token counts as a marker if at least this share of the rows has it."""
 
 
 def prompt_markers(model: str, base: str, source: RowsSource) -> tuple[str, ...]:

@@ -1,4 +1,4 @@
-"""Finds the prompt format that a file's rows show, in their prompts or in a column beside them."""
+"""Infers the prompt format from rows that are already rendered in one of their columns."""
 
 import re
 from collections import Counter

@@ -14,11 +14,13 @@ from megadistill.resolve import locate, resolve
 
 def tokenizer_problems(base: Path, specialist: Path) -> Iterator[str]:
     """Check that the base model shares the specialist's tokens, and can end a turn."""
-    theirs, ours = Vocabulary.read(base), Vocabulary.read(specialist)
+    theirs = Vocabulary.read(base)
+    ours = Vocabulary.read(specialist)
     optional = ours.dispensable(theirs) - theirs.ids.keys()
     differing = {t for t in ours.ids.keys() - optional if theirs.ids.get(t) != ours.ids[t]}
     differing |= {ours.tokens[token_id] for token_id in ours.conflicts(theirs)}
-    base_end, end = end_token(base), end_token(specialist)
+    base_end = end_token(base)
+    end = end_token(specialist)
     if theirs.ids and differing:
         yield (
             f"--base: {base} does not share the specialist's tokenizer. {len(differing)} tokens, "

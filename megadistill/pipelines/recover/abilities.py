@@ -30,7 +30,7 @@ from megadistill.pipelines.workspace.directory import Workspace
 DECISION = "abilities"
 TITLE = "Checking which abilities the specialist has lost"
 CLEAR_DROP = 0.1
-"""The fraction of the base model's score whose loss earns prompts even if it is not significant."""
+"""An ability gets prompts if it drops by this fraction of the base score, significantly or not."""
 COUNTERWEIGHTS = {"tool_calls": "no_tool_calls", "refusal": "over_refusal"}
 """An ability -> the one whose prompts keep the model from overdoing it."""
 
@@ -67,7 +67,7 @@ def diagnose(
     workspace = context.workspace
     if any(map(workspace.has_decided, (DECISION, *PLANS))):
         plan = _stored_plan(workspace)
-        if plan.diagnosis is not None:  # With another `probes`, the stage would be another.
+        if plan.diagnosis is not None:  # Keep the diagnosis even if `probes` has changed.
             yield Phase(TITLE, [], 0.0, later_s)
     else:
         budgeted = Probes.budgeted(config, context)
@@ -88,7 +88,7 @@ def diagnose(
     probes = _probes(config, context)
     lines = [] if plan.diagnosis is None else _diagnosis_lines(plan.diagnosis)
     if not probes.items:
-        lines.append(unchecked(config))
+        lines.append(unchecked_caveat(config))
     if plan.rows.files:
         lines.append(f"Prompts are added for: {titles(plan.rows)}.")
     for line in (*lines, *plan.rows.caveats):
@@ -136,8 +136,8 @@ def final_stages(
     return (own if inputs.is_done else [inputs, *own]), scores
 
 
-def unchecked(config: RecoverConfig) -> str:
-    """Say that abilities are not checked, and why."""
+def unchecked_caveat(config: RecoverConfig) -> str:
+    """Return the caveat that abilities were not checked, with the reason."""
     reason = "the work was planned without probes"
     if config.probes == 0:
         reason = "`probes` is 0"

@@ -18,7 +18,7 @@ from megadistill.pipelines.report.findings import ADAPTER, Findings, Tested
 from megadistill.pipelines.stages.comparison import Comparison, measurements
 from megadistill.pipelines.stages.fits import calibration_file, solver_stage
 from megadistill.pipelines.workspace.context import Context
-from megadistill.pipelines.workspace.work import Work, as_part_of_stage
+from megadistill.pipelines.workspace.work import Work, errors_as_stage_failure
 from megadistill.support.progress import ShardProgress
 
 TEST_STAGE = "adapter-test"
@@ -67,7 +67,7 @@ def fit_adapter(directory: Path, arguments: AdapterArguments) -> None:
 
 
 def adapter_s(context: Context, plan: Plan) -> tuple[float, float]:
-    """Estimate the duration of both phases."""
+    """Estimate the time to fit the adapter, and the time to test it."""
     test_s = Comparison(replace(context, sizes=plan.sizes)).measure_s(1, "test", with_base=False)
     return fit_s(context.machine, plan.fit_tokens) + context.machine.merge_s, test_s
 
@@ -86,13 +86,13 @@ def with_adapter(
     comparison = Comparison(work.context)
     fitting_s, test_s = adapter_s(work.context, work.plan)
     try:
-        with as_part_of_stage(ADAPTER):
+        with errors_as_stage_failure(ADAPTER):
             stage = _stage(work, findings.tested[findings.returned].path, base, earlier_rows)
         yield Phase("Fitting the adapter", [stage], fitting_s, test_s, may_fail=True)
         arguments = stage.shards[0].arguments
         findings = replace(findings, adapter=arguments.adapter)
         paths = {ADAPTER: str(arguments.merged)}
-        with as_part_of_stage(TEST_STAGE):
+        with errors_as_stage_failure(TEST_STAGE):
             test = comparison.measure_stage(TEST_STAGE, paths, findings.split)
         yield Phase("Testing the adapter", [test], test_s, 0.0, may_fail=True)
         tested = Tested(

@@ -1,16 +1,17 @@
 """`megadistill recover`: read and diagnose the inputs, and then follow the path in `path.py`."""
 
 from collections.abc import Generator
+from dataclasses import replace
 
 from megadistill.compat.format_5_pipelines import EarlierWork
 from megadistill.config.pipelines import RecoverConfig
 from megadistill.launch.workflow.phases import Driver, Phase
 from megadistill.pipelines.path import follow_path
 from megadistill.pipelines.plan.budget import unplanned_s
-from megadistill.pipelines.plan.comparison_sizes import ComparisonSizes
 from megadistill.pipelines.plan.machine import Machine, detect_hardware
 from megadistill.pipelines.plan.replanning import current_machine, needs_plan
 from megadistill.pipelines.plan.resources import check_engine, check_feasibility
+from megadistill.pipelines.preparation.general_prompts import general_rows
 from megadistill.pipelines.preparation.model_pair import fit_problem, with_prepared_models
 from megadistill.pipelines.presets import Preset, recovery_preset
 from megadistill.pipelines.recover import abilities, prompts
@@ -19,7 +20,7 @@ from megadistill.pipelines.recover.ranking import RecoveryRanking
 from megadistill.pipelines.report.findings import Findings
 from megadistill.pipelines.report.texts import NOT_MERGED
 from megadistill.pipelines.stages.lengths import stored_lengths
-from megadistill.pipelines.workspace.context import Context, assumed_context, general_rows
+from megadistill.pipelines.workspace.context import Context, assumed_context
 from megadistill.pipelines.workspace.directory import Workspace
 from megadistill.pipelines.workspace.work import Work
 
@@ -40,7 +41,7 @@ def recover_program(workspace: Workspace, driver: Driver) -> Generator[Phase, No
     context = yield from abilities.diagnose(config, context, unplanned_s(config))
     work = Work.planned(context, preset, driver)
     work.choices += abilities.prompt_choices(config, context.abilities)
-    work.caveats += [] if context.probes_s else [abilities.unchecked(config)]
+    work.caveats += [] if context.probes_s else [abilities.unchecked_caveat(config)]
     if problem and work.plan.average_share is None:  # Otherwise, the average's stage reports it.
         work.warn(f"{NOT_MERGED} {problem}")
     yield from earlier.take_over(work)
@@ -61,12 +62,5 @@ def _read_inputs(
         check_feasibility(assumed_context(workspace, machine, general, rows), preset)
     domain = yield from prompts.domain_rows(config, workspace, machine)
     lengths = stored_lengths(workspace)
-    return Context(
-        workspace=workspace,
-        machine=machine,
-        domain=domain,
-        general=general,
-        sizes=ComparisonSizes.of(machine, domain, general, 1.0, lengths),
-        lengths=lengths,
-        reference_model=None if domain.has_answers else config.specialist,
-    )
+    context = Context.of(workspace, machine, domain, general, lengths)
+    return replace(context, reference_model=None if domain.has_answers else config.specialist)

@@ -9,7 +9,6 @@ from megadistill.config.pipelines import RecoverConfig
 from megadistill.convert.computation import computation_problem
 from megadistill.evaluate.abilities import ABILITIES
 from megadistill.pipelines.mixture.recipe import MIXED
-from megadistill.pipelines.plan.comparison_sizes import ComparisonSizes
 from megadistill.pipelines.plan.machine import Machine, detect_hardware
 from megadistill.pipelines.plan.plan import Plan
 from megadistill.pipelines.plan.planner import make_plan
@@ -22,6 +21,7 @@ from megadistill.pipelines.plan.preview import (
 )
 from megadistill.pipelines.plan.resources import check_engine
 from megadistill.pipelines.preparation.domain_items import TokenCounts
+from megadistill.pipelines.preparation.general_prompts import general_rows
 from megadistill.pipelines.preparation.model_pair import fit_problem
 from megadistill.pipelines.preparation.scoping import scope_of
 from megadistill.pipelines.preparation.tokenizer_checks import tokenizer_notes
@@ -32,7 +32,7 @@ from megadistill.pipelines.recover.adapter import adapter_s
 from megadistill.pipelines.recover.probing import Probes
 from megadistill.pipelines.recover.prompts import split_rows
 from megadistill.pipelines.stages.lengths import assumed_lengths
-from megadistill.pipelines.workspace.context import Context, general_rows
+from megadistill.pipelines.workspace.context import Context
 from megadistill.pipelines.workspace.directory import Workspace
 
 SAMPLE_ROWS = 16
@@ -91,16 +91,8 @@ def _context(config: RecoverConfig) -> Context:
         is_long = prompts.p95 > machine.defaults.max_answer_tokens
         domain = replace(domain, answer_tokens=usual if is_long else prompts)
     lengths = assumed_lengths(workspace, machine, domain)
-    sizes = ComparisonSizes.of(machine, domain, general, 1.0, lengths)
-    return Context(
-        workspace=workspace,
-        machine=machine,
-        domain=domain,
-        general=general,
-        sizes=sizes,
-        reference_model=None if domain.has_answers else config.specialist,
-        lengths=lengths,
-    )
+    context = Context.of(workspace, machine, domain, general, lengths)
+    return replace(context, reference_model=None if domain.has_answers else config.specialist)
 
 
 def _with_abilities(probes: Probes) -> Context:
@@ -128,7 +120,7 @@ def _ability_lines(probes: Probes, context: Context) -> Iterator[str]:
 
 
 def _mixed_use_lines(config: RecoverConfig, context: Context, plan: Plan) -> Iterator[str]:
-    """Say so if mixed use is not taught, although it was mentioned or the rows are facts."""
+    """Note that mixed use is not taught, if `mixed_use` is set or the rows are facts."""
     is_taught = plan.mixture is not None and MIXED in plan.mixture.hinted
     if not is_taught and (config.mixed_use is not None or context.domain.knowledge is not None):
         is_open = config.mixed_use is None and bool(plan.runs)

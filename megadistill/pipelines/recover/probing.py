@@ -30,7 +30,7 @@ FEWER_ITEMS = (120, 64, 32, 16, 12)
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ProbeLimits:
-    """The probes' length limits. They are stored, so that a move to other hardware repeats none."""
+    """The probes' length limits. They are stored, so that other hardware uses the same ones."""
 
     gpu: bool
     """Whether answers and documents have the lengths that suit GPUs."""
@@ -113,7 +113,7 @@ class Probes:
         return workspace.stage(name, divided(shards, parts), concurrency=machine.workers)
 
     def _parts(self, num_models: int) -> int:
-        """Plan each model's parts. A single model is the returned one, beside the final test."""
+        """Choose the shards per model. A single model shares the GPUs with the final test."""
         machine = self.context.machine
         engines = side_engines(machine) if num_models == 1 else machine.workers // num_models
         return planned_parts(machine, min(engines, self.items), self._suite.num_answers)

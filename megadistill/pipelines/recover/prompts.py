@@ -1,4 +1,4 @@
-"""The prompts and references of a recovery, which the models supply where the user has none."""
+"""Reads a recovery's domain rows. The specialist writes any missing prompts or references."""
 
 import logging
 import math
@@ -13,6 +13,7 @@ from megadistill.config.pipelines import DomainConfig, RecoverConfig
 from megadistill.config.prompts import PromptsConfig
 from megadistill.data.tokens.tokenizer import load_tokenizer
 from megadistill.evaluate.matching import choose_metric
+from megadistill.inference.model_argument import ModelArgument
 from megadistill.launch.workflow.phases import Phase
 from megadistill.launch.workflow.shards import KnownFile
 from megadistill.pipelines.choosing.metric_checks import warn_if_blind
@@ -27,12 +28,13 @@ from megadistill.pipelines.preparation.domain import (
     prepare_domain,
 )
 from megadistill.pipelines.preparation.domain_items import TokenCounts
+from megadistill.pipelines.preparation.general_prompts import general_rows
 from megadistill.pipelines.preparation.scoping import check_scope
 from megadistill.pipelines.recover.abilities import reasoning_prompts
 from megadistill.pipelines.stages.comparison import sample_shard
 from megadistill.pipelines.stages.lengths import sample_lengths, stored_lengths
 from megadistill.pipelines.stages.measuring import Prompts, read_responses
-from megadistill.pipelines.workspace.context import assumed_context, general_rows
+from megadistill.pipelines.workspace.context import assumed_context
 from megadistill.pipelines.workspace.directory import Workspace
 from megadistill.planning.estimate import Lengths
 from megadistill.prepare.magpie import prompt_stages
@@ -43,6 +45,8 @@ LENGTH_SAMPLE_ROWS = 32
 """The number of the specialist's answers from which the metric and the lengths are chosen."""
 CANDIDATES_PER_PROMPT = 1.6
 """The number of prompts that are sampled for each one that is kept."""
+PREFIX_TOKENS = 32
+"""The assumed length of the chat template's text before a prompt."""
 RANKED_TOKENS = 16
 """The start of an answer on which the models are compared, to rank a sampled prompt."""
 NO_DOMAIN = (
@@ -82,7 +86,7 @@ def split_rows(config: RecoverConfig, workspace: Workspace, settings: DomainConf
 def domain_rows(
     config: RecoverConfig, workspace: Workspace, machine: Machine
 ) -> Generator[Phase, None, Domain]:
-    """Split the domain prompts, and find out what answers to them are like."""
+    """Sample any missing prompts, split the rows, and measure the lengths of the answers."""
     later_s = unplanned_s(config)
     settings = config.domain
     caveats = []
@@ -91,13 +95,10 @@ def domain_rows(
         count = machine.defaults.sampled_domain_prompts
         if config.minutes is not None and not machine.on_gpu:
             count = min(max(round(6 * config.minutes), count // 2), 4 * count)
-        models = (config.specialist, config.base)
-        sampling = _prompts_config(
-            workspace, machine, "domain_prompts", models, count, prefer="likelihood"
-        )
+        sampling = _prompts_config(config, workspace, machine, count)
         title = "Sampling domain prompts from the specialist"
-        yield Phase(title, prompt_stages(sampling), sampling_s(machine, count, 32), later_s)
-        source = FileSource(path=str(prompts_file(sampling)), system_prompt=config.system_prompt)
+        yield Phase(title, prompt_stages(sampling), _sampling_s(machine, count), later_s)
+        source = FileSource(path=str(_prompts_file(sampling)), system_prompt=config.system_prompt)
         settings = DomainConfig(source=source)
         caveats.append(NO_DOMAIN)
     domain = split_rows(config, workspace, settings)
@@ -116,41 +117,31 @@ def domain_rows(
     return replace(domain, caveats=(*caveats, *domain.caveats))
 
 
-def sampling_s(
-    machine: Machine, prompts: int, prefix_tokens: int, thought_tokens: float = 0
-) -> float:
+def _sampling_s(machine: Machine, prompts: int) -> float:
     """Estimate the time to sample and rank enough candidates to keep `prompts` of them."""
-    if not prompts:
-        return 0.0
     count = math.ceil(CANDIDATES_PER_PROMPT * prompts / machine.workers)
     limit = machine.defaults.sampled_prompt_tokens
-    prompt = Lengths(prompt=prefix_tokens, response=0.4 * limit, longest=limit)
-    ranked = thought_tokens + RANKED_TOKENS
-    answer = Lengths(prompt=prefix_tokens + prompt.response, response=ranked, longest=ranked)
+    prompt = Lengths(prompt=PREFIX_TOKENS, response=0.4 * limit, longest=limit)
+    answer = Lengths(
+        prompt=PREFIX_TOKENS + prompt.response, response=RANKED_TOKENS, longest=RANKED_TOKENS
+    )
     writing_s = machine.generation_s(count, prompt) + machine.generation_s(count, answer)
     ranking_s = machine.reading_s(count, answer.prompt + answer.response)
     return machine.shards_s(1, writing_s) + machine.shards_s(1, ranking_s) + MERGE_S
 
 
-def prompts_file(config: PromptsConfig) -> Path:
+def _prompts_file(config: PromptsConfig) -> Path:
     """Return the file that prompt sampling writes."""
     return config.root / "prompts.jsonl"
 
 
 def _prompts_config(
-    workspace: Workspace,
-    machine: Machine,
-    name: str,
-    models: tuple[str, str],
-    count: int,
-    **settings: Any,
+    config: RecoverConfig, workspace: Workspace, machine: Machine, count: int
 ) -> PromptsConfig:
-    """Configure the first of `models` to write prompts, which are ranked against the second."""
-    config = workspace.config
+    """Configure the specialist to write prompts, which are ranked against the base model."""
+    name = "domain_prompts"
     max_tokens = min(machine.defaults.sampled_prompt_tokens, machine.max_context // 2)
-    served = [
-        machine.served(path, max_tokens + 512 + settings.get("answer_tokens", 0)) for path in models
-    ]
+    served = [machine.served(path, max_tokens + 512) for path in (config.specialist, config.base)]
     model, against = (one.model_dump(mode="json", exclude_defaults=True) for one in served)
     tree = {
         "name": name,
@@ -162,7 +153,7 @@ def _prompts_config(
         "candidates": math.ceil(CANDIDATES_PER_PROMPT * count),
         "max_tokens": max_tokens,
         "shards": {"count": machine.workers, "concurrency": machine.workers},
-        **settings,
+        "prefer": "likelihood",
     }
     if config.date is not None:
         tree["date"] = config.date.isoformat()
@@ -173,7 +164,7 @@ def _prompts_config(
     placement: dict[str, Any] = {"cluster": config.cluster if config.slurm else None}
     if has_moved_since(workspace, name):
         # The device is in the shards' keys, so finished prompts keep the one that wrote them.
-        is_finished = prompts_file(stored).exists()
+        is_finished = _prompts_file(stored).exists()
         last = stored.root / "config.yaml"
         placement["device"] = load(PromptsConfig, last).device if is_finished else tree["device"]
         if placement["device"] != tree["device"]:
@@ -201,7 +192,7 @@ def _with_sampled_answers(
         file=KnownFile.of(domain.validation.path), count=LENGTH_SAMPLE_ROWS, max_tokens=limit
     )
     served = machine.served(config.specialist, domain.prompt_tokens.p95 + limit + 1)
-    shard = sample_shard(machine, "specialist", served, {"probe": prompts})
+    shard = sample_shard(machine, ModelArgument.of("specialist", served), {"probe": prompts})
     stage = workspace.stage("probe", [shard], concurrency=1)
     lengths = Lengths(prompt=domain.prompt_tokens.mean, response=limit / 2, longest=limit)
     seconds = machine.shards_s(1, machine.generation_s(LENGTH_SAMPLE_ROWS, lengths))

@@ -1,4 +1,4 @@
-"""The model that `recover` returns."""
+"""Chooses the model that `recover` returns."""
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
@@ -23,7 +23,7 @@ from megadistill.pipelines.workspace.context import Context
 
 FINALIST_KINDS = {"average": ("average",), "recovered": ("fit", "trial", "checkpoint", "blend")}
 TIE = 0.005
-"""The share of the specialist's general KL that is too small to overrule a run's guide."""
+"""Models within this share of the specialist's general KL are tied. The run's best step wins."""
 
 
 @dataclass(frozen=True, kw_only=True)

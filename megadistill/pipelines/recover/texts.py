@@ -16,7 +16,7 @@ if TYPE_CHECKING:
 
 
 def limit_caveats(ranking: RecoveryRanking, returned: Candidate, context: Context) -> list[str]:
-    """Say so if the returned model meets the domain limit, but possibly by chance."""
+    """Return a caveat if the returned model meets the domain limit, but not significantly."""
     condition = ranking.assess(returned).conditions[DOMAIN]
     if condition.is_proven or condition.is_missed:  # A miss gets a warning.
         return []

@@ -30,6 +30,7 @@ def conversation_warnings(table: ConversationTable | None, model: str | None) ->
     if table is None or model is None:
         return
     for name, result in table.checks.items():
-        score, items = result.scores.get(model, 0.0), result.items.get(model, 0)
+        score = result.scores.get(model, 0.0)
+        items = result.items.get(model, 0)
         if warning := result.warning or style_warning(name, score, items):
             yield warning

@@ -46,7 +46,7 @@ def deliver(workspace: Workspace, findings: Findings) -> Outcome:
     page = results_page(workspace.config, findings, outcome)
     root.mkdir(mode=0o700, parents=True, exist_ok=True)
     if outcome.report.is_symlink() or not (root / RESULTS_FILE).exists():
-        set_aside(outcome.report)  # No finished delivery accounts for it.
+        set_aside(outcome.report)  # It may be the user's own file.
     (root / RESULTS_FILE).unlink(missing_ok=True)
     if findings.returned is None:
         remove_model(root / MODEL_DIR)
@@ -61,7 +61,7 @@ def deliver(workspace: Workspace, findings: Findings) -> Outcome:
 
 
 def _with_placed_adapter(workspace: Workspace, findings: Findings) -> Findings:
-    """Write `adapter/`, or remove that of an earlier result. A failure withholds no model."""
+    """Write `adapter/`, or remove an outdated one. A failure is recorded instead of raised."""
     target = workspace.root / ADAPTER_DIR
     try:
         if findings.adapter is not None:
@@ -125,7 +125,7 @@ def _outcome_of(workspace: Workspace, findings: Findings) -> Outcome:
         abilities=abilities,
         conversations=conversations,
         warnings=(
-            *_unfinished(findings),
+            *_failure_warnings(findings),
             *refusal_warnings(findings),
             *findings.warnings,
             *(warnings if findings.split == "test" else ()),
@@ -148,8 +148,8 @@ def _outcome_of(workspace: Workspace, findings: Findings) -> Outcome:
     )
 
 
-def _unfinished(findings: Findings) -> Iterator[str]:
-    """Warn of what a rerun would make up for. The card shows this, so it quotes no log."""
+def _failure_warnings(findings: Findings) -> Iterator[str]:
+    """Warn about failed stages. The model card shows these warnings, so they quote no log."""
     for failure in findings.failures:
         stage = " ".join(failure.split()[:2])  # Each one starts with "stage NAME".
         yield f"The {stage} failed, and is left out. Run the same command again to retry it."

@@ -190,7 +190,7 @@ class Outcome:
     split: Literal["validation", "test"] = "test"
     """The rows of the figures. They are validation rows if the test failed or had no time."""
     failures: tuple[str, ...] = ()
-    """The errors of the stages without which the work has continued."""
+    """The errors of the stages that failed without stopping the pipeline."""
     adapter_dir: Annotated[Path | None, Field(exclude_if=lambda path: path is None)] = None
     """The PEFT adapter that imitates the returned model. Its key in `models` is `adapter`."""
 

@@ -1,7 +1,6 @@
 """`megadistill specialize`: read the inputs, and then follow the path in `path.py`."""
 
 from collections.abc import Generator
-from dataclasses import replace
 from pathlib import Path
 
 from megadistill.compat.format_5_pipelines import EarlierWork
@@ -12,12 +11,12 @@ from megadistill.launch.workflow.phases import Driver, Phase
 from megadistill.pipelines.choosing.metric_checks import warn_if_blind
 from megadistill.pipelines.path import follow_path
 from megadistill.pipelines.plan.budget import unplanned_s
-from megadistill.pipelines.plan.comparison_sizes import ComparisonSizes
 from megadistill.pipelines.plan.machine import detect_hardware
 from megadistill.pipelines.plan.replanning import current_machine, needs_plan
 from megadistill.pipelines.plan.resources import check_engine, check_feasibility
 from megadistill.pipelines.preparation.domain import Domain, prepare_domain
 from megadistill.pipelines.preparation.domain_sources import name_of
+from megadistill.pipelines.preparation.general_prompts import general_rows
 from megadistill.pipelines.preparation.prompting import Prompting
 from megadistill.pipelines.preparation.scoping import check_scope
 from megadistill.pipelines.presets import specialization_preset
@@ -27,7 +26,7 @@ from megadistill.pipelines.specialize.ranking import SpecializationRanking
 from megadistill.pipelines.specialize.refining import RewriterChoice, choose_rewriter
 from megadistill.pipelines.specialize.texts import plan_caveats
 from megadistill.pipelines.stages.lengths import sample_lengths
-from megadistill.pipelines.workspace.context import assumed_context, general_rows
+from megadistill.pipelines.workspace.context import Context, assumed_context
 from megadistill.pipelines.workspace.directory import Workspace
 from megadistill.pipelines.workspace.work import Work
 
@@ -54,8 +53,7 @@ def specialize_program(workspace: Workspace, driver: Driver) -> Generator[Phase,
     if needs_plan(workspace):
         check_feasibility(context, preset)
     lengths = yield from sample_lengths(workspace, machine, domain, general, unplanned_s(config))
-    sizes = ComparisonSizes.of(machine, domain, general, 1.0, lengths)
-    work = Work.planned(replace(context, sizes=sizes, lengths=lengths), preset, driver)
+    work = Work.planned(Context.of(workspace, machine, domain, general, lengths), preset, driver)
     refinement_of(work)  # A missing model is reported before anything is measured.
     for caveat in plan_caveats(work.context, work.plan):
         work.warn(caveat)

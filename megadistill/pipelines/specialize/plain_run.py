@@ -38,12 +38,13 @@ COMMENTS = {
     "sft": "Plain SFT on the original answers.",
 }
 GUIDE_BATCHES = 4
-"""The size of the run's own validation."""
+"""The number of batches in each validation inside the training loop."""
 
 
 def train_plain(work: Work, method: PlainMethod) -> Generator[Phase, None, None]:
     """Train the base model with one method, and add the run's best steps to the candidates."""
-    context, plan = work.context, work.plan.runs[method]
+    context = work.context
+    plan = work.plan.runs[method]
     refined = (yield from _refine(work)) if method == "raft" else None
     tree = method_tree(method, context, plan.batch_size)
     if refined is not None:

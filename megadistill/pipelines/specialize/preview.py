@@ -5,12 +5,12 @@ from collections.abc import Iterator
 from dataclasses import replace
 
 from megadistill.config.pipelines import SpecializeConfig
-from megadistill.pipelines.plan.comparison_sizes import ComparisonSizes
 from megadistill.pipelines.plan.machine import Machine, detect_hardware
 from megadistill.pipelines.plan.plan import Plan
 from megadistill.pipelines.plan.planner import make_plan
 from megadistill.pipelines.plan.preview import assumption_lines, cost_lines, row_lines, work_lines
 from megadistill.pipelines.plan.resources import check_engine
+from megadistill.pipelines.preparation.general_prompts import general_rows
 from megadistill.pipelines.preparation.scoping import scope_of
 from megadistill.pipelines.presets import specialization_preset
 from megadistill.pipelines.specialize.pipeline import answered_rows
@@ -18,7 +18,7 @@ from megadistill.pipelines.specialize.refining import RewriterChoice, choose_rew
 from megadistill.pipelines.specialize.runs import answered_count
 from megadistill.pipelines.specialize.texts import examples_seen, plan_caveats
 from megadistill.pipelines.stages.lengths import assumed_lengths
-from megadistill.pipelines.workspace.context import Context, general_rows
+from megadistill.pipelines.workspace.context import Context
 from megadistill.pipelines.workspace.directory import Workspace
 
 
@@ -54,14 +54,7 @@ def _context(config: SpecializeConfig) -> Context:
     check_engine(machine)
     general = general_rows(workspace)
     lengths = assumed_lengths(workspace, machine, domain)
-    return Context(
-        workspace=workspace,
-        machine=machine,
-        domain=domain,
-        general=general,
-        sizes=ComparisonSizes.of(machine, domain, general, 1.0, lengths),
-        lengths=lengths,
-    )
+    return Context.of(workspace, machine, domain, general, lengths)
 
 
 def _domain_lines(

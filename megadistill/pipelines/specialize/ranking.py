@@ -1,4 +1,4 @@
-"""The model that `specialize` returns."""
+"""Chooses the model that `specialize` returns."""
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
@@ -71,7 +71,7 @@ class SpecializationRanking(Ranking):
         return None if candidate.kind == "base" else self.assess(candidate).rejection
 
     def best(self, options: Sequence[Candidate]) -> Candidate:
-        """Choose among a run's checkpoints, where the lowest KL would favor the least trained."""
+        """Choose a run's checkpoint by domain score. The KL would favor the least trained one."""
 
         def progress(one: Candidate) -> tuple[bool, float, float]:
             return one.rejection is None, one.domain_score, -one.general_kl

@@ -25,7 +25,7 @@ PAPER_EXAMPLES = 6000
 PAPER_TOP_K = 512
 """The RAFT paper trains for three epochs on about 2,000 answers, in batches of 16."""
 FACT_EPOCHS = 10
-"""Every row practices a skill, but only its own row teaches a fact."""
+"""The epochs on facts. They need more than a skill, because each fact is in only one row."""
 GPU_EXAMPLES = 32_000
 CPU_TOKENS = 88_000
 """The default caps on RAFT: examples on GPUs, and prompt, answer and response tokens on CPUs."""
@@ -43,7 +43,7 @@ def answered_count(context: Context) -> int:
 
 
 def turns_per_row(context: Context) -> float:
-    """Return the mean answers in such a row. In a mixture, each is a row of its own."""
+    """Return the mean number of answers per answered row. Each becomes a row of the mixture."""
     file = context.domain.train.path
     return _count_turns(file, file.stat().st_mtime_ns) / answered_count(context)
 
@@ -62,7 +62,8 @@ def mixture_steps(context: Context, rows_per_step: int, scale: float = 1.0) -> i
 
 def examples_of(method: PlainMethod, context: Context, scale: float = 1.0) -> float:
     """Count the rows that a plain run draws, up to a cap that a budget may `scale`."""
-    rows, lengths = answered_count(context), _lengths(context)
+    rows = answered_count(context)
+    lengths = _lengths(context)
     row_tokens = lengths.prompt + lengths.answer + lengths.response
     cap = GPU_EXAMPLES if context.machine.on_gpu else CPU_TOKENS / row_tokens
     cap *= scale * (SFT_CAP_FACTOR if method == "sft" else 1)
@@ -70,7 +71,7 @@ def examples_of(method: PlainMethod, context: Context, scale: float = 1.0) -> fl
 
 
 def wanted_examples(rows: int, *, are_facts: bool = False) -> int:
-    """Count one epoch of a large file, three of a small one, or ten of facts."""
+    """Count the examples in one epoch of a large file, three of a small one, or ten of facts."""
     epochs = FACT_EPOCHS if are_facts else 1
     return max(epochs * rows, min(PAPER_EPOCHS * rows, PAPER_EXAMPLES))
 
@@ -83,7 +84,7 @@ def size_of(method: PlainMethod, context: Context, scale: float = 1.0) -> tuple[
 
 
 def batch_and_steps(examples: float, rows: int, gpus: int) -> tuple[int, int]:
-    """Divide examples into steps. Every GPU gets one if there are enough rows."""
+    """Choose a batch size and a number of steps. If possible, each GPU gets at least one row."""
     size = PAPER_BATCH
     while size > MIN_BATCH and examples < WANTED_STEPS * size:
         size //= 2
@@ -126,7 +127,8 @@ def row_limit(context: Context) -> int:
 
 
 def _lengths(context: Context) -> Lengths:
-    domain, limit = context.domain, _response_tokens(context)
+    domain = context.domain
+    limit = _response_tokens(context)
     return Lengths(
         prompt=domain.prompt_tokens.mean,
         # The responses start out as the base model's, which are longer than most references.
@@ -145,7 +147,8 @@ def _whole_answer_tokens(context: Context) -> int:
 
 
 def _response_tokens(context: Context) -> int:
-    machine, config = context.machine, context.workspace.config
+    machine = context.machine
+    config = context.workspace.config
     if config.max_tokens is None:
         answer_tokens = min(_whole_answer_tokens(context), machine.defaults.response_tokens)
         return min(context.lengths.domain.usual + answer_tokens, machine.max_positions // 4)

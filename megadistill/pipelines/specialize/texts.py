@@ -61,7 +61,7 @@ def plan_caveats(context: Context, plan: Plan) -> Iterator[str]:
 
 
 def length_caveats(context: Context, plan: Plan) -> Iterator[str]:
-    """Yield what the length limits leave out."""
+    """Yield caveats about the rows and answers that the limits on length and time leave out."""
     answers = context.domain.answer_tokens
     limit = row_limit(context)
     if context.longest_prompt + answers.longest > limit:
@@ -118,7 +118,7 @@ def measures_whole_answers(context: Context) -> bool:
 
 
 def refinement_caveats(refined: Refined | None) -> Iterator[str]:
-    """Yield what the refinement means for the results."""
+    """Yield a caveat about the effect of refinement on the scores."""
     if refined is None:
         return
     if refined.num_changed:

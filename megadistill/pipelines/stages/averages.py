@@ -41,7 +41,7 @@ class PairArguments(ShardArguments):
 
 
 def check_pair(directory: Path, arguments: PairArguments) -> None:
-    """Only record why there cannot be an average or a fit, if that is so (shard function)."""
+    """Check that two models can be merged, and record the reason if not (shard function)."""
     from megadistill.convert.merging import open_compatible  # noqa: PLC0415 - it imports torch
 
     models = [resolve("model", name) for name in (arguments.first, arguments.second)]

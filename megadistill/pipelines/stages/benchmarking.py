@@ -30,7 +30,7 @@ Your edits are kept, except to a value that the pipeline later chooses different
 
 
 class _Evaluation(Evaluation):
-    """An evaluation in which a model without a score does not hold back the pipeline's result."""
+    """An evaluation that only warns if truncated thoughts leave a model without a score."""
 
     def check_thoughts(self, directories: Mapping[str, Path]) -> None:
         try:

@@ -35,7 +35,7 @@ IFEVAL_PROMPT_TOKENS = 80
 SAMPLES = 6
 """The number of general prompts whose answers the report shows."""
 MIN_SAMPLED_PROMPTS = 128
-"""The fewest prompts in a part of `answers_stage`, beside which other stages need engines."""
+"""The minimum number of prompts per engine in `answers_stage`. Other stages need engines too."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -55,7 +55,7 @@ class Comparison:
 
     @property
     def context_length(self) -> int:
-        """The context length by which measurements are identified, whatever the GPU."""
+        """The context length in the shards' keys. It stays the same on other GPUs."""
         sizes = self.context.sizes
         wanted = sizes.prompt_tokens + max(sizes.answer_tokens, sizes.general_tokens) + 1
         wanted += persona_tokens(self.context)
@@ -178,7 +178,8 @@ class Comparison:
 
     @property
     def _answer_parts(self) -> int:
-        machine, sizes = self.context.machine, self.context.sizes
+        machine = self.context.machine
+        sizes = self.context.sizes
         prompts = [sum(sizes.general_rows.values())]
         if self.context.reference_model is not None:
             prompts.append(sum(sizes.domain_rows.values()))
@@ -186,8 +187,9 @@ class Comparison:
         return planned_parts(machine, engines, max(prompts), MIN_SAMPLED_PROMPTS)
 
     def _measure_parts(self, num_models: int, num_kls: int, split: Split) -> int:
-        """Plan each model's parts, so that they and the KLs all start at once."""
-        machine, sizes = self.context.machine, self.context.sizes
+        """Choose the shards per model, so that they and the KL shards all start at once."""
+        machine = self.context.machine
+        sizes = self.context.sizes
         engines = (machine.workers - self.busy_engines - num_kls) // max(1, num_models)
         return planned_parts(machine, engines, sizes.domain_rows[split] + sizes.general_rows[split])
 
@@ -250,7 +252,7 @@ class Comparison:
 
     def _answers(self, path: str, name: str, prompts: Callable[[Split], Prompts]) -> Shard[Any]:
         sets: dict[str, Prompts] = {split: prompts(split) for split in SPLITS}
-        return _sample_shard(self.context.machine, self._model(name, path), sets)
+        return sample_shard(self.context.machine, self._model(name, path), sets)
 
     def _model(self, name: str, path: str) -> ModelArgument:
         model = ModelArgument.of(name, self.served(path))
@@ -302,16 +304,8 @@ class Comparison:
         return make(f"general KL of {model.name}", general_kl.measure_kl, arguments, gpus=1)
 
 
-def sample_shard(
-    machine: Machine, name: str, served: ServedConfig, prompts: dict[str, Prompts]
-) -> Shard[Any]:
+def sample_shard(machine: Machine, model: ModelArgument, prompts: dict[str, Prompts]) -> Shard[Any]:
     """Create the shard in which a model answers each set of `prompts`."""
-    return _sample_shard(machine, ModelArgument.of(name, served), prompts)
-
-
-def _sample_shard(
-    machine: Machine, model: ModelArgument, prompts: dict[str, Prompts]
-) -> Shard[Any]:
     arguments = measuring.SampleArguments(
         model=model, date=machine.config.date, gpu=machine.on_gpu, prompts=prompts
     )

@@ -1,4 +1,4 @@
-"""The first phase of a pipeline whose domain is documents. Later phases see only its rows."""
+"""Writes questions and answers if the domain is documents. Later phases see only these rows."""
 
 import logging
 import math
@@ -61,8 +61,8 @@ CAVEAT = (
 
 
 @dataclass(frozen=True, slots=True)
-class _Writing:
-    """The writer and its work, cut to the time budget."""
+class _QuestionWriter:
+    """The model that writes the questions, and as many of them as the time budget allows."""
 
     machine: Machine
     model: str
@@ -147,12 +147,12 @@ class _Writing:
 
 
 def write_questions(workspace: Workspace) -> Generator[Phase, None, tuple[Workspace, str]]:
-    """Yield the phase. Return the workspace whose domain is the rows, and a caveat about them."""
+    """Yield the writing phase. Return a workspace with the new rows as its domain, and a caveat."""
     config = workspace.config
     summary = workspace.decision(NAME, QuestionSummary)
     if summary is None:
         model = models_of(config).get("specialist", config.base)
-        writing = _Writing.of(
+        writing = _QuestionWriter.of(
             current_machine(workspace, model, lambda: detect_hardware(config, model))
         )
         planned = QuestionWork.plan(writing.config(workspace))
@@ -197,7 +197,7 @@ def with_assumed_questions(config: Kind) -> Iterator[Kind]:
         yield config
         return
     model = models_of(config).get("specialist", config.base)
-    writing = _Writing.of(Machine.of(config, model, detect_hardware(config, model)))
+    writing = _QuestionWriter.of(Machine.of(config, model, detect_hardware(config, model)))
     corpus = writing.corpus
     seconds = writing.seconds(len(corpus.tasks))
     say(f"{corpus.describe()} The first passage: {corpus.passages[0].text!r:.400}")

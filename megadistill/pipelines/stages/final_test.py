@@ -1,4 +1,4 @@
-"""The test of a pipeline's finalists. A part of it that fails withholds no model."""
+"""Chooses the result and tests it. The model is returned even if a part of the test fails."""
 
 from collections.abc import Callable, Generator, Mapping
 from dataclasses import replace
@@ -17,12 +17,13 @@ from megadistill.pipelines.recover import abilities
 from megadistill.pipelines.report.findings import AbilityScores, Findings, Tested
 from megadistill.pipelines.report.texts import NO_MEMORY, thought_caveats
 from megadistill.pipelines.stages.comparison import measurements
-from megadistill.pipelines.workspace.work import Work, as_part_of_stage
+from megadistill.pipelines.workspace.work import Work, errors_as_stage_failure
 
 
 def final_test(work: Work, candidates: Candidates) -> Generator[Phase, None, Findings]:
-    """Choose the result, and measure it and the inputs on rows that no choice has seen."""
-    context, ranking = work.context, candidates.ranking
+    """Choose the result, and measure it and the inputs on the test rows."""
+    context = work.context
+    ranking = candidates.ranking
     decision = ranking.decide(candidates.measured, context)
     metric = metric_title(context.metric)
     if not context.domain.has_answers:
@@ -46,7 +47,7 @@ def final_test(work: Work, candidates: Candidates) -> Generator[Phase, None, Fin
         warnings=(*untrained, *decision.warnings),
         split=work.plan.split,
     )
-    findings = yield from _tested(work, chosen)
+    findings = yield from _run_test(work, chosen)
     return replace(
         findings,
         choices=(*work.choices, *decision.choices, scope_choice(work.workspace.config)),
@@ -56,8 +57,8 @@ def final_test(work: Work, candidates: Candidates) -> Generator[Phase, None, Fin
     )
 
 
-def _tested(work: Work, findings: Findings) -> Generator[Phase, None, Findings]:
-    """Add the results of those parts of the test that succeed."""
+def _run_test(work: Work, findings: Findings) -> Generator[Phase, None, Findings]:
+    """Run the test rows, benchmarks and probes, and add the results of those that succeed."""
     paths = {key: one.path for key, one in findings.tested.items()}
     rows = []
     if findings.split != "test":
@@ -78,7 +79,7 @@ def _tested(work: Work, findings: Findings) -> Generator[Phase, None, Findings]:
         tested = {k: replace(one, measurement=results[k]) for k, one in findings.tested.items()}
         findings = replace(findings, tested=tested, split="test")
     if failed.isdisjoint(stage.name for stage in benchmarks):
-        with work.continuing_after_failure(), as_part_of_stage("benchmarks"):
+        with work.continuing_after_failure(), errors_as_stage_failure("benchmarks"):
             findings = replace(findings, benchmarks=benchmark_results())
     if failed.isdisjoint(stage.name for stage in probes):
         return replace(findings, abilities=probe_results())

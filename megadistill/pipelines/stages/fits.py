@@ -120,7 +120,7 @@ def solver_stage(
 
 
 def calibration_file(mixture: SampledMixture, specialist: str, tokens: int) -> Path:
-    """Write the mixture's last rows as those of a fit, so that a run begins with other ones."""
+    """Write the fit's rows. They come from the mixture's end, so training starts on unseen rows."""
     context = mixture.stage.context
     config = context.workspace.config
     file = mixture.stage.file(f"calibration-{content_hash([specialist, tokens])[:8]}", ".json")
@@ -158,8 +158,9 @@ def _interleaved(parts: Iterable[Sequence[PairedRow]]) -> list[PairedRow]:
 
 
 def _check_repeats(machine: Machine, calibration: Calibration) -> None:
-    """Raise `ValueError` if repeated prefixes exceed the budget, and with it the host's memory."""
-    packing, memory = calibration.packing, machine.host_memory
+    """Raise `ValueError` if recomputing the shared prefix for each row needs too much memory."""
+    packing = calibration.packing
+    memory = machine.host_memory
     if packing is None or packing.free_repeats == 1 or memory is None:
         return
     held = [count_tokens(one.rows + one.unanswered, packing).held for one in calibration.teachers]

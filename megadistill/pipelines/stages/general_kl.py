@@ -50,7 +50,7 @@ def choose_estimators(workspace: Workspace, machine: Machine) -> KlEstimators:
         return ONLY_SAMPLED  # Version 0.3 began the work.
     # On GPUs, the sampled estimate costs little, and keeps results usable on smaller GPUs.
     chosen = KlEstimators(full_vocabulary=True, sampled=machine.on_gpu)
-    if any(workspace.root.glob("stages/measure/shards/*/done.json")):
+    if workspace.has_output("measure"):
         chosen = workspace.decision(ESTIMATORS, KlEstimators) or ONLY_SAMPLED
     return chosen if machine.holds_two_models else ONLY_SAMPLED
 

@@ -1,4 +1,4 @@
-"""Samples a few answers of a pipeline's models, to find out how much room their thoughts need.
+"""Samples a few answers from a pipeline's models to choose the length limits.
 
 A model's files do not show whether it thinks, since it may have learned that as plain text.
 """
@@ -20,7 +20,7 @@ from megadistill.inference.thoughts import split_thought
 from megadistill.launch.runtime.processes import say
 from megadistill.launch.workflow.phases import Phase
 from megadistill.launch.workflow.shards import KnownFile, Shard
-from megadistill.pipelines.choosing.metric_checks import learned_facts
+from megadistill.pipelines.choosing.metric_checks import memorization_warning
 from megadistill.pipelines.plan.machine import Machine, shard_maker
 from megadistill.pipelines.plan.replanning import PLANS
 from megadistill.pipelines.preparation.domain import Domain
@@ -41,7 +41,7 @@ ANSWER_FACTOR = 1.5
 END_TOKENS = 8
 """A limit is the longest sampled length times one of these factors, plus a few tokens."""
 LOOPING_SHARE = 0.25
-"""If at most this share of the samples never ends, they are taken for loops and get no room."""
+"""Up to this share of the samples may never end. They count as loops, and raise no limit."""
 EXTRACTING_METRICS = (
     "numeric",
     "regex",
@@ -56,7 +56,7 @@ EXTRACTING_METRICS = (
     "per_row",
     "custom",
 )
-"""The metrics under which a wordy answer can be right, so that the base model needs room too."""
+"""The metrics under which a wordy answer can be right, so even the base model's must end."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -65,43 +65,41 @@ class Thoughts:
 
     mean: float = 0.0
     limit: int = 0
-    """The room for a thought before an answer that is scored."""
+    """The length limit of a thought before an answer that is scored."""
 
     @property
     def usual(self) -> int:
-        """The room that most thoughts need. It is enough for a response that is only imitated."""
+        """A limit that covers most thoughts, which is enough for training."""
         return min(self.limit, round(ROOM_FACTOR * self.mean))
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class SampledLengths:
-    """What the sampled answers show. The defaults add nothing to any limit."""
+    """The lengths of the sampled thoughts and answers. The defaults raise no limit."""
 
     domain: Thoughts = Thoughts()
     general: Thoughts = Thoughts()
     reasoning: Thoughts = Thoughts()
     """The base model's thoughts on reasoning problems. It may not think on ordinary prompts."""
     answer_limit: int = 0
-    """The room that the models' domain answers need after their thoughts."""
+    """The length limit of a domain answer, without its thought."""
     response_mean: float = 0.0
     """The mean length of a domain response with its thought, if the model in question reasons.
 
     That model is the specialist in `recover`, and the base model in `specialize`.
     """
     is_wordy: bool = False
-    """Whether the specialist reasons without marking it, as far longer answers than the references
-    show.
-    """
+    """Whether the specialist reasons without markers, in answers far longer than the references."""
     caveats: tuple[str, ...] = ()
 
     @property
     def usual_thought(self) -> int:
-        """The room for the thought in a response that is fitted or trained on."""
+        """The length limit of the thought in a response that is fitted or trained on."""
         return max(self.domain.usual, self.general.usual, self.reasoning.usual)
 
     @property
     def reasoning_room(self) -> int:
-        """The same, or the room for the reasoning of a wordy specialist if that is more."""
+        """The tokens to reserve for a thought, or for a wordy specialist's unmarked reasoning."""
         return max(self.usual_thought, round(ROOM_FACTOR * self.response_mean) * self.is_wordy)
 
 
@@ -123,12 +121,12 @@ def sample_lengths(
     `reasoning` is a file of further prompts for the base model.
     """
     sample = _LengthSample(workspace, machine, domain, general, reasoning)
-    if workspace.has_decided(LENGTHS):  # On other hardware, the stage would be another.
+    if workspace.has_decided(LENGTHS):  # Other hardware must not sample again.
         yield Phase(TITLE, [], sample.seconds, later_s)
     elif not any(map(workspace.has_decided, PLANS)):  # Version 0.3 planned without this phase.
         parts = stored_parts(workspace, LENGTHS, sample.parts)
         shards = divided(sample.shards.values(), parts)
-        workers = machine.workers if machine.on_gpu else 1  # The start is most of the work.
+        workers = machine.workers if machine.on_gpu else 1  # Startup takes most of the time.
         shards = grouped(shards, workers=workers, can_reload=machine.can_reload)
         stage = workspace.stage(LENGTHS, shards, concurrency=workers)
         yield Phase(TITLE, [stage], sample.seconds, later_s)
@@ -142,7 +140,7 @@ def sample_lengths(
             for name, answers in responses.get("specialist", {}).items()
         }
         if "trained" in texts and (
-            doubt := learned_facts(domain, texts["trained"], texts["domain"])
+            doubt := memorization_warning(domain, texts["trained"], texts["domain"])
         ):
             say(f"  Warning: {doubt}")
             lengths = replace(lengths, caveats=(*lengths.caveats, doubt))
@@ -224,9 +222,9 @@ class _LengthSample:
         on_general = responses["base"]["general"]
         main = "specialist" if "specialist" in responses else "base"
         for role, kind in ((main, "domain"), ("base", "general")):
-            if (problem := self._cut_off(role, kind, responses[role][kind])) is not None:
+            if (problem := self._truncation_problem(role, kind, responses[role][kind])) is not None:
                 raise ValueError(f"{problem} {self._advice()}")
-        caveat = self._cut_off("base", "domain", on_domain["base"])
+        caveat = self._truncation_problem("base", "domain", on_domain["base"])
         lengths = [len(one.token_ids) for one in on_domain[main]]
         num_thinking = sum(_thought_length(one) > END_TOKENS for one in on_domain[main])
         wordy_limit = self._wordy_tokens if self._can_be_wordy(main) else 0
@@ -273,21 +271,21 @@ class _LengthSample:
         has_room = self._wordy_tokens < self._answer_cap
         return role == "specialist" and self._domain.has_answers and has_room
 
-    def _is_cut(self, response: SampledResponse) -> bool:
+    def _is_truncated(self, response: SampledResponse) -> bool:
         return response.is_thinking or response.thought_tokens > self._thought_cap
 
     def _thoughts(self, samples: Sequence[Sequence[SampledResponse]]) -> Thoughts:
-        """Give room to the thoughts of every model, each of which has one of the `samples`."""
+        """Choose a limit that covers every model's thoughts. `samples` has one entry per model."""
         thinking = [one for one in samples if any(r.thought_tokens for r in one)]
         mean = limit = 0.0
         for responses in thinking:
-            lengths = [one.thought_tokens for one in responses if not self._is_cut(one)]
+            lengths = [one.thought_tokens for one in responses if not self._is_truncated(one)]
             mean = max(mean, statistics.fmean(map(_thought_length, responses)))
             limit = max(limit, _limit(lengths, len(responses), THOUGHT_FACTOR, self._thought_cap))
         return Thoughts(mean, self._thought_cap if self._config.thought_tokens else int(limit))
 
     def _with_references(self, sampled: Thoughts) -> Thoughts:
-        """Add room for the thoughts that `specialize` is about to teach."""
+        """Raise the limit to cover the references' thoughts, which `specialize` will teach."""
         if isinstance(self._config, RecoverConfig):
             return sampled
         path = str(self._domain.validation.path)
@@ -303,13 +301,15 @@ class _LengthSample:
         return Thoughts(max(sampled.mean, counts.mean), max(sampled.limit, limit))
 
     def _answer_limit(self, responses: Sequence[SampledResponse]) -> int:
-        answered = [one for one in responses if not self._is_cut(one)]
+        answered = [one for one in responses if not self._is_truncated(one)]
         lengths = [one.answer_tokens for one in answered if one.ended]
         return _limit(lengths, len(answered), ANSWER_FACTOR, self._answer_cap) if answered else 0
 
-    def _cut_off(self, role: str, kind: str, responses: Sequence[SampledResponse]) -> str | None:
+    def _truncation_problem(
+        self, role: str, kind: str, responses: Sequence[SampledResponse]
+    ) -> str | None:
         """Describe a model whose thoughts mostly exceed the limit, or return None."""
-        count = sum(map(self._is_cut, responses))
+        count = sum(map(self._is_truncated, responses))
         if 2 * count <= len(responses):
             return None
         return (

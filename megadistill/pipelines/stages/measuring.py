@@ -47,7 +47,7 @@ RESULT = "result.json"
 SHORT_SHARE = 0.25
 """An answer is cut short if it ends within this share of the length of the base model's."""
 OPENING_TOKENS = 12
-"""The start of a response that shows whether the model thinks."""
+"""The number of tokens at the start of a response that show whether the model thinks."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -233,9 +233,10 @@ def _greedy_responses(
 
 
 def probe(directory: Path, arguments: LengthProbeArguments) -> None:
-    """Answer every prompt greedily, but only for as long as it shows a length (shard function).
+    """Take the length sample (shard function).
 
-    This takes a length sample. Its name and that of its arguments are part of stored shard keys.
+    An answer stops after a few tokens unless it has a thought or is wanted in full. The function's
+    name is part of stored shard keys.
     """
     run_on_engine(directory, arguments, _sample_lengths)
 

@@ -17,12 +17,13 @@ from megadistill.pipelines.report.findings import Choice
 from megadistill.pipelines.report.texts import NOT_MERGED, fit_caveats, fit_choice
 from megadistill.pipelines.stages import averages
 from megadistill.pipelines.stages.fits import fit_stage
-from megadistill.pipelines.workspace.work import Work, as_part_of_stage
+from megadistill.pipelines.workspace.work import Work, errors_as_stage_failure
 
 
-def first_stages(work: Work) -> list[ShardedStage]:
+def merge_stages(work: Work) -> list[ShardedStage]:
     """Create the stage that writes the average, or that checks whether a fit is possible."""
-    config, plan = work.workspace.config, work.plan
+    config = work.workspace.config
+    plan = work.plan
     if not isinstance(config, RecoverConfig):
         return []
     make = shard_maker(work.context.machine)
@@ -43,7 +44,7 @@ def first_stages(work: Work) -> list[ShardedStage]:
 def make_start(work: Work, given: Model) -> Generator[Phase, None, Model]:
     """Add the planned merges of `given` and the base model, and return the run's start."""
     plan = work.plan
-    for stage in first_stages(work):
+    for stage in merge_stages(work):
         if problem := averages.problem_of(stage.outputs[0]):
             if not (plan.runs or work.models):
                 raise cannot_fit(problem) if work.preset.needs_fit else _no_model(problem)
@@ -59,7 +60,7 @@ def make_start(work: Work, given: Model) -> Generator[Phase, None, Model]:
             return average
     if plan.start != "fit":
         return given
-    with as_part_of_stage(FIT) if has_model else nullcontext():
+    with errors_as_stage_failure(FIT) if has_model else nullcontext():
         stage = fit_stage(work.mixture, given.path, plan.fit_tokens)
     yield from work.timeline.phase(FIT, "Fitting the two models", [stage], may_fail=has_model)
     summary = read_summary(stage.outputs[0])

@@ -15,7 +15,7 @@ from megadistill.pipelines.plan.machine import Machine
 from megadistill.pipelines.workspace.directory import Workspace
 
 MIN_PROMPTS = 16
-"""The fewest prompts of a part. Its time is then that of the start and of the longest answer."""
+"""The minimum number of prompts in a part. A smaller part would finish no sooner."""
 SIDE_SHARE = 0.25
 """The share of a job's engines that the benchmarks and the probes each get in the final test."""
 
@@ -28,7 +28,7 @@ class Division:
 
 
 def planned_parts(machine: Machine, engines: int, prompts: int, fewest: int = MIN_PROMPTS) -> int:
-    """Return how many of the `engines` that one model may have are worth starting."""
+    """Choose the number of parts for a model that may use up to `engines` engines."""
     config = machine.config
     if not machine.on_gpu or (config.slurm and config.cluster.separate_jobs):
         return 1

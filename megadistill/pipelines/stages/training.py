@@ -1,4 +1,7 @@
-"""A pipeline's training phase: the run's rate and deadline, and the models that it keeps."""
+"""Runs a pipeline's training: sets the learning rate and deadline, and collects the best steps.
+
+A run ranks its steps by the guide, which is a weighted sum of its validation losses.
+"""
 
 import math
 from collections.abc import Generator, Iterable
@@ -11,7 +14,7 @@ from megadistill.config.loading import apply_overrides
 from megadistill.launch.workflow.phases import RESUME, Phase
 from megadistill.launch.workflow.run_stage import Gang
 from megadistill.pipelines.choosing.candidates import Model
-from megadistill.pipelines.mixed.plan import MixedPlan
+from megadistill.pipelines.mixed_use.plan import MixedPlan
 from megadistill.pipelines.mixture.recipe import DOMAIN, HINTED, MIXED
 from megadistill.pipelines.mixture.run import CYCLE, MixtureRun
 from megadistill.pipelines.plan.budget import planned_minutes
@@ -31,15 +34,19 @@ from megadistill.run_result import RunResult, Validation
 from megadistill.rundir import step_of
 
 VALIDATIONS = 8
+"""The number of validations in a run."""
 PATIENCE = 5
-"""A run's validations, and the number without a better guide that end it. The guide often falls
-again once the learning rate has decayed.
+"""The number of validations without improvement after which a run stops.
+
+It is high because the loss often falls again once the learning rate has decayed.
 """
 CHECKPOINT_S = 600.0
 """The modeled time between two checkpoints."""
 BETA1_AFTER_FIT = 0.5
-"""Adam's momentum after a fit, whose boundary between the teachers' requests is very steep. With
-the usual momentum, that boundary oscillates, and may end inside the domain.
+"""Adam's momentum after a fit.
+
+A fitted model switches sharply between domain and general behavior. With the usual momentum, that
+boundary oscillates, and may end up inside the domain.
 """
 WAYS = {"fixed": "", "on_policy": " with on-policy mixed use", "camopd": " with CaMOPD's mixed use"}
 
@@ -54,18 +61,22 @@ class Deadline:
 
 def train_on_mixture(work: Work, name: str, start: Model) -> Generator[Phase, None, None]:
     """Train `start` on the mixture, and add the run's best steps to the candidates."""
-    context, plan = work.context, work.plan.runs[name]
-    files, recipe = work.mixture.files(), work.mixture.stage.sizes.recipe
+    context = work.context
+    plan = work.plan.runs[name]
+    files = work.mixture.files()
+    recipe = work.mixture.stage.sizes.recipe
     if name != work.preset.run and MIXED not in files.training:  # It would repeat the first run.
         return
     # CaMOPD has the paper's constant learning rate.
     optimizer: dict[str, Any] = {"decay": "constant" if plan.style.is_camopd else "linear"}
     kind: CandidateKind
     if recipe.learns_references:
-        label, kind = "Specialized", "mixed" if MIXED in files.training else "specialized"
+        label = "Specialized"
+        kind = "mixed" if MIXED in files.training else "specialized"
         rate = learning_rate(context.machine, plan.layout, on_mixture=True)
     else:
-        label, kind = "CaMOPD" if plan.style.is_camopd else "Distilled", "checkpoint"
+        label = "CaMOPD" if plan.style.is_camopd else "Distilled"
+        kind = "checkpoint"
         teaches = bool(files.training.keys() & HINTED)
         is_close = plan.style.is_camopd or start.kind not in ("specialist", "average")
         rate = distillation_rate(context.machine, plan.layout, teaches=teaches, is_close=is_close)
@@ -82,7 +93,8 @@ def train_on_mixture(work: Work, name: str, start: Model) -> Generator[Phase, No
 
 def run_stage(work: Work, name: str, tree: dict[str, Any], comment: str) -> Gang:
     """Add the planned length to a run's config, and return its stage."""
-    plan, config = work.plan.runs[name], work.workspace.config
+    plan = work.plan.runs[name]
+    config = work.workspace.config
     is_given = config.steps or MixedPlan(work.context).config.steps
     warmup = 0 if plan.style.is_camopd else max(2, plan.steps // 20)
     settings = {
@@ -102,7 +114,7 @@ def run_stage(work: Work, name: str, tree: dict[str, Any], comment: str) -> Gang
 def train(
     work: Work, run: Gang, label: str, kind: CandidateKind, start: Model
 ) -> Generator[Phase, None, None]:
-    """Carry out a run, and add its best steps to the candidates, with the very best last.
+    """Run the training, and add its best steps to the candidates, with the best one last.
 
     If the run fails, the steps that it has kept still count. Raises `ValueError` if there is no
     model at all.
@@ -160,7 +172,7 @@ def _exports(run: Gang, result: RunResult) -> dict[int, Path]:
 
 
 def best_steps(result: RunResult, metrics: Iterable[str]) -> list[Validation]:
-    """Return the kept step with the best guide, and the other one that is best in the domain."""
+    """Return the best step overall, and the one with the lowest domain loss among the rest."""
     losses = [key for key in metrics if key.startswith(f"{DOMAIN}/")]
     kept = result.kept
     others = sorted(kept[1:], key=lambda one: sum(one.metrics.get(key, 0) for key in losses))
@@ -168,8 +180,13 @@ def best_steps(result: RunResult, metrics: Iterable[str]) -> list[Validation]:
 
 
 def _time_limits(work: Work, name: str) -> dict[str, Any]:
-    """Give a run the time that the other phases leave. The last gets any minutes added later."""
-    timeline, plan = work.timeline, work.plan.runs[name]
+    """Return a run's `minutes` and `steps`.
+
+    It gets the time that the other phases do not need. If a rerun raises the budget, the added
+    minutes go to the last run.
+    """
+    timeline = work.timeline
+    plan = work.plan.runs[name]
     budget = work.workspace.config.minutes
     assert budget is not None
     shortest_s = timeline.slowdown * run_s(work.context.machine, plan, min(MIN_STEPS, plan.steps))

@@ -1,15 +1,13 @@
 """The shared context of `recover` and `specialize`: the directory, machine and rows."""
 
 from dataclasses import dataclass, replace
-from functools import partial
+from typing import Self
 
 from megadistill.config.matching import MatchConfig
-from megadistill.data.tokens.tokenizer import load_tokenizer
 from megadistill.pipelines.plan.ability_rows import NO_ABILITIES, AbilityRows
 from megadistill.pipelines.plan.comparison_sizes import NO_LENGTHS, ComparisonSizes
 from megadistill.pipelines.plan.machine import Machine
-from megadistill.pipelines.preparation.domain import WANTED_ROWS, Domain, prepare_general
-from megadistill.pipelines.preparation.general_prompts import with_packaged_prompts
+from megadistill.pipelines.preparation.domain import Domain
 from megadistill.pipelines.stages.lengths import SampledLengths
 from megadistill.pipelines.workspace.directory import Workspace
 
@@ -27,9 +25,29 @@ class Context:
     """The model whose sampled answers are the references, if the domain rows have none."""
     lengths: SampledLengths = NO_LENGTHS
     abilities: AbilityRows = NO_ABILITIES
-    """The prompts that are fitted and trained on beside the general ones."""
+    """The prompts for lost abilities, which are added to the general prompts."""
     probes_s: float = 0.0
     """The modeled duration of probing the returned model's abilities."""
+
+    @classmethod
+    def of(
+        cls,
+        workspace: Workspace,
+        machine: Machine,
+        domain: Domain,
+        general: Domain,
+        lengths: SampledLengths = NO_LENGTHS,
+    ) -> Self:
+        """Create a context with the sizes that apply without a time budget."""
+        sizes = ComparisonSizes.of(machine, domain, general, 1.0, lengths)
+        return cls(
+            workspace=workspace,
+            machine=machine,
+            domain=domain,
+            general=general,
+            sizes=sizes,
+            lengths=lengths,
+        )
 
     def sizes_at(self, scale: float) -> ComparisonSizes:
         """Choose the sizes for a scale, which is 1 without a time budget."""
@@ -37,7 +55,7 @@ class Context:
 
     @property
     def caveats(self) -> list[str]:
-        """Sentences about what the rows and the length limits cannot show."""
+        """The report's caveats about the rows and the length limits."""
         parts = (self.domain, self.general, self.lengths, self.abilities)
         return [caveat for part in parts for caveat in part.caveats]
 
@@ -58,27 +76,9 @@ class Context:
         return self.domain.metric
 
 
-def general_rows(workspace: Workspace) -> Domain:
-    """Split the user's general prompts, or else hold out the packaged ones."""
-    return workspace.decided("general", Domain, lambda: _split_general(workspace))
-
-
-def _split_general(workspace: Workspace) -> Domain:
-    config = workspace.config
-    tokenizer = load_tokenizer(config.base)
-    split = partial(prepare_general, enable_thinking=config.enable_thinking)
-    own = split(config.general, tokenizer, workspace.data)
-    if config.general is None or min(own.validation.count, own.test.count) >= WANTED_ROWS:
-        return own
-    return with_packaged_prompts(own, split(None, tokenizer, workspace.data / "packaged"))
-
-
 def assumed_context(
     workspace: Workspace, machine: Machine, general: Domain, domain: Domain | None = None
 ) -> Context:
-    """Return a context for estimates before any phase. It uses the general rows as its domain."""
+    """Return a context for early estimates. Without a `domain`, the general rows stand in."""
     domain = domain or replace(general, train=replace(general.train, count=10_000))
-    sizes = ComparisonSizes.of(machine, domain, general, 1.0)
-    return Context(
-        workspace=workspace, machine=machine, domain=domain, general=general, sizes=sizes
-    )
+    return Context.of(workspace, machine, domain, general)

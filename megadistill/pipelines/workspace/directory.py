@@ -162,12 +162,16 @@ class Workspace:
         write_atomic(file, TypeAdapter(type(decision)).dump_json(decision, indent=1).decode())
 
     def forget(self, name: str) -> None:
-        """Let `decided` decide again."""
+        """Delete the stored decision of this name."""
         self._decision_file(name).unlink(missing_ok=True)
 
     def has_finished(self, run: str) -> bool:
         """Return whether the training run of this name has written its final model."""
         return RunDir(self.runs / run).export.exists()
+
+    def has_output(self, stage: str) -> bool:
+        """Return whether any shard of this stage has finished."""
+        return any(self.root.glob(f"stages/{stage}/shards/*/done.json"))
 
     def has_decided(self, name: str) -> bool:
         """Return whether `decided` has stored a value under this name."""

@@ -1,4 +1,4 @@
-"""A pipeline's clock: how fast the machine has been, and how much of the budget is left."""
+"""Tracks the machine's real speed and the remaining time budget."""
 
 from collections.abc import Generator, Sequence
 from dataclasses import dataclass, field
@@ -37,7 +37,7 @@ class Timeline:
         side_by_side: int = 1,
         may_fail: bool = False,
     ) -> Generator[Phase, None, None]:
-        """Carry out a phase of the plan, and learn the machine's speed from it."""
+        """Run a phase of the plan, and update `slowdown` from its duration."""
         began_s = self.driver.spent_s()
         seconds, *later = self._expected(key)
         yield Phase(title, stages, seconds, sum(later), side_by_side, may_fail)
@@ -46,16 +46,16 @@ class Timeline:
             self._actual_s += self.driver.spent_s() - began_s
 
     def time_for(self, run: str) -> float:
-        """Return the seconds that the later phases leave for a run which begins now."""
+        """Return the seconds available to a run that starts now, after reserving later phases."""
         return self._expected(train_key(run))[0]
 
     def untimed_s(self, key: str) -> float:
-        """Estimate the budgeted time of the phases from this one on that have no deadline."""
+        """Estimate the total duration of the phases from `key` on that have no deadline."""
         seconds = (s for name, s in self._remaining(key).items() if name not in self._timed)
         return self.slowdown * (sum(seconds) - self.plan.extra_s)
 
     def _expected(self, key: str) -> list[float]:
-        """Estimate each phase from this one on. Timed runs divide what the others leave."""
+        """Estimate each phase from `key` on. Runs with a deadline share the spare time."""
         remaining = self._remaining(key)
         timed_s = sum(seconds for name, seconds in remaining.items() if name in self._timed)
         left_s = 60 * (self.minutes or 0) - self.driver.spent_s() - DELIVERY_S - self.untimed_s(key)

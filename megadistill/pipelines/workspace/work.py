@@ -15,8 +15,8 @@ from megadistill.pipelines.mixture.stage import MixtureStage
 from megadistill.pipelines.plan.budget import planned_minutes, warn_of_overrun
 from megadistill.pipelines.plan.durations import with_durations
 from megadistill.pipelines.plan.plan import Plan
-from megadistill.pipelines.plan.planner import make_plan, revised_plan
-from megadistill.pipelines.plan.replanning import PLAN, current_plan, site_caveats
+from megadistill.pipelines.plan.planner import current_plan
+from megadistill.pipelines.plan.replanning import site_caveats
 from megadistill.pipelines.plan.resources import check_resources, needs_of
 from megadistill.pipelines.preparation.long_rows import length_warnings
 from megadistill.pipelines.preparation.scoping import scope_warnings
@@ -38,27 +38,23 @@ class Work:
     plan: Plan
     timeline: Timeline
     models: dict[str, Model] = field(default_factory=dict)
-    """The candidates by name. The last is the most advanced, from which further work starts."""
+    """The candidates by name. Further work starts from the last one."""
     fallbacks: dict[str, Model] = field(default_factory=dict)
-    """The models from which training has continued, which count if no candidate qualifies."""
+    """Intermediate models, which are measured only if no candidate qualifies."""
     choices: list[Choice] = field(default_factory=list)
     caveats: list[str] = field(default_factory=list)
     failures: list[str] = field(default_factory=list)
-    """The errors of the phases without which the work has continued."""
+    """The errors of the optional phases that failed."""
     is_late: bool = False
+    """Whether the user has been warned that the work will exceed its budget."""
 
     @classmethod
     def planned(cls, context: Context, preset: Preset, driver: Driver) -> Self:
         """Plan the work, unless a plan for this hardware is stored."""
-        workspace, spent_s = context.workspace, driver.spent_s()
+        workspace = context.workspace
+        spent_s = driver.spent_s()
         config = workspace.config
-        plan = current_plan(
-            workspace,
-            PLAN,
-            Plan,
-            lambda: make_plan(context, preset, spent_s),
-            lambda old: revised_plan(context, preset, old, spent_s),
-        )
+        plan = current_plan(context, preset, spent_s)
         if preset.run is None and not preset.plain and (plan.runs or plan.left_out):
             plan = _without_training(plan, context, preset)
         work = cls(
@@ -101,7 +97,7 @@ class Work:
         self.caveats.append(text)
 
     def warn_if_late(self, remaining_s: float) -> None:
-        """Say so, once, if this much more work ends after the budget."""
+        """Warn once if `remaining_s` more seconds of work would exceed the budget."""
         warning = warn_of_overrun(self.workspace, self.timeline.driver.spent_s() + remaining_s)
         if warning and not self.is_late:
             self.is_late = True
@@ -117,7 +113,10 @@ class Work:
 
 
 def _without_training(old: Plan, context: Context, preset: Preset) -> Plan:
-    """Drop the runs that the user has given up. Raises `ValueError` if a new fit lacks memory."""
+    """Drop the runs after a switch to `--method fit`.
+
+    Raises `ValueError` if that adds a fit for which there is too little memory.
+    """
     plan = with_durations(replace(old, runs={}, left_out=(), start=preset.start), context, preset)
     if plan.start != old.start:
         check_resources(context.machine, needs_of(context, plan))
@@ -125,8 +124,8 @@ def _without_training(old: Plan, context: Context, preset: Preset) -> Plan:
 
 
 @contextmanager
-def as_part_of_stage(name: str) -> Iterator[None]:
-    """Treat an error in preparing a stage like its failure, which withholds no model."""
+def errors_as_stage_failure(name: str) -> Iterator[None]:
+    """Turn an error in the block into a `StageFailedError`, which the pipeline can survive."""
     try:
         yield
     except StageFailedError:

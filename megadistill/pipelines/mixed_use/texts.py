@@ -3,8 +3,8 @@
 from collections import Counter
 from collections.abc import Iterable, Sequence
 
-from megadistill.pipelines.mixed.asking import HintedAnswer
-from megadistill.pipelines.mixed.rows import MIN_ROWS, REJECTED
+from megadistill.pipelines.mixed_use.asking import HintedAnswer
+from megadistill.pipelines.mixed_use.rows import MIN_ROWS, REJECTED
 from megadistill.pipelines.mixture.recipe import MIXED, THINKING
 from megadistill.pipelines.report.findings import Choice
 

@@ -5,9 +5,9 @@ from collections.abc import Mapping, Sequence
 
 from megadistill.data.records import TURN, Record
 from megadistill.data.rows.document_rows import PASSAGE
-from megadistill.pipelines.mixed.asking import Hints
-from megadistill.pipelines.mixed.plan import MixedPlan
-from megadistill.pipelines.mixed.rows import MIN_ROWS
+from megadistill.pipelines.mixed_use.asking import Hints
+from megadistill.pipelines.mixed_use.plan import MixedPlan
+from megadistill.pipelines.mixed_use.rows import MIN_ROWS
 from megadistill.pipelines.mixture.recipe import MIXED, THINKING
 from megadistill.pipelines.recover.ability_files import load_templates
 from megadistill.pipelines.workspace.context import Context
@@ -29,9 +29,10 @@ def choose_hints(context: Context, records: Sequence[Record], prompts: Mapping[s
         unasked = rows
     may_think = plan.thought_tokens > 0 and context.workspace.config.enable_thinking is not False
     has_modes = may_think and has_thinking_switch(load_templates(context.machine)[-1])
-    # Without a switch, the thinking rows are all that holds the domain.
+    # Without a switch, only the thinking rows preserve the domain, so they must cover all of it.
     thought_rows = unasked if has_modes and len(unasked) >= 2 * MIN_ROWS else rows
-    tasks, thoughts = prompts.get(MIXED, 0), prompts.get(THINKING, 0)
+    tasks = prompts.get(MIXED, 0)
+    thoughts = prompts.get(THINKING, 0)
     return Hints(
         key=[(row.question, row.reference) for row in rows],
         metric=context.metric,

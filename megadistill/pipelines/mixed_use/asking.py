@@ -46,7 +46,7 @@ class Hints:
     answer_tokens: int
     thought_tokens: int
     rewritten: Rewrites | None = None
-    """The work of another rewriter. Without one, the base model rewrites the questions itself."""
+    """The questions from `mixed_use.rewriter`, or None if the base model rewrites them itself."""
 
     @cached_property
     def checker(self) -> Checker:
@@ -61,7 +61,7 @@ class Hints:
         return rewrites.requests(self.facts, round(REWRITE_SHARE * self.tasks), seed)
 
     def share(self, part: Part) -> Self:
-        """Return one engine's share."""
+        """Return the part of the work that one engine does."""
         return replace(
             self,
             task_rows=part.of(self.task_rows) or self.task_rows,

@@ -9,7 +9,7 @@ from pathlib import Path
 from megadistill.data.records import Record
 from megadistill.data.tokens.template import ChatTemplate
 from megadistill.inference.thoughts import THOUGHT, THOUGHT_END, split_thought
-from megadistill.pipelines.mixed.asking import HintedAnswer
+from megadistill.pipelines.mixed_use.asking import HintedAnswer
 from megadistill.pipelines.mixture.recipe import THINKING
 from megadistill.pipelines.mixture.records import with_response, with_text
 from megadistill.prepare.contexts import Contexts, PairedRow
@@ -18,7 +18,7 @@ from megadistill.prepare.mixed.prompts import PLAIN
 from megadistill.support.atomic import write_atomic
 
 MIN_ROWS = 24
-"""The fewest checked answers that are worth a part. A model would only memorize fewer."""
+"""The minimum number of accepted answers in a part. Fewer would only be memorized."""
 REJECTED = "mixed-rejected.jsonl"
 
 
@@ -56,7 +56,8 @@ def write_rejected(file: Path, answers: Sequence[HintedAnswer]) -> None:
 
 
 def _answered(answer: HintedAnswer, template: ChatTemplate) -> Record:
-    prompt, response = answer.prompt, answer.response
+    prompt = answer.prompt
+    response = answer.response
     if prompt.kind == PLAIN:  # The teacher gives only the thought.
         own = prompt.row.record
         final = split_thought(own.raw_answer).answer
