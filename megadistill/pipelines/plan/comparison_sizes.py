@@ -48,7 +48,7 @@ class ComparisonSizes:
     harmful_requests: int = 0
     """The size of the refusal check."""
     relative_speed: float | None = None
-    """That of the GPUs for which the work was first planned. It stays, and so does the batch."""
+    """The speed of the GPUs that the batch is sized for. It stays while a run can resume."""
 
     @classmethod
     def of(

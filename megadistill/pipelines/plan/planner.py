@@ -41,6 +41,7 @@ from megadistill.pipelines.plan.replanning import PLAN, has_moved_since, note_si
 from megadistill.pipelines.presets import Preset, Start
 from megadistill.pipelines.specialize import runs as plain_runs
 from megadistill.pipelines.workspace.context import Context
+from megadistill.pipelines.workspace.directory import Workspace
 
 SCALES = (1 / 8, 32.0)
 """The range of the factor by which a budget scales the default amount of work."""
@@ -52,6 +53,8 @@ MEASURED_SHARE = 0.5
 """If a run has a deadline, the measurements' scale is at most this share of max(scale, 1)."""
 MAX_CONTEXTS = 16_384
 """The maximum size of a mixture, which one process must hold. A longer run repeats it."""
+SAMPLING_STAGES = ("domain-answers", "mixed-rewrites", "mixture")
+"""The stages whose work would be lost if the mixture's size changed."""
 TASKS_SHARE = 0.6
 """The specialist's share of the weight average from which mixed use is learned without a fit."""
 BASELINE_SHARE = 0.5
@@ -85,9 +88,46 @@ def make_plan(context: Context, preset: Preset, spent_s: float = 0.0) -> Plan:
 def revised_plan(context: Context, preset: Preset, old: Plan, spent_s: float) -> Plan:
     """Plan the unfinished runs for other hardware, and keep what finished work depends on."""
     workspace = context.workspace
-    # A run can resume on other GPUs only with the same batch.
-    speed = old.sizes.relative_speed or context.machine.relative_speed
-    context = replace(context, sizes=replace(context.sizes, relative_speed=speed))
+    context = _at_speed(context, old.sizes.relative_speed or context.machine.relative_speed)
+    if begun := [name for name in preset.runs(workspace.config) if workspace.has_begun(name)]:
+        # A run can resume only with the same batch. With other adapters, it starts again anyway.
+        plan = _revised(context, preset, old, spent_s)
+        if any(workspace.has_finished(name) or _may_resume(name, old, plan) for name in begun):
+            return plan
+    return _revised(_at_speed(context, _usable_speed(context, preset, old)), preset, old, spent_s)
+
+
+def _at_speed(context: Context, speed: float | None) -> Context:
+    return replace(context, sizes=replace(context.sizes, relative_speed=speed))
+
+
+def _may_resume(name: str, *plans: Plan) -> bool:
+    """Return whether all plans that have this run give it the same adapters, or none."""
+    layouts = [plan.runs[name].layout for plan in plans if name in plan.runs]
+    adapters = [layout.overrides.get("student.lora") for layout in layouts]
+    return all(one == adapters[0] for one in adapters)
+
+
+def _usable_speed(context: Context, preset: Preset, old: Plan) -> float | None:
+    """Return the new GPUs' speed, or less if the sampled rows would then last for fewer steps."""
+    before, speed = context.sizes.relative_speed, context.machine.relative_speed
+    if not (before and speed and old.mixture and _has_sampled(context.workspace)):
+        return speed or before
+    run = old.runs.get(preset.run or "")
+    most = MAX_STRETCH * old.mixture.size / (run or context.machine.defaults).steps
+    while speed > before and contexts_per_step(_at_speed(context, speed)) > most:
+        speed /= 2
+    return speed
+
+
+def _has_sampled(workspace: Workspace) -> bool:
+    return any(workspace.has_output(stage) for stage in SAMPLING_STAGES)
+
+
+def _revised(context: Context, preset: Preset, old: Plan, spent_s: float) -> Plan:
+    """Revise a plan for the batch that the context's sizes determine."""
+    workspace = context.workspace
+    speed = context.sizes.relative_speed
     finished = {name: run for name, run in old.runs.items() if workspace.has_finished(name)}
     try:
         new = _Planner(context, preset, old).plan(spent_s)
@@ -99,7 +139,9 @@ def revised_plan(context: Context, preset: Preset, old: Plan, spent_s: float) ->
     if not workspace.config_file("benchmarks").exists():
         ifeval = {key: getattr(new.sizes, key) for key in ("ifeval_prompts", "ifeval_tokens")}
         sizes = replace(sizes, **ifeval)
-    if new.runs and not old.runs and _lacks_parts(old.mixture, context):
+    is_resized = speed != old.sizes.relative_speed and not _has_sampled(workspace)
+    lacks_parts = not old.runs and _lacks_parts(old.mixture, context)
+    if preset.run in new.runs and not finished and (is_resized or lacks_parts):
         fresh = make_plan(context, preset, spent_s)
         share = (fresh if fresh.start == "average" else old).average_share
         plan = replace(fresh, sizes=sizes, split=old.split, average_share=share)

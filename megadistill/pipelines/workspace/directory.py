@@ -165,6 +165,10 @@ class Workspace:
         """Delete the stored decision of this name."""
         self._decision_file(name).unlink(missing_ok=True)
 
+    def has_begun(self, run: str) -> bool:
+        """Return whether the training run of this name has written metrics or its final model."""
+        return RunDir(self.runs / run).metrics_file.exists() or self.has_finished(run)
+
     def has_finished(self, run: str) -> bool:
         """Return whether the training run of this name has written its final model."""
         return RunDir(self.runs / run).export.exists()
