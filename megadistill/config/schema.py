@@ -55,14 +55,10 @@ class StudentConfig(ModelConfig):
     lora: LoraConfig | None = None
     """Train LoRA adapters and freeze the model. By default, all weights are trained."""
     offload: bool = added_setting(False)
-    """Keep the frozen weights in host memory while a teacher scores, so that a GPU holds one model
-    at a time. Results do not change. It needs `lora` and a run without rollout engines, and has no
-    effect on CPUs.
+    """Keep no teacher on the GPU while the student trains. To score, a teacher takes the place of
+    the student's gradients and frozen weights. Results do not change. It needs a run without
+    rollout engines, and has no effect on CPUs.
     """
-
-    def contradictions(self) -> Iterator[str]:
-        if self.offload and self.lora is None:
-            yield "offload: found true without `lora`, but only frozen weights can be offloaded"
 
 
 class TeacherConfig(ModelConfig):

@@ -85,7 +85,7 @@ class Engine:
             dither_master_weights(self._student, config.seed)
         self._offloader = TeacherOffloader(self.world.device)
         if config.student.offload:
-            self._offloader.park(STUDENT, student.model)
+            self._offloader.park(STUDENT, student.model, self._student.drop_gradients)
         teachers = load_teachers(config, student, self._offloader)
         self._scorables: dict[str, Scorable] = {STUDENT: student, **teachers}
         self._saving: Saving | None = None

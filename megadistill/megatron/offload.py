@@ -2,7 +2,7 @@
 
 import contextlib
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 
 import torch
 from torch import Tensor
@@ -14,7 +14,7 @@ class TeacherOffloader:
     """The manager that keeps only the current, or most recently used, teachers on the device.
 
     A teacher can be prefetched, which evicts the ones on the device. With `student.offload`, the
-    student's frozen weights take turns with the teachers.
+    student's gradients and frozen weights take turns with the teachers.
     """
 
     def __init__(self, device: torch.device, *, moves: bool | None = None) -> None:
@@ -22,16 +22,20 @@ class TeacherOffloader:
         self._device = device
         self._moves = device.type == "cuda" if moves is None else moves
         self._names: dict[torch.nn.Module, str] = {}
+        self._on_leave: dict[torch.nn.Module, Callable[[], None]] = {}
         self._host_copies: dict[torch.nn.Parameter, Tensor] = {}
         self._resident: list[torch.nn.Module] = []
         self._incoming: tuple[torch.nn.Module, _Fetch] | None = None
         self._switches: list[Switch] = []
 
-    def park(self, name: str, model: torch.nn.Module) -> None:
-        """Register a model and offload its frozen weights to the host."""
+    def park(
+        self, name: str, model: torch.nn.Module, on_leave: Callable[[], None] = lambda: None
+    ) -> None:
+        """Register a model and offload its frozen weights. `on_leave` may free more each time."""
         if not self._moves:
             return
         self._names[model] = name
+        self._on_leave[model] = on_leave
         for parameter in _frozen(model):
             host = parameter.data.cpu()
             on_gpu = self._device.type == "cuda"
@@ -120,6 +124,7 @@ class TeacherOffloader:
         """Free the device memory of the model's frozen weights, whose host copy is current."""
         for parameter in _frozen(model):
             parameter.data = self._host_copies[parameter]
+        self._on_leave[model]()
 
 
 def _frozen(model: torch.nn.Module) -> list[torch.nn.Parameter]:

@@ -108,7 +108,7 @@ class PlannedJob:
 
     @property
     def offloads_student(self) -> bool:
-        """Whether the student's frozen weights leave the GPU while a teacher scores."""
+        """Whether the student's gradients and frozen weights leave the GPU for a teacher."""
         return self.config.student.offload and not self.hardware.cores
 
     @property
@@ -225,7 +225,7 @@ def _swapped_bytes(job: PlannedJob) -> tuple[float, float]:
     scoring = sum(_local_parameters(spec, config.parallel) for spec in turns)
     tokens = job.sequences / job.replicas * (job.lengths.prompt + job.lengths.answer)
     heads = len(others) * math.ceil(tokens / config.batch.micro_batch_tokens)
-    training = _local_parameters(job.student, config.parallel) + heads * _head_parameters(job)
+    training = offloaded_parameters(job) + heads * _head_parameters(job)
     return job.weight_bytes * scoring, job.weight_bytes * training
 
 
@@ -492,11 +492,13 @@ def trainer_memory(job: PlannedJob) -> dict[str, float]:
     spec = job.student
     parallel = config.parallel
     parameters = _local_parameters(spec, parallel)
+    gradient_bytes = 4 * job.trained * parameters
     sizes = teacher_parameters(job)
     # A GPU holds one teacher at a time. The others are offloaded to host memory.
     resident = sum(sizes) if job.hardware.cores else max(sizes, default=0)
     if job.offloads_student and sizes:  # A teacher replaces the student, or lends it its LM head.
-        resident = max(resident - parameters, _head_parameters(job))
+        freed = offloaded_parameters(job) + gradient_bytes / job.weight_bytes
+        resident = max(resident - freed, _head_parameters(job))
     lengths = job.lengths
     row_tokens = lengths.prompt + max(lengths.response, lengths.answer)
     if not (job.hardware.cores or job.keeps_graphs):  # A small batch can be far above its mean.
@@ -507,7 +509,7 @@ def trainer_memory(job: PlannedJob) -> dict[str, float]:
     tokens = max(lengths.longest_row, batch_tokens)
     return {
         "weights": job.weight_bytes * parameters,
-        "gradients": 4 * job.trained * parameters,
+        "gradients": gradient_bytes,
         "optimizer": 12 * job.trained * spec.num_parameters / job.layout.trainer_world,
         "teacher": job.weight_bytes * resident,
         "activations": tokens / parallel.cp * _activation_bytes(job),
@@ -523,6 +525,13 @@ def _process_bytes(job: PlannedJob) -> float:
         return hardware.process_bytes
     alone = max(LONE_PROCESS_BYTES, LONE_PROCESS_SHARE * hardware.memory)
     return min(hardware.process_bytes, alone)
+
+
+def offloaded_parameters(job: PlannedJob) -> float:
+    """Count the student's frozen parameters that one trainer rank keeps in host memory."""
+    if not job.offloads_student or job.config.student.lora is None:
+        return 0.0
+    return _local_parameters(job.student, job.config.parallel)
 
 
 def teacher_parameters(job: PlannedJob) -> list[float]:

@@ -15,6 +15,7 @@ from megadistill.planning.estimate import (
     GIB,
     PlannedJob,
     cpu_engine_values,
+    offloaded_parameters,
     teacher_parameters,
     trainer_memory,
 )
@@ -55,7 +56,8 @@ def host_memory(job: PlannedJob) -> dict[str, float]:
     if job.hardware.cores:
         return device | batch_memory(job)
     weights = job.trained * job.student.num_parameters * job.weight_bytes
-    student = {"offloaded student": device["weights"]} if job.offloads_student else {}
+    offloaded = job.weight_bytes * offloaded_parameters(job)
+    student = {"offloaded student": offloaded} if offloaded else {}
     return batch_memory(job) | {
         **student,
         "offloaded teachers": job.weight_bytes * sum(teacher_parameters(job)),

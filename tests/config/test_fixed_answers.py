@@ -69,7 +69,6 @@ def taught(share=1, **loss):
         (taught(0.5, kind="jsd"), {}, ROLLOUT | SERVED, r"fixed\.loss\.kind: found jsd.*served"),
         (taught(kind="top_k"), {}, SERVED, r"teachers\.general: .*served"),
         ({"teacher": "general"}, {"max_tokens": 99}, ROLLOUT, r"max_tokens: found 99"),
-        ({"fixed": {}}, {}, {"student": OFFLOADED | {"lora": None}}, r"student\.offload: .*lora"),
         ({"teacher": "general"}, {}, ROLLOUT | {"student": OFFLOADED}, r"offload: .*rollout"),
     ],
 )

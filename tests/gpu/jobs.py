@@ -23,7 +23,7 @@ from megadistill.weight_sync import broadcast
 from megadistill.weight_sync.checksum import checksum
 from tests.convert.megatron_world import load_everywhere
 from tests.emulator.extension import gemm
-from tests.gpu import checkpoints, collectives, merges, offloading
+from tests.gpu import checkpoints, collectives, merges, offloading, offsets
 from tests.gpu.mistakes import error_of, plant_all
 from tests.megatron import resuming, sharded
 from tests.megatron.adapting import compare_adapted
@@ -50,6 +50,8 @@ def run_needed(directory, needed, fp32_cases, bf16_cases, fp8_cases, fp8_resumed
         "blackwell": lambda: wide_heads_on_blackwell(directory),
         "waiting": lambda: waiting(directory),
         "rope tables": lambda: rope_tables_kept(directory),
+        "rope limit": lambda: cross_rope_limit(directory),
+        "offsets": offsets.triton_errors,
         "idle rank": lambda: score_on_idle_rank(directory),
         "dropout resumed": lambda: resume_with_dropout(directory),
         "from cpu": lambda: continue_cpu_checkpoint(directory),
@@ -170,6 +172,11 @@ def rope_tables_kept(directory):
         for length in (9, 20):
             engine.replica.score(STUDENT, random_spans((length,)))
         return [table() is not None for table in tables]
+
+
+def cross_rope_limit(directory):
+    with opened(directory / "shallow", {"tp": 2}) as engine:
+        return offsets.rope_at_its_limit(engine)
 
 
 def fp8_matmuls(directory):

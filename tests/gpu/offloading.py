@@ -36,15 +36,19 @@ def with_and_without(directory):
             scaled = {key: scale * weight for key, weight in weights.items()}
             save_file(scaled, paths[name] / "model.safetensors")
     renew_world()
-    return [_measure(paths, offload) for offload in (False, True)]
+    loras = {"adapters": LoraConfig(rank=4, alpha=8), "all weights": None}
+    return {
+        name: [_measure(paths, lora, offload) for offload in (False, True)]
+        for name, lora in loras.items()
+    }
 
 
-def _measure(paths, offload):
+def _measure(paths, lora, offload):
     model = paths["same"]
-    student = StudentConfig(path=str(model), lora=LoraConfig(rank=4, alpha=8), offload=offload)
+    student = StudentConfig(path=str(model), lora=lora, offload=offload)
     teachers = {name: ModelConfig(path=str(path)) for name, path in paths.items()}
     config = run_config(model, {"tp": 2}, precision="bf16", student=student, teachers=teachers)
-    checkpoint = model.with_suffix(f".offload-{offload}")
+    checkpoint = model.with_suffix(f".offload-{offload}-{lora is None}")
     gc.collect()
     torch.cuda.reset_peak_memory_stats()
     held = torch.cuda.memory_allocated()
@@ -59,6 +63,7 @@ def _measure(paths, offload):
         engine.switches()
         _step(engine)
         found["copies"] = [switch.model for switch in engine.switches()]
+        found["after a step"] = torch.cuda.memory_allocated() - held
         held = torch.cuda.memory_allocated()
         evict()
         found["added by a teacher"] = torch.cuda.memory_allocated() - held

@@ -288,19 +288,38 @@ def test_making_room_releases_the_gradients_and_the_teacher(measured, models):
 
 
 @pytest.mark.needs("offloading")
-def test_an_offloaded_student_trains_validates_and_resumes_as_a_resident_one(measured):
-    resident, offloaded = measured["offloading"]
+@pytest.mark.parametrize("trained", ["adapters", "all weights"])
+def test_an_offloaded_student_trains_validates_and_resumes_as_a_resident_one(measured, trained):
+    resident, offloaded = measured["offloading"][trained]
     assert offloaded["results"] == resident["results"]
     first, second, resumed = offloaded["results"]["losses"]
     assert first != second == resumed
 
 
 @pytest.mark.needs("offloading")
-def test_an_offloaded_student_never_shares_the_gpu_with_a_teacher(measured):
-    resident, offloaded = measured["offloading"]
-    assert resident["loading peak"] - offloaded["loading peak"] > 0.9 * resident["model bytes"]
+@pytest.mark.parametrize("trained", ["adapters", "all weights"])
+def test_teachers_add_nothing_to_the_memory_of_an_offloaded_student(measured, trained):
+    resident, offloaded = measured["offloading"][trained]
+    for moment in ("loading peak", "after a step"):
+        assert resident[moment] - offloaded[moment] > 0.9 * resident["model bytes"], moment
     assert offloaded["added by a teacher"] < 0.1 * resident["model bytes"]
-    assert offloaded["copies"] == ["first", "second", "student"]
+    own = [] if trained == "adapters" else ["same"]
+    assert offloaded["copies"] == [*own, "first", "second", "student"]
+
+
+@pytest.mark.needs("offsets")
+def test_triton_kernels_reach_rows_beyond_32_bit_offsets(measured):
+    assert len(measured["offsets"]) == 11
+    for kernel, error in measured["offsets"].items():
+        assert error < 1e-5, kernel
+
+
+@pytest.mark.needs("rope limit")
+def test_rope_is_unfused_where_the_kernels_offsets_would_overflow(measured):
+    (calls_below, fused), (calls_beyond, unfused) = measured["rope limit"]
+    assert calls_below
+    assert not calls_beyond
+    assert abs(fused - unfused).max() < 1e-5 * abs(fused).max()
 
 
 @pytest.mark.needs("sharded")

@@ -186,6 +186,10 @@ def test_more_gpus_are_used_for_the_remaining_work(simulate_recover, large, meth
     for run in simulation.runs.values():
         assert run.student.lora is None
         assert run.optimizer.lr < 1e-5
+        # The batch grows as far as the sampled rows allow, and no step is given up for it.
+        rows = sum(simulation.workspace.decision(replanning.PLAN, Plan).mixture.counts.values())
+        assert run.steps == GPU_DEFAULTS.steps
+        assert MAX_STRETCH * rows / 2 < run.steps * run.batch.size <= MAX_STRETCH * rows
         assert len(layout(run, 2, 8).nodes) == run.cluster.nodes == 2
     assert any("and then on 2 nodes" in caveat for caveat in findings.caveats)
 
@@ -222,8 +226,10 @@ def test_a_begun_run_continues_in_a_new_layout_with_the_users_edits(
 def test_a_begun_run_that_needs_other_settings_is_kept_and_starts_again(
     simulate_recover, large, tmp_path
 ):
-    interrupt(simulate_recover, large | on(1, 8), RUN)
+    stages = []
+    interrupt(simulate_recover, large | on(1, 8), RUN, on_stage=stages.append)
     simulation, _ = simulate_recover(large | on(1, 1))
+    assert simulation.runs[RUN].batch.size == stages[-1].config.batch.size / 8
     assert simulation.runs[RUN].student.lora is not None
     assert (tmp_path / "out" / "runs" / f"{RUN}.earlier-1" / "metrics.jsonl").exists()
 
@@ -411,6 +417,23 @@ def test_a_fit_on_gpus_has_tokens_for_thousands_of_thoughts_unless_time_is_short
     assert 2048 * 512 < unknown < whole / 2  # Its node may have little memory.
     assert whole > 2000 * 1500
     assert short < whole / 2
+
+
+@pytest.mark.parametrize(("before", "after"), [(1, 8), (8, 1)])
+def test_work_that_moves_before_sampling_trains_as_if_it_began_there(
+    large, tmp_path, before, after
+):
+    _, old = planned(large | on(1, before), tmp_path)
+    context, fresh = planned(large | on(1, after), tmp_path)
+    plan = revised_plan(context, recovery_preset(context.workspace.config, None), old, 0.0)
+    assert contexts_per_step(replace(context, sizes=plan.sizes)) == after
+    assert (plan.mixture, plan.runs) == (fresh.mixture, fresh.runs)
+
+
+def test_all_weights_are_trained_if_they_fit_without_a_teacher_beside_them(large, tmp_path):
+    _, plan = planned(large | on(1, 1, 165), tmp_path)  # They take 145 GB, and a teacher 16.
+    layout = plan.runs[RUN].layout
+    assert (layout.has_adapters, layout.overrides["student.offload"]) == (False, True)
 
 
 def test_an_unfinished_fit_shrinks_for_a_smaller_host(large, tmp_path):

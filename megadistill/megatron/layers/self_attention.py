@@ -18,6 +18,9 @@ from megadistill.megatron.layers.norms import JointNorm
 from megadistill.megatron.layers.rotary import attention_scale
 from megadistill.megatron.layers.sequences import Sequences as Sequences
 
+FUSED_ROPE_ELEMENTS = 2**31
+"""The most elements that a tensor may span in Transformer Engine's RoPE, with its int32 offsets."""
+
 
 class SelfAttention(attention.SelfAttention):  # type: ignore[misc]
     """Self-attention with per-layer RoPE, more kinds of norms, shared keys and prefix sharing."""
@@ -36,6 +39,7 @@ class SelfAttention(attention.SelfAttention):  # type: ignore[misc]
         submodules = _with_projections(submodules, own)
         super().__init__(*args, submodules=submodules, layer_number=layer_number, **kwargs)
         self._own = own
+        self._may_fuse_rope = self.config.apply_rope_fusion
         self._key_source = model.key_source(layer) if own.mixer == "shared_keys" else None
         if self._key_source is not None:
             self.k_layernorm: Any = None
@@ -100,7 +104,11 @@ class SelfAttention(attention.SelfAttention):  # type: ignore[misc]
         if growth := self._query_growth:
             factors_S = 1 + growth.beta * torch.log1p(self._positions(query) // growth.period)
             query = query * factors_S.to(query.dtype)[:, None, None, None]
-        return *map(self._sequences.expanded, (query, key, value)), *gate
+        query, key, value = map(self._sequences.expanded, (query, key, value))
+        span = len(query) * max(query.stride(0), key.stride(0))
+        # Megatron reads this setting next, when it rotates these queries and keys.
+        self.config.apply_rope_fusion = self._may_fuse_rope and span <= FUSED_ROPE_ELEMENTS
+        return query, key, value, *gate
 
     def _without_value_projection(self, hidden: Tensor) -> tuple[Tensor, Tensor, Tensor]:
         """Take the values from the key projection, or keys and values from an earlier layer."""

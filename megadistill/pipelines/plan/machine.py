@@ -374,9 +374,9 @@ class Machine:
             placements += (COLOCATED | {"rollout.memory_fraction": f} for f in COLOCATED_FRACTIONS)
         students = [{}, ADAPTERS] if may_adapt else [{}]
         if may_adapt and self.on_gpu and not has_engines:
-            students += [ADAPTERS | OFFLOAD, SMALL_ADAPTERS, SMALL_ADAPTERS | OFFLOAD]
+            students = [one | way for one in (*students, SMALL_ADAPTERS) for way in ({}, OFFLOAD)]
         if may_adapt and self.config.train_lora:
-            students.remove({})
+            students = [one for one in students if "student.lora" in one]
         for student in students:
             yield [size | student | placement for placement in placements]
 
