@@ -11,6 +11,7 @@ import json
 import os
 import time
 from pathlib import Path
+from unittest.mock import patch
 
 from megadistill.support.processor import multiplies_bf16
 from tests.emulator import devices, vllm_rules
@@ -24,6 +25,8 @@ SLEEP_MODE = "EMULATED_GPU_SLEEP_MODE"
 WORKER_GPU = "EMULATED_GPU_OF_WORKER"
 EVENTS = "engine-events"
 """The file in the state directory that gets a line whenever a worker sleeps or wakes."""
+LIMITS = "engine-limits"
+"""The folder there that gets a file for each limit that an engine reaches: `tokens` or `cache`."""
 
 
 def translate_arguments(arg_utils):
@@ -43,8 +46,8 @@ def translate_arguments(arg_utils):
         os.environ[SLEEP_MODE] = str(int(arguments.enable_sleep_mode))
         arguments.enable_sleep_mode = False
         arguments.enforce_eager = True
-        arguments.enable_chunked_prefill = False
-        arguments.max_num_batched_tokens = max(
+        arguments.enable_chunked_prefill = arguments.max_num_batched_tokens is not None
+        arguments.max_num_batched_tokens = arguments.max_num_batched_tokens or max(
             arguments.max_model_len, arguments.max_num_seqs, 2048
         )
         arguments.kv_cache_memory_bytes = KV_CACHE_BYTES
@@ -84,6 +87,7 @@ def account_for_memory(cpu_worker):
     def check_and_execute(worker, scheduled):
         if devices.visible():
             vllm_rules.check_requests(scheduled)
+            _record_limits(scheduled)
         return execute_model(worker, scheduled)
 
     worker_class.execute_model = check_and_execute
@@ -93,6 +97,18 @@ def account_for_memory(cpu_worker):
     worker_class.execute_model = _only_undisturbed(worker_class.execute_model)
     for name in ("execute_model", "start_weight_update", "update_weights", "add_lora"):
         setattr(worker_class, name, _only_awake(getattr(worker_class, name)))
+
+
+def skip_rewinding(model_runner):
+    """Do not rewind a request's generator after a chunk of its prompt, which a CPU's cannot do."""
+    keep_books = model_runner.GPUModelRunner._bookkeeping_sync
+
+    def without_generators(runner, *args, **kwargs):
+        with patch.object(runner.input_batch, "generators", {}):
+            return keep_books(runner, *args, **kwargs)
+
+    if devices.visible():
+        model_runner.GPUModelRunner._bookkeeping_sync = without_generators
 
 
 def open_gpu_buffers(mapped):
@@ -152,6 +168,19 @@ def _wake_up(worker, tags=None):
 def _record(event):
     with (Path(os.environ[STATE]) / EVENTS).open("a") as file:
         file.write(f"{event}\n")
+
+
+def _record_limits(scheduled):
+    is_chunked = any(
+        new.num_computed_tokens + scheduled.num_scheduled_tokens[new.req_id]
+        < len(new.prompt_token_ids)
+        for new in scheduled.scheduled_new_reqs
+    )
+    folder = Path(os.environ[STATE]) / LIMITS
+    for limit, is_reached in (("tokens", is_chunked), ("cache", scheduled.preempted_req_ids)):
+        if is_reached:
+            folder.mkdir(exist_ok=True)
+            (folder / limit).touch()
 
 
 def _only_undisturbed(execute_model):

@@ -14,7 +14,8 @@ from megadistill.verify.small_run import (
     train_command,
     write_run,
 )
-from tests.gpu.conftest import emulated_gpus
+from tests.emulator.vllm_cpu import LIMITS
+from tests.gpu.conftest import SMALL_ENGINE, emulated_gpus
 
 pytestmark = [
     pytest.mark.emulated,
@@ -30,6 +31,7 @@ def test_the_weights_reach_one_worker_through_ipc_and_the_other_over_nccl(tmp_pa
     """The run fails unless both workers confirm the checksum of every version."""
     make_models(tmp_path, lambda: make_model(num_hidden_layers=1))
     rollout = {"placement": "colocated", "publish": "broadcast", "tp": 2, "memory_fraction": 0.3}
+    rollout |= {"max_num_seqs": 4, "max_model_len": 96, "vllm_options": SMALL_ENGINE}
     file = write_run(
         tmp_path,
         "colocated",
@@ -38,7 +40,7 @@ def test_the_weights_reach_one_worker_through_ipc_and_the_other_over_nccl(tmp_pa
         precision="bf16",
         head="torch",
         cluster={"gpus_per_node": 2},
-        rollout=rollout | {"max_tokens": 8},
+        rollout=rollout | {"max_tokens": 24},
         optimizer={"lr": 1e-3, "rounding": "stochastic"},
         evaluate={"every": 0},
         checks=LOOSE,
@@ -50,3 +52,4 @@ def test_the_weights_reach_one_worker_through_ipc_and_the_other_over_nccl(tmp_pa
     assert [row["publish/gb"] > 0 for row in rows] == [True, True]
     assert run.num_attempts == 1
     assert not list(run.weights.glob("*"))
+    assert {file.name for file in (tmp_path / "gpus" / LIMITS).iterdir()} == {"tokens", "cache"}

@@ -5,6 +5,7 @@ import inspect
 import threading
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
+from datetime import timedelta
 from functools import partial
 from multiprocessing import get_context
 from multiprocessing.queues import Queue
@@ -125,6 +126,12 @@ def test_no_shared_buffer_grows_to_the_size_of_a_large_tensor(store: Store) -> N
         )
     assert found == 2 * [sent.checksum]
     assert max(call.args[0] for call in new.call_args_list) == broadcast.PIECE_BYTES
+
+
+def test_the_trainer_gives_up_on_a_worker_that_never_joins(store, monkeypatch):
+    monkeypatch.setattr(broadcast, "MEETING", timedelta(seconds=0.5))
+    with pytest.raises(RuntimeError, match="500ms"):
+        Link(meeting_at(store, 1, "gloo", timeout_s=3600), 0, CPU)
 
 
 @all_ways
