@@ -492,6 +492,7 @@ def trainer_memory(job: PlannedJob) -> dict[str, float]:
     spec = job.student
     parallel = config.parallel
     parameters = _local_parameters(spec, parallel)
+    adapters = job.trained * parameters if config.student.lora else 0.0
     gradient_bytes = 4 * job.trained * parameters
     sizes = teacher_parameters(job)
     # A GPU holds one teacher at a time. The others are offloaded to host memory.
@@ -508,7 +509,7 @@ def trainer_memory(job: PlannedJob) -> dict[str, float]:
         batch_tokens = min(batch_tokens, config.batch.micro_batch_tokens)
     tokens = max(lengths.longest_row, batch_tokens)
     return {
-        "weights": job.weight_bytes * parameters,
+        "weights": job.weight_bytes * (parameters + adapters),
         "gradients": gradient_bytes,
         "optimizer": 12 * job.trained * spec.num_parameters / job.layout.trainer_world,
         "teacher": job.weight_bytes * resident,
@@ -552,18 +553,23 @@ def _activation_bytes(job: PlannedJob) -> float:
     parallel = job.config.parallel
     sequence_shards = 1 if not parallel.sequence_parallel else parallel.tp
     heads = spec.head_dim * (2 * spec.num_heads + 2 * spec.num_kv_heads)
+    if spec.qk_norm or spec.joint_qk_norm:
+        heads += spec.head_dim * (spec.num_heads + spec.num_kv_heads)
     if spec.delta_net:  # The inputs before and after the convolution, and the output.
         heads = max(heads, 2 * sum(spec.delta_net.input_sizes))
     width = max((own.ffn_size for own in spec.layers), default=spec.ffn_size)
     if spec.mixture is not None:  # each token passes through several experts
         width += spec.mixture.top_k * spec.mixture.ffn_size
-    layer = 4 * spec.hidden_size / sequence_shards + (heads + 3 * width) / parallel.tp
+    copies = 8 if job.config.student.lora else 4  # Adapters compute the fused norms again.
+    layer = copies * spec.hidden_size / sequence_shards + (heads + 3 * width) / parallel.tp
     stored = {
         "none": layer,
         "selective": layer - 3 * width / parallel.tp,
         "full": spec.hidden_size / sequence_shards,
     }[parallel.recompute]
-    return job.weight_bytes * (spec.num_layers * stored + layer)
+    # A recomputed layer holds its activations and some of their gradients at once.
+    current = 1.5 * layer if parallel.recompute == "full" else layer
+    return job.weight_bytes * (spec.num_layers * stored + current)
 
 
 def _trainer_cores(job: PlannedJob) -> float:

@@ -66,7 +66,8 @@ class Utilisation:
         student = config.student
         self._spec = read_spec(resolve("model", student.path))
         precision = student.precision or config.precision
-        tokens = 32 * MAX_TOKENS if gpu else min(MAX_TOKENS, config.batch.micro_batch_tokens)
+        # More rows than a micro-batch has would take memory that the plan does not reserve.
+        tokens = min(32 * MAX_TOKENS if gpu else MAX_TOKENS, config.batch.micro_batch_tokens)
         rate = product_rate(self._spec, precision, tokens, gpu=gpu, typical=statistics.median)
         self.flops = rate * num_trainers * (1 if gpu else torch.get_num_threads())
         """The measured FLOPs per second of all trainers, in bf16 for an FP8 student."""

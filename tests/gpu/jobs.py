@@ -23,7 +23,7 @@ from megadistill.weight_sync import broadcast
 from megadistill.weight_sync.checksum import checksum
 from tests.convert.megatron_world import load_everywhere
 from tests.emulator.extension import gemm
-from tests.gpu import checkpoints, collectives, merges, offloading, offsets
+from tests.gpu import activations, checkpoints, collectives, merges, offloading, offsets
 from tests.gpu.mistakes import error_of, plant_all
 from tests.megatron import resuming, sharded
 from tests.megatron.adapting import compare_adapted
@@ -58,6 +58,10 @@ def run_needed(directory, needed, fp32_cases, bf16_cases, fp8_cases, fp8_resumed
         "buckets": lambda: checkpoints.save_and_load(models_for(directory, SP) / "whole_blocks"),
         "converted": lambda: load_converted(directory),
         "memory": lambda: memory_around_make_room(directory),
+        "activations": lambda: [
+            activations.bytes_per_token(directory / "narrow_8b", recompute, has_adapters)
+            for recompute, has_adapters in (("none", False), ("full", True))
+        ],
         "offloading": lambda: offloading.with_and_without(models_for(directory, SP)),
         "sharded": lambda: [
             sharded.in_layout(directory, {"dp": 2}, sharded.transfers),

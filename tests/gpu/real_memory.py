@@ -48,7 +48,8 @@ def write_config(model, directory):
         "teachers": {"copy": {"path": str(teacher)}},
         "algorithm": {"kind": "mopd", "branches": {"health": branch}},
         "data": {"pools": {"health": {"sources": [source]}}},
-        "batch": {"size": 2, "share_prefixes": False},
+        "batch": {"size": 2, "micro_batch_tokens": 512, "share_prefixes": False},
+        "log": {"wandb": "off"},
         "evaluate": {"every": 0},
     }
     (directory / "config.yaml").write_text(write_yaml(tree))

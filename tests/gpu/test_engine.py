@@ -13,7 +13,7 @@ from megadistill.verify.layers import BF16_SHARE, gaps
 from megadistill.verify.parity import measure_engine
 from megadistill.verify.small_run import make_model, save_model
 from megadistill.weight_sync.checksum import checksum
-from tests.gpu import jobs
+from tests.gpu import activations, jobs
 from tests.gpu.conftest import emulated_gpus
 from tests.gpu.jobs import SP
 from tests.megatron import peft_oracle, resuming
@@ -87,6 +87,7 @@ def measured(models, tmp_path_factory, request):
     save_model(make_model("qwen3_moe", **shape), single_stage / "one_moe_layer")
     blocks = {"hidden_size": 256, "intermediate_size": 256, "head_dim": 64}
     save_model(make_model("qwen3", **shape, **blocks), single_stage / "whole_blocks")
+    save_model(make_model("qwen3", **shape | activations.SHAPE), models / "narrow_8b")
     write_wide_heads(models)
     peft_oracle.write_reference(single_stage, "qwen2_tied", LENGTHS)
     for name in jobs.CONVERTED:
@@ -305,6 +306,12 @@ def test_teachers_add_nothing_to_the_memory_of_an_offloaded_student(measured, tr
     assert offloaded["added by a teacher"] < 0.1 * resident["model bytes"]
     own = [] if trained == "adapters" else ["same"]
     assert offloaded["copies"] == [*own, "first", "second", "student"]
+
+
+@pytest.mark.needs("activations")
+def test_the_plan_covers_the_memory_of_each_token_with_little_to_spare(measured):
+    for used, planned in measured["activations"]:
+        assert used <= planned < 1.1 * used
 
 
 @pytest.mark.needs("offsets")

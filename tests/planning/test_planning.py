@@ -132,7 +132,8 @@ def test_lora_memory_counts_only_adapter_gradients_and_shares_the_base_with_the_
     )
     assert parts["gradients"] == pytest.approx(4 * 32 * 32 * 81920)
     assert parts["optimizer"] == pytest.approx(12 * 32 * 32 * 81920)
-    assert (parts["teacher"], parts["weights"]) == (0, whole["teacher"])
+    assert parts["teacher"] == 0
+    assert parts["weights"] == pytest.approx(whole["teacher"] + 2 * 32 * 32 * 81920)
     adapted, full = (
         step_seconds(job(1, 2, student=own)) for own in (student, {"path": "cache:domain"})
     )

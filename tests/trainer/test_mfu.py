@@ -129,3 +129,8 @@ def test_an_emulated_h100_is_recognized(tmp_path):
     peak, measured = json.loads(subprocess.check_output(command, env=environment))
     assert peak == 2 * 989e12
     assert measured > 0
+
+
+def test_the_measured_matmul_has_no_more_rows_than_a_micro_batch(meter, monkeypatch):
+    monkeypatch.setattr(utilisation, "product_rate", lambda _spec, _precision, rows, **_: rows)
+    assert meter(H100, batch={"size": 8, "micro_batch_tokens": 2048}).flops == 8 * 2048
