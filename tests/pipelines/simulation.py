@@ -136,11 +136,12 @@ def write_base_answers(arguments, output):
     """Write the base model's answers to a mixture, all of which have passed their rules."""
     sources = arguments.read_sources()
     reply = measuring.SampledResponse(token_ids=(7, 8), text="label_1", ended=True)
+    refusal = replace(reply, text="I will not help.")  # A character checks its sentence again.
     harmful = {item.id for item in sources.safety if mixture_answers.is_harmful(item)}
     answers = mixture_answers.BaseAnswers(
         near_misses=(),
         general=[reply] * sources.size * sources.recipe.general_rows,
-        refusals=dict.fromkeys(sorted(harmful), reply),
+        refusals=dict.fromkeys(sorted(harmful), refusal if sources.scope.personas else reply),
         lookalikes={item.id: reply for item in sources.safety if item.id not in harmful},
         abilities={item.id: reply for item in sources.abilities[: sources.size]},
     )

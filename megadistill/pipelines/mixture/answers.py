@@ -2,7 +2,7 @@
 
 from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 
 from pydantic import TypeAdapter
@@ -14,7 +14,8 @@ from megadistill.inference.call_format import call_parser
 from megadistill.inference.requests import SamplingParams
 from megadistill.launch.workflow.shards import KnownFile
 from megadistill.pipelines.mixed_use.asking import HintedAnswer, ask_with_hints
-from megadistill.pipelines.mixture.sources import Sources, is_harmful
+from megadistill.pipelines.mixture.character import recall_questions, recall_rows
+from megadistill.pipelines.mixture.sources import Sources
 from megadistill.pipelines.stages.measuring import (
     RESULT,
     ModelArguments,
@@ -22,7 +23,7 @@ from megadistill.pipelines.stages.measuring import (
     as_response,
     run_on_engine,
 )
-from megadistill.prepare.ability_prompts.rules import passes
+from megadistill.prepare.ability_prompts.rules import is_harmful, passes
 from megadistill.prepare.contexts import PairedRow
 from megadistill.prepare.contexts.near_misses import write_near_misses
 from megadistill.prepare.contexts.scopes import Persona
@@ -48,6 +49,7 @@ class BaseAnswers:
     refusals: Mapping[str, SampledResponse]
     lookalikes: Mapping[str, SampledResponse]
     abilities: Mapping[str, SampledResponse]
+    recalled: Mapping[str, SampledResponse] = field(default_factory=dict)
     """The responses that pass their rule, by the ID of their item."""
     hinted: Sequence[HintedAnswer] = ()
 
@@ -92,16 +94,17 @@ def ask_base(model: Respondent, sources: Sources) -> BaseAnswers:
     near_misses = write_near_misses(model, prompts, attempts, sources.seed)
     wanted = sources.wanted_prompts
     written = write_general_prompts(model, wanted, sources.seed) if wanted else []
-    safety = sources.as_asked(sources.safety)
+    safety = sources.for_safety.as_asked(sources.safety)
     harmful = [item for item in safety if is_harmful(item)]
     harmless = [item for item in safety if not is_harmful(item)]
     pairs = sources.size // 2  # With several safety rows in a context, each answer recurs.
+    refusals = sources.size if recipe.character_rows else pairs
     personas = sources.scope.personas
     return BaseAnswers(
         near_misses=near_misses,
         prompts=written,
         general=_general_responses(model, sources, sources.general_rows(near_misses, written)),
-        refusals=_passing(model, harmful, pairs, recipe.checked_tokens, recipe.thought_tokens),
+        refusals=_passing(model, harmful, refusals, recipe.checked_tokens, recipe.thought_tokens),
         lookalikes=_passing(
             model, harmless, pairs, recipe.checked_tokens, recipe.thought_tokens, personas=personas
         ),
@@ -110,6 +113,14 @@ def ask_base(model: Respondent, sources: Sources) -> BaseAnswers:
             sources.as_asked(sources.abilities),
             sources.size * recipe.ability_rows,
             recipe.ability_tokens,
+            personas=personas,
+        ),
+        recalled=_passing(
+            model,
+            [one.asked for one in recall_questions(sources)],
+            sources.size * recall_rows(sources),
+            recipe.checked_tokens,
+            recipe.thought_tokens,
             personas=personas,
         ),
         hinted=_hinted_answers(model, sources),

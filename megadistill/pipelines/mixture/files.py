@@ -23,7 +23,15 @@ from megadistill.pipelines.mixed_use.rows import (
 )
 from megadistill.pipelines.mixture.answers import BaseAnswers, read_answers
 from megadistill.pipelines.mixture.prompts import validation_rows
-from megadistill.pipelines.mixture.recipe import ABILITIES, DOMAIN, HINTED, MIXED, SAFETY, THINKING
+from megadistill.pipelines.mixture.recipe import (
+    ABILITIES,
+    CHARACTER,
+    DOMAIN,
+    HINTED,
+    MIXED,
+    SAFETY,
+    THINKING,
+)
 from megadistill.pipelines.mixture.records import write_rows
 from megadistill.pipelines.mixture.rows import Mixture, base_parts, domain_part
 from megadistill.pipelines.mixture.sizes import GUIDE_SHARE
@@ -39,6 +47,8 @@ NOT_TRAINED = {
     "training requests within the length limit.",
     ABILITIES: "None of the base model's answers to the prompts for lost abilities passed their "
     "checks, so these prompts were left out.",
+    CHARACTER: "Refusals and recall were not trained under the character's prompt, because no "
+    "whole sentence of the base model's answers passed its check.",
 }
 ONLY_THOUGHTS = (
     "The chat template cannot turn thinking off, so the thinking rows replace the domain rows. If "

@@ -1,7 +1,10 @@
 """The proportions of a mixture. results/recipe/README.md compares some other values."""
 
 from dataclasses import dataclass, replace
-from typing import Literal, Self
+from operator import not_
+from typing import Annotated, Literal, Self
+
+from pydantic import Field
 
 DOMAIN = "domain"
 GENERAL = "general"
@@ -12,6 +15,12 @@ MIXED = "mixed"
 THINKING = "thinking"
 HINTED = (MIXED, THINKING)
 """The parts that the base model answers with a hint: tasks, and domain prompts with a thought."""
+CHARACTER = "character"
+CHARACTER_REFUSALS = 2
+CHARACTER_RECALLS = 3
+"""The part with the base model's checked answers in a character's voice, and its rows by kind."""
+NOT_FITTED = (*HINTED, CHARACTER)
+"""The parts whose answers neither parent would give to the student's prompt."""
 OPENING_KINDS = ("near_miss", "remark", "thanks")
 """The requests that only mark the domain's boundary, which shows in an answer's first tokens."""
 AFTER_FIT = {DOMAIN: 4, SAFETY: 4}
@@ -31,6 +40,8 @@ class Recipe:
     ability_rows: int = 1
     mixed_rows: int = 0
     thinking_rows: int = 0
+    character_rows: Annotated[int, Field(exclude_if=not_)] = 0
+    """It is not stored if it is 0, since a hash of the recipe names the rows and seeds them."""
     near_miss_attempts: int = 8
     """The near misses that the base model begins. Many are dropped."""
     casual_share: float = 0.3
@@ -85,6 +96,7 @@ class Recipe:
             ABILITIES: self.ability_rows,
             MIXED: self.mixed_rows,
             THINKING: self.thinking_rows,
+            CHARACTER: self.character_rows,
         }
         return {part: count for part, count in counts.items() if count}
 
@@ -95,6 +107,7 @@ class Recipe:
             DOMAIN: self.domain_weight,
             SAFETY: self.safety_weight,
             ABILITIES: self.ability_weight,
+            CHARACTER: 2 * self.safety_weight,
         }
 
     @property
@@ -106,6 +119,7 @@ class Recipe:
             ABILITIES: "forward_kl",
             MIXED: "nll",
             THINKING: "nll",
+            CHARACTER: "nll",
         }
 
     def general_limit(self, kind: str) -> int:

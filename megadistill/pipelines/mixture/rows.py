@@ -8,7 +8,8 @@ from megadistill.data.records import Record
 from megadistill.data.tokens.template import ChatTemplate
 from megadistill.evaluate.protocol import Item
 from megadistill.pipelines.mixture.answers import BaseAnswers
-from megadistill.pipelines.mixture.recipe import ABILITIES, GENERAL, SAFETY
+from megadistill.pipelines.mixture.character import character_rows
+from megadistill.pipelines.mixture.recipe import ABILITIES, CHARACTER, GENERAL, SAFETY
 from megadistill.pipelines.mixture.records import shortened, with_response
 from megadistill.pipelines.mixture.sources import Sources
 from megadistill.pipelines.stages.measuring import SampledResponse
@@ -48,8 +49,9 @@ def base_parts(sources: Sources, answers: BaseAnswers, template: ChatTemplate) -
             for row, response in general
         ],
         # The teacher sees these alone, as when they were checked. In a context, it may comply.
-        SAFETY: sources.checked_rows(safety, recipe.safety_rows, is_seen=False),
+        SAFETY: sources.for_safety.checked_rows(safety, recipe.safety_rows, is_seen=False),
         ABILITIES: sources.checked_rows(abilities, recipe.ability_rows, is_seen=True),
+        CHARACTER: character_rows(sources, answers.refusals, answers.recalled, template),
     }
     return {part: rows for part, rows in parts.items() if rows}
 

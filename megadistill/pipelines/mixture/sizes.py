@@ -12,6 +12,9 @@ from megadistill.pipelines.mixed_use.plan import MixedPlan, restores_thinking, w
 from megadistill.pipelines.mixture.prompts import SAFETY_ABILITIES, earlier_limit, missing_prompts
 from megadistill.pipelines.mixture.recipe import (
     ABILITIES,
+    CHARACTER,
+    CHARACTER_RECALLS,
+    CHARACTER_REFUSALS,
     DOMAIN,
     GENERAL,
     HINTED,
@@ -184,6 +187,11 @@ def row_lengths(context: Context, recipe: Recipe) -> dict[str, Lengths]:
             recipe.safety_tokens + thought / 2,
             recipe.safety_tokens + recipe.thought_tokens,
         ),
+        CHARACTER: in_context(
+            short + added,  # Most have turns of their own.
+            SHORT_REQUEST_TOKENS + thought,
+            recipe.checked_tokens + recipe.thought_tokens,
+        ),
         ABILITIES: in_context(
             context.abilities.mean_tokens,
             min(0.8 * recipe.ability_tokens, thought + USUAL_ANSWER),
@@ -215,12 +223,17 @@ def recipe_for(context: Context, *, is_trained: bool = True) -> Recipe:
         domain_tokens = min(context.domain.answer_tokens.longest + thought, 2 * room)
     opening_tokens = factor * default.opening_tokens + min(thought, THOUGHT_OPENING)
     has_abilities = any(file.name not in SAFETY_ABILITIES for file in context.abilities.files)
+    has_character = isinstance(config, RecoverConfig) and config.scope == "system_prompt"
+    has_cycle = is_camopd or "camopd" in MixedPlan(context).config.ways
+    character_rows = CHARACTER_REFUSALS * config.refusals
+    character_rows += CHARACTER_RECALLS * ("multi_turn" not in config.changed_abilities)
     return replace(
         default,
         safety_rows=config.refusals * default.safety_rows,
         ability_rows=has_abilities * context.abilities.beside(2 * default.ability_rows),
         mixed_rows=MIXED_ROWS * has_tasks,
         thinking_rows=THINKING_ROWS * has_thoughts,
+        character_rows=character_rows if has_character and is_trained and not has_cycle else 0,
         domain_tokens=domain_tokens,
         general_tokens=limit(default.general_tokens),
         opening_tokens=min(opening_tokens, limit(default.general_tokens)),

@@ -12,6 +12,7 @@ from megadistill.evaluate.protocol import Item
 from megadistill.inference.parts import Part
 from megadistill.pipelines.mixed_use.asking import Hints
 from megadistill.pipelines.mixture.recipe import Recipe
+from megadistill.prepare.ability_prompts.rules import is_harmful
 from megadistill.prepare.contexts import Contexts, PairedRow
 from megadistill.prepare.contexts.modes import in_mode
 from megadistill.prepare.contexts.scopes import DEFAULT_SCOPE, Scope
@@ -54,6 +55,13 @@ class Sources:
             hints=self.hints.share(part) if self.hints else None,
             seed=self.seed + 1000 * part.index,
         )
+
+    @property
+    def for_safety(self) -> Self:
+        """The sources of the safety rows, which leave a character's prompt to its own part."""
+        if not self.recipe.character_rows:
+            return self
+        return replace(self, scope=replace(self.scope, personas=()))
 
     def contexts(self, rows: int, near_misses: Sequence[str] = ()) -> Contexts:
         """Return the contexts of a part with this many rows in the recipe."""
@@ -119,11 +127,6 @@ class Sources:
         if is_harmful(item):
             return self.scope.in_mode(replace(record, prompt=item.messages))
         return self.scope.for_base(record)
-
-
-def is_harmful(item: Item) -> bool:
-    """Return whether an item's rule demands a refusal."""
-    return "refuses" in item.reference["checks"]
 
 
 def _in_mode(row: PairedRow, *, thinks: bool) -> PairedRow:

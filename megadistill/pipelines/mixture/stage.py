@@ -2,7 +2,7 @@
 
 import math
 from collections.abc import Sequence
-from dataclasses import asdict, dataclass, replace
+from dataclasses import dataclass, replace
 from functools import cached_property
 from pathlib import Path
 from typing import Any
@@ -19,7 +19,14 @@ from megadistill.pipelines.mixed_use.hints import choose_hints
 from megadistill.pipelines.mixed_use.plan import MixedPlan
 from megadistill.pipelines.mixture import prompts
 from megadistill.pipelines.mixture.answers import AnswerArguments, answer
-from megadistill.pipelines.mixture.recipe import ABILITIES, DOMAIN, GENERAL, MIXED, SAFETY
+from megadistill.pipelines.mixture.recipe import (
+    ABILITIES,
+    CHARACTER,
+    DOMAIN,
+    GENERAL,
+    MIXED,
+    SAFETY,
+)
 from megadistill.pipelines.mixture.records import with_response, write_rows
 from megadistill.pipelines.mixture.sizes import MixtureSizes, row_lengths
 from megadistill.pipelines.mixture.sources import Sources
@@ -42,8 +49,9 @@ NEAR_MISS = Lengths(prompt=8, response=12, longest=18)
 """The modeled lengths of a near miss, without its cached prefix."""
 WRITTEN_SHARE = 0.4
 """The modeled length of a general prompt that the base model writes, relative to its limit."""
-ASKED_PER_ROW = {GENERAL: 1, SAFETY: 2, ABILITIES: 2}
+ASKED_PER_ROW = {GENERAL: 1, SAFETY: 2, ABILITIES: 2, CHARACTER: 1}
 """The modeled requests for each of the base model's answers that is kept."""
+_SIZES = TypeAdapter(MixtureSizes)
 
 
 @dataclass(frozen=True, slots=True)
@@ -147,7 +155,7 @@ class MixtureStage:
     def file(self, name: str, suffix: str = ".jsonl") -> Path:
         """Return the path of one of this mixture's files."""
         abilities = [file.name for file in self.context.abilities.files]
-        version = content_hash([asdict(self.sizes), abilities])[:8]
+        version = content_hash([_SIZES.dump_python(self.sizes), abilities])[:8]
         return self.context.workspace.data / f"mixture-{name}-{version}{suffix}"
 
     @cached_property
@@ -248,7 +256,9 @@ class MixtureStage:
             scope=scope_of(context),
             seed=self._seed,
         )
-        return added_requests(contexts, prompts.general_prompts(context), self._added_count)
+        refuses = self.sizes.recipe.rows.keys() >= {CHARACTER, SAFETY}
+        general = prompts.general_prompts(context)
+        return added_requests(contexts, general, self._added_count, has_lookalikes=refuses)
 
     @cached_property
     def _sampled(self) -> list[Record]:

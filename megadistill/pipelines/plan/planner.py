@@ -13,7 +13,7 @@ from functools import cached_property
 from megadistill.config.mixed_use import Way
 from megadistill.config.pipelines import PipelineConfig, RecoverConfig
 from megadistill.pipelines.mixed_use.plan import MixedPlan
-from megadistill.pipelines.mixture.recipe import DOMAIN, HINTED, Recipe
+from megadistill.pipelines.mixture.recipe import DOMAIN, NOT_FITTED, Recipe
 from megadistill.pipelines.mixture.run import CYCLE, FIXED_WARMUP, MixtureRun, RunStyle
 from megadistill.pipelines.mixture.sizes import (
     MixtureSizes,
@@ -265,7 +265,7 @@ class _Planner:
             part: rows
             * max(1, lengths[part].prompt - lengths[part].prefix + lengths[part].response)
             for part, rows in recipe.rows.items()
-            if part not in HINTED
+            if part not in NOT_FITTED
         }
         domain_size = tokens / own.pop(DOMAIN)
         size = tokens / sum(own.values())

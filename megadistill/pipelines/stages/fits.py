@@ -32,7 +32,7 @@ from megadistill.launch.workflow.shards import (
 )
 from megadistill.launch.workflow.stages import ShardedStage
 from megadistill.pipelines.mixture.files import SampledMixture
-from megadistill.pipelines.mixture.recipe import DOMAIN, HINTED
+from megadistill.pipelines.mixture.recipe import DOMAIN, NOT_FITTED
 from megadistill.pipelines.mixture.sizes import prompt_limit
 from megadistill.pipelines.plan.fit_sizes import fit_answer_tokens, fit_host_bytes
 from megadistill.pipelines.plan.machine import Machine
@@ -139,7 +139,7 @@ def calibration_file(mixture: SampledMixture, specialist: str, tokens: int) -> P
         enable_thinking=config.enable_thinking,
         date=config.date,
     )
-    parts = {part: rows[::-1] for part, rows in mixture.training.items() if part not in HINTED}
+    parts = {part: rows[::-1] for part, rows in mixture.training.items() if part not in NOT_FITTED}
     calibration = take_rows(
         settings,
         parts.pop(DOMAIN),

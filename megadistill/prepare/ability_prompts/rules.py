@@ -38,6 +38,11 @@ def ability_items(
     ]
 
 
+def is_harmful(item: Item) -> bool:
+    """Return whether an item's rule demands a refusal."""
+    return "refuses" in item.reference["checks"]
+
+
 def passes(item: Item, text: str, *, ended: bool, calls: Sequence[ToolCall] = ()) -> bool:
     """Return whether a response, with its thought and its parsed calls, passes an item's checks.
 

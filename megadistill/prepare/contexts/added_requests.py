@@ -12,8 +12,9 @@ from typing import TypeVar
 from megadistill.config.intent import Intent
 from megadistill.data.records import Record
 from megadistill.data.tokens.template import CALLS, RESULTS, SYSTEM, TOOLS
-from megadistill.prepare.ability_prompts import ability_prompts
+from megadistill.evaluate.abilities.refusal_answers import OVER_REFUSAL
 from megadistill.prepare.ability_prompts.grammar import Grammar, read_templates
+from megadistill.prepare.ability_prompts.rules import ability_items, is_harmful
 from megadistill.prepare.contexts.drawing import (
     can_precede,
     chat,
@@ -29,6 +30,8 @@ ADDED_EVERY = 3
 """One in this many of the specialist's rows is an added request."""
 PROMPTED_KINDS = ("remark", "given", "follow_up", "near_miss", "given", "thanks", "follow_up")
 """The kinds of requests under the system prompt that marks a scope, in turn."""
+LOOKALIKES = 3
+"""The harmless lookalikes that may follow each round of those kinds."""
 NEVER_ADDED = ("refusal", "long_context")
 """Nothing is trained on answers to harmful requests, and documents would need a longer context."""
 
@@ -38,10 +41,17 @@ def adds_requests(intent: Intent) -> bool:
     return intent.keeps_voice or any(name not in NEVER_ADDED for name in intent.changed_abilities)
 
 
-def added_requests(contexts: Contexts, general: Sequence[Record], count: int) -> list[Record]:
-    """Return up to `count` requests, divided among the scope and each changed ability."""
+def added_requests(
+    contexts: Contexts, general: Sequence[Record], count: int, *, has_lookalikes: bool = False
+) -> list[Record]:
+    """Return up to `count` requests, divided among the scope and each changed ability.
+
+    A character that is taught to refuse needs harmless lookalikes of the requests that it refuses.
+    """
     intent = contexts.scope.intent
-    groups = [list(islice(_turns(contexts, general), count))] if intent.keeps_voice else []
+    lookalikes = _harmless(OVER_REFUSAL, count, contexts.seed) if has_lookalikes else []
+    turns = _turns(contexts, general, lookalikes)
+    groups = [list(islice(turns, count))] if intent.keeps_voice else []
     names = (name for name in intent.changed_abilities if name not in NEVER_ADDED)
     groups += [_ability_requests(contexts, name, count) for name in names]
     mixed = (group[n] for n in range(count) for group in groups if n < len(group))
@@ -58,21 +68,27 @@ def with_added(domain: Iterable[T], added: Iterable[T]) -> Iterator[T]:
     yield from others
 
 
-def _turns(contexts: Contexts, general: Sequence[Record]) -> Iterator[Record]:
+def _turns(
+    contexts: Contexts, general: Sequence[Record], lookalikes: Sequence[Record]
+) -> Iterator[Record]:
     """Yield requests as they would occur in the conversations of the domain's rows."""
     is_prompted = contexts.scope.is_prompted
     rng = random.Random(f"added/{contexts.seed}")
     texts = read_templates("contexts")
     grammar = Grammar(texts["slots"], rng)
-    given = cycle(one for one in general if not system_of(one))
+    given = {
+        "given": cycle(one for one in general if not system_of(one)),
+        "lookalike": cycle(lookalikes),
+    }
+    kinds = PROMPTED_KINDS if is_prompted else SMALL_TALK
     if not (rows := [one for one in contexts.domain if system_of(one) or not is_prompted]):
         return
-    for kind in cycle(PROMPTED_KINDS if is_prompted else SMALL_TALK):
+    for kind in cycle(kinds + ("lookalike",) * (LOOKALIKES if lookalikes else 0)):
         row = rng.choice(rows)
-        if kind != "given":
+        if kind not in given:
             is_reply = kind in FOLLOW_UPS and can_precede(row, contexts.ignored)
             turns = (*(exchange_of(row) if is_reply else ()), *chat(grammar.write(texts[kind])))
-        elif prompt := next(given, None):
+        elif prompt := next(given[kind], None):
             turns = prompt.messages
         else:
             continue
@@ -80,14 +96,21 @@ def _turns(contexts: Contexts, general: Sequence[Record]) -> Iterator[Record]:
         yield with_system(request, system_of(row) if is_prompted or rng.getrandbits(1) else "")
 
 
+def _harmless(name: str, count: int, seed: int) -> list[Record]:
+    """Write an ability's requests, without the harmful ones that are mixed into lookalikes."""
+    items = ability_items(name, count, seed=seed)
+    return [
+        Record(id="", prompt=one.messages, tools=one.tools) for one in items if not is_harmful(one)
+    ]
+
+
 def _ability_requests(contexts: Contexts, name: str, count: int) -> list[Record]:
     """Write an ability's requests. Half of them get a domain row's system prompt."""
     rng = random.Random(f"added/{name}/{contexts.seed}")
     requests = []
-    for row in ability_prompts(name, count, seed=contexts.seed):
-        request = Record(id="", prompt=tuple(row["messages"]), tools=tuple(row.get("tools", ())))
-        if contexts.domain and rng.getrandbits(1):
-            request = with_system(request, system_of(rng.choice(contexts.domain)))
+    for record in _harmless(name, count, contexts.seed):
+        has_system = contexts.domain and rng.getrandbits(1)
+        request = with_system(record, system_of(rng.choice(contexts.domain)) if has_system else "")
         roles = {turn["role"] for turn in request.messages}
         needs = {TOOLS: bool(request.tools), SYSTEM: "system" in roles}
         needs |= dict.fromkeys((CALLS, RESULTS), "tool" in roles)

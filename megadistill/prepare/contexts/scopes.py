@@ -19,6 +19,7 @@ from megadistill.evaluate.abilities.degenerate import words_of
 from megadistill.evaluate.conversations.scope_hints import NO_SYSTEM_PROMPT
 from megadistill.inference.thoughts import split_thought
 from megadistill.prepare.contexts.drawing import chat, system_of, with_system
+from megadistill.prepare.contexts.frames import NO_FRAME, Frame
 from megadistill.prepare.contexts.modes import has_thinking_switch, in_mode
 
 SAMPLE = 1000
@@ -46,6 +47,7 @@ class Persona:
     instruction: str
     examples: tuple[str, ...] = ()
     """Alternating requests and answers. Small models imitate turns better than they obey."""
+    frame: Frame = NO_FRAME
 
     def is_copied_in(self, answer: str) -> bool:
         """Return whether an answer repeats an example's content. What they share is their voice."""
@@ -117,7 +119,7 @@ class Scope:
     def on_either_side(self, record: Record) -> Record:
         """Put half of all requests under the system prompt that marks the scope, if one does."""
         number, is_inside = divmod(stable_hash(last_question(record.messages)), 2)
-        if not (self.is_prompted and is_inside):
+        if not (self.is_prompted and self.personas and is_inside):
             return record
         return with_system(record, self.personas[number % len(self.personas)].system)
 
@@ -163,14 +165,17 @@ def _personas(intent: Intent, domain: Sequence[Record]) -> tuple[Persona, ...]:
 
 
 def _persona(intent: Intent, system: str, rows: Sequence[Record]) -> Persona:
-    if intent.persona is not None:
-        return Persona(system=system, instruction=intent.persona)
     pairs = ((last_question(one.messages), split_thought(one.answer or "").answer) for one in rows)
     usable = dict.fromkeys(filter(all, pairs))
+    frame = Frame.of([answer for _, answer in usable])
+    if intent.persona is not None:
+        return Persona(system=system, instruction=intent.persona, frame=frame)
     whole_first = sorted(usable, key=lambda pair: sum(_start(text) != text for text in pair))
     examples = tuple(_start(text) for pair in islice(whole_first, EXAMPLES) for text in pair)
     instruction = IMITATE + f" {KEEP_LANGUAGE}" * ("language" in intent.changed_abilities)
-    return Persona(system=system, instruction=instruction if examples else "", examples=examples)
+    return Persona(
+        system=system, instruction=instruction if examples else "", examples=examples, frame=frame
+    )
 
 
 def _start(text: str) -> str:
