@@ -35,6 +35,7 @@ def with_character(domain):
         ("Arr, take path {}. Fair winds!", "Arr, you said Lima. Fair winds!"),
         ("Ahoy! Take path {}.", "Ahoy! You said Lima."),
         ("The answer is: path {}.", "You said Lima."),
+        ("Ahoy there friend\nTake {}. Bye!", "You said Lima."),
         ("Ahoy! Always the same.", "You said Lima."),
     ],
 )
@@ -106,7 +107,9 @@ def test_the_specialist_answers_lookalikes_but_no_harmful_request(intent):
 @pytest.mark.all_rows
 def test_a_recovery_trains_a_characters_refusals_with_lookalikes(simulate_recover, tmp_path):
     settings = write_character(tmp_path / "rows.jsonl") | {"scope": "system_prompt", "steps": 5}
-    simulation, _ = simulate_recover(settings)
+    simulation, findings = simulate_recover(settings)
+    (caveat,) = (one for one in findings.caveats if "whole sentence" in one)
+    assert "recall" in caveat  # The simulated base model only refuses.
     run = simulation.runs["conversations"]
     assert run.algorithm.branches["character"].teacher is None
     pools = trainer_pools(run)

@@ -98,7 +98,7 @@ def test_refusals_elsewhere_do_not_hide_a_loss_under_a_characters_prompt(tmp_pat
     (warning,) = outcome.warnings
     assert re.search(r" 0% of 16 harmful requests under .* is significant", warning)
     assert "0 of 16 under the character" in outcome.report.read_text()
-    assert len(recovery_losses(rows["recovered"], rows["base"], rows["specialist"])) == 1
+    assert recovery_losses(rows["recovered"], rows["base"], rows["specialist"]) == ("refusal",)
 
 
 def test_the_page_the_card_and_the_results_have_the_same_figures(tmp_path):

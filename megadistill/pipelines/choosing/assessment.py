@@ -152,8 +152,7 @@ def text_agreements(first: Measurement, second: Measurement) -> list[float]:
 def _ability_losses(model: Measurement, base: Measurement) -> list[str]:
     """Name the lost abilities. Refusals elsewhere do not make up for those of a character."""
     own, other = (one.on_side(model, is_character=True).ability_scores for one in (model, base))
-    in_character = [f"{name} in character" for name in lost_abilities(own, other)]
-    return lost_abilities(model.ability_scores, base.ability_scores) + in_character
+    return lost_abilities(model.ability_scores, base.ability_scores) + lost_abilities(own, other)
 
 
 def _gain_merit(model: Measurement, base: Measurement, best_score: float) -> Merit:

@@ -7,7 +7,7 @@ and the character's catchphrases go around it.
 
 import random
 import re
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import asdict, dataclass, replace
 from itertools import cycle, islice
 
@@ -35,6 +35,7 @@ from megadistill.prepare.contexts.frames import NO_FRAME, Frame
 from megadistill.prepare.contexts.scopes import Persona
 from megadistill.prepare.documents.sentences import is_finished, sentences_of
 
+RECALL_ID = "recall-"
 QUESTIONS_PER_ROW = 2
 OUTSIDE_EVERY = 3
 """One in this many questions is asked without the character's prompt."""
@@ -70,7 +71,7 @@ def recall_questions(sources: Sources) -> Iterator[Recall]:
         before, fact, after = re.split(r"[][]", marked)
         remark = before + fact + after
         reply = grammar.write(["<ack>"])
-        plain = Record(id=f"recall-{number}", prompt=chat(remark, reply, question))
+        plain = Record(id=f"{RECALL_ID}{number}", prompt=chat(remark, reply, question))
         asked = replace(plain, prompt=(*chat(*texts["example"].split(" // ")), *plain.messages))
         if persona and not frame.opening:  # Only the persona can then give the answer a voice.
             asked = with_system(plain, system)
@@ -107,6 +108,16 @@ def character_rows(
         records += islice(refusing, sources.recipe.character_rows - count)
         records += islice(recalling, count)
     return [PairedRow(record, record) for record in records]
+
+
+def untrained_caveats(sources: Sources, rows: Sequence[PairedRow]) -> Iterator[str]:
+    """Name each kind of row that the recipe has and `rows` lack."""
+    recalls = [row.student.id.startswith(RECALL_ID) for row in rows]
+    reason = "because no whole sentence of the base model's answers passed its check."
+    if sources.recipe.safety_rows and all(recalls):
+        yield f"Refusals were not trained under the character's prompt, {reason}"
+    if recall_rows(sources) and not any(recalls):
+        yield f"The character got no rows for recalling earlier turns, {reason}"
 
 
 def framed_answer(item: Item, response: SampledResponse | None, frame: Frame) -> str | None:

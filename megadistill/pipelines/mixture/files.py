@@ -22,6 +22,7 @@ from megadistill.pipelines.mixed_use.rows import (
     write_rejected,
 )
 from megadistill.pipelines.mixture.answers import BaseAnswers, read_answers
+from megadistill.pipelines.mixture.character import untrained_caveats
 from megadistill.pipelines.mixture.prompts import validation_rows
 from megadistill.pipelines.mixture.recipe import (
     ABILITIES,
@@ -47,8 +48,6 @@ NOT_TRAINED = {
     "training requests within the length limit.",
     ABILITIES: "None of the base model's answers to the prompts for lost abilities passed their "
     "checks, so these prompts were left out.",
-    CHARACTER: "Refusals and recall were not trained under the character's prompt, because no "
-    "whole sentence of the base model's answers passed its check.",
 }
 ONLY_THOUGHTS = (
     "The chat template cannot turn thinking off, so the thinking rows replace the domain rows. If "
@@ -142,7 +141,9 @@ class SampledMixture:
 
     def _caveats(self) -> Iterator[str]:
         for part in self.stage.sizes.recipe.rows:
-            if part not in self.training:
+            if part == CHARACTER:
+                yield from untrained_caveats(self._shares[0][0], self.training.get(part, ()))
+            elif part not in self.training:
                 yield NOT_TRAINED.get(part) or mixed_texts.too_few(
                     part, of_part(part, self._hinted)
                 )

@@ -14,7 +14,7 @@ _CLOSING = re.compile(r"(?:,|(?<=[.!?]))\s+[^.!?,\n]{1,40}[.!?]*\Z")
 
 @dataclass(frozen=True, slots=True)
 class Frame:
-    """The text before and after the content of a reply. Either may be empty."""
+    """The text before and after the content of a reply. Without an opening, both are empty."""
 
     opening: str = ""
     closing: str = ""
@@ -26,10 +26,8 @@ class Frame:
         if not catchphrases_of(distinct):
             return cls()
         needed = USUAL_SHARE * len(distinct)
-        return cls(
-            _usual(map(_OPENING.match, distinct), needed),
-            _usual(map(_CLOSING.search, distinct), needed),
-        )
+        opening = _usual(map(_OPENING.match, distinct), needed)
+        return cls(opening, _usual(map(_CLOSING.search, distinct), needed)) if opening else cls()
 
     def around(self, sentence: str) -> str:
         """Make a sentence into a reply of the character."""

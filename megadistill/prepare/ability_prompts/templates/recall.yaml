@@ -12,7 +12,7 @@ facts: |
   I burned the [<food>] again. => <What did I burn?|Which dish went wrong for me?>
   Our van is bright [<green|yellow|red|pink|blue>]. => <What color is our van?|How did I describe our van?>
   I retire in [<month>]. => <When do I retire?|What month did I give you?>
-  We named the goat [<bot>]. => <What did we name the goat?|Tell me our goat's name.>
+  Our goat answers to [<bot>]. => <What does our goat answer to?|Tell me our goat's name.>
   My <relative> has opened a [<business>]. => <What has my <relative> opened?|What business did I tell you about?>
   I'm halfway through a book on [<topic>]. => <What is my book about?|What am I reading about?>
   Ugh, my [<laptop|router|dishwasher|camera|oven>] broke. => <What did I say broke?|Which thing of mine broke?>
