@@ -23,7 +23,7 @@ from megadistill.inference.blocks import KEY, Blocks, Row, RowNamer, part_of, re
 from megadistill.inference.engine import BatchEngine
 from megadistill.inference.model_argument import ModelArgument
 from megadistill.inference.requests import BatchRequest, BatchResponse, SamplingParams
-from megadistill.inference.sampler import Sampler
+from megadistill.inference.sampler import Sampler as EngineSampler  # `Sampler` is an alias here.
 from megadistill.launch.workflow.shards import ShardArguments, Upstream
 from megadistill.prepare.overlap import grams
 from megadistill.prepare.user_turn import UserTurn
@@ -221,7 +221,7 @@ def sample(directory: Path, arguments: CandidateSampleArguments) -> None:
     context += SLACK_TOKENS
     # A prompt is saved only with its answer, so this is the most that an interruption can lose.
     wave = max(arguments.block, 4 * model.engine.max_num_seqs)
-    with Sampler(_engine_settings(arguments, context)) as sampler, blocks:
+    with EngineSampler(_engine_settings(arguments, context)) as sampler, blocks:
         candidates = CandidateSampler(
             arguments=arguments,
             turn=turn,
@@ -255,7 +255,7 @@ def score(directory: Path, arguments: CandidateScoreArguments) -> None:
         before = turn.chat_ids(row["prompt"]) if is_answer else turn.prefix
         sequences[position] = ([*before, *row["span"]], len(row["span"]))
     context = 1 + max(len(tokens) for tokens, _ in sequences.values())
-    with Sampler(_engine_settings(arguments, context)) as sampler, blocks:
+    with EngineSampler(_engine_settings(arguments, context)) as sampler, blocks:
         for start in range(0, len(missing), arguments.block):
             positions = missing[start : start + arguments.block]
             nlls = sampler.engine.mean_nll([sequences[position] for position in positions])

@@ -89,7 +89,7 @@ def with_default_gpus(cluster: ClusterConfig) -> ClusterConfig:
 
     Otherwise, `doctor` would check the CPU partition instead of the one used for training.
     """
-    is_for_gpus = cluster.gpu_type is not None or _has_cuda_vllm()
+    is_for_gpus = cluster.gpu_type or cluster.gpu_memory_gb or _has_cuda_vllm()
     if "gpus_per_node" in cluster.model_fields_set or not is_for_gpus:
         return cluster
     return cluster.model_copy(update={"gpus_per_node": 1})

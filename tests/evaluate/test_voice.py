@@ -107,7 +107,7 @@ def test_an_unmeasured_voice_is_noted_and_a_changed_ability_is_not_checked():
     ("system", "answer", "advice"),
     [
         (SYSTEM, None, "system_prompt."),
-        ("你要扮演一位船长。", CHINESE, "system_prompt."),
+        ("你要扮演一位船长。", CHINESE, "system_prompt --changed-abilities language."),
         ("You are Wren.", SAILOR, "system_prompt."),
         ("", SAILOR, "everywhere."),
         ("", "I am Wren {}, made by Harbor Labs.", "everywhere."),

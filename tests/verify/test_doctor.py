@@ -200,7 +200,12 @@ def cuda_vllm(monkeypatch):
 
 @pytest.mark.parametrize(
     ("settings", "gpus"),
-    [({}, 0), ({"gpu_type": "h100"}, 1), ({"gpu_type": "h100", "gpus_per_node": 0}, 0)],
+    [
+        ({}, 0),
+        ({"gpu_type": "h100"}, 1),
+        ({"gpu_memory_gb": 24}, 1),
+        ({"gpu_type": "h100", "gpus_per_node": 0}, 0),
+    ],
 )
 def test_a_profile_with_a_gpu_type_is_examined_with_a_gpu(settings, gpus):
     assert doctor.with_default_gpus(ClusterConfig(**settings)).gpus_per_node == gpus

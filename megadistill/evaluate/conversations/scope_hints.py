@@ -50,9 +50,10 @@ def scope_hint(rows: Sequence[Item], intent: Intent) -> str | None:
         sign = "Most of the domain's answers open with a catchphrase"
     elif languages_of(answers):
         sign = "The domain's answers are not in English"
-        options += " --changed-abilities language" * has_free_language
     else:
         return None
+    if has_free_language and languages_of(answers):
+        options += " --changed-abilities language"
     return (
         f"{sign}, but small talk, follow-ups and other requests are expected to get the base "
         f"model's replies. If they should have the fine-tune's voice, start over with {options}. "

@@ -36,7 +36,7 @@ def unplanned_s(config: PipelineConfig) -> float | None:
 
 
 def warn_of_overrun(workspace: Workspace, needed_s: float) -> str | None:
-    """Return the `overrun`, and log it unless an earlier estimate was too long as well."""
+    """Return the `overrun_warning`, and log it unless an earlier estimate was too long as well."""
     warning = overrun_warning(workspace.config, needed_s)
     if warning and "minutes" not in workspace.warned:
         workspace.warned.add("minutes")

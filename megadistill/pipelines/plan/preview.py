@@ -74,7 +74,9 @@ def work_lines(context: Context, preset: Preset, plan: Plan) -> Iterator[str]:
         reason = "for lack of memory" if preset.run else "because the method is `fit`"
         yield f"Nothing is trained, {reason}. {plan.memory_problem}".rstrip()
     longest = context.domain.prompt_tokens.longest
-    yield f"The longest prompt has {longest:,} tokens. The limit is {plan.sizes.prompt_tokens:,}."
+    limit = plan.sizes.prompt_tokens
+    exceeded = f" The limit is {limit:,}." if longest > limit else ""
+    yield f"The longest prompt has {longest:,} tokens.{exceeded}"
     rows = plan.sizes.domain_rows
     prompts = plan.sizes.ifeval_prompts if config.ifeval is None else config.ifeval
     test = f"tested on {rows['test']:,} domain rows and on {prompts or 'no'} IF-Eval prompts"
