@@ -426,7 +426,7 @@ def test_a_tiny_budget_warns_and_more_minutes_continue_its_run(bench, caplog):
     with caplog.at_level(logging.WARNING):
         findings = bench.run(minutes=0.5)
     (warning,) = [text for text in findings.caveats if "--minutes 0.5" in text]
-    assert warning in caplog.text
+    assert caplog.text.count(warning.partition(" At its")[0]) == 1  # A later estimate may differ.
     assert bench.plan().runs["conversations"].steps == MIN_STEPS
     assert [one.split for one in bench.measured if not one.part.index] == ["test", "test"]
     assert findings.returned == "specialized"
