@@ -53,7 +53,6 @@ def test_a_budget_that_is_too_short_still_gives_a_model_and_one_warning(
 @pytest.mark.parametrize("improves", [True, False])
 def test_without_validation_only_the_guide_chooses(simulate_recover, monkeypatch, improves):
     monkeypatch.setattr(planner, "VALIDATION_SCALE", 1)
-    monkeypatch.setattr(planner, "default_tokens", lambda _: 0)  # Any fit is large enough.
     simulation, findings = simulate_recover(
         {"minutes": 30},
         guides=(1.0, 0.6, 0.5) if improves else (1.0, 1.2, 1.1),
@@ -66,10 +65,7 @@ def test_without_validation_only_the_guide_chooses(simulate_recover, monkeypatch
     assert "validation rows" not in " ".join((findings.verdict, *findings.caveats))
 
 
-def test_without_validation_the_fit_is_measured_if_the_run_is_rejected(
-    simulate_recover, monkeypatch
-):
-    monkeypatch.setattr(planner, "default_tokens", lambda _: 0)
+def test_without_validation_the_fit_is_measured_if_the_run_is_rejected(simulate_recover):
     results = {"conversations": (0.2, 0.01), "fit": (0.8, 0.01)}
     _, findings = simulate_recover({"minutes": 20}, results=results)
     assert "models/fit-" in returned_path(findings)
@@ -94,7 +90,7 @@ def test_more_minutes_continue_the_run_and_a_failure_keeps_its_steps(simulate_re
 
 def test_more_minutes_do_not_take_away_the_model(simulate_recover):
     simulation, before = simulate_recover({"minutes": 20})
-    assert (before.returned, simulation.fitted) == ("recovered", [])  # A fit would be too small.
+    assert (before.returned, len(simulation.fitted)) == ("recovered", 1)
     results = {"conversations/best": (0.2, 0.01)}
     _, after = simulate_recover({"minutes": 30}, results=results)
     assert "conversations/exports/" in returned_path(after)

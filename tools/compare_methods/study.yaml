@@ -41,7 +41,7 @@ args: [minutes=19]
 settings:
   # A pipeline's first rate is its default.
   labels:
-    recover: {rates: [7.0e-5, 1.4e-4]}
+    recover: {rates: [2.1e-5, 5.0e-5]}
     replay: {rates: [5.0e-5, 1.5e-4]}
     camopd: {rates: [3.0e-5, 1.0e-4]}
     mopd: {rates: [3.0e-5, 1.0e-4]}
@@ -49,7 +49,7 @@ settings:
     sft: {rates: [2.0e-4, 5.0e-4]}
     raft: {rates: [2.0e-4, 5.0e-4], args: [rollout.max_tokens=20]}    # A label cannot be rewritten.
   facts:
-    recover: {rates: [7.0e-5, 1.4e-4]}
+    recover: {rates: [2.1e-5, 5.0e-5]}
     replay: {rates: [5.0e-5, 1.5e-4]}
     camopd: {rates: [3.0e-5, 1.0e-4]}
     mopd: {rates: [3.0e-5, 1.0e-4]}

@@ -12,7 +12,6 @@ from functools import cached_property
 
 from megadistill.config.mixed_use import Way
 from megadistill.config.pipelines import PipelineConfig, RecoverConfig
-from megadistill.fitting.sizes import default_tokens
 from megadistill.pipelines.mixed_use.plan import MixedPlan
 from megadistill.pipelines.mixture.recipe import DOMAIN, NOT_FITTED, Recipe
 from megadistill.pipelines.mixture.run import CYCLE, FIXED_WARMUP, MixtureRun, RunStyle
@@ -193,8 +192,8 @@ class _Planner:
         free_s = 60 * self._config.minutes - spent_s - DELIVERY_S
         # Without a run, only the fit and the measurements can use the time.
         scale = min(max(free_s / default.budgeted_s, SCALES[0]), SCALES[1]) if runs else SCALES[1]
-        if start == "fit" and not self.preset.needs_fit and scale < 1:
-            start = self._start_with_little_time(scale)
+        if start == "fit" and not self.preset.needs_fit and self._recipe.mixed_rows and scale < 1:
+            start = "average"  # Skip the fit, because mixed use needs the time to train.
         plan = self._within(free_s, scale, start)
         while plan.budgeted_s > free_s and scale > SCALES[0]:  # Not all costs follow the scale.
             scale = max(SCALE_STEP * scale, SCALES[0])
@@ -254,14 +253,6 @@ class _Planner:
         if self.preset.start != "fit" or self.preset.needs_fit or not is_trained:
             return self.preset.start
         return "given" if self._recipe.thinking_rows else "fit"
-
-    def _start_with_little_time(self, scale: float) -> Start:
-        """Skip the fit if mixed use needs the time to train, or if the fit would be too small."""
-        if self._recipe.mixed_rows:
-            return "average"
-        machine = self.context.machine
-        tokens = fit_tokens(machine, scale, self.context.lengths)
-        return "fit" if tokens >= default_tokens(machine.student) else "given"
 
     def _mixture(self, run: RunPlan | None, tokens: int) -> MixtureSizes | None:
         """Plan enough rows for one pass of the run, and for a fit of this many tokens per model."""
