@@ -79,6 +79,6 @@ class Context:
 def assumed_context(
     workspace: Workspace, machine: Machine, general: Domain, domain: Domain | None = None
 ) -> Context:
-    """Return a context for early estimates. Without a `domain`, the general rows stand in."""
+    """Return a context for early estimates. Without a `domain`, it uses the general rows."""
     domain = domain or replace(general, train=replace(general.train, count=10_000))
     return Context.of(workspace, machine, domain, general)
