@@ -6,6 +6,7 @@ import signal
 import subprocess
 import sys
 from contextlib import contextmanager
+from importlib.util import find_spec
 
 import psutil
 import pytest
@@ -15,7 +16,7 @@ from tests.e2e.local_slurm import shared_cluster
 from tests.forking.broker import running_broker
 from tests.forking.preloads import MODULES, SHARDS
 from tests.forking.processes import working_process
-from tests.forking.proxy import ADDRESS, COLD, ROOT
+from tests.forking.proxy import ADDRESS, COLD
 
 pytestmark = pytest.mark.integration
 
@@ -123,5 +124,4 @@ def test_a_fork_runs_on_the_node_of_its_proxy():
 
 def test_the_forked_modules_exist():
     for module in MODULES | SHARDS:
-        path = ROOT / module.replace(".", "/")
-        assert path.is_dir() or path.with_suffix(".py").is_file(), module
+        assert find_spec(module), module  # A moved module's shards keep its old name.
