@@ -8,6 +8,7 @@ from megadistill.config.pipelines import PipelineConfig, RecoverConfig, Speciali
 from megadistill.convert.families import read_spec
 from megadistill.convert.peft_previews import MergePreviews
 from megadistill.launch.runtime.processes import say
+from megadistill.pipelines.preparation.checks import locate_models
 from megadistill.pipelines.preparation.inputs import PipelineRequest, pipeline_config
 from megadistill.pipelines.preparation.prompting import as_trained
 from megadistill.pipelines.recover.preview import describe_recovery
@@ -35,6 +36,7 @@ def print_plan(kind: type[PipelineConfig], request: PipelineRequest) -> None:
 
 
 def _plan_lines(config: PipelineConfig, folder: Path) -> list[str]:
+    locate_models(config)
     if problems := adapter_problems(config):
         raise ValueError(problems[0])
     if isinstance(config, RecoverConfig):

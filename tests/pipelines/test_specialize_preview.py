@@ -38,6 +38,16 @@ def test_a_dry_run_follows_the_method_and_warns_of_a_short_budget(command, capsy
     assert re.search("--minutes 1 is too short.*steps=90", text)
 
 
+def test_a_dry_run_names_the_fuser_the_judge_and_wandb(command, capsys):
+    base = command.split()[1]
+    fuser = "fuser.base_url=http://127.0.0.1/v1 fuser.model=strong"
+    options = f"--rewriter {base} --judge {base} --wandb offline --metric token_f1 {fuser}"
+    assert run_cli(f"{command} {options}") == 0
+    text = capsys.readouterr().out
+    assert f"fused by strong, and scored by {base}." in text
+    assert re.search("Weights & Biases.*offline", text)
+
+
 def test_a_dry_run_rejects_rows_without_answers(command, tmp_path, bpe_tokenizer, capsys):
     make_inputs(tmp_path, bpe_tokenizer, LARGE, answers=False)
     assert run_cli(command) == 2
@@ -48,6 +58,7 @@ def test_a_dry_run_rejects_rows_without_answers(command, tmp_path, bpe_tokenizer
     ("options", "message"),
     [
         ("--fp8 current cluster.gpu_type=a100", "--fp8: .*a100"),
+        ("--fuser ./missing", "--fuser: found './missing'"),
         ("--judge org/critic", "judges: .*--fuser"),
         ("--fuser org/large --judge org/a --judge org/a", "judges: .*twice"),
         ("--fuser org/large --method sft", "fuser: found 'org/large'"),

@@ -41,6 +41,8 @@ def assumption_lines(context: Context, work: str) -> Iterator[str]:
         yield assumption
     if config.fp8:
         yield f"Training runs in {machine.run_precision}, whose speed is not modeled."
+    if config.wandb != "off":
+        yield f"Training logs to Weights & Biases in the mode `{config.wandb}`."
     if mean := context.lengths.domain.mean:
         room = context.sizes.domain_thought_tokens
         yield f"Thoughts get room for {room:,} tokens, and are assumed to have {mean:,.0f}."

@@ -44,7 +44,7 @@ from megadistill.pipelines.preparation.tokenizer_checks import (
 from megadistill.preflight import check_model
 from megadistill.prepare.documents.corpus import Corpus
 from megadistill.prepare.documents.entailment import fetch_checker
-from megadistill.resolve import resolve
+from megadistill.resolve import locate, resolve
 
 IFEVAL_MODULES = ("eval_framework", "langdetect", "nltk", "punkt")
 TRAINED = ("base", "specialist")
@@ -73,7 +73,7 @@ SPECIALIZE_FLAGS = {
 
 def input_problems(config: PipelineConfig, *, download: bool = True) -> list[str]:
     """Check the models and the data, and download what is on the Hub."""
-    flags = RECOVER_FLAGS if isinstance(config, RecoverConfig) else SPECIALIZE_FLAGS
+    flags = _flags_of(config)
     problems: list[str] = []
     for key, source in sources_of(config).items():
         try:
@@ -104,6 +104,12 @@ def input_problems(config: PipelineConfig, *, download: bool = True) -> list[str
     return problems
 
 
+def locate_models(config: PipelineConfig) -> None:
+    """Raise `ValueError`, with the argument's name, if a model cannot be found."""
+    for key, name in models_of(config).items():
+        locate("model", name, key=_flags_of(config).get(key, key))
+
+
 def machine_problems(config: PipelineConfig) -> Iterator[str]:
     """Check that this machine has the GPUs, the Slurm commands and the packages that are needed."""
     if config.slurm and shutil.which("sbatch") is None:
@@ -129,6 +135,10 @@ def _checker_problems(config: PipelineConfig, *, download: bool) -> Iterator[str
             fetch_checker(domain.documents.checker, f"{KEY}checker", download=download)
         except ValueError as error:
             yield str(error)
+
+
+def _flags_of(config: PipelineConfig) -> dict[str, str]:
+    return RECOVER_FLAGS if isinstance(config, RecoverConfig) else SPECIALIZE_FLAGS
 
 
 def _flag_problem(flag: str, error: ValueError) -> str:

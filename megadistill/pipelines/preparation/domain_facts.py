@@ -128,7 +128,7 @@ def describe(asked: Sequence[Question]) -> str:
     counts = Counter(one.wording for one in asked)
     parts = [f"{counts[name]:,} are {text}" for name, text in WORDINGS.items() if counts[name]]
     return (
-        "The domain is treated as knowledge, so no row is held out, and the domain score measures "
+        "The domain is treated as knowledge, so every row is trained on. The domain score measures "
         "the recall of trained facts. Validation and the test ask about different facts. Of their "
         f"questions, {'; '.join(parts)}."
     )

@@ -66,6 +66,8 @@ def _domain_lines(
     if plan.refined_rows:
         yield f"{rewriter.path} rewrites {plan.refined_rows:,} answers for RAFT."
         if config.fuser is not None:
-            yield f"They are then fused, and scored by {len(config.judges) or 1} judge(s)."
+            models = (config.fuser, *config.judges)
+            fuser, *judges = (one if isinstance(one, str) else one.model for one in models)
+            yield f"They are then fused by {fuser}, and scored by {', '.join(judges) or fuser}."
     elif config.asks_for_raft:
         yield f"The answers are not refined. {rewriter.reason}"
