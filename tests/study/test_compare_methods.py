@@ -73,15 +73,18 @@ def test_every_method_is_a_valid_config_with_two_rates_and_equal_time(configured
     stages = Comparison(configured(*overrides), ["*-s0"]).stages()
     training = [stage for stage in stages if stage.name.endswith("-train")]
     assert len(training) == 14
-    minutes = set()
+    minutes = {}
     for stage in training:
         kinds = {"recover": RecoverConfig, "specialize": SpecializeConfig}
-        kind = kinds.get(stage.name.split("-")[0], RunConfig)
+        method = stage.name.split("-")[0]
+        kind = kinds.get(method, RunConfig)
         first, second = (shard.arguments for shard in stage.shards)
         assert first.rates < second.rates
         config = parse(kind, filled(first, first.rates[0], stage.root), source=stage.name)
-        minutes.add((kind, stage.name.startswith("replay"), config.minutes))
-    assert len(minutes) == 4  # Replay also needs time to sample its rows.
+        assert minutes.setdefault(method, config.minutes) == config.minutes
+    # Replay also needs time to sample its rows, and a pipeline to measure models.
+    assert minutes["replay"] < minutes["camopd"] == minutes["mopd"] < minutes["recover"]
+    assert minutes["sft"] == minutes["raft"] < minutes["specialize"]
 
 
 def test_a_later_seed_waits_for_the_rate_unless_that_is_saved(configured):

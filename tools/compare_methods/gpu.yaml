@@ -26,6 +26,7 @@ methods:
   camopd: [tools/compare_methods/methods/camopd.yaml, rollout.max_tokens=512, rollout.engines=2, rollout.placement=split]
   mopd: [tools/compare_methods/methods/mopd.yaml, rollout.max_tokens=512, rollout.engines=2, rollout.placement=split]
   raft: [tools/compare_methods/methods/raft.yaml, rollout.engines=2, rollout.placement=split]
+  sft: [tools/compare_methods/methods/sft.yaml]
   replay: [tools/compare_methods/methods/replay.yaml, minutes=28]
   recover: [tools/compare_methods/methods/recover.yaml, minutes=45]
   specialize: [tools/compare_methods/methods/specialize.yaml, minutes=42]
