@@ -30,14 +30,14 @@ factors:
   domain: {labels: [], facts: []}
 methods:
   recover: [tools/compare_methods/methods/recover.yaml, minutes=45]
-  replay: [tools/compare_methods/methods/replay.yaml, minutes=23]    # Sampling its rows takes the rest.
+  replay: [tools/compare_methods/methods/replay.yaml, minutes=19]    # Sampling its rows takes the rest.
   camopd: [tools/compare_methods/methods/camopd.yaml]
   mopd: [tools/compare_methods/methods/mopd.yaml]
   specialize: [tools/compare_methods/methods/specialize.yaml, minutes=28]
   sft: [tools/compare_methods/methods/sft.yaml, minutes=19]
   raft: [tools/compare_methods/methods/raft.yaml, minutes=19]
-# A recovery has 32 minutes to make its model, and a specialization has 19. A pipeline gets more, because it also measures models.
-args: [minutes=32]
+# A recovery has 28 minutes to make its model, and a specialization has 19. A pipeline gets more, because it also measures models.
+args: [minutes=28]
 settings:
   # A pipeline's first rate is its default.
   labels:
