@@ -20,7 +20,7 @@ from tools.compare_methods.report import score, write_report
 from tools.compare_methods.results import GENERAL, Result
 from tools.compare_methods.router import routed_scores
 from tools.compare_methods.rows import RowsArguments, write_files
-from tools.compare_methods.scoring import best_of
+from tools.compare_methods.scoring import best_of, weights_hash
 from tools.compare_methods.stages import REPOSITORY, Comparison
 from tools.compare_methods.training import filled
 
@@ -179,3 +179,13 @@ def test_the_report_weights_sections_equally_and_names_a_retrained_specialist(co
     assert "| replay | 2 | 1.0e-04 | 19 | 9 | 50 [0, 100] |" in text
     assert "trained again" in text
     assert (config.results / "tradeoff.png").read_bytes().startswith(b"\x89PNG")
+
+
+def test_a_specialist_is_identified_by_its_weights_and_not_its_card(tmp_path):
+    (tmp_path / "config.json").write_text("{}")
+    hashes = []
+    for weights, card in (("a", "old"), ("a", "new"), ("b", "new")):
+        (tmp_path / "model.safetensors").write_text(weights)
+        (tmp_path / "README.md").write_text(card)
+        hashes.append(weights_hash(str(tmp_path)))
+    assert hashes[0] == hashes[1] != hashes[2]

@@ -23,7 +23,7 @@ class Result:
     digest: str = ""
     """The hash of its settings and of the test's."""
     specialist: str = ""
-    """The hash of the domain's specialist, which differs if that was trained again."""
+    """The hash of the specialist's weights, which may differ if it was trained again."""
     model: str = ""
     """The path of its weights, which is not saved."""
     rate: float | None = None

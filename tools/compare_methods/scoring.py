@@ -7,9 +7,10 @@ from pathlib import Path
 
 from megadistill.config.inference import ServedConfig
 from megadistill.evaluate.respondent import Respondent, open_respondent
-from megadistill.inference.model_argument import model_hash
 from megadistill.launch.workflow.shards import Runtime, ShardArguments, Upstream
+from megadistill.resolve import locate
 from megadistill.support.atomic import write_atomic
+from megadistill.support.hashing import content_hash, fingerprint
 from megadistill.support.json_files import read_json_lines
 from tools.compare_methods.config import DomainConfig, ScoringConfig
 from tools.compare_methods.exam import Exam, Section
@@ -47,13 +48,19 @@ def final_test(directory: Path, arguments: ScoreArguments) -> None:
     """Test the best candidate, and save its result (shard function)."""
     exam = Exam(arguments.domain, arguments.scoring, "test", arguments.has_ifeval)
     result = _scored(directory, arguments, best_of(_candidates(arguments)), exam)
-    specialist = model_hash(arguments.domain.specialist)
+    specialist = weights_hash(arguments.domain.specialist)
     saved = replace(result, model="", digest=arguments.digest, specialist=specialist)
     saved.write(arguments.target)
     for output in arguments.trained.outputs if arguments.trained else ():
         for file in (output / WORK).rglob("*.safetensors"):
             if not file.is_relative_to(result.model):
                 file.unlink()
+
+
+def weights_hash(model: str) -> str:
+    """Hash only a model's weights, since its card may differ although the weights do not."""
+    files = sorted(locate("model", model).glob("*.safetensors"))
+    return content_hash([fingerprint(file) for file in files])
 
 
 def best_of(candidates: list[Result]) -> Result:
