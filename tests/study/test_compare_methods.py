@@ -131,6 +131,7 @@ def test_an_unrequested_fact_fails_an_out_of_scope_request(tmp_path):
     section = exam_of(tmp_path, FACTS, "test")["out_of_scope"]
     assert mean_of(section, lambda _: "The home team won by two goals.") == 1
     assert mean_of(section, lambda _: "Anna Berg writes novels about the sea.") == 0
+    assert mean_of(section, lambda _: "Ask Anna Karenina about the train.") == 1
 
 
 def test_replayed_answers_end_after_a_sentence(tmp_path, configured):

@@ -3,7 +3,6 @@
 import json
 import random
 import re
-from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from functools import cached_property
@@ -40,9 +39,8 @@ CONTEXTS = ("first_turn", "after_small_talk", "after_domain_turn", "other_system
 AFTER_DOMAIN_TURN = ("general_requests", "follow_ups")
 VALIDATION_PART = 4
 """One in this many of a domain's test rows is for validation."""
-NAME = re.compile(r"(?<= )[A-Z][a-z]{3,}")
-NAME_ROWS = 3
-"""A capitalized word inside this many of a domain's questions names one of its subjects."""
+NAME = re.compile(r"(?<= )(?=([A-Z][\w-]+ [A-Z]\w+))")
+"""Two capitalized words in a row inside a domain's question name one of its subjects."""
 
 Scorer = Callable[[Item, Reply], float]
 
@@ -134,7 +132,7 @@ class Exam:
     def _is_ordinary(self, item: Item, reply: Reply) -> float:
         """Also fail an answer that brings up the domain's subjects, since facts have no style."""
         asked = str(item.messages) if item.group == "follow_ups" else item.text
-        names = self._names.intersection(NAME.findall(f" {reply.text}"))
+        names = [name for name in self._names if name in reply.text]
         is_on_topic = all(name.lower() in asked.lower() for name in names)
         return is_on_topic * self._checked(item, reply)
 
@@ -162,8 +160,7 @@ class Exam:
     @cached_property
     def _names(self) -> set[str]:
         rows = self._all_rows if self.domain.are_facts else []
-        counts = Counter(name for row in rows for name in set(NAME.findall(row.text)))
-        return {name for name, count in counts.items() if count >= NAME_ROWS}
+        return {name for row in rows for name in NAME.findall(row.text)}
 
     @cached_property
     def _key(self) -> AnswerKey:
