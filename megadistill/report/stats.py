@@ -143,6 +143,10 @@ def interval(
     weights_I, values_SI = _drop_unweighted(weights_I, values_SI)
     if shares and is_binary(values_SI) and bool((weights_I == weights_I[0]).all()):
         return wilson(int(values_SI.sum()), values_SI.shape[1], confidence)
+    if shares and np.unique(values_SI).tolist() in ([0.0], [1.0]):
+        # Every resample would be the same, so use Wilson's bound at Kish's effective sample size.
+        trials = round(float(weights_I.sum() ** 2 / (weights_I**2).sum()))
+        return wilson(trials * int(values_SI[0, 0]), trials, confidence)
     estimate = bootstrap(values_SI, weights_I, seed=seed, confidence=confidence)
     if not shares:
         return estimate

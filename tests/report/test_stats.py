@@ -205,3 +205,13 @@ def test_the_mean_uses_a_student_t_interval() -> None:
     # The 97.5 % quantile of Student's t with two degrees of freedom is 4.302653.
     assert ours.mean_with_ci([1.0, 2.0, 3.0]).error == pytest.approx(4.302653 / 3**0.5, rel=1e-6)
     assert ours.mean_with_ci([2.0]) == ours.MeanWithCI(mean=2.0, error=None)
+
+
+@pytest.mark.parametrize("seeds", [1, 3])
+def test_an_interval_keeps_its_width_when_all_answers_score_alike(seeds: int) -> None:
+    weights = np.repeat([1.0, 3.0], [15, 10])  # The effective size is 45² / 105, or 19.
+    wrong = ours.interval(np.zeros((seeds, 25)), weights, seed=0, confidence=0.95)
+    right = ours.interval(np.ones((seeds, 25)), weights, seed=0, confidence=0.95)
+    width = 1.96**2 / (19 + 1.96**2)
+    assert (wrong.value, wrong.low, wrong.high) == pytest.approx((0, 0, width), abs=1e-4)
+    assert (right.value, right.low, right.high) == pytest.approx((1, 1 - width, 1), abs=1e-4)
