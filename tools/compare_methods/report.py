@@ -28,6 +28,20 @@ COLUMNS = {
 RIVALS = {"recover": ("replay", "camopd", "mopd", ROUTER), "specialize": ("sft", "raft")}
 """A default -> its baselines."""
 
+MARKERS = {
+    BASE: ("Base model", "ko"),
+    SPECIALIST: ("Specialist", "ks"),
+    ROUTER: ("Router between both", "C7D"),
+    "recover": ("recover", "C3*"),
+    "replay": ("SFT with replay", "C1o"),
+    "camopd": ("CaMOPD", "C5^"),
+    "mopd": ("Vanilla MOPD", "C6v"),
+    "specialize": ("specialize", "C0*"),
+    "sft": ("SFT", "C9o"),
+    "raft": ("RAFT", "C2^"),
+}
+"""A method -> its name and format in the plot."""
+
 Seeds = Sequence[Result]
 
 
@@ -123,18 +137,17 @@ def _line(cells: Sequence[str]) -> str:
 
 
 def _plot(domains: Mapping[str, Mapping[str, Seeds]], file: Path) -> None:
-    figure = Figure(figsize=(4 * len(domains) + 1.5, 3.6), layout="constrained")
-    methods = list(dict.fromkeys(method for rows in domains.values() for method in rows))
+    figure = Figure(figsize=(4 * len(domains) + 2, 3.6), layout="constrained")
     handles: dict[str, Any] = {}
     for number, (name, rows) in enumerate(domains.items(), start=1):
         axes = figure.add_subplot(1, len(domains), number)
         axes.set(title=name.title(), xlabel="General score, %", ylabel="Domain score, %")
         for method, seeds in rows.items():
             x, y = score(seeds, GENERAL), score(seeds, COLUMNS["Domain"])
-            index = methods.index(method)
-            style = f"C{index % 10}{'osD^v'[index % 5]}"
-            handles[method] = axes.errorbar(
-                100 * x.value, 100 * y.value, _errors(y), _errors(x), style, elinewidth=0.7
+            label, style = MARKERS.get(method, (method, "X"))
+            size = 13 if method in RIVALS else 6
+            handles[label] = axes.errorbar(
+                100 * x.value, 100 * y.value, _errors(y), _errors(x), style, elinewidth=0.7, ms=size
             )
     figure.legend(handles.values(), handles, loc="outside right center", frameon=False)
     figure.savefig(file, dpi=130)
