@@ -43,9 +43,9 @@ replay_tokens: 512
 settings:
   labels: &rates
     recover: {rates: [2.0e-6, 5.0e-6]}
-    replay: {rates: [5.0e-6, 1.5e-5]}
-    camopd: {rates: [2.0e-6, 6.0e-6]}
-    mopd: {rates: [2.0e-6, 6.0e-6]}
+    replay: {rates: [5.0e-6, 1.5e-5], args: []}
+    camopd: {rates: [2.0e-6, 6.0e-6], args: []}
+    mopd: {rates: [2.0e-6, 6.0e-6], args: []}
     specialize: {rates: [1.0e-5, 3.0e-5]}
     sft: {rates: [1.0e-5, 3.0e-5]}
     raft: {rates: [1.0e-5, 3.0e-5]}

@@ -49,10 +49,11 @@ settings:
     sft: {rates: [2.0e-4, 5.0e-4]}
     raft: {rates: [2.0e-4, 5.0e-4], args: [rollout.max_tokens=20]}    # A label cannot be rewritten.
   facts:
+    # A pipeline has fewer rows to measure here, so it trains longer, and so do its baselines.
     recover: {rates: [2.1e-5, 5.0e-5]}
-    replay: {rates: [5.0e-5, 1.5e-4]}
-    camopd: {rates: [3.0e-5, 1.0e-4]}
-    mopd: {rates: [3.0e-5, 1.0e-4]}
+    replay: {rates: [5.0e-5, 1.5e-4], args: [minutes=28]}
+    camopd: {rates: [3.0e-5, 1.0e-4], args: [minutes=35]}
+    mopd: {rates: [3.0e-5, 1.0e-4], args: [minutes=35]}
     specialize: {rates: [2.0e-4, 6.0e-4]}
     sft: {rates: [2.0e-4, 6.0e-4]}
     raft:
