@@ -1,5 +1,5 @@
 # yaml-language-server: $schema=../schemas/run.json
-# Settings that the specialists of docs/benchmarks.md#recover share. Each trains in at most 50 minutes on one core.
+# Settings that these specialists share. Each trains in at most 50 minutes on one core.
 precision: fp32
 device: cpu
 student: {path: HuggingFaceTB/SmolLM2-135M-Instruct@12fd25f77366fa6b3b4b768ec3050bf629380bac}

@@ -138,7 +138,8 @@ def interval(
     """Compute a Wilson interval for equally weighted binary results, or else a bootstrap interval.
 
     `shares` says that the values are proportions. Set it to false for quantities such as
-    divergences, whose values are not limited to [0, 1].
+    divergences, whose values are not limited to [0, 1]. Proportions that are all 0 or all 1 always
+    get a Wilson interval.
     """
     weights_I, values_SI = _drop_unweighted(weights_I, values_SI)
     if shares and is_binary(values_SI) and bool((weights_I == weights_I[0]).all()):

@@ -4,6 +4,7 @@ import json
 from statistics import fmean
 
 import pytest
+import scipy.stats
 
 from megadistill.config import RunConfig, load
 from megadistill.config.data import FileSource
@@ -16,7 +17,7 @@ from tests.inference.scripted import ScriptedEngine
 from tools.compare_methods.__main__ import DEFAULTS
 from tools.compare_methods.config import ComparisonConfig, DomainConfig, ScoringConfig
 from tools.compare_methods.exam import Exam, Section
-from tools.compare_methods.report import score, write_report
+from tools.compare_methods.report import lead, score, write_report
 from tools.compare_methods.results import GENERAL, Result
 from tools.compare_methods.router import routed_scores
 from tools.compare_methods.rows import RowsArguments, write_files
@@ -73,18 +74,19 @@ def test_every_method_is_a_valid_config_with_two_rates_and_equal_time(configured
     stages = Comparison(configured(*overrides), ["*-s0"]).stages()
     training = [stage for stage in stages if stage.name.endswith("-train")]
     assert len(training) == 14
-    minutes = {}
+    budgets = {"labels": {}, "facts": {}}
     for stage in training:
         kinds = {"recover": RecoverConfig, "specialize": SpecializeConfig}
-        method = stage.name.split("-")[0]
+        method, domain, *_ = stage.name.split("-")
         kind = kinds.get(method, RunConfig)
         first, second = (shard.arguments for shard in stage.shards)
         assert first.rates < second.rates
         config = parse(kind, filled(first, first.rates[0], stage.root), source=stage.name)
-        assert minutes.setdefault(method, config.minutes) == config.minutes
-    # Replay also needs time to sample its rows, and a pipeline to measure models.
-    assert minutes["replay"] < minutes["camopd"] == minutes["mopd"] < minutes["recover"]
-    assert minutes["sft"] == minutes["raft"] < minutes["specialize"]
+        budgets[domain][method] = config.minutes
+    for minutes in budgets.values():
+        # Replay also needs time to sample its rows, and a pipeline to measure models.
+        assert minutes["replay"] < minutes["camopd"] == minutes["mopd"] < minutes["recover"]
+        assert minutes["sft"] == minutes["raft"] < minutes["specialize"]
 
 
 def test_a_later_seed_waits_for_the_rate_unless_that_is_saved(configured):
@@ -180,6 +182,14 @@ def test_the_report_weights_sections_equally_and_names_a_retrained_specialist(co
     assert "| replay | 2 | 1.0e-04 | 19 | 9 | 50 [0, 100] |" in text
     assert "trained again" in text
     assert (config.results / "tradeoff.png").read_bytes().startswith(b"\x89PNG")
+
+
+def test_a_lead_over_three_seeds_has_about_the_interval_of_a_t_test():
+    means = ([0.56, 0.68, 0.64], [0.46, 0.51, 0.54])
+    first, second = ([Result(scores={"a": str(mean)}) for mean in one] for one in means)
+    found = lead(first, second, ["a"])
+    expected = scipy.stats.ttest_ind(*means).confidence_interval()
+    assert (found.low, found.high) == pytest.approx(tuple(expected), abs=0.015)
 
 
 def test_a_specialist_is_identified_by_its_weights_and_not_its_card(tmp_path):

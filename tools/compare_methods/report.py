@@ -6,6 +6,7 @@ from statistics import fmean
 from typing import Any
 
 import numpy as np
+import scipy.stats
 from matplotlib.figure import Figure
 
 from megadistill.report.stats import Array, Interval, bootstrap_means, interval
@@ -31,7 +32,7 @@ RIVALS = {"recover": ("replay", "camopd", "mopd", ROUTER), "specialize": ("sft",
 MARKERS = {
     BASE: ("Base model", "ko"),
     SPECIALIST: ("Specialist", "ks"),
-    ROUTER: ("Router between both", "C7D"),
+    ROUTER: ("Router", "C7D"),
     "recover": ("recover", "C3*"),
     "replay": ("SFT with replay", "C1o"),
     "camopd": ("CaMOPD", "C5^"),
@@ -66,7 +67,9 @@ def lead(first: Seeds, second: Seeds, sections: Sequence[str]) -> Interval:
     """Estimate the first method's lead on the same items, by resampling items and seeds."""
     arrays = [_values(first, sections), _values(second, sections)]
     weights_I = _weights(first, sections)
-    first_B, second_B = bootstrap_means(arrays, weights_I, seed=0)
+    degrees = len(first) + len(second) - 2  # A few seeds need Student's wider interval.
+    stretch = scipy.stats.t.ppf(0.975, degrees) / scipy.stats.norm.ppf(0.975) if degrees else 1
+    first_B, second_B = bootstrap_means(arrays, weights_I, seed=0, stretch=float(stretch))
     low, high = np.quantile(first_B - second_B, [0.025, 0.975])
     value = np.average(arrays[0].mean(0) - arrays[1].mean(0), weights=weights_I)
     return Interval(value=float(value), low=float(low), high=float(high))
