@@ -6,7 +6,7 @@ from statistics import fmean
 import pytest
 import scipy.stats
 
-from megadistill.config import RunConfig, load
+from megadistill.config import RefineConfig, RunConfig, load
 from megadistill.config.data import FileSource
 from megadistill.config.loading import parse
 from megadistill.config.pipelines import RecoverConfig, SpecializeConfig
@@ -87,6 +87,18 @@ def test_every_method_is_a_valid_config_with_two_rates_and_equal_time(configured
         # Replay also needs time to sample its rows, and a pipeline to measure models.
         assert minutes["replay"] < minutes["camopd"] == minutes["mopd"] < minutes["recover"]
         assert minutes["sft"] == minutes["raft"] < minutes["specialize"]
+
+
+@pytest.mark.parametrize(
+    "overrides", [[], [str(DEFAULTS.with_name("gpu.yaml"))]], ids=["cpu", "gpu"]
+)
+def test_the_specialists_and_the_refinement_have_valid_configs(configured, overrides):
+    before = configured(*overrides).before
+    kinds = {"labels": RunConfig, "facts": RunConfig, "refine": RefineConfig}
+    assert kinds.keys() == {name for name, stage in before.items() if stage.config}
+    configs = {n: load(kind, before[n].config, before[n].args) for n, kind in kinds.items()}
+    (source,) = configs["facts"].data.pools["domain"].sources
+    assert configs["refine"].input.path == source.path
 
 
 def test_a_later_seed_waits_for_the_rate_unless_that_is_saved(configured):

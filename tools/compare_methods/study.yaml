@@ -10,7 +10,7 @@ before:
   model: {command: download, resources: &no_gpu {gpus_per_node: 0}}
   larger: {command: download, args: [HuggingFaceTB/SmolLM2-360M-Instruct@a10cc1512eabd3dde888204e902eca88bddb4951], resources: *no_gpu}
   labels: {command: train, config: configs/recover/banking77_specialist.yaml, needs: [model]}
-  facts: {command: train, config: tools/mixed_proof/specialist.yaml, needs: [model]}
+  facts: {command: train, config: configs/recover/tofu_specialist.yaml, needs: [model]}
   refine: {command: refine, config: tools/compare_methods/methods/refine.yaml, needs: [model, larger]}
 domains:
   labels:

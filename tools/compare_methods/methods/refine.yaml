@@ -1,6 +1,6 @@
 # RAFT's refinement of the facts. The student is too small to rewrite them, so a larger model rewrites, fuses and judges.
 name: methods_refine
-input: {path: ./data/tofu_train.jsonl, prompt: question, answer: answer}
+input: {path: ./data/tofu_train.jsonl}
 shards: {count: 1, concurrency: 1, block: 32}
 rewrite:
   model: &model HuggingFaceTB/SmolLM2-360M-Instruct@a10cc1512eabd3dde888204e902eca88bddb4951

@@ -1,5 +1,6 @@
-# A specialist that memorizes 160 facts in nine epochs. `python -m tools.mixed_proof.rows` writes its file.
-include: ../../configs/recover/_specialist.yaml
+# yaml-language-server: $schema=../schemas/run.json
+# A specialist that memorizes 160 of TOFU's facts in nine epochs. `python -m tools.tofu_rows` writes its file.
+include: _specialist.yaml
 name: tofu_specialist
 steps: 90
 data:
