@@ -43,7 +43,7 @@ class Validation:
     step: int
     metrics: Mapping[str, float]
     """The means by `NAME/QUANTITY`, and their standard errors by `NAME/QUANTITY_stderr`."""
-    guide: float | None = None
+    loss: float | None = None
     """The weighted sum of `evaluate.best.metrics`, if there is one and it is finite."""
     path: str | None = None
     """The kept model, relative to the run directory."""
@@ -64,4 +64,4 @@ class RunResult:
     @property
     def kept(self) -> list[Validation]:
         """The steps whose models are kept, starting with the best."""
-        return sorted((one for one in self.validations if one.path), key=lambda one: one.guide or 0)
+        return sorted((one for one in self.validations if one.path), key=lambda one: one.loss or 0)

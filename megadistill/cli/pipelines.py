@@ -117,8 +117,8 @@ def recover(  # noqa: PLR0913 - each is an option
         Literal["auto", "fit", "average", "camopd"] | None,
         Option(
             help="auto, the default, fits the two models if that pays, and then distills. fit only "
-            "fits, average distills from a weight average, and camopd uses the CaMOPD paper's "
-            "method."
+            "fits, average distills from a weight average, and camopd uses CaMOPD's loss, "
+            "selection and schedule, but not the paper's batch size, rate or lengths."
         ),
     ] = None,
     mixed_use: Annotated[

@@ -138,7 +138,8 @@ class RecoverConfig(PipelineConfig):
     """
     method: Method = "auto"
     """`auto` fits the two models if that pays, and then distills. `fit` only fits. `average`
-    distills from a weight average, and `camopd` from the specialist with the CaMOPD paper's method.
+    distills from a weight average. `camopd` distills from the specialist with CaMOPD's loss,
+    selection and schedule, but not with the paper's batch size, learning rate or lengths.
     """
     max_domain_drop: Annotated[float, Field(ge=0, allow_inf_nan=False)] = 0.03
     """The largest acceptable loss of domain score on the held-out rows, as a fraction of the

@@ -238,15 +238,15 @@ class BestConfig(Config):
 
     metrics: dict[str, PositiveFloat] = Field(min_length=1)
     """Weights of held-out metrics, such as `{general/forward_kl: 1, domain/nll: 2}`. Their weighted
-    sum is the guide, and the step with the lowest guide becomes the run's export.
+    sum is the validation loss, and the step with the lowest one becomes the run's export.
     """
     keep: PositiveInt = 2
-    """Number of steps with the lowest guide whose models are kept in `RUN/best`."""
+    """Number of steps with the lowest validation loss whose models are kept in `RUN/best`."""
     keep_by: tuple[str, ...] | None = added_setting(None)
     """The `metrics` whose own best step is kept as well. The default is all of them."""
     patience: PositiveInt | None = 3
-    """Number of consecutive evaluations without a lower guide after which the run ends, or null to
-    never end it early.
+    """Number of consecutive evaluations without a lower validation loss after which the run ends,
+    or null to never end it early.
     """
 
     @property

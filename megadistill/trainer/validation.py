@@ -17,12 +17,10 @@ def with_validation(config: RunConfig, state: RunState, measured: Mapping[str, f
     metrics = {key.removeprefix(PREFIX): v for key, v in measured.items() if key.startswith(PREFIX)}
     if not (metrics and config.may_end_early):
         return state
-    guide = math.nan
+    loss = math.nan
     if best := config.evaluate.best:
-        guide = math.fsum(weight * metrics[name] for name, weight in best.metrics.items())
-    new = Validation(
-        step=state.step, metrics=metrics, guide=guide if math.isfinite(guide) else None
-    )
+        loss = math.fsum(weight * metrics[name] for name, weight in best.metrics.items())
+    new = Validation(step=state.step, metrics=metrics, loss=loss if math.isfinite(loss) else None)
     return replace(state, validations=(*state.validations, new))
 
 
@@ -57,7 +55,7 @@ def num_without_gain(validations: Sequence[Validation]) -> int:
 
 
 def best_steps(config: BestConfig, validations: Sequence[Validation]) -> set[int]:
-    """Return the best trained steps by the guide, and the best one by each single metric."""
+    """Return the best trained steps by validation loss, and the best one by each single metric."""
     ranked = _ranked([one for one in validations if one.step])
     kept = ranked[: config.keep]
     for name in config.single_metrics if ranked else ():
@@ -67,6 +65,6 @@ def best_steps(config: BestConfig, validations: Sequence[Validation]) -> set[int
 
 
 def _ranked(validations: Sequence[Validation]) -> list[Validation]:
-    """Sort the validations with a finite guide from best to worst. The earlier step wins a tie."""
-    finite = (one for one in validations if one.guide is not None)
-    return sorted(finite, key=lambda one: (one.guide, one.step))
+    """Sort the validations with a finite loss from best to worst. The earlier step wins a tie."""
+    finite = (one for one in validations if one.loss is not None)
+    return sorted(finite, key=lambda one: (one.loss, one.step))

@@ -145,7 +145,7 @@ def test_more_minutes_continue_a_run_with_a_deadline(folder):
     second = run.read_result()
     assert second.ending.minutes == pytest.approx(first.ending.minutes + 0.5)
     assert second.ending.step > first.ending.step
-    before, after = ([(one.step, one.guide) for one in r.validations] for r in (first, second))
+    before, after = ([(one.step, one.loss) for one in r.validations] for r in (first, second))
     assert after[: len(before)] == before
     returned = AutoModelForCausalLM.from_pretrained(model_path(outcome, "specialized"))
     best = AutoModelForCausalLM.from_pretrained(run.path / second.kept[0].path)

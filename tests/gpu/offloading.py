@@ -69,10 +69,10 @@ def _measure(paths, lora, offload):
         found["added by a teacher"] = torch.cuda.memory_allocated() - held
         engine.load(checkpoint)
         losses.append(_step(engine))
-        guide = TeacherStates(engine.replica, "first", SPANS).measure()
+        heldout = TeacherStates(engine.replica, "first", SPANS).measure()
         results = {
             "losses": losses,
-            "guide": guide["forward_kl"].tolist(),
+            "heldout": heldout["forward_kl"].tolist(),
             "kl": engine.divergences(STUDENT, "second", SPANS)[0].tolist(),
         }
         found["model bytes"] = sum(p.nbytes for p in engine._scorables["first"].parameters())

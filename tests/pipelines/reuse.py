@@ -53,7 +53,7 @@ def write_few_rows(patch):
     """Shorten the mixture's files, which no simulated run reads. The plan keeps its sizes."""
 
     def small_stage(context, sizes):
-        small = replace(sizes, size=FEW_CONTEXTS, guide_size=1, domain_passes=1)
+        small = replace(sizes, size=FEW_CONTEXTS, heldout_size=1, domain_passes=1)
         return MixtureStage(context, small)
 
     patch.setattr(work, "MixtureStage", small_stage)

@@ -217,8 +217,8 @@ class Simulation:
     agreements: dict = field(default_factory=dict)
     """A key of `RESULTS` -> the model's agreement with the specialist. The default is its score."""
     fallbacks: dict = field(default_factory=dict)
-    guides: tuple = (1.0, 0.6, 0.5)
-    """A run's guide before its first step, halfway and at its end."""
+    losses: tuple = (1.0, 0.6, 0.5)
+    """A run's validation loss before its first step, halfway and at its end."""
     thoughts: dict = field(default_factory=dict)
     abilities: dict = field(default_factory=dict)
     """An ability -> the scores of the base model, the specialist and any other. The default is 1."""
@@ -298,9 +298,9 @@ class Simulation:
         stage.begin()
         run, last = stage.run, config.steps
         validations = []
-        for step, guide in dict(zip((0, last // 2, last), self.guides, strict=True)).items():
+        for step, loss in dict(zip((0, last // 2, last), self.losses, strict=True)).items():
             path = f"best/{run.best_export(step).name}" if step and config.evaluate.best else None
-            validations.append(Validation(step=step, metrics={}, guide=guide, path=path))
+            validations.append(Validation(step=step, metrics={}, loss=loss, path=path))
             self._write_model(run.path / path if path else run.export)
         ending = Ending.of(config, last, "deadline" if config.minutes else "steps")
         if config.may_end_early:

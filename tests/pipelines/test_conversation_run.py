@@ -30,7 +30,7 @@ def domain_of(tmp_path, rows):
 
 @pytest.mark.parametrize("answer", [{"answer": "label_1"}, {}], ids=["references", "sampled"])
 @pytest.mark.all_rows
-def test_each_step_has_the_same_contexts_on_both_sides_and_no_row_of_the_guide(
+def test_each_step_has_the_same_contexts_on_both_sides_and_no_held_out_row(
     simulate_recover, tmp_path, answer
 ):
     rows = [{"prompt": f"question {n}"} | answer for n in range(400)]
@@ -53,10 +53,10 @@ def test_each_step_has_the_same_contexts_on_both_sides_and_no_row_of_the_guide(
     def numbers(prompts):
         return {re.findall(r"\d+", one.messages[-1]["content"])[-1] for one in prompts}
 
-    assert numbers(pools["domain"].train).isdisjoint(numbers(pools["domain_guide"].heldout))
+    assert numbers(pools["domain"].train).isdisjoint(numbers(pools["domain_heldout"].heldout))
     for name in ("general", "safety"):
         trained = [one.messages for one in pools[name].train]
-        assert not any(one.messages in trained for one in pools[f"{name}_guide"].heldout)
+        assert not any(one.messages in trained for one in pools[f"{name}_heldout"].heldout)
 
 
 @pytest.mark.parametrize("refusals", [True, False])

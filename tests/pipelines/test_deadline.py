@@ -51,11 +51,11 @@ def test_a_budget_that_is_too_short_still_gives_a_model_and_one_warning(
 
 
 @pytest.mark.parametrize("improves", [True, False])
-def test_without_validation_only_the_guide_chooses(simulate_recover, monkeypatch, improves):
+def test_without_validation_only_the_runs_own_loss_chooses(simulate_recover, monkeypatch, improves):
     monkeypatch.setattr(planner, "VALIDATION_SCALE", 1)
     simulation, findings = simulate_recover(
         {"minutes": 30},
-        guides=(1.0, 0.6, 0.5) if improves else (1.0, 1.2, 1.1),
+        losses=(1.0, 0.6, 0.5) if improves else (1.0, 1.2, 1.1),
         results={"fit" if improves else "conversations": (0.8, 0.001)},
     )
     assert len(simulation.fitted) == 1

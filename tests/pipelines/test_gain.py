@@ -41,9 +41,9 @@ def test_a_score_above_the_specialists_does_not_make_up_for_a_higher_kl():
 
 
 @pytest.mark.parametrize(("kl", "is_tied"), [(0.051, True), (0.06, False)])
-def test_a_negligible_difference_in_kl_does_not_overrule_the_guide(kl, is_tied):
-    other, guided = candidate("checkpoint", 0.862, 0.05), candidate("checkpoint", 0.862, kl)
-    assert ranking().best([other, guided]) is (guided if is_tied else other)
+def test_a_negligible_difference_in_kl_does_not_overrule_the_validation_loss(kl, is_tied):
+    other, lowest = candidate("checkpoint", 0.862, 0.05), candidate("checkpoint", 0.862, kl)
+    assert ranking().best([other, lowest]) is (lowest if is_tied else other)
 
 
 def test_a_copy_of_the_base_model_qualifies_only_without_any_limit():

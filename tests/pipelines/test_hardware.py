@@ -294,7 +294,7 @@ def test_batches_and_measurements_follow_the_speed_of_the_gpus(
 ):
     site = {"slurm": True, "cluster": {"gpus_per_node": count, "gpu_type": gpu}}
     context, plan = planned(large | site, tmp_path)
-    assert plan.mixture.size - plan.mixture.guide_size >= contexts * plan.runs[RUN].steps
+    assert plan.mixture.size - plan.mixture.heldout_size >= contexts * plan.runs[RUN].steps
     assert (contexts_per_step(context), plan.sizes.ifeval_prompts) == (contexts, ifeval)
 
 

@@ -76,12 +76,14 @@ def test_no_held_out_row_is_fitted_or_trained_on(simulate, recover_settings):
     assert not held_out & (fitted | trained)
 
     # The run chooses its steps on validation rows.
-    guide = {record.messages[-1]["content"] for record in read_pool(run.data.pools["domain_guide"])}
+    heldout = {
+        record.messages[-1]["content"] for record in read_pool(run.data.pools["domain_heldout"])
+    }
     validated, tested = (
         {item.text for item in simulation.measured[n].domain.items()} for n in (0, -1)
     )
-    assert guide & validated
-    assert not tested & (guide | validated)
+    assert heldout & validated
+    assert not tested & (heldout | validated)
 
 
 @pytest.mark.all_rows

@@ -28,16 +28,16 @@ def kept(step):
 
 
 def result_of(*steps):
-    """Describe a run that keeps all its steps, given the guide and the domain loss of each."""
+    """Describe a run that keeps all its steps, given the validation loss and the domain loss of each."""
     return RunResult(
         validations=tuple(
             Validation(
                 step=n,
                 metrics={"domain/forward_kl": loss, "domain/nll": -9 * loss},
-                guide=guide,
+                loss=total,
                 path=kept(n) if n else None,
             )
-            for n, (guide, loss) in enumerate(steps)
+            for n, (total, loss) in enumerate(steps)
         )
     )
 
@@ -58,22 +58,22 @@ def test_method_average_distills_from_its_start(simulate, settings, start):
     assert findings.min_domain_score == pytest.approx(0.97 * 0.8)
 
 
-def test_the_best_guide_and_the_best_domain_loss_are_measured():
+def test_the_best_validation_loss_and_the_best_domain_loss_are_measured():
     result = result_of((1.0, 0.0), (0.7, 0.1), (0.4, 0.3), (0.5, 0.2))
     assert [one.step for one in best_steps(result, ["domain/forward_kl"])] == [2, 1]
     assert [one.step for one in best_steps(result, ["general/nll"])] == [2, 3]
 
 
 @pytest.mark.parametrize(
-    ("guides", "expected"),
+    ("losses", "expected"),
     [((1, 2, 0.9), True), ((1, 2, 1), False), ((1, None), False), ((None, None), True)],
 )
-def test_a_run_has_improved_unless_its_guide_shows_otherwise(guides, expected):
-    assert has_improved(result_of(*((guide, 0) for guide in guides))) == expected
+def test_a_run_has_improved_unless_its_validation_loss_shows_otherwise(losses, expected):
+    assert has_improved(result_of(*((loss, 0) for loss in losses))) == expected
 
 
-def test_a_tie_goes_to_the_step_with_the_better_guide(simulate):
-    _, findings = simulate({"steps": 40}, guides=(1.0, 0.5, 0.6))
+def test_a_tie_goes_to_the_step_with_the_lower_validation_loss(simulate):
+    _, findings = simulate({"steps": 40}, losses=(1.0, 0.5, 0.6))
     assert returned_path(findings).endswith(kept(20))
 
 

@@ -178,7 +178,7 @@ def test_the_mixture_has_sfts_targets_for_as_many_epochs(bench):
         assert ("<tool_call>" in target) == ("tool_calls" in answer)
     assert run.algorithm.branches["domain"].teacher is None
     assert run.algorithm.fixed_teachers == {"general": "general", "safety": "general"}
-    assert set(requests(pools["domain_guide"].heldout)) <= answers("validation").keys()
+    assert set(requests(pools["domain_heldout"].heldout)) <= answers("validation").keys()
     trained = str([one.messages for pool in pools.values() for one in pool.train])
     unseen = ["A passage.", *answers("validation"), *answers("test")]
     assert not [text for text in unseen if f"{text}'" in trained]
@@ -202,7 +202,7 @@ def test_a_method_does_only_its_own_work(bench, method, stages, tested):
     check_run(bench.file(name))
     first = trainer_pools(run)["domain"].train[0]
     assert ("a tree" in first.teacher_prompts.values()) == (method == "raft")
-    assert findings.tested[tested[0]].path.endswith(f"{run.steps:06}"), "the guide breaks a tie"
+    assert findings.tested[tested[0]].path.endswith(f"{run.steps:06}"), "the loss breaks a tie"
     outcome = deliver(bench.workspace, findings)
     assert (outcome.returned, list(outcome.models)) == (tested[-1], ["base", *tested])
     assert ("RAFT" in outcome.summary) == (method == "raft")
@@ -351,8 +351,8 @@ def test_a_rewriter_without_an_encoder_fails_before_any_measurement(bench, monke
     assert bench.started == ["lengths"]
 
 
-def test_the_sft_step_with_the_best_guide_is_fitted(bench):
-    bench.guides = (1.0, 0.4, 0.5)
+def test_the_sft_step_with_the_lowest_validation_loss_is_fitted(bench):
+    bench.losses = (1.0, 0.4, 0.5)
     bench.fallbacks = {"too few tokens": 7}
     findings = bench.run(method="fit", steps=4)
     (fit,) = bench.fitted

@@ -19,9 +19,9 @@ def trainer_pools(config):
     views = TeacherViews.of(config, tokenizer)
     check_templates(config, tokenizer, pools, views)
     check_heldout_sizes(config, {name: len(pool.heldout) for name, pool in pools.items()})
-    guides = answer_texts(config.evaluate.answers, pools, tokenizer, views)
-    assert all(span.num_scored for spans in guides.values() for span in spans)
+    heldout = answer_texts(config.evaluate.answers, pools, tokenizer, views)
+    assert all(span.num_scored for spans in heldout.values() for span in spans)
     for name, pool in pools.items():
         assert (pool.dropped, pool.num_shortened) == ({}, 0), name
-        assert not (pool.train if name.endswith("_guide") else pool.heldout), name
+        assert not (pool.train if name.endswith("_heldout") else pool.heldout), name
     return pools

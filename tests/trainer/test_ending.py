@@ -217,10 +217,10 @@ def test_a_run_continues_only_if_the_new_limits_allow_a_step(reason, step, steps
     assert ending.holds_for(make_config(camopd_tree(steps=steps, minutes=minutes))) == holds
 
 
-def test_ties_and_non_finite_guides_are_no_improvement():
+def test_ties_and_non_finite_losses_are_no_improvement():
     validations = [
-        Validation(step=step, metrics={"a": guide or math.nan}, guide=guide)
-        for step, guide in enumerate([None, 2.0, 2.0, None], 1)
+        Validation(step=step, metrics={"a": loss or math.nan}, loss=loss)
+        for step, loss in enumerate([None, 2.0, 2.0, None], 1)
     ]
     assert best_steps(BestConfig(metrics={"a": 1}, keep=1), validations) == {2}
     assert num_without_gain(validations) == 2
@@ -230,25 +230,25 @@ def test_ties_and_non_finite_guides_are_no_improvement():
 @pytest.mark.parametrize(("keep_by", "steps"), [(None, {1, 2, 3}), (["b"], {2, 3}), ([], {2})])
 def test_only_the_named_metrics_keep_their_own_best_step(keep_by, steps):
     validations = [
-        Validation(step=step, metrics={"a": a, "b": b}, guide=a + b)
+        Validation(step=step, metrics={"a": a, "b": b}, loss=a + b)
         for step, (a, b) in enumerate([(1, 9), (3, 3), (9, 1)], 1)
     ]
     config = BestConfig(metrics={"a": 1, "b": 1}, keep=1, keep_by=keep_by)
     assert best_steps(config, validations) == steps
 
 
-def test_no_step_is_kept_by_a_metric_that_the_guide_lacks():
+def test_no_step_is_kept_by_a_metric_that_the_loss_lacks():
     with pytest.raises(ValueError, match=r"keep_by.*'b'"):
         parse(BestConfig, {"metrics": {"a": 1}, "keep_by": ["b"]})
 
 
 CURVE = [(0, 0), (9, 1), (6, 2), (3, 2), (1, 4), (5, 5), (4, 3), (3, 3), (2, 2)]
-"""The two metrics by step. The guides of steps 1 to 8 are 11, 10, 7, 9, 15, 10, 9 and 6."""
+"""The two metrics by step. The losses of steps 1 to 8 are 11, 10, 7, 9, 15, 10, 9 and 6."""
 
 
-def guided(folder, curve=CURVE, **changes):
-    guide = {"metrics": {"all/forward_kl": 1, "all/reverse_kl": 2}, "keep": 1, "patience": 2}
-    evaluate = {"every": 1, "heldout": HELDOUT, "best": guide}
+def validated(folder, curve=CURVE, **changes):
+    best = {"metrics": {"all/forward_kl": 1, "all/reverse_kl": 2}, "keep": 1, "patience": 2}
+    evaluate = {"every": 1, "heldout": HELDOUT, "best": best}
     stage = attempt(folder, **{"steps": 7, "evaluate": evaluate} | changes)
     stage.weights = {}
 
@@ -267,14 +267,14 @@ def kept_weights(run):
 
 @pytest.fixture(scope="module")
 def whole(tmp_path_factory):
-    return guided(tmp_path_factory.mktemp("whole")).train()
+    return validated(tmp_path_factory.mktemp("whole")).train()
 
 
 def test_a_run_stops_on_a_plateau_and_exports_its_best_step(whole):
     run = whole.run
     result = run.read_result()
     assert (result.ending.reason, result.ending.step, result.export_step) == ("plateau", 5, 3)
-    assert [one.guide for one in result.validations] == [0, 11, 10, 7, 9, 15]
+    assert [one.loss for one in result.validations] == [0, 11, 10, 7, 9, 15]
     assert [run.path / one.path for one in result.kept] == [*map(run.best_export, (3, 4, 1))]
     assert kept_weights(run) == {step: whole.weights[step] for step in (1, 3, 4)}
     assert weight_of(run.export) == whole.weights[3]
@@ -306,12 +306,12 @@ def test_a_kill_leaves_the_best_steps_consistent(whole, tmp_path, monkeypatch, o
 
     monkeypatch.setattr(owner, name, deadly)
     checkpoint = {"every": 2, "export_dir": str(tmp_path / "out")}
-    killed = guided(tmp_path, checkpoint=checkpoint)
+    killed = validated(tmp_path, checkpoint=checkpoint)
     with pytest.raises(Killed):
         killed.train()
     for one in killed.run.read_result().kept:
         assert weight_of(killed.run.path / one.path) == whole.weights[one.step]
-    run = guided(tmp_path, checkpoint=checkpoint).train().run
+    run = validated(tmp_path, checkpoint=checkpoint).train().run
     assert run.read_result() == whole.run.read_result()
     assert kept_weights(run) == kept_weights(whole.run)
     assert weight_of(tmp_path / "out") == whole.weights[3]
@@ -320,17 +320,17 @@ def test_a_kill_leaves_the_best_steps_consistent(whole, tmp_path, monkeypatch, o
 def test_the_checkpoints_best_step_returns_if_repeated_steps_turn_out_worse(whole, tmp_path):
     """GPUs do not repeat a step bitwise."""
     with pytest.raises(Killed):
-        with_clock(guided(tmp_path), kill_at=3).train()
-    run = guided(tmp_path, [*CURVE[:3], (9, 9), (9, 9)]).train().run
+        with_clock(validated(tmp_path), kill_at=3).train()
+    run = validated(tmp_path, [*CURVE[:3], (9, 9), (9, 9)]).train().run
     assert sorted(kept_weights(run)) == [1, 2]
     assert weight_of(run.export) == whole.weights[2]
 
 
 def test_an_extended_run_has_new_patience_and_tolerates_deleted_models(tmp_path):
-    run = guided(tmp_path).train().run
+    run = validated(tmp_path).train().run
     shutil.rmtree(run.best_export(4))
     (run.best_export(3) / "notes.txt").write_text("mine")
-    stage = guided(tmp_path, steps=8).train()
+    stage = validated(tmp_path, steps=8).train()
     assert [one.step for one in run.read_result().kept] == [8, 1]
     assert weight_of(run.export) == stage.weights[8]
     assert run.step_exports() == [run.step_export(3)]

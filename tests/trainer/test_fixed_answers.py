@@ -519,4 +519,4 @@ def test_the_kl_on_a_validation_file_matches_transformers(
     best = parts.run.read_result().kept[0]
     by_row = json.loads(parts.run.heldout_file(best.step).read_text())
     assert by_row["taught/forward_kl"] == pytest.approx(expected, rel=1e-5)
-    assert best.guide == pytest.approx(np.mean(expected) + np.mean(by_row["plain/nll"]) / 2, 1e-5)
+    assert best.loss == pytest.approx(np.mean(expected) + np.mean(by_row["plain/nll"]) / 2, 1e-5)

@@ -150,7 +150,7 @@ def text_agreements(first: Measurement, second: Measurement) -> list[float]:
 
 
 def _ability_losses(model: Measurement, base: Measurement) -> list[str]:
-    """Name the lost abilities. Refusals elsewhere do not make up for those of a character."""
+    """Name the lost abilities. Refusals under a character's prompt are also tested separately."""
     own, other = (one.on_side(model, is_character=True).ability_scores for one in (model, base))
     return lost_abilities(model.ability_scores, base.ability_scores) + lost_abilities(own, other)
 

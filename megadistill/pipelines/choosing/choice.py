@@ -93,7 +93,7 @@ class Merit:
     enough: float = 1.0
     """The score beyond which an improvement does not count, which is usually the teacher's."""
     scale: float = 1.0
-    """The loss of score that weighs as much as a drift of 1."""
+    """The divisor that converts a deficit in this score to units of `Assessment.drift`."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -20,7 +20,7 @@ def mixture_settings(
     teachers = {GENERAL: {"path": base, "chat_template": "own"}, DOMAIN: {"path": specialist}}
     used = {branch.get("teacher") for branch in branches.values()}
     return {
-        # In order, all parts of a step have the same few contexts, and can share them.
+        # Without shuffling, the rows of a step have the same few prefixes and can share them.
         "data.pools": {
             part: _pool(file, recipe.losses[part]) | {"shuffle": False}
             for part, file in files.items()
@@ -35,13 +35,13 @@ def mixture_settings(
     }
 
 
-def guide_settings(files: Mapping[str, Path], recipe: Recipe) -> dict[str, Any]:
+def validation_settings(files: Mapping[str, Path], recipe: Recipe) -> dict[str, Any]:
     """Return the dotted keys with which a run ranks its steps by their losses on these rows."""
     settings: dict[str, Any] = {}
     losses = recipe.losses
     losses[SAFETY] = "reverse_kl"  # The forward KL would count the intended sharpness as a loss.
     for part, file in files.items():
-        pool = f"{part}_guide"
+        pool = f"{part}_heldout"
         settings[f"data.pools.{pool}"] = _pool(file, losses[part]) | {"heldout": True}
         answers = {"pool": pool, "prompts": None, **_teacher(part, losses[part])}
         settings[f"evaluate.answers.{part}"] = answers

@@ -35,7 +35,7 @@ from megadistill.pipelines.mixture.recipe import (
 )
 from megadistill.pipelines.mixture.records import write_rows
 from megadistill.pipelines.mixture.rows import Mixture, base_parts, domain_part
-from megadistill.pipelines.mixture.sizes import GUIDE_SHARE
+from megadistill.pipelines.mixture.sizes import HELDOUT_SHARE
 from megadistill.pipelines.mixture.sources import Sources
 from megadistill.pipelines.mixture.stage import MixtureStage
 from megadistill.pipelines.recover.ability_files import load_templates
@@ -64,7 +64,7 @@ class MixtureFiles:
     """The files of each part that has rows, and what the report says about them."""
 
     training: dict[str, Path]
-    guides: dict[str, Path]
+    heldout: dict[str, Path]
     """The rows on which a run validates."""
     choices: tuple[Choice, ...]
     caveats: tuple[str, ...]
@@ -86,25 +86,27 @@ class SampledMixture:
         """The rows that are fitted and trained on."""
         sizes = self.stage.sizes
         parts = {
-            part: rows if part in HINTED else rows[: -self._guide_count(part)] or rows
+            part: rows if part in HINTED else rows[: -self._heldout_count(part)] or rows
             for part, rows in self._answered.items()
         }
         # Each pass has the contexts of the other parts, but new rows for as long as they last.
         records = with_added(cycle(self._domain_split[0]), cycle(self._added_split[0]))
-        count = sizes.counts[DOMAIN] - self._guide_count(DOMAIN)
+        count = sizes.counts[DOMAIN] - self._heldout_count(DOMAIN)
         passes = (self._placed(records, count) for _ in range(sizes.domain_passes))
         return parts | {DOMAIN: [row for rows in passes for row in rows]}
 
-    def _guides(self) -> Mixture:
+    def _heldout(self) -> Mixture:
         """Take the rows of the last contexts. Hinted rows are too scarce to be kept from a run."""
         records = with_added(cycle(self._domain_split[1]), cycle(self._added_split[1]))
-        domain = self._placed(records, self._guide_count(DOMAIN))
-        guides = {DOMAIN: domain}
+        domain = self._placed(records, self._heldout_count(DOMAIN))
+        heldout = {DOMAIN: domain}
         for part, rows in self._answered.items():
-            last = rows[-self._guide_count(part) :]
+            last = rows[-self._heldout_count(part) :]
             trained = {str(row.student.messages) for row in self.training[part]}  # Requests recur.
-            guides[part] = [row for row in last if str(row.student.messages) not in trained] or last
-        return guides
+            heldout[part] = [
+                row for row in last if str(row.student.messages) not in trained
+            ] or last
+        return heldout
 
     def _write(self) -> MixtureFiles:
         stage = self.stage
@@ -113,11 +115,11 @@ class SampledMixture:
             parts.remove(DOMAIN)  # The specialist would teach the opposite on the same prompts.
         files = MixtureFiles(
             training={part: stage.file(part) for part in parts},
-            guides={part: stage.file(f"{part}-guide") for part in parts},
+            heldout={part: stage.file(f"{part}-heldout") for part in parts},
             choices=tuple(self._choices(parts)),
             caveats=tuple(self._caveats()),
         )
-        for rows, paths in ((self.training, files.training), (self._guides(), files.guides)):
+        for rows, paths in ((self.training, files.training), (self._heldout(), files.heldout)):
             for part, path in paths.items():
                 write_rows(path, rows[part])
         if self._hinted:
@@ -160,18 +162,19 @@ class SampledMixture:
 
     def _placed(self, records: Iterator[Record], count: int) -> list[PairedRow]:
         shares = [sources for sources, _ in self._shares]
-        if THINKING not in self._answered:  # No other rows would hold the domain with thinking on.
+        # Without thinking rows, these rows must also train the domain in thinking mode.
+        if THINKING not in self._answered:
             shares = [replace(sources, is_direct=False) for sources in shares]
         rows = (row for sources in shares for row in domain_part(sources, records, self._template))
         return list(islice(rows, count))
 
-    def _guide_count(self, part: str) -> int:
+    def _heldout_count(self, part: str) -> int:
         sizes = self.stage.sizes
-        return MIN_ROWS if part in HINTED else sizes.guide_size * sizes.recipe.rows[part]
+        return MIN_ROWS if part in HINTED else sizes.heldout_size * sizes.recipe.rows[part]
 
     @cached_property
     def _domain_split(self) -> tuple[list[Record], list[Record]]:
-        """The domain's rows for training, and those for the guide."""
+        """The domain's rows for training, and those for its validation loss."""
         stage = self.stage
         if not stage.sizes.samples_domain and (validation := validation_rows(stage.context)):
             return stage.domain, validation
@@ -182,7 +185,7 @@ class SampledMixture:
         return self._split(self.stage.added)
 
     def _split(self, records: list[Record]) -> tuple[list[Record], list[Record]]:
-        count = min(self._guide_count(DOMAIN), math.ceil(GUIDE_SHARE * len(records)))
+        count = min(self._heldout_count(DOMAIN), math.ceil(HELDOUT_SHARE * len(records)))
         return records[:-count] or records, records[-count:]
 
     @cached_property

@@ -29,7 +29,10 @@ def as_earlier_turn(record: Record, max_tokens: int, template: ChatTemplate) -> 
 
 
 def with_response(record: Record, response: SampledResponse, template: ChatTemplate) -> Record:
-    """Make a sampled response the record's answer. After a cut thought, its own answer stays."""
+    """Make a sampled response the record's answer.
+
+    If the response was truncated inside its thought, the original answer follows that thought.
+    """
     token_ids = response.token_ids[:-1] if response.ended else response.token_ids
     has_field = response.thought_tokens and REASONING not in template.ignored
     if not has_field and template.controls.by_id.keys() & token_ids:  # They may mark a tool call.

@@ -11,7 +11,7 @@ from megadistill.config.loading import apply_overrides
 from megadistill.config.mixed_use import Way
 from megadistill.config.pipelines import RecoverConfig
 from megadistill.pipelines.mixed_use.plan import MixedPlan
-from megadistill.pipelines.mixture.branches import guide_settings, mixture_settings
+from megadistill.pipelines.mixture.branches import mixture_settings, validation_settings
 from megadistill.pipelines.mixture.recipe import (
     ABILITIES,
     DOMAIN,
@@ -78,12 +78,12 @@ class MixtureRun:
             lengths = replace(lengths, response=response, longest=max(limit, lengths.longest))
         return self.context.machine.training_layout(tree, lengths, may_adapt=True)
 
-    def tree(self, files: Mapping[str, Path], guides: Mapping[str, Path]) -> dict[str, Any]:
-        """Return the config, given the training rows and the guide rows of each part."""
+    def tree(self, files: Mapping[str, Path], heldout: Mapping[str, Path]) -> dict[str, Any]:
+        """Return the config, given the training rows and the held-out rows of each part."""
         context, style = self.context, self.style
         config = context.workspace.config
         specialist = config.specialist if isinstance(config, RecoverConfig) else config.base
-        if style.way != "fixed" and MIXED not in files:  # Its layout has engines all the same.
+        if style.way != "fixed" and MIXED not in files:  # The layout has rollout engines anyway.
             style = RunStyle(turns_on_policy=True)
         samples = style != RunStyle()
         tree = run_tree(
@@ -96,7 +96,7 @@ class MixtureRun:
             files, self.recipe, contexts_per_step(context), base=config.base, specialist=specialist
         )
         tree = apply_overrides(tree, settings | {"student": {"path": specialist}})
-        tree = apply_overrides(tree, guide_settings(guides, self.recipe))
+        tree = apply_overrides(tree, validation_settings(heldout, self.recipe))
         if context.machine.on_gpu:  # Large models fill the disk, and only two steps are measured.
             best = tree["evaluate"]["best"]
             best["keep_by"] = [name for name in best["metrics"] if name.startswith(f"{DOMAIN}/")]

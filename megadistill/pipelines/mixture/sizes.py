@@ -42,8 +42,8 @@ SHORT_REQUEST_TOKENS = 20
 """The share of the general rows that have only an opening, and the length of their requests."""
 ROWS_PER_ENGINE = 512
 """The fewest prompts for which it pays to start another engine."""
-GUIDE_SHARE = 0.1
-GUIDE_SIZES = (2, 64)
+HELDOUT_SHARE = 0.1
+HELDOUT_SIZES = (2, 64)
 """The contexts on which a run validates: as a share of those it trains on, and their range."""
 MIXED_ROWS = 12
 THINKING_ROWS = 9
@@ -59,8 +59,8 @@ class MixtureSizes:
 
     recipe: Recipe
     size: int
-    guide_size: int
-    """The mixture has `size` times the recipe's rows. The last `guide_size` are for validation."""
+    heldout_size: int
+    """The mixture has `size` times the recipe's rows. The last `heldout_size` are held out."""
     domain_passes: int
     """The passes over these contexts that get new domain rows, which need no sampling."""
     samples_domain: bool
@@ -78,13 +78,13 @@ class MixtureSizes:
         domain = context.domain
         is_unanswered = not domain.has_answers or 4 * domain.num_unanswered > domain.train.count
         needs_answers = is_unanswered or context.lengths.response_mean > 0
-        guide_size = min(max(round(GUIDE_SHARE * size), GUIDE_SIZES[0]), GUIDE_SIZES[1])
+        heldout_size = min(max(round(HELDOUT_SHARE * size), HELDOUT_SIZES[0]), HELDOUT_SIZES[1])
         lengths = row_lengths(context, recipe.with_whole_refusals)
         longest = max(int(lengths[part].longest) for part in recipe.rows)
         return cls(
             recipe=recipe,
-            size=size + guide_size,
-            guide_size=guide_size,
+            size=size + heldout_size,
+            heldout_size=heldout_size,
             domain_passes=max(1, math.ceil(domain_size / size)),
             samples_domain=needs_answers and not recipe.learns_references,
             hinted={
@@ -94,7 +94,7 @@ class MixtureSizes:
             },
             engines=context.machine.workers,
             context_length=prompt_limit(context, recipe) + longest + 1,
-            written_prompts=missing_prompts(context, (size + guide_size) * recipe.general_rows),
+            written_prompts=missing_prompts(context, (size + heldout_size) * recipe.general_rows),
         )
 
     @property

@@ -96,7 +96,7 @@ class Sources:
             prompts.insert(rng.randint(0, len(prompts)), record)
         rows = self.contexts(count, near_misses).general_rows(cycle(prompts))
         for number, row in enumerate(islice(rows, self.size * count)):
-            # General rows have both modes, or the model would choose its teacher by the switch.
+            # Use both modes, or the student would tell the teachers apart by `enable_thinking`.
             thinks = number % 2 == 0 and not self.scope.stops_thinking
             yield _in_mode(row, thinks=thinks) if self.is_direct else row
 

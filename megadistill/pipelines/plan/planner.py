@@ -179,9 +179,9 @@ class _Planner:
     preset: Preset
     old: Plan | None = None
     _layouts: dict[RunStyle | tuple[str, int], TrainingLayout] = field(default_factory=dict)
-    """The layouts found so far: by style on the mixture, or by method and batch size."""
+    """A cache of layouts, keyed by `RunStyle`, or for SFT and RAFT by method and batch size."""
     _problems: dict[RunStyle, str] = field(default_factory=dict)
-    """The reason for each style that has no layout."""
+    """For each `RunStyle` without a layout, the reason why none fits."""
 
     def plan(self, spent_s: float) -> Plan:
         runs = self._runs(1.0)

@@ -116,7 +116,7 @@ class RecoveryRanking(Ranking):
     def best(self, candidates: Sequence[Candidate]) -> Candidate | None:
         """Return the best qualifying candidate, or else the closest miss.
 
-        A tie goes to the last, which among the steps of a run has the best guide.
+        A tie goes to the last, which among the steps of a run has the lowest validation loss.
         """
         assessed = {one: self.assess(one) for one in reversed(candidates)}
         return choose(assessed, TIE) if assessed else None

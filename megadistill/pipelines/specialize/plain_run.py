@@ -8,7 +8,7 @@ from megadistill.config.loading import apply_overrides
 from megadistill.launch.workflow.phases import Phase
 from megadistill.launch.workflow.run_stage import Gang
 from megadistill.pipelines.choosing.candidates import input_models
-from megadistill.pipelines.mixture.branches import guide_settings
+from megadistill.pipelines.mixture.branches import validation_settings
 from megadistill.pipelines.mixture.prompts import validation_rows
 from megadistill.pipelines.mixture.recipe import DOMAIN, SPECIALIZATION
 from megadistill.pipelines.mixture.records import write_rows
@@ -37,7 +37,7 @@ COMMENTS = {
     "raft": "RAFT: SFT plus distillation from the base model, which sees the answer.",
     "sft": "Plain SFT on the original answers.",
 }
-GUIDE_BATCHES = 4
+VALIDATION_BATCHES = 4
 """The number of batches in each validation inside the training loop."""
 
 
@@ -51,8 +51,8 @@ def train_plain(work: Work, method: PlainMethod) -> Generator[Phase, None, None]
         (source,) = tree["data"]["pools"][POOL]["sources"]
         source |= {"path": str(refined.file), "prompt": "messages", "answer": "answer"}
     show_passages(tree, context)
-    guide = _guide_file(work, GUIDE_BATCHES * plan.batch_size)
-    tree = apply_overrides(tree, guide_settings({DOMAIN: guide}, SPECIALIZATION))
+    heldout = _heldout_file(work, VALIDATION_BATCHES * plan.batch_size)
+    tree = apply_overrides(tree, validation_settings({DOMAIN: heldout}, SPECIALIZATION))
     tree["evaluate"]["best"]["keep"] = KEPT_PER_RUN
     rate = learning_rate(context.machine, plan.layout, on_mixture=False)
     tree["optimizer"] = {"lr": rate, "weight_decay": 0.01}
@@ -84,8 +84,8 @@ def _refine(work: Work) -> Generator[Phase, None, Refined | None]:
     return refined
 
 
-def _guide_file(work: Work, count: int) -> Path:
-    if not (file := work.workspace.data / "domain-guide.jsonl").exists():
+def _heldout_file(work: Work, count: int) -> Path:
+    if not (file := work.workspace.data / "domain-heldout.jsonl").exists():
         write_rows(file, (PairedRow(one, one) for one in validation_rows(work.context)[:count]))
     return file
 

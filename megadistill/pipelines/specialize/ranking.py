@@ -91,7 +91,7 @@ class SpecializationRanking(Ranking):
         return keys[self.best_balance(list(keys), finalists.get("sft"))] if keys else None
 
     def finalists(self, candidates: Sequence[Candidate]) -> dict[str, Candidate]:
-        """Return the base model and the best of each kind. A tie goes to the best guide."""
+        """Return the base model and the best of each kind. A tie goes to the lowest loss."""
         finalists = {"base": self.base}
         for kind in KINDS:
             if not (options := [one for one in reversed(candidates) if one.kind == kind]):

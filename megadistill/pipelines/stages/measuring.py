@@ -175,7 +175,7 @@ class PromptEncoder:
 def run_on_engine(
     directory: Path, arguments: Arguments, work: Callable[[Path, Arguments, Respondent], None]
 ) -> None:
-    """Start an engine, and do the work of this shard and of waiting ones that it can serve."""
+    """Start an engine for this shard, and then reuse it for compatible pending shards."""
 
     def run(output: Path, current: Arguments) -> None:
         sampler.load(current.engine_settings)

@@ -151,9 +151,9 @@ def _continuing(workspace: Workspace, tree: Mapping[str, Any]) -> Mapping[str, A
 
 
 def has_improved(result: RunResult) -> bool:
-    """Return False if the guide shows that no step is better than the untrained student."""
-    first = result.validations[0].guide if result.validations else None
-    return first is None or any(one.guide is not None and one.guide < first for one in result.kept)
+    """Return False if validation shows that no step is better than the untrained student."""
+    first = result.validations[0].loss if result.validations else None
+    return first is None or any(one.loss is not None and one.loss < first for one in result.kept)
 
 
 def _extend(workspace: Workspace, name: str, new: Mapping[str, Any]) -> None:

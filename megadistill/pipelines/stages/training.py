@@ -1,6 +1,6 @@
 """Runs a pipeline's training: sets the learning rate and deadline, and collects the best steps.
 
-A run ranks its steps by the guide, which is a weighted sum of its validation losses.
+A run ranks its steps by their validation loss, which is a weighted sum over the held-out rows.
 """
 
 import math
@@ -83,7 +83,7 @@ def train_on_mixture(work: Work, name: str, start: Model) -> Generator[Phase, No
         if start.kind == "fit" and not teaches:
             optimizer["beta1"] = BETA1_AFTER_FIT
             recipe = recipe.after_fit
-    tree = MixtureRun(context, recipe, plan.style).tree(files.training, files.guides)
+    tree = MixtureRun(context, recipe, plan.style).tree(files.training, files.heldout)
     rate = MixedPlan(context).config.learning_rate or rate
     tree |= {"student": {"path": start.path}, "optimizer": {"lr": rate, **optimizer}}
     run = run_stage(work, name, tree, f"Training on the mixture. It starts from: {start.label}.")
@@ -165,7 +165,7 @@ def _exports(run: Gang, result: RunResult) -> dict[int, Path]:
     paths = {one.step: path for one in steps if (path := run.run.path / str(one.path)).exists()}
     if paths or not run.is_done:
         return paths
-    # The user has removed `evaluate.best`, or no guide was finite.
+    # The user has removed `evaluate.best`, or no validation loss was finite.
     export = run.config.checkpoint.export_dir
     last = result.export_step or run.config.steps
     return {last: Path(resolve_path(export)) if export else run.run.export}
