@@ -15,6 +15,9 @@ _FINAL = (
     re.compile(r"(?:final answer(?: is)?|the answer is)[*_\s]*[:\-]?[*_\s]*(.+)", re.IGNORECASE),
 )
 _LETTER = re.compile(rf"\(?([A-Ja-j])(?:[).:]|{_CLOSING}$)")
+_INPUT_TAG = re.compile(r"</?answer_[ab]>")
+_INPUT_NAME = re.compile(r"\b[Aa]nswer [AB]\b")
+_OPTION = re.compile(r"(?<!\w)B\b")
 APOSTROPHE = "\u2019"
 
 
@@ -39,6 +42,17 @@ def rejection_reason(text: str, answer: str, rules: RewriteRules) -> str | None:
     if rules.check_final_answer and not same_final_answer(text, answer):
         return "other_final_answer"
     return None
+
+
+def names_an_input(fused: str, row: str) -> bool:
+    """Return whether a fused answer refers to the two answers that the fusion prompt showed.
+
+    Judges tend to accept "Answer A is correct". If the `row` has an option B, however, that
+    sentence may be a real answer.
+    """
+    has_tag = _INPUT_TAG.search(fused) and not _INPUT_TAG.search(row)
+    has_name = _INPUT_NAME.search(fused) and not (_OPTION.search(row) or _INPUT_NAME.search(row))
+    return bool(has_tag or has_name)
 
 
 def same_final_answer(text: str, answer: str) -> bool:

@@ -24,7 +24,7 @@ from megadistill.inference.templates import Template, load_template
 from megadistill.inference.thoughts import split_thought
 from megadistill.inference.transcript import transcript
 from megadistill.launch.workflow.shards import Upstream
-from megadistill.refine.checking import RewriteRules, rejection_reason
+from megadistill.refine.checking import RewriteRules, names_an_input, rejection_reason
 from megadistill.refine.records import PartArguments, load_records, model_input
 from megadistill.refine.similarity import passes
 from megadistill.refine.thinking import CutThoughts, is_cut_candidate, limit_of
@@ -116,9 +116,7 @@ class Fuser:
         try:
             for number in range(self.settings.rounds):
                 text, truncated = await self._attempt(record, rewrite, number, usage)
-                fault = (
-                    "cut" if truncated else rejection_reason(text, record.raw_answer, self.rules)
-                )
+                fault = "cut" if truncated else self._fault(record, text)
                 scores = {} if fault else await self._judge(record, text, usage)
                 candidates.append(FusedAnswer(text=text, fault=fault, scores=scores))
                 if good_enough(candidates[-1], self.settings.accept):
@@ -136,6 +134,12 @@ class Fuser:
             "candidates": [_candidate_row(candidate) for candidate in candidates],
             "usage": [{"model": name, **asdict(used)} for name, used in usage.items()],
         }
+
+    def _fault(self, record: Record, text: str) -> str | None:
+        """Return the reason why a candidate cannot be the record's answer, or None if it can."""
+        if names_an_input(text, "\n".join(_placeholders(record).values())):
+            return "mentions_task"
+        return rejection_reason(text, record.raw_answer, self.rules)
 
     async def _attempt(
         self, record: Record, rewrite: str, number: int, usage: Mapping[str, Usage]

@@ -3,7 +3,12 @@
 import pytest
 
 from megadistill.config.refine import RewriteConfig
-from megadistill.refine.checking import final_answer, rejection_reason, same_final_answer
+from megadistill.refine.checking import (
+    final_answer,
+    names_an_input,
+    rejection_reason,
+    same_final_answer,
+)
 from megadistill.refine.rewriting import rules_of
 
 RULES = rules_of(RewriteConfig(model="m"))
@@ -73,3 +78,18 @@ def test_a_rewrite_must_preserve_a_verifiable_final_answer(
     assert (rejection_reason(text, answer, RULES) is None) == same
     lenient = rules_of(RewriteConfig(model="m", check_final_answer=False))
     assert rejection_reason(text, answer, lenient) is None
+
+
+@pytest.mark.parametrize(
+    ("fused", "row", "expected"),
+    [
+        ("Answer A is correct.", "Where was she born? A town in Norway.", True),
+        ("Yes, answer B says the same.", "Where was she born? In Oslo.", True),
+        ("<answer_a>\nIn Oslo.", "Where was she born? A. Oslo B. Lima", True),
+        ("Answer A is correct.", "Where was she born? (A) Oslo (B) Lima", False),
+        ("Answer a question in Oslo.", "Where was she born? In Oslo.", False),
+        ("Write <answer_a>.", "Which tag do I use? <answer_a>", False),
+    ],
+)
+def test_a_fusion_may_name_an_option_but_not_its_inputs(fused, row, expected):
+    assert names_an_input(fused, row) == expected

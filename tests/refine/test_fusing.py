@@ -102,6 +102,12 @@ def test_the_best_candidate_is_used_if_none_meets_the_threshold(serve: Serve) ->
     assert [candidate["mean"] for candidate in row["candidates"]] == [0.2, 0.7, 0.5]
 
 
+def test_an_attempt_about_the_two_answers_is_not_judged_or_kept(serve: Serve) -> None:
+    row = fuse(serve(scored(1.0, 1.0, 1.0, answer="Answer A is correct.")))
+    assert (row["fused"], row["reason"]) == (None, "all_faulty")
+    assert [(c["fault"], c["scores"]) for c in row["candidates"]] == 3 * [("mentions_task", [])]
+
+
 def test_ties_go_to_the_earliest_candidate(serve: Serve) -> None:
     row = fuse(serve(scored(0.3, 0.6, 0.6)))
     assert row["round"] == 2

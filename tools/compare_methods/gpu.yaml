@@ -15,6 +15,8 @@ before:
       - name=methods_4b_refine
       - rewrite.model=Qwen/Qwen3-30B-A3B-Instruct-2507
       - rewrite.precision=bf16
+      - fusion.template=packaged:fuse-v1
+      - fusion.temperature=0.7
       - models.fuser.precision=bf16
       - models.judge.precision=bf16
       - models.fuser.path=Qwen/Qwen3-30B-A3B-Instruct-2507

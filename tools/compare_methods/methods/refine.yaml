@@ -16,5 +16,12 @@ models:
   judge:
     <<: *larger
     extra_body: {structured_outputs: {regex: '<score>(0\.[0-9]|1\.0)</score>'}}
-fusion: {model: fuser, judges: [judge], max_tokens: 64, judge_max_tokens: 24}
+fusion:
+  model: fuser
+  judges: [judge]
+  # Given the packaged prompt, this model comments on the two answers instead of fusing them.
+  template: tools/compare_methods/methods/fuse.txt
+  temperature: 0.3
+  max_tokens: 64
+  judge_max_tokens: 24
 diagnose: null
