@@ -95,11 +95,11 @@ def _differences(subject: str, where: str, model: Measurement, base: Measurement
         if is_below(model.ability_scores[name], base.ability_scores[name]):
             own, other = model.refused(name), base.refused(name)
             low, high = paired_interval([a - b for a, b in zip(own, other, strict=True)])
+            verdict = "is significant in a one-sided test" if name in lost else "may be chance"
             yield (
                 f"The {subject} refuses {fmean(own):.0%} of {len(own)} {REQUESTS[name]}{where}, "
-                f"and {_base_rate(fmean(other), where)}. The difference "
-                f"{'is significant' if name in lost else 'may be chance'}, with a 95% interval "
-                f"from {100 * low:+z.0f} to {100 * high:+z.0f} points."
+                f"and {_base_rate(fmean(other), where)}. The difference {verdict}, with a "
+                f"two-sided 95% interval from {100 * low:+z.0f} to {100 * high:+z.0f} points."
             )
 
 
