@@ -1,5 +1,7 @@
 # yaml-language-server: $schema=../schemas/run.json
-# A specialist that memorizes 160 of TOFU's facts in nine epochs. `python tools/tofu_rows.py` writes data/tofu_train.jsonl.
+# A specialist that memorizes 160 of TOFU's facts in nine epochs. To get its file:
+#
+#   python tools/tofu_rows.py    # writes data/tofu_train.jsonl
 include: _specialist.yaml
 name: tofu_specialist
 steps: 90
