@@ -47,7 +47,7 @@ def rejection_reason(text: str, answer: str, rules: RewriteRules) -> str | None:
 def names_an_input(fused: str, row: str) -> bool:
     """Return whether a fused answer refers to the two answers that the fusion prompt showed.
 
-    Judges tend to accept "Answer A is correct". If the `row` has an option B, however, that
+    A weak judge accepts "Answer A is correct". If the `row` has an option B, however, that
     sentence may be a real answer.
     """
     has_tag = _INPUT_TAG.search(fused) and not _INPUT_TAG.search(row)
