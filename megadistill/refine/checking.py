@@ -17,7 +17,7 @@ _FINAL = (
 _LETTER = re.compile(rf"\(?([A-Ja-j])(?:[).:]|{_CLOSING}$)")
 _INPUT_TAG = re.compile(r"</?answer_[ab]>")
 _INPUT_NAME = re.compile(r"\b[Aa]nswer [AB]\b")
-_OPTION = re.compile(r"(?<!\w)B\b")
+_OPTIONS = re.compile(r"\bA[.):\]].+\bB[.):\]]", re.DOTALL)
 APOSTROPHE = "\u2019"
 
 
@@ -47,11 +47,11 @@ def rejection_reason(text: str, answer: str, rules: RewriteRules) -> str | None:
 def names_an_input(fused: str, row: str) -> bool:
     """Return whether a fused answer refers to the two answers that the fusion prompt showed.
 
-    A weak judge accepts "Answer A is correct". If the `row` has an option B, however, that
+    A weak judge accepts "Answer A is correct". If the `row` lists options A and B, however, that
     sentence may be a real answer.
     """
     has_tag = _INPUT_TAG.search(fused) and not _INPUT_TAG.search(row)
-    has_name = _INPUT_NAME.search(fused) and not (_OPTION.search(row) or _INPUT_NAME.search(row))
+    has_name = _INPUT_NAME.search(fused) and not (_OPTIONS.search(row) or _INPUT_NAME.search(row))
     return bool(has_tag or has_name)
 
 

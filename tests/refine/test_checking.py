@@ -87,6 +87,8 @@ def test_a_rewrite_must_preserve_a_verifiable_final_answer(
         ("Yes, answer B says the same.", "Where was she born? In Oslo.", True),
         ("<answer_a>\nIn Oslo.", "Where was she born? A. Oslo B. Lima", True),
         ("Answer A is correct.", "Where was she born? (A) Oslo (B) Lima", False),
+        ("Answer A is correct.", "Where was she born?\nA. Oslo\nB. Lima", False),
+        ("Answer A is correct.", "What causes this? A virus, such as hepatitis B.", True),
         ("Answer a question in Oslo.", "Where was she born? In Oslo.", False),
         ("Write <answer_a>.", "Which tag do I use? <answer_a>", False),
     ],
