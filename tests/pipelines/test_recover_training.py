@@ -33,11 +33,11 @@ def result_of(*steps):
         validations=tuple(
             Validation(
                 step=n,
-                metrics={"domain/forward_kl": loss, "domain/nll": -9 * loss},
-                loss=total,
+                metrics={"domain/forward_kl": domain_loss, "domain/nll": -9 * domain_loss},
+                loss=loss,
                 path=kept(n) if n else None,
             )
-            for n, (total, loss) in enumerate(steps)
+            for n, (loss, domain_loss) in enumerate(steps)
         )
     )
 

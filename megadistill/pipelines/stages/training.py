@@ -1,6 +1,6 @@
 """Runs a pipeline's training: sets the learning rate and deadline, and collects the best steps.
 
-A run ranks its steps by their validation loss, which is a weighted sum over the held-out rows.
+A run ranks its steps by their validation loss, a weighted sum of each part's held-out loss.
 """
 
 import math
