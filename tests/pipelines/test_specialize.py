@@ -14,6 +14,7 @@ from megadistill.data.sources import read_pool
 from megadistill.data.tokens.targets import answered_ids
 from megadistill.data.tokens.tokenizer import load_tokenizer
 from megadistill.fitting.calibration import Calibration
+from megadistill.pipelines.mixture.recipe import MEMORIZATION, SPECIALIZATION
 from megadistill.pipelines.plan.budget import DELIVERY_S, GRACE
 from megadistill.pipelines.plan.machine import DetectedHardware, detect_hardware
 from megadistill.pipelines.plan.plan import MIN_STEPS, Plan
@@ -505,3 +506,20 @@ def test_all_facts_are_trained_ten_times_and_the_report_says_what_was_scored(ben
     assert bench.config("sft").steps * bench.config("sft").batch.size == 400
     assert "reworded training rows" in all_series(findings)["domain"].metric.scope
     assert any("recall of trained facts" in caveat for caveat in findings.caveats)
+
+
+@pytest.mark.parametrize(
+    ("rows", "mixed_use", "expected"),
+    [
+        (fact_rows(), None, MEMORIZATION),
+        (fact_rows(), {}, SPECIALIZATION),
+        (LONG_ROWS, None, SPECIALIZATION),
+    ],
+    ids=["facts", "facts in tasks", "labels"],
+)
+def test_only_plain_facts_take_over_the_mixture(bench, rows, mixed_use, expected):
+    bench.write_rows(rows)
+    bench.run(steps=4, mixed_use=mixed_use)
+    algorithm = bench.config("conversations").algorithm
+    assert algorithm.branches["domain"].scale == expected.domain_weight
+    assert algorithm.schedule.shares["general"] == expected.general_rows

@@ -138,3 +138,5 @@ SPECIALIZATION = Recipe(
     domain_loss="nll",
     domain_weight=2.0,
 )
+MEMORIZATION = replace(SPECIALIZATION, general_rows=3, near_miss_attempts=2, domain_weight=32.0)
+"""A specialization on facts. They need many epochs, and other gradients slow their learning."""

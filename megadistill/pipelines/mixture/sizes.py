@@ -18,6 +18,7 @@ from megadistill.pipelines.mixture.recipe import (
     DOMAIN,
     GENERAL,
     HINTED,
+    MEMORIZATION,
     RECOVERY,
     SAFETY,
     SPECIALIZATION,
@@ -208,6 +209,8 @@ def recipe_for(context: Context, *, is_trained: bool = True) -> Recipe:
     default = SPECIALIZATION
     if isinstance(config, RecoverConfig):
         default = TEACHING if has_tasks or has_thoughts else RECOVERY
+    elif is_trained and not has_tasks and context.domain.knowledge is not None:
+        default = MEMORIZATION
     is_camopd = isinstance(config, RecoverConfig) and config.method == "camopd"
     if is_camopd or not is_trained:  # These pool all of the base model's rows.
         default = replace(default.with_whole_refusals, safety_rows=1)
