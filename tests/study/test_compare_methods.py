@@ -120,6 +120,15 @@ def test_a_later_seed_waits_for_the_rate_unless_that_is_saved(configured):
         Comparison(config, ["sft-labels-s1"]).stages()
 
 
+@pytest.mark.parametrize("method", ["recover", "replay", "camopd", "specialize", "sft", "raft"])
+def test_only_a_recovery_waits_for_the_specialist(configured, method):
+    stages = {one.name: one for one in Comparison(configured(), [f"{method}-facts-s0"]).stages()}
+    is_recovery = method in ("recover", "replay", "camopd")
+    assert stages["rows-facts"].needs == ["model"]
+    assert ("facts" in stages) == is_recovery
+    assert ("facts" in stages[f"{method}-facts-s0-train"].needs) == is_recovery
+
+
 @pytest.mark.parametrize("rows", [LABELS, FACTS], ids=["labels", "facts"])
 def test_validation_shares_no_request_with_the_test_and_wrong_answers_score_0(tmp_path, rows):
     validation, test = (exam_of(tmp_path, rows, split) for split in ("validation", "test"))
@@ -194,6 +203,18 @@ def test_the_report_weights_sections_equally_and_names_a_retrained_specialist(co
     assert "| replay | 2 | 1.0e-04 | 19 | 9 | 50 [0, 100] |" in text
     assert "trained again" in text
     assert (config.results / "tradeoff.png").read_bytes().startswith(b"\x89PNG")
+
+
+def test_the_report_names_a_method_that_ran_on_another_cpu(configured):
+    config = configured()
+    result_of("1", "1", specialist="a").write(config.results / "specialist-facts-s0.json")
+    for method, processor in {"sft": "Xeon", "raft": "Xeon", "specialize": "EPYC"}.items():
+        assert "another CPU" not in write_report(config)
+        result = result_of("1", "1", minutes=19, processor=processor)
+        result.write(config.results / f"{method}-facts-s0.json")
+    text = write_report(config)
+    assert text.endswith("(EPYC): specialize.")
+    assert "trained again" not in text
 
 
 def test_a_lead_over_three_seeds_has_about_the_interval_of_a_t_test():

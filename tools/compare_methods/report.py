@@ -1,5 +1,6 @@
 """Summarizes the saved results as a table per domain, and as a plot of domain against general."""
 
+from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from statistics import fmean
@@ -89,8 +90,17 @@ def table(rows: Mapping[str, Seeds]) -> Iterator[str]:
     for method, seeds in rows.items():
         if count := sum(one.is_withheld for one in seeds):
             yield f"\nIn {count} of its runs, {method} returned no model, so its closest is scored."
-    if len({one.specialist for seeds in rows.values() for one in seeds}) > 1:
+    if len({one.specialist for seeds in rows.values() for one in seeds} - {""}) > 1:
         yield "\nThe specialist was trained again between these runs, so their parents differ."
+    yield from _processors(rows)
+
+
+def _processors(rows: Mapping[str, Seeds]) -> Iterator[str]:
+    """Name the methods that were not trained on the most common CPU."""
+    runs = [(method, one.processor) for method in rows for one in rows[method] if one.minutes]
+    for name, _ in Counter(processor for _, processor in runs).most_common()[1:]:
+        methods = ", ".join(dict.fromkeys(method for method, used in runs if used == name))
+        yield f"\nTrained on another CPU ({name or 'not recorded'}): {methods}."
 
 
 def _leads(rows: Mapping[str, Seeds]) -> Iterator[str]:

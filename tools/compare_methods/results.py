@@ -29,6 +29,8 @@ class Result:
     rate: float | None = None
     minutes: float | None = None
     """The time that it took to make, without a pipeline's own measurements."""
+    processor: str = ""
+    """The CPU that made it, since equal time is not equal work on another."""
     steps: int | None = None
     is_withheld: bool = False
     """Whether the pipeline returned no model, so that this is its closest one."""

@@ -32,6 +32,8 @@ class ScoreArguments(ShardArguments):
     trained: Upstream | None = None
     """The shards that made the candidates. After the test, only the best keeps its weights."""
     has_ifeval: bool = False
+    uses_specialist: Runtime[bool] = True
+    """If not, the specialist need not exist."""
     digest: str
     target: Runtime[Path]
     gpu: Runtime[bool]
@@ -48,7 +50,7 @@ def final_test(directory: Path, arguments: ScoreArguments) -> None:
     """Test the best candidate, and save its result (shard function)."""
     exam = Exam(arguments.domain, arguments.scoring, "test", arguments.has_ifeval)
     result = _scored(directory, arguments, best_of(_candidates(arguments)), exam)
-    specialist = weights_hash(arguments.domain.specialist)
+    specialist = weights_hash(arguments.domain.specialist) if arguments.uses_specialist else ""
     saved = replace(result, model="", digest=arguments.digest, specialist=specialist)
     saved.write(arguments.target)
     for output in arguments.trained.outputs if arguments.trained else ():

@@ -118,7 +118,11 @@ class Comparison:
             gpu=self._sampling.gpu,
         )
         shard = self._sampling("rows", sample_rows, arguments, config.base.engine.tp)
-        return self._stage(f"rows-{domain}", [shard], config.domains[domain].needs)
+        needs: list[str] = []
+        for name in config.domains[domain].needs:  # The rows need the downloads, not the training.
+            stage = config.before[name]
+            needs += stage.needs if stage.verb == "train" else [name]
+        return self._stage(f"rows-{domain}", [shard], needs)
 
     def _untrained(self, domain: str) -> Iterator[ShardedStage]:
         config, own = self.config, self.config.domains[domain]
@@ -158,7 +162,10 @@ class Comparison:
                 gpus=config.cluster.gpus_per_node,
             )
             shards.append(Shard(function=train, arguments=arguments, label=f"rates {rates}"))
+        uses_specialist = "{specialist}" in str(tree)
         needs = [rows.name, *settings.needs, *([] if name == first else [first])]
+        if uses_specialist:
+            needs = [*config.domains[domain].needs, *needs]
         last = training = self._stage(f"{name}-train", shards, needs)
         yield training
         inputs = [tree, settings.rates, config.contexts, config.replay_tokens]
@@ -168,7 +175,8 @@ class Comparison:
             last = self._validation(f"{name}-validate", training, scoring)
             yield last
         models = {"candidates": _all_of(last), "trained": _all_of(training)}
-        yield self._test(name, scoring.model_copy(update=models), [last.name])
+        testing = scoring.model_copy(update={**models, "uses_specialist": uses_specialist})
+        yield self._test(name, testing, [last.name])
 
     def _validation(self, name: str, made: ShardedStage, scoring: ScoreArguments) -> ShardedStage:
         shards = []

@@ -14,6 +14,7 @@ from megadistill.launch.workflow.phase_records import PipelineRecord
 from megadistill.launch.workflow.shards import Runtime, ShardArguments, Upstream
 from megadistill.rundir import RunDir
 from megadistill.support.atomic import write_atomic
+from megadistill.verify.results import processor_name
 from tools.compare_methods.config import is_pipeline
 from tools.compare_methods.results import RESULT, Result
 
@@ -69,6 +70,7 @@ def train(directory: Path, arguments: TrainArguments) -> None:
         model=str(model),
         rate=rate,
         minutes=round(minutes, 1),
+        processor=processor_name(),
         steps=steps,
         is_withheld=is_withheld,
     )
