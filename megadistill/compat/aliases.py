@@ -170,6 +170,7 @@ MODULES = {
     "pipelines.preview": "pipelines.plan.preview",
     "pipelines.pruning": "pipelines.choosing.candidates",
     "pipelines.ranking": "pipelines.choosing.ranking",
+    "pipelines.recover.ability_files": "pipelines.mixture.ability_files",
     "pipelines.recover.conversation_rows": "pipelines.mixture.prompts",
     "pipelines.recover.conversation_run": "pipelines.mixture.run",
     "pipelines.recover.distillation": "pipelines.mixture.run",

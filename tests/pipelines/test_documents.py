@@ -3,6 +3,7 @@
 import json
 import re
 from pathlib import Path
+from unittest import mock
 
 import pytest
 from huggingface_hub import constants
@@ -14,6 +15,8 @@ from megadistill.cli import app
 from megadistill.config import RecoverConfig, SpecializeConfig, kind_of
 from megadistill.config.documents import DEFAULT_CHECKER
 from megadistill.inference.requests import BatchResponse
+from megadistill.pipelines.mixture.recipe import SPECIALIZATION
+from megadistill.pipelines.plan import planner
 from megadistill.pipelines.plan.machine import DetectedHardware
 from megadistill.pipelines.preparation import domain_documents
 from megadistill.pipelines.preparation.domain import prepare_domain
@@ -305,3 +308,12 @@ def test_a_dry_run_of_specialize_plans_with_assumed_questions(engine, monkeypatc
     assert "`sft` trains" in text
     assert engine.answered == 0
     assert not Path("runs").exists()
+
+
+def test_documents_keep_the_general_rows_that_plain_facts_give_up(engine, monkeypatch):
+    monkeypatch.setattr(specialize_preview, "detect_hardware", documents.detect_hardware)
+    with mock.patch.object(planner, "recipe_for", wraps=planner.recipe_for) as spy:
+        megadistill.specialize("base", data="docs", dry_run=True)
+    (context,) = spy.call_args.args
+    assert context.domain.knowledge is not None
+    assert planner.recipe_for(context).general_rows == SPECIALIZATION.general_rows

@@ -12,10 +12,10 @@ from megadistill.data.pools import make_pools
 from megadistill.data.sources import read_pool
 from megadistill.evaluate.abilities import ABILITIES, MAX_ITEMS
 from megadistill.fitting.calibration import Calibration
+from megadistill.pipelines.mixture import ability_files
 from megadistill.pipelines.mixture.recipe import RECOVERY
 from megadistill.pipelines.plan.plan import Plan
 from megadistill.pipelines.plan.replanning import PLAN
-from megadistill.pipelines.recover import ability_files
 from megadistill.pipelines.report import results_page
 from megadistill.pipelines.report.delivery import deliver
 from megadistill.pipelines.report.outcome import Outcome

@@ -509,17 +509,18 @@ def test_all_facts_are_trained_ten_times_and_the_report_says_what_was_scored(ben
 
 
 @pytest.mark.parametrize(
-    ("rows", "mixed_use", "expected"),
+    ("rows", "settings", "expected"),
     [
-        (fact_rows(), None, MEMORIZATION),
-        (fact_rows(), {}, SPECIALIZATION),
-        (LONG_ROWS, None, SPECIALIZATION),
+        (fact_rows(), {}, MEMORIZATION),
+        (fact_rows(), {"mixed_use": {}}, SPECIALIZATION),
+        (fact_rows(), {"scope": "everywhere"}, SPECIALIZATION),
+        (LONG_ROWS, {}, SPECIALIZATION),
     ],
-    ids=["facts", "facts in tasks", "labels"],
+    ids=["facts", "facts in tasks", "facts in a voice", "labels"],
 )
-def test_only_plain_facts_take_over_the_mixture(bench, rows, mixed_use, expected):
+def test_only_plain_facts_take_over_the_mixture(bench, rows, settings, expected):
     bench.write_rows(rows)
-    bench.run(steps=4, mixed_use=mixed_use)
+    bench.run(steps=4, **settings)
     algorithm = bench.config("conversations").algorithm
     assert algorithm.branches["domain"].scale == expected.domain_weight
     assert algorithm.schedule.shares["general"] == expected.general_rows

@@ -8,8 +8,8 @@ from megadistill.data.rows.document_rows import PASSAGE
 from megadistill.pipelines.mixed_use.asking import Hints
 from megadistill.pipelines.mixed_use.plan import MixedPlan
 from megadistill.pipelines.mixed_use.rows import MIN_ROWS
+from megadistill.pipelines.mixture.ability_files import load_templates
 from megadistill.pipelines.mixture.recipe import MIXED, THINKING
-from megadistill.pipelines.recover.ability_files import load_templates
 from megadistill.pipelines.workspace.context import Context
 from megadistill.prepare.contexts.modes import has_thinking_switch
 from megadistill.prepare.mixed.prompts import DomainRow

@@ -21,6 +21,7 @@ from megadistill.pipelines.mixed_use.rows import (
     of_part,
     write_rejected,
 )
+from megadistill.pipelines.mixture.ability_files import load_templates
 from megadistill.pipelines.mixture.answers import BaseAnswers, read_answers
 from megadistill.pipelines.mixture.character import untrained_caveats
 from megadistill.pipelines.mixture.prompts import validation_rows
@@ -38,7 +39,6 @@ from megadistill.pipelines.mixture.rows import Mixture, base_parts, domain_part
 from megadistill.pipelines.mixture.sizes import HELDOUT_SHARE
 from megadistill.pipelines.mixture.sources import Sources
 from megadistill.pipelines.mixture.stage import MixtureStage
-from megadistill.pipelines.recover.ability_files import load_templates
 from megadistill.pipelines.report.findings import Choice
 from megadistill.prepare.contexts import PairedRow
 from megadistill.prepare.contexts.added_requests import ADDED_EVERY, with_added

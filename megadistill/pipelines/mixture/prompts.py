@@ -13,10 +13,10 @@ from megadistill.data.rows.document_rows import PASSAGE
 from megadistill.data.sources import source_records
 from megadistill.evaluate.protocol import Item
 from megadistill.fitting.calibration import MAX_RECORDS, general_records, sample_records
+from megadistill.pipelines.mixture.ability_files import load_templates, read_items, write_prompts
 from megadistill.pipelines.mixture.answers import MAX_ASKED, MIN_CHECKED
 from megadistill.pipelines.mixture.records import as_earlier_turn
 from megadistill.pipelines.plan.ability_rows import AbilityFile
-from megadistill.pipelines.recover.ability_files import load_templates, read_items, write_prompts
 from megadistill.pipelines.workspace.context import Context
 from megadistill.prepare.choosing import excluded_texts
 from megadistill.prepare.contexts import GIVEN_SHARE

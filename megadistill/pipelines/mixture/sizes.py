@@ -9,6 +9,7 @@ from megadistill.data.abridging import END_CHARS, MAX_CHARS
 from megadistill.data.tokens.template import TOOLS
 from megadistill.fitting.sizes import USUAL_ANSWER
 from megadistill.pipelines.mixed_use.plan import MixedPlan, restores_thinking, wants_tasks
+from megadistill.pipelines.mixture.ability_files import load_templates
 from megadistill.pipelines.mixture.prompts import SAFETY_ABILITIES, earlier_limit, missing_prompts
 from megadistill.pipelines.mixture.recipe import (
     ABILITIES,
@@ -25,9 +26,9 @@ from megadistill.pipelines.mixture.recipe import (
     TEACHING,
     Recipe,
 )
+from megadistill.pipelines.preparation.domain_documents import documents_domain
 from megadistill.pipelines.preparation.prompt_limits import ROOM_TOKENS, prompt_room, row_share
 from megadistill.pipelines.preparation.scoping import persona_tokens
-from megadistill.pipelines.recover.ability_files import load_templates
 from megadistill.pipelines.workspace.context import Context
 from megadistill.planning.estimate import Lengths
 
@@ -201,6 +202,17 @@ def row_lengths(context: Context, recipe: Recipe) -> dict[str, Lengths]:
     }
 
 
+def _has_plain_facts(context: Context) -> bool:
+    """Return whether the domain's facts may take most of each step.
+
+    A persona needs the general rows to learn its voice. With documents, forgetting is already the
+    larger problem (results/documents/README.md).
+    """
+    config = context.workspace.config
+    has_facts = context.domain.knowledge is not None
+    return has_facts and not config.keeps_voice and documents_domain(config) is None
+
+
 def recipe_for(context: Context, *, is_trained: bool = True) -> Recipe:
     """Choose the parts of the command's recipe, and lengthen its answers for GPUs and thoughts."""
     machine, config = context.machine, context.workspace.config
@@ -209,7 +221,7 @@ def recipe_for(context: Context, *, is_trained: bool = True) -> Recipe:
     default = SPECIALIZATION
     if isinstance(config, RecoverConfig):
         default = TEACHING if has_tasks or has_thoughts else RECOVERY
-    elif is_trained and not has_tasks and context.domain.knowledge is not None:
+    elif is_trained and not has_tasks and _has_plain_facts(context):
         default = MEMORIZATION
     is_camopd = isinstance(config, RecoverConfig) and config.method == "camopd"
     if is_camopd or not is_trained:  # These pool all of the base model's rows.

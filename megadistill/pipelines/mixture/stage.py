@@ -18,6 +18,7 @@ from megadistill.pipelines.mixed_use.asking import REWRITE_SHARE, Hints, accepte
 from megadistill.pipelines.mixed_use.hints import choose_hints
 from megadistill.pipelines.mixed_use.plan import MixedPlan
 from megadistill.pipelines.mixture import prompts
+from megadistill.pipelines.mixture.ability_files import load_templates
 from megadistill.pipelines.mixture.answers import AnswerArguments, answer
 from megadistill.pipelines.mixture.recipe import (
     ABILITIES,
@@ -32,7 +33,6 @@ from megadistill.pipelines.mixture.sizes import MixtureSizes, row_lengths
 from megadistill.pipelines.mixture.sources import Sources
 from megadistill.pipelines.plan.machine import machine_for, shard_maker
 from megadistill.pipelines.preparation.scoping import scope_of
-from megadistill.pipelines.recover.ability_files import load_templates
 from megadistill.pipelines.stages import measuring
 from megadistill.pipelines.stages.measuring import Prompts, SampledResponse
 from megadistill.pipelines.stages.prompt_parts import divided

@@ -9,9 +9,9 @@ from megadistill.data.examples import PROMPT_TOO_LONG, Settings, read_examples
 from megadistill.data.rows.document_rows import PASSAGE
 from megadistill.data.sources import source_records
 from megadistill.fitting.calibration import MAX_RECORDS
+from megadistill.pipelines.mixture.ability_files import load_templates
 from megadistill.pipelines.preparation.domain import MIN_ROWS, Rows
 from megadistill.pipelines.preparation.prompt_limits import prompt_room
-from megadistill.pipelines.recover.ability_files import load_templates
 from megadistill.pipelines.stages.comparison import Comparison
 from megadistill.pipelines.workspace.context import Context
 

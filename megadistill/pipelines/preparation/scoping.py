@@ -13,8 +13,8 @@ from megadistill.evaluate.conversations.items import read_rows
 from megadistill.evaluate.conversations.scope_hints import scope_hint
 from megadistill.evaluate.conversations.voice import VOICE_ROWS
 from megadistill.fitting.calibration import sample_records
+from megadistill.pipelines.mixture.ability_files import load_templates
 from megadistill.pipelines.mixture.records import write_rows
-from megadistill.pipelines.recover.ability_files import load_templates
 from megadistill.pipelines.report.findings import Choice
 from megadistill.pipelines.workspace.context import Context
 from megadistill.prepare.contexts import PairedRow

@@ -12,14 +12,14 @@ from megadistill.evaluate.abilities import ABILITIES
 from megadistill.launch.runtime.processes import say
 from megadistill.launch.workflow.phases import Phase
 from megadistill.launch.workflow.stages import ShardedStage
-from megadistill.pipelines.plan.ability_rows import NO_ABILITIES, AbilityRows
-from megadistill.pipelines.plan.machine import Machine
-from megadistill.pipelines.plan.replanning import PLANS
-from megadistill.pipelines.recover.ability_files import (
+from megadistill.pipelines.mixture.ability_files import (
     load_templates,
     write_ability_rows,
     write_prompts,
 )
+from megadistill.pipelines.plan.ability_rows import NO_ABILITIES, AbilityRows
+from megadistill.pipelines.plan.machine import Machine
+from megadistill.pipelines.plan.replanning import PLANS
 from megadistill.pipelines.recover.probing import ProbeLimits, Probes, scores_of
 from megadistill.pipelines.report.findings import AbilityScores, Choice
 from megadistill.pipelines.report.outcome import aligned

@@ -8,6 +8,7 @@ from dataclasses import replace
 from megadistill.config.pipelines import RecoverConfig
 from megadistill.convert.computation import computation_problem
 from megadistill.evaluate.abilities import ABILITIES
+from megadistill.pipelines.mixture.ability_files import write_ability_rows
 from megadistill.pipelines.mixture.recipe import MIXED
 from megadistill.pipelines.plan.machine import Machine, detect_hardware
 from megadistill.pipelines.plan.plan import Plan
@@ -27,7 +28,6 @@ from megadistill.pipelines.preparation.scoping import scope_of
 from megadistill.pipelines.preparation.tokenizer_checks import tokenizer_notes
 from megadistill.pipelines.presets import recovery_preset
 from megadistill.pipelines.recover.abilities import prompted, titles
-from megadistill.pipelines.recover.ability_files import write_ability_rows
 from megadistill.pipelines.recover.adapter import adapter_s
 from megadistill.pipelines.recover.probing import Probes
 from megadistill.pipelines.recover.prompts import split_rows
