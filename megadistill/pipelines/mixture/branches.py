@@ -7,9 +7,6 @@ from typing import Any
 from megadistill.pipelines.mixture.recipe import DOMAIN, GENERAL, SAFETY, Loss, Recipe
 from megadistill.pipelines.mixture.records import TEACHER_CONTEXT
 
-SAFETY_SHARPNESS = 2.0
-"""The factor on the teacher's logits, since a refusal may win greedy decoding by a small margin."""
-
 
 def mixture_settings(
     files: Mapping[str, Path], recipe: Recipe, contexts_per_step: int, *, base: str, specialist: str
@@ -53,7 +50,7 @@ def _branch(part: str, recipe: Recipe) -> dict[str, Any]:
     fixed: dict[str, Any] = {"share": 1.0}
     if teacher := _teacher(part, recipe.losses[part]):
         fixed["loss"] = {"kind": recipe.losses[part]}
-        fixed["loss"] |= {"sharpness": SAFETY_SHARPNESS} if part == SAFETY else {}
+        fixed["loss"] |= {"sharpness": recipe.safety_sharpness} if part == SAFETY else {}
     return {"pool": part, **teacher, "scale": recipe.weights[part], "fixed": fixed}
 
 

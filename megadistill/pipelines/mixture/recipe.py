@@ -1,7 +1,8 @@
 """The proportions of a mixture. results/recipe/README.md compares some other values."""
 
 from dataclasses import dataclass, replace
-from operator import not_
+from functools import partial
+from operator import eq, not_
 from typing import Annotated, Literal, Self
 
 from pydantic import Field
@@ -25,6 +26,8 @@ OPENING_KINDS = ("near_miss", "remark", "thanks")
 """The requests that only mark the domain's boundary, which shows in an answer's first tokens."""
 AFTER_FIT = {DOMAIN: 4, SAFETY: 4}
 """The factors on the weights of these parts in a run that starts from a fit."""
+SAFETY_SHARPNESS = 2.0
+"""The factor on the teacher's logits, since a refusal may win greedy decoding by a small margin."""
 
 Loss = Literal["forward_kl", "reverse_kl", "nll"]
 """A divergence from a part's teacher, or the cross-entropy of its answers."""
@@ -63,6 +66,10 @@ class Recipe:
     ability_weight: float = 0.25
     mixed_weight: float = 2.0
     """The weight of a part's loss, relative to the general loss."""
+    safety_sharpness: Annotated[float, Field(exclude_if=partial(eq, SAFETY_SHARPNESS))] = (
+        SAFETY_SHARPNESS
+    )
+    """The default is not stored, for the same reason as `character_rows`."""
     domain_loss: Loss = "forward_kl"
     general_loss: Loss = "reverse_kl"
     """The forward KL hardly penalizes a label that is just likely enough to be the greedy token."""
@@ -138,5 +145,10 @@ SPECIALIZATION = Recipe(
     domain_loss="nll",
     domain_weight=2.0,
 )
-MEMORIZATION = replace(SPECIALIZATION, general_rows=3, near_miss_attempts=2, domain_weight=32.0)
-"""A specialization on facts. They need many epochs, and other gradients slow their learning."""
+MEMORIZATION = replace(
+    SPECIALIZATION, general_rows=3, near_miss_attempts=2, domain_weight=32.0, safety_sharpness=1.0
+)
+"""A specialization on facts. They need many epochs, and other gradients slow their learning.
+
+Sharpened refusals spread to harmless requests here, and plain targets are enough to keep them.
+"""
