@@ -93,6 +93,8 @@ def test_a_rewrite_must_preserve_a_verifiable_final_answer(
         ("Answer A is correct.", "Where? **A** Oslo **B** Lima", False),
         ("Answer A is correct.", 'Where? {"A": "Oslo", "B": "Lima"}', False),
         ("Answer A is correct.", "Q: What is it?\nA: Hepatitis B.", True),
+        ("Answer A is correct.", "Is plan A's fee below plan B's? Yes.", True),
+        ("Answer A is correct.", "Do A-levels cover B-cells? Yes.", True),
         ("Answer a question in Oslo.", "Where was she born? In Oslo.", False),
         ("Write <answer_a>.", "Which tag do I use? <answer_a>", False),
     ],
