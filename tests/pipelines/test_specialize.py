@@ -524,4 +524,5 @@ def test_only_plain_facts_take_over_the_mixture(bench, rows, settings, expected)
     algorithm = bench.config("conversations").algorithm
     assert algorithm.branches["domain"].scale == expected.domain_weight
     assert algorithm.schedule.shares["general"] == expected.general_rows
-    assert algorithm.branches["safety"].fixed.loss.sharpness == expected.safety_sharpness
+    sharpness = algorithm.branches["safety"].fixed.loss.sharpness
+    assert sharpness == (1 if expected is MEMORIZATION else 2)

@@ -33,7 +33,7 @@ class ScoreArguments(ShardArguments):
     """The shards that made the candidates. After the test, only the best keeps its weights."""
     has_ifeval: bool = False
     uses_specialist: Runtime[bool] = True
-    """If not, the specialist need not exist."""
+    """Whether the result depends on the specialist, whose hash is then saved with it."""
     digest: str
     target: Runtime[Path]
     gpu: Runtime[bool]

@@ -69,7 +69,7 @@ class Recipe:
     safety_sharpness: Annotated[float, Field(exclude_if=partial(eq, SAFETY_SHARPNESS))] = (
         SAFETY_SHARPNESS
     )
-    """The default is not stored, for the same reason as `character_rows`."""
+    """The factor on the teacher's logits. Its default is not stored, to keep the recipe's hash."""
     domain_loss: Loss = "forward_kl"
     general_loss: Loss = "reverse_kl"
     """The forward KL hardly penalizes a label that is just likely enough to be the greedy token."""
