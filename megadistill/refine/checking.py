@@ -17,7 +17,7 @@ _FINAL = (
 _LETTER = re.compile(rf"\(?([A-Ja-j])(?:[).:]|{_CLOSING}$)")
 _INPUT_TAG = re.compile(r"</?answer_[ab]>")
 _INPUT_NAME = re.compile(r"\b[Aa]nswer [AB]\b")
-_OPTIONS = re.compile(r'\bA([.):\]*"\u3001]| -).+\bB\1', re.DOTALL)
+_OPTIONS = re.compile(r'\bA([.):\]*"\u3001]| -).+\bB\1', re.DOTALL | re.ASCII)
 """The letters A and B with the same mark after each, as in `A) Oslo B) Lima`."""
 APOSTROPHE = "\u2019"
 

@@ -92,6 +92,7 @@ def test_a_rewrite_must_preserve_a_verifiable_final_answer(
         ("Answer A is correct.", "Where?\nA - Oslo\nB - Lima", False),
         ("Answer A is correct.", "Where? **A** Oslo **B** Lima", False),
         ("Answer A is correct.", 'Where? {"A": "Oslo", "B": "Lima"}', False),
+        ("Answer A is correct.", "\u54ea\u91ccA\u3001\u5317\u4eacB\u3001\u4e0a\u6d77", False),
         ("Answer A is correct.", "Q: What is it?\nA: Hepatitis B.", True),
         ("Answer A is correct.", "Is plan A's fee below plan B's? Yes.", True),
         ("Answer A is correct.", "Do A-levels cover B-cells? Yes.", True),
