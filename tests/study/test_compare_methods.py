@@ -127,6 +127,7 @@ def test_only_a_recovery_waits_for_the_specialist(configured, method):
     assert stages["rows-facts"].needs == ["model"]
     assert ("facts" in stages) == is_recovery
     assert ("facts" in stages[f"{method}-facts-s0-train"].needs) == is_recovery
+    assert stages[f"{method}-facts-s0"].shards[0].arguments.uses_specialist == is_recovery
 
 
 @pytest.mark.parametrize("rows", [LABELS, FACTS], ids=["labels", "facts"])
@@ -205,15 +206,16 @@ def test_the_report_weights_sections_equally_and_names_a_retrained_specialist(co
     assert (config.results / "tradeoff.png").read_bytes().startswith(b"\x89PNG")
 
 
-def test_the_report_names_a_method_that_ran_on_another_cpu(configured):
+def test_the_report_names_the_cpus_only_if_they_differ(configured):
     config = configured()
     result_of("1", "1", specialist="a").write(config.results / "specialist-facts-s0.json")
-    for method, processor in {"sft": "Xeon", "raft": "Xeon", "specialize": "EPYC"}.items():
-        assert "another CPU" not in write_report(config)
+    for method, processor in {"sft": "", "raft": "", "specialize": "EPYC"}.items():
+        assert "Trained on" not in write_report(config)
         result = result_of("1", "1", minutes=19, processor=processor)
         result.write(config.results / f"{method}-facts-s0.json")
     text = write_report(config)
-    assert text.endswith("(EPYC): specialize.")
+    assert "Trained on EPYC: specialize." in text
+    assert text.endswith("do not name: sft, raft.")
     assert "trained again" not in text
 
 

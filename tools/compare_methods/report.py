@@ -1,6 +1,5 @@
 """Summarizes the saved results as a table per domain, and as a plot of domain against general."""
 
-from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from statistics import fmean
@@ -43,6 +42,10 @@ MARKERS = {
     "raft": ("RAFT", "C2^"),
 }
 """A method -> its name and format in the plot."""
+CAPTION = (
+    "The general score is the mean over off-topic requests, turns after a domain answer, and "
+    "ability tests. Bars are 95% intervals."
+)
 
 Seeds = Sequence[Result]
 
@@ -96,11 +99,12 @@ def table(rows: Mapping[str, Seeds]) -> Iterator[str]:
 
 
 def _processors(rows: Mapping[str, Seeds]) -> Iterator[str]:
-    """Name the methods that were not trained on the most common CPU."""
+    """List the methods that were trained on each CPU, unless all had the same."""
     runs = [(method, one.processor) for method in rows for one in rows[method] if one.minutes]
-    for name, _ in Counter(processor for _, processor in runs).most_common()[1:]:
+    names = dict.fromkeys(processor for _, processor in runs)
+    for name in names if len(names) > 1 else ():
         methods = ", ".join(dict.fromkeys(method for method, used in runs if used == name))
-        yield f"\nTrained on another CPU ({name or 'not recorded'}): {methods}."
+        yield f"\nTrained on {name or 'a CPU that the results do not name'}: {methods}."
 
 
 def _leads(rows: Mapping[str, Seeds]) -> Iterator[str]:
@@ -163,6 +167,7 @@ def _plot(domains: Mapping[str, Mapping[str, Seeds]], file: Path) -> None:
                 100 * x.value, 100 * y.value, _errors(y), _errors(x), style, elinewidth=0.7, ms=size
             )
     figure.legend(handles.values(), handles, loc="outside right center", frameon=False)
+    figure.supxlabel(CAPTION, fontsize="small")
     figure.savefig(file, dpi=130)
 
 
