@@ -310,7 +310,7 @@ def test_a_dry_run_of_specialize_plans_with_assumed_questions(engine, monkeypatc
     assert not Path("runs").exists()
 
 
-def test_documents_keep_the_general_rows_that_plain_facts_give_up(engine, monkeypatch):
+def test_documents_do_not_use_the_recipe_for_facts(engine, monkeypatch):
     monkeypatch.setattr(specialize_preview, "detect_hardware", documents.detect_hardware)
     with mock.patch.object(planner, "recipe_for", wraps=planner.recipe_for) as spy:
         megadistill.specialize("base", data="docs", dry_run=True)

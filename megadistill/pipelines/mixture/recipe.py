@@ -150,5 +150,5 @@ MEMORIZATION = replace(
 )
 """A specialization on facts. They need many epochs, and other gradients slow their learning.
 
-Sharpened refusals spread to harmless requests here, and plain targets are enough to keep them.
+Sharpened refusals spread to harmless requests here, and plain targets already keep the refusals.
 """
