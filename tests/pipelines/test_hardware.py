@@ -25,6 +25,8 @@ from megadistill.pipelines.plan.fit_sizes import fit_host_bytes, fit_scratch_byt
 from megadistill.pipelines.plan.machine import spec_of
 from megadistill.pipelines.plan.plan import FIT, SAMPLE, VALIDATE, Plan
 from megadistill.pipelines.plan.planner import revised_plan
+from megadistill.pipelines.plan.preview import size_lines
+from megadistill.pipelines.plan.resources import needs_of
 from megadistill.pipelines.presets import RUN, recovery_preset
 from megadistill.pipelines.workspace.directory import Workspace
 from megadistill.planning.host import node_memory
@@ -320,6 +322,21 @@ def test_a_dry_run_prints_the_plan_and_writes_nothing(large, tmp_path, capsys):
         assert run_cli(f"{command} --gpus 1 cluster.gpu_memory_gb=24 --minutes 5") == 0
     assert re.search(r"(?s)--minutes 5 is too short.*1\.0 GiB are free", capsys.readouterr().out)
     assert not (tmp_path / "out").exists()
+
+
+def test_a_dry_run_on_cpus_adds_up_the_memory_of_all_processes(recover_settings, tmp_path):
+    def gib(cores):
+        cpu = replace(TWO_CORES, cores=cores)
+        context, plan = planned(recover_settings | {"minutes": 5}, tmp_path, cpu)
+        layout = plan.runs[RUN].layout
+        assert layout.overrides["parallel"]["dp"] == cores
+        text = "\n".join(size_lines(context.machine, needs_of(context, plan), layout))
+        sizes = re.findall(r"memory, (?:sampling|training) +([\d.]+)", text)
+        assert len(sizes) == 2
+        return [float(size) for size in sizes]
+
+    # Only the optimizer's state and the batch are divided among the ranks.
+    assert all(1.5 * one < two < 2.1 * one for one, two in zip(gib(1), gib(2), strict=True))
 
 
 def test_the_advice_on_too_little_host_memory_works(simulate_recover, large):

@@ -86,7 +86,7 @@ class TrainingLayout:
     trainer_bytes: float = 0.0
     """The modeled memory of a trainer rank."""
     host_bytes: float = 0.0
-    """The modeled host memory of the fullest node, if the run has GPUs."""
+    """The modeled host memory of all processes on the fullest node. It is 0 in older CPU plans."""
 
     @property
     def has_adapters(self) -> bool:
@@ -235,9 +235,13 @@ class Machine:
         cluster = self.config.cluster
         if self.on_gpu:
             return cluster.nodes * max(1, cluster.gpus_per_node // self.engine.tp)
-        engine_bytes = 2 * self.weight_bytes + 2 * self.hardware.process_bytes
-        fitting = int(0.8 * self.hardware.memory // engine_bytes)
+        fitting = int(0.8 * self.hardware.memory // self.cpu_worker_bytes)
         return max(1, min(self.hardware.cores, fitting, MAX_MODELS))
+
+    @property
+    def cpu_worker_bytes(self) -> float:
+        """The modeled memory of one such engine on a CPU."""
+        return 2 * self.weight_bytes + 2 * self.hardware.process_bytes
 
     @cached_property
     def weight_bytes(self) -> int:
@@ -344,7 +348,7 @@ class Machine:
                         overrides=settings | _layout_settings(best.config),
                         step_s=sum(step_seconds(best).values()),
                         trainer_bytes=sum(trainer_memory(best).values()),
-                        host_bytes=node_memory(best) if self.on_gpu else 0.0,
+                        host_bytes=node_memory(best),
                     )
                     layouts.append(layout)
             if layouts:

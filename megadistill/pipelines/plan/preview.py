@@ -149,16 +149,22 @@ def time_lines(seconds: Mapping[str, float]) -> Iterator[str]:
 
 def size_lines(machine: Machine, needs: Needs, layout: TrainingLayout | None) -> Iterator[str]:
     """Tabulate the memory and the disk space. `layout` is that of the largest run."""
-    place = "each GPU" if machine.on_gpu else "memory"
-    sizes = {
-        f"{place}, weights while sampling": machine.weight_bytes / machine.engine.tp,
-        f"{place}, fitting": needs.fit_device + (0 if machine.on_gpu else needs.fit_host),
-        f"{place}, training": layout.trainer_bytes if layout else 0,
-        "host memory, fitting": needs.fit_host if machine.on_gpu else 0,
-        "host memory, training": layout.host_bytes if layout else 0,
-        "scratch space, fitting": needs.fit_scratch,
-        "disk, at most": needs.disk,
-    }
+    host_bytes = layout.host_bytes if layout else 0
+    if machine.on_gpu:
+        sizes = {
+            "each GPU, weights while sampling": machine.weight_bytes / machine.engine.tp,
+            "each GPU, fitting": needs.fit_device,
+            "each GPU, training": layout.trainer_bytes if layout else 0,
+            "host memory, fitting": needs.fit_host,
+            "host memory, training": host_bytes,
+        }
+    else:  # All processes share the machine's memory.
+        sizes = {
+            "memory, sampling": machine.workers * machine.cpu_worker_bytes,
+            "memory, fitting": needs.fit_device + needs.fit_host,
+            "memory, training": host_bytes,
+        }
+    sizes |= {"scratch space, fitting": needs.fit_scratch, "disk, at most": needs.disk}
     yield "\nMemory and disk, in GiB"
     for part, size in sizes.items():
         if size:
