@@ -187,6 +187,16 @@ def test_progress_has_the_step_and_the_eta_and_each_step_and_warning_appears_onc
     assert text.count("a: Warning: worse") == 1
 
 
+def test_a_run_shows_no_number_of_steps_before_its_first(tmp_path, monkeypatch):
+    def work(stage, stop, log):
+        stage.run.write_progress({"step": 0})
+        _, text = PipelineRecord.read(tmp_path).phases[-1].progress()
+        return text == "starting"
+
+    train_with(monkeypatch, work)
+    assert driver(tmp_path).run(one_phase(gang(tmp_path, "a"))) == "result"
+
+
 @pytest.mark.parametrize("how", ["Ctrl-C", "cancel"])
 def test_stopping_waits_for_the_save_and_a_rerun_resumes(tmp_path, monkeypatch, how):
     def work(stage, stop, log):

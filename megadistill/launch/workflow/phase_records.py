@@ -65,7 +65,9 @@ class PhaseRecord:
         if len(runs) > 1:
             parts.append(f"{finished_runs} of {len(runs)} runs done")
         elif runs:
-            parts = [f"step {runs[0][1]} of {runs[0][2]}"]
+            _, step, steps = runs[0]
+            # A run with a deadline knows its number of steps only after the first.
+            parts = [f"step {step} of {steps}" if step else "starting"]
         if sharded:
             parts.append(f"{sum(done)} of {sum(len(s.keys) for s in sharded)} shards done")
         finished = sum(min(1.0, step / steps) for _, step, steps in runs)
