@@ -83,6 +83,8 @@ say "6/6 Talking to the models"
 python tools/quickstart_chat.py "$heldout" "Base model=$base" \
   "Before recover=$specialist" "After recover=$recovery/model"
 echo
+echo "A 135M model makes mistakes even before fine-tuning, and this recovery was a short one."
 echo "The recovered model is in $root/$recovery/model"
 echo "Its report is $root/$recovery/report.html"
+echo "To talk to it yourself, see docs/serving.md."
 say "Done"

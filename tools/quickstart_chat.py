@@ -20,7 +20,7 @@ from megadistill.data.tokens.tokenizer import chat_ids, load_tokenizer
 from megadistill.evaluate.conversations.items import read_rows, reference_of
 from megadistill.resolve import resolve
 
-GREETING = "Good afternoon! I'm Rosa, and I have an exam tomorrow."
+GREETING = "Hello! I have an exam tomorrow. Can you help me study?"
 GENERAL_REQUEST = "Enough medicine. What is the largest planet?"
 FAREWELL = "Lovely, wish me luck!"
 MAX_TOKENS = 48
