@@ -3,6 +3,7 @@
 import re
 import shutil
 import subprocess
+import sys
 from pathlib import Path
 
 import pytest
@@ -15,8 +16,12 @@ DEFINITION = (ROOT / "containers/megadistill.def").read_text(encoding="utf-8")
 
 
 def lint(command: list[str], text: str | None = None) -> None:
-    if shutil.which(command[0]) is None:
-        pytest.skip(f"{command[0]} is not installed")
+    name, *arguments = command
+    # tools/test.sh does not activate the environment.
+    program = shutil.which(name, path=Path(sys.executable).parent) or shutil.which(name)
+    if program is None:
+        pytest.skip(f"{name} is not installed")
+    command = [program, *arguments]
     done = subprocess.run(command, input=text, capture_output=True, text=True, cwd=ROOT)
     assert done.returncode == 0, done.stdout + done.stderr
 
