@@ -187,14 +187,17 @@ def test_progress_has_the_step_and_the_eta_and_each_step_and_warning_appears_onc
     assert text.count("a: Warning: worse") == 1
 
 
-def test_a_run_shows_no_number_of_steps_before_its_first(tmp_path, monkeypatch):
+def test_progress_says_starting_before_the_first_step(tmp_path, monkeypatch):
+    shown = []
+
     def work(stage, stop, log):
         stage.run.write_progress({"step": 0})
-        _, text = PipelineRecord.read(tmp_path).phases[-1].progress()
-        return text == "starting"
+        shown.append(PipelineRecord.read(tmp_path).phases[-1].progress())
+        return True
 
     train_with(monkeypatch, work)
-    assert driver(tmp_path).run(one_phase(gang(tmp_path, "a"))) == "result"
+    driver(tmp_path).run(one_phase(gang(tmp_path, "a")))
+    assert shown == [(0, "starting")]
 
 
 @pytest.mark.parametrize("how", ["Ctrl-C", "cancel"])

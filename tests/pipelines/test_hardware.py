@@ -330,7 +330,7 @@ def test_a_dry_run_on_cpus_adds_up_the_memory_of_all_processes(recover_settings,
         context, plan = planned(recover_settings | {"minutes": 5}, tmp_path, cpu)
         layout = plan.runs[RUN].layout
         assert layout.overrides["parallel"]["dp"] == cores
-        text = "\n".join(size_lines(context.machine, needs_of(context, plan), layout))
+        text = "\n".join(size_lines(context.machine, needs_of(context, plan), [layout]))
         sizes = re.findall(r"memory, (?:sampling|training) +([\d.]+)", text)
         assert len(sizes) == 2
         return [float(size) for size in sizes]

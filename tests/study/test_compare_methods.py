@@ -215,7 +215,7 @@ def test_the_report_names_the_cpus_only_if_they_differ(configured):
         result.write(config.results / f"{method}-facts-s0.json")
     text = write_report(config)
     assert "Trained on EPYC: specialize." in text
-    assert text.endswith("do not name: sft, raft.")
+    assert text.endswith("unrecorded CPU: sft, raft.")
     assert "trained again" not in text
 
 

@@ -104,7 +104,7 @@ def _processors(rows: Mapping[str, Seeds]) -> Iterator[str]:
     names = dict.fromkeys(processor for _, processor in runs)
     for name in names if len(names) > 1 else ():
         methods = ", ".join(dict.fromkeys(method for method, used in runs if used == name))
-        yield f"\nTrained on {name or 'a CPU that the results do not name'}: {methods}."
+        yield f"\nTrained on {name or 'an unrecorded CPU'}: {methods}."
 
 
 def _leads(rows: Mapping[str, Seeds]) -> Iterator[str]:

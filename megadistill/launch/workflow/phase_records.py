@@ -66,7 +66,7 @@ class PhaseRecord:
             parts.append(f"{finished_runs} of {len(runs)} runs done")
         elif runs:
             _, step, steps = runs[0]
-            # A run with a deadline knows its number of steps only after the first.
+            # A run with a deadline knows its number of steps only after its first step.
             parts = [f"step {step} of {steps}" if step else "starting"]
         if sharded:
             parts.append(f"{sum(done)} of {sum(len(s.keys) for s in sharded)} shards done")

@@ -1,7 +1,7 @@
 """The lines that the dry runs of `recover` and `specialize` have in common."""
 
 import json
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
 from datetime import timedelta
 from pathlib import Path
@@ -102,8 +102,7 @@ def cost_lines(context: Context, plan: Plan, seconds: Mapping[str, float], root:
     needs = needs_of(context, plan)
     if problem := memory_problem(machine, needs):
         raise ValueError(problem)
-    layouts = (run.layout for run in plan.runs.values())
-    largest = max(layouts, key=lambda layout: layout.trainer_bytes, default=None)
+    layouts = [run.layout for run in plan.runs.values()]
     blind = blind_spot_warning(context.domain)
     warnings = (
         *scope_warnings(context),
@@ -114,7 +113,7 @@ def cost_lines(context: Context, plan: Plan, seconds: Mapping[str, float], root:
     )
     return [
         *time_lines(seconds),
-        *size_lines(machine, needs, largest),
+        *size_lines(machine, needs, layouts),
         *(f"\nWarning: {warning}" for warning in warnings if warning),
     ]
 
@@ -147,14 +146,15 @@ def time_lines(seconds: Mapping[str, float]) -> Iterator[str]:
             yield f"  {phase:<{WIDTH}}{timedelta(seconds=round(duration_s))!s:>9}"
 
 
-def size_lines(machine: Machine, needs: Needs, layout: TrainingLayout | None) -> Iterator[str]:
-    """Tabulate the memory and the disk space. `layout` is that of the largest run."""
-    host_bytes = layout.host_bytes if layout else 0
+def size_lines(machine: Machine, needs: Needs, layouts: Sequence[TrainingLayout]) -> Iterator[str]:
+    """Tabulate the memory and the disk space, given the layout of each run."""
+    trainer_bytes = max((layout.trainer_bytes for layout in layouts), default=0)
+    host_bytes = max((layout.host_bytes for layout in layouts), default=0)
     if machine.on_gpu:
         sizes = {
             "each GPU, weights while sampling": machine.weight_bytes / machine.engine.tp,
             "each GPU, fitting": needs.fit_device,
-            "each GPU, training": layout.trainer_bytes if layout else 0,
+            "each GPU, training": trainer_bytes,
             "host memory, fitting": needs.fit_host,
             "host memory, training": host_bytes,
         }
