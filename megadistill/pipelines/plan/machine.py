@@ -240,7 +240,7 @@ class Machine:
 
     @property
     def cpu_worker_bytes(self) -> float:
-        """The modeled memory of one such engine on a CPU."""
+        """The modeled memory of a process that samples or measures models on a CPU."""
         return 2 * self.weight_bytes + 2 * self.hardware.process_bytes
 
     @cached_property
