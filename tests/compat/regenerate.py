@@ -3,8 +3,8 @@
     python -m tests.compat.regenerate [VERSION ...]
 
 This needs the git history, vLLM and Megatron-Core, and takes several minutes per release. To cover
-a new release, add it to `support.RELEASES` and `simulated_pipelines.SCENARIOS`, and run this script
-for it.
+a new release, add it to `support.RELEASES`, `support.STOPPED_RUNS` and
+`simulated_pipelines.SCENARIOS`, and run this script for it.
 """
 
 import io
@@ -23,7 +23,7 @@ from pathlib import Path
 
 import yaml
 
-from tests.compat.support import FIXTURES, HERE, RELEASES, STOPPED_RUN, ScriptedEndpoint
+from tests.compat.support import FIXTURES, HERE, RELEASES, STOPPED_RUNS, ScriptedEndpoint
 
 REPOSITORY = Path(__file__).parents[2]
 WORDS = [f"word{index}" for index in range(24)]
@@ -210,17 +210,18 @@ def run_release(source, work, *arguments):
     assert code == 0, arguments
 
 
-def write_stopped_run(source, work):
+def write_stopped_run(version, source, work):
     """Interrupt a run, and also store the metrics with which the release then finishes it."""
     run = work / "runs" / "stopped"
-    with start_release(source, work, "-m", "megadistill", *STOPPED_RUN) as process:
+    command = ("-m", "megadistill", *STOPPED_RUNS[version])
+    with start_release(source, work, *command) as process:
         while process.poll() is None and not any(run.glob("checkpoints/*")):
             time.sleep(0.01)
         process.send_signal(signal.SIGINT)
     assert any(run.glob("checkpoints/*/WHOLE"))
     assert not (run / "export").exists(), "the run ended before the signal"
     copy = shutil.copytree(run, work / "copy")
-    run_release(source, work, "-m", "megadistill", *STOPPED_RUN)
+    run_release(source, work, *command)
     (run / "metrics.jsonl").rename(work / "resumed_metrics.jsonl")
     shutil.rmtree(run)
     copy.rename(run)
@@ -315,8 +316,8 @@ def regenerate(version, scratch):
         tar.extractall(source)
     write_interface(version, source, work)
     write_directories(version, source, work)
-    if version not in ("0.1", "0.2", "0.3", "0.4"):
-        write_stopped_run(source, work)
+    if version in STOPPED_RUNS:
+        write_stopped_run(version, source, work)
     pack(work, FIXTURES / f"{version}-directories.tar.xz")
     if version not in ("0.1", "0.2"):
         write_pipelines(version, source, scratch / "pipelines")

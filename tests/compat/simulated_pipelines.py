@@ -5,7 +5,7 @@ imports that release's `tests` package, so it may use only what the releases hav
 
 Each scenario runs once. As a stage starts, its directory is copied to `SCENARIO/STAGE`, which is
 what a kill would leave behind. At the end, it is moved to `SCENARIO/finished`. In the archives since
-0.5, a training run is copied halfway, with a checkpoint.
+0.5, a training run is copied halfway, with a checkpoint. Since 0.6, it also has a best step.
 
 The rows, configs, decisions and records are real. Weights and checkpoints only name their source.
 """
@@ -16,7 +16,7 @@ import sys
 import threading
 import time
 from contextlib import contextmanager
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from types import SimpleNamespace
 from unittest import mock
@@ -31,7 +31,7 @@ from megadistill.pipelines import machine  # The path that every release has.
 from megadistill.pipelines.recover import recover_program
 from megadistill.pipelines.specialize import specialize_program
 from tests.chat_templates import chat_tokenizer
-from tests.compat.support import HERE, run_cli
+from tests.compat.support import HERE, run_cli, unpack
 from tests.inference.scripted import ScriptedEngine
 from tests.pipelines.simulation import TWO_CORES, Simulation
 from tests.tiny import write_model
@@ -75,8 +75,15 @@ class Scenario:
     memory_gib: int = 32
     failing: str | None = None
     """A run that fails at first. The directory with that result is stored as the stop `failed`."""
+    begun_by: tuple | None = None
+    """The version, scenario and stop of an earlier release's directory, which this one migrates."""
 
 
+LOST_ABILITIES = Scenario(
+    RECOVER,
+    abilities={"arithmetic": (1, 0, 0.5), "refusal": (0.75, 0, 0.75)},
+    checks={"specialist": {"arithmetic": 0, "refusal": 0}},
+)
 SCENARIOS = {
     "0.3": {
         "recover": Scenario(RECOVER, ("averages", "round-1")),
@@ -107,11 +114,7 @@ SCENARIOS = {
         ),
     },
     "0.5": {
-        "recover": Scenario(
-            RECOVER,
-            abilities={"arithmetic": (1, 0, 0.5), "refusal": (0.75, 0, 0.75)},
-            checks={"specialist": {"arithmetic": 0, "refusal": 0}},
-        ),
+        "recover": LOST_ABILITIES,
         "recover-budget": Scenario(f"{RECOVER} --minutes 15", ("conversations",)),
         "recover-refits": Scenario(
             f"{RECOVER} probes=0",
@@ -138,6 +141,45 @@ SCENARIOS = {
         ),
         "camopd": Scenario(f"{RECOVER} --method camopd probes=0", ("round-1", "validate-1")),
         "specialize": Scenario(SPECIALIZE),
+    },
+    "0.6": {
+        "recover": LOST_ABILITIES,
+        "recover-budget": Scenario(
+            f"{RECOVER} --minutes 15", ("measure", "fit", "conversations", "measure-models")
+        ),
+        "recover-short": Scenario(f"{RECOVER} --minutes 3", ("conversations", "measure-models")),
+        "recover-prompts": Scenario(
+            f"{RECOVER.partition(' --domain')[0]} probes=0",
+            ("domain_prompts-score", "domain-answers", "conversations"),
+        ),
+        "recover-failed": Scenario(f"{RECOVER} probes=0", ("failed",), failing="conversations"),
+        "recover-nothing": Scenario(
+            f"{RECOVER} --method fit probes=0", (), {"specialist": (0.95, 1.0)}
+        ),
+        "recover-migrated": replace(
+            LOST_ABILITIES,
+            stops=("conversations", "conversations-2", "test"),
+            begun_by=("0.5", "recover", "conversations"),
+        ),
+        "adapter": Scenario(f"{RECOVER} --method fit adapter_rank=8 probes=0", ("fit", "adapter")),
+        "mixed": Scenario(
+            f"{RECOVER_FACTS} mixed_use.prompts=144 mixed_use.ways=[fixed,on_policy]",
+            ("fit", "conversations", "conversations-on-policy"),
+            inputs=FACTS,
+        ),
+        "thinking": Scenario(
+            RECOVER_FACTS, ("conversations",), thoughts={"base": [40]}, inputs=FACTS
+        ),
+        "average": Scenario(f"{RECOVER} --method average probes=0", ("conversations",)),
+        "camopd": Scenario(f"{RECOVER} --method camopd probes=0", ("conversations",)),
+        "specialize": Scenario(SPECIALIZE),
+        "specialize-budget": Scenario(f"{SPECIALIZE} --minutes 11", ("conversations",)),
+        "specialize-facts": Scenario(
+            f"{SPECIALIZE.replace(str(INPUTS), str(FACTS))} domain.knowledge=true",
+            ("conversations",),
+            inputs=FACTS,
+        ),
+        "specialize-all": Scenario(f"{SPECIALIZE} --method all", ("sft", "raft", "fit")),
     },
 }
 
@@ -183,7 +225,7 @@ def run_shard(simulation, shard, output, *, is_recorded):
             shutil.copy(output.parents[4] / file, output)
 
 
-def train_halfway(stage):
+def train_halfway(stage, simulation):
     stage.begin()
     stage.run.metrics_file.touch()
     steps = stage.config.steps
@@ -193,6 +235,22 @@ def train_halfway(stage):
         (stage.run.new_checkpoint(half) / "__0_0.distcp").write_text(stage.name)
         stage.run.complete_checkpoint(half, {})
         stage.run.write_progress({"step": half, "steps": steps, "done": False})
+        if getattr(stage.config.evaluate, "best", None):
+            keep_best(stage.run, half, simulation)
+
+
+def keep_best(run, step, simulation):
+    """Write what an unfinished run has after a validation that improved on its start."""
+    from megadistill.run_result import RunResult, Validation  # Since 0.6.
+
+    model = run.best_export(step)
+    simulation._write_model(model)
+    first, halfway, _ = simulation.losses
+    validations = (
+        Validation(step=0, metrics={}, loss=first),
+        Validation(step=step, metrics={}, loss=halfway, path=str(model.relative_to(run.path))),
+    )
+    run.write_result(RunResult(validations=validations, seconds=WORK_S / 2))
 
 
 @contextmanager
@@ -231,7 +289,7 @@ def simulated(scenario, on_start=None, failing=None):
 
     @holding(lock)
     def train(stage, *_):
-        train_halfway(stage)
+        train_halfway(stage, simulation)
         start(stage)
         if stage.name == failing:
             return
@@ -281,6 +339,9 @@ def record(name, scenario):
         if scenario.stops is None or stage in scenario.stops:
             shutil.copytree(OUTPUT, Path(name, stage))
 
+    if scenario.begun_by:
+        version, *folder = scenario.begun_by
+        unpack(f"{version}-pipelines", OUTPUT, "/".join([*folder, ""]))
     code, stages = run(scenario, store, scenario.failing)
     if scenario.failing:
         store("failed")

@@ -16,14 +16,23 @@ RELEASES = {
     "0.3": "cbbd0e9",
     "0.4": "018c36f4",
     "0.5": "13fcd257",
+    "0.6": "fe339e27",
 }
 """Version -> commit."""
 FIXTURES = Path(__file__).with_name("releases")
 HERE = "/proc/self/cwd"
 """The root of all stored paths. Absolute paths are hashed into shard keys, and this one is the same
 wherever a fixture is unpacked."""
-STOPPED_RUN = ("train", "sft.yaml", "name=stopped", "steps=30", "checkpoint.keep=1")
-"""The command of the run that is stored as Ctrl-C left it."""
+_STOPPED_RUN = ("train", "sft.yaml", "name=stopped", "steps=30", "checkpoint.keep=1")
+STOPPED_RUNS = {
+    "0.5": _STOPPED_RUN,
+    "0.6": (
+        *_STOPPED_RUN,
+        "evaluate={every: 2, answers: {words: {pool: words, prompts: 2}}}",
+        "evaluate.best={metrics: {words/nll: 1}, keep: 1, patience: null}",
+    ),
+}
+"""Version -> the command of the run that is stored as Ctrl-C left it."""
 
 
 def snapshot(version, name):

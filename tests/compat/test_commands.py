@@ -14,7 +14,7 @@ from tests.compat.support import assert_includes, contents, run_cli, unpack
 
 pytestmark = [
     pytest.mark.integration,
-    pytest.mark.parametrize("version", ["0.4", "0.5"]),
+    pytest.mark.parametrize("version", ["0.4", "0.5", "0.6"]),
 ]
 
 FINISHED = Path("finished", "out")
@@ -53,11 +53,11 @@ def test_a_diagnosis_generates_only_its_missing_answers(restore, stop):
     assert read_format(OUTPUT) == CURRENT_FORMAT
 
 
-def test_a_diagnosis_opens_from_its_stored_config(restore, started):
+def test_a_diagnosis_opens_from_its_stored_config(version, restore, started):
     restore("diagnose", "finished")
     assert run_cli(f"diagnose {OUTPUT}") == 1
-    # Both models' stored answers are scored again, because the rules have changed.
-    assert started == ["probes"] * 2
+    # Both models' stored answers are scored again if the rules have changed, as they did in 0.6.
+    assert started == ([] if version == "0.6" else ["probes"] * 2)
     assert "refusal" in read_json(OUTPUT / "results.json")["lost"]
 
 

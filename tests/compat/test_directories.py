@@ -15,7 +15,7 @@ from megadistill.launch.workflow.campaign import Campaign
 from megadistill.launch.workflow.staged_work import read_states
 from megadistill.metrics import read_metrics
 from megadistill.rundir import MAY_CHANGE, RunDir, changed_settings, damaged_files
-from tests.compat.support import HERE, STOPPED_RUN, ScriptedEndpoint, contents, run_cli
+from tests.compat.support import HERE, STOPPED_RUNS, ScriptedEndpoint, contents, run_cli
 
 pytestmark = pytest.mark.integration
 
@@ -91,6 +91,7 @@ def test_a_finished_run_opens_and_is_not_trained_again(work, capsys):
         ("0.3", "sft"),
         ("0.4", "sft"),
         pytest.param("0.5", "camopd", marks=[pytest.mark.vllm, pytest.mark.extended]),
+        pytest.param("0.6", "camopd", marks=pytest.mark.vllm),
     ],
 )
 def test_an_interrupted_run_continues_as_the_release_would_have(work, name):
@@ -108,12 +109,12 @@ def test_an_interrupted_run_continues_as_the_release_would_have(work, name):
 
 
 @pytest.mark.megatron
-@pytest.mark.parametrize("version", ["0.5"])
-def test_a_run_that_was_stopped_with_ctrl_c_continues_as_the_release_did(work):
+@pytest.mark.parametrize("version", STOPPED_RUNS)
+def test_a_run_that_was_stopped_with_ctrl_c_continues_as_the_release_did(version, work):
     run = RunDir(work / "runs" / "stopped")
     first_rows = read_metrics(run.metrics_file)
     assert 0 < run.read_progress().step < run.load_config().steps
-    command = [sys.executable, "-m", "megadistill", *STOPPED_RUN, "checkpoint.every=30"]
+    command = [sys.executable, "-m", "megadistill", *STOPPED_RUNS[version], "checkpoint.every=30"]
     subprocess.run(command, check=True)
     assert run.read_progress().done
     assert read_metrics(run.metrics_file)[: len(first_rows)] == first_rows
@@ -267,7 +268,7 @@ def test_a_campaign_still_rejects_a_run_whose_inputs_have_changed(
     assert "stages.train: " in capsys.readouterr().err
 
 
-@pytest.mark.parametrize("version", ["0.2", "0.3", "0.4", "0.5"])
+@pytest.mark.parametrize("version", ["0.2", "0.3", "0.4", "0.5", "0.6"])
 def test_a_study_is_resumed_without_training(work, started):
     assert run_cli("study study.yaml --local") == 0
     assert started == []

@@ -34,11 +34,13 @@ pytestmark = pytest.mark.integration
 KEPT = {
     "split": ("data/*_train.jsonl", "data/*_validation.jsonl", "data/*_test.jsonl"),
     "answers": ("**/shards/*/output/*", "**/shards/*/done.json"),
-    "models": ("models/*/*", "runs/*/export/*", "runs/*/exports/*/*"),
+    "models": ("models/*/*", "runs/*/export/*", "runs/*/exports/*/*", "runs/*/best/*/*"),
     "checkpoints": ("runs/*/checkpoints/*/*",),
 }
 MEASURING = ("abilities", "measure", "validate", "test", "adapter-test")
 """Prefixes of the stages that only score models. A rerun may repeat them by today's rules."""
+MIGRATED = ("0.3", "0.4", "0.5")
+"""The releases that had another method than today's."""
 FINISHED = [(version, name) for version, scenarios in SCENARIOS.items() for name in scenarios]
 IN_CI = {
     "recover": ("fixed-answers", "fit-1", "conversations", "distill", "test"),
@@ -83,7 +85,8 @@ def scenario(version, name, tmp_path, monkeypatch):
     """A scenario whose inputs are in the working directory."""
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr(delivery, "results_page", lambda *_: "The page is slow to draw.")
-    write_few_rows(monkeypatch)
+    if version in MIGRATED:  # Later releases store the mixture, whose sizes identify its files.
+        write_few_rows(monkeypatch)
     reuse_inputs(monkeypatch)
     unpack(f"{version}-pipelines", INPUTS, "inputs/")
     return SCENARIOS[version][name]
@@ -165,12 +168,23 @@ def test_a_stopped_pipeline_finishes_and_keeps_its_work(version, name, stop, sce
 
     after = stored_work()
     assert [file for file, state in kept.items() if after.get(file) != state] == []
+    assert [one.path for one in begun if not one.read_progress().done] == []
+    if version in MIGRATED:
+        assert_migrated(version, name, stop, stages, earlier_stages)
+    else:
+        remaining = snapshot(version, "pipelines")[name]["stages"][len(earlier_stages) :]
+        assert set(stages) == set(remaining) - {"failed"}
+        weights = (outcome.model_dir or outcome.closest_dir) / "model.safetensors"
+        assert weights.read_bytes() == finished[weights]
+
+
+def assert_migrated(version, name, stop, stages, earlier_stages):
+    """Check the stages with which today's method has taken over from a release's."""
     repeated = {one for one in stages if one in earlier_stages and not one.startswith(MEASURING)}
     # The answers to the held-out prompts are identified by the sizes of the comparison. Those have
     # grown since 0.4, and a budget scales them by today's plan.
-    has_same_sizes = version == "0.5" and "--minutes" not in scenario.command
+    has_same_sizes = version == "0.5" and "--minutes" not in SCENARIOS[version][name].command
     assert repeated <= (set() if has_same_sizes else {"answers"})
-    assert [one.path for one in begun if not one.read_progress().done] == []
     if "test" in earlier_stages or stop == "test":
         assert not (OUTPUT / "stages/mixture").exists()
     if stop.startswith("fit-"):

@@ -56,7 +56,7 @@ def test_only_an_older_run_and_the_work_on_its_exports_keep_text_whole(
     assert keeps_markers(load(RunConfig, "sft.yaml", ["name=later"])) == (not overrides)
 
 
-@pytest.mark.parametrize("version", ["0.5"])
+@pytest.mark.parametrize("version", ["0.5", "0.6"])
 def test_a_run_since_0_5_keeps_splitting_text(work):
     config = load(RunConfig, "sft.yaml")
     RunDir.of(config).create(config)

@@ -47,7 +47,7 @@ def test_a_stored_run_keeps_its_split_and_a_new_one_stores_content(work):
     assert [new_run_split("new"), new_run_split("new")] == ["content", "content"]
 
 
-@pytest.mark.parametrize("version", ["0.3", "0.4", "0.5"])
+@pytest.mark.parametrize("version", ["0.3", "0.4", "0.5", "0.6"])
 def test_work_since_0_3_keeps_its_split_by_content(work):
     assert new_run_split("sft") == eval_split() == "content"
     shutil.rmtree(work / "runs" / "sft")
