@@ -34,7 +34,9 @@ __all__ = [
     "check_run",
     "diagnose",
     "fit",
+    "hf_to_megatron",
     "load",
+    "megatron_to_hf",
     "recover",
     "run_here",
     "specialize",
@@ -43,6 +45,7 @@ __all__ = [
 
 if TYPE_CHECKING:
     from megadistill.api.checks import check_run
+    from megadistill.api.conversion import hf_to_megatron, megatron_to_hf
     from megadistill.api.diagnosis import Diagnosis, diagnose
     from megadistill.api.fitting import FitSummary, fit
     from megadistill.api.launching import Submitted, run_here, submit
@@ -63,7 +66,9 @@ else:  # hidden from type checkers, which would otherwise accept any misspelled 
         "check_run": "api.checks",
         "diagnose": "api.diagnosis",
         "fit": "api.fitting",
+        "hf_to_megatron": "api.conversion",
         "load": "config",
+        "megatron_to_hf": "api.conversion",
         "recover": "api.pipelines",
         "run_here": "api.launching",
         "specialize": "api.pipelines",

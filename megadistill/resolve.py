@@ -145,7 +145,7 @@ def resolve(
     from megadistill.convert.standard_form import standard_form  # noqa: PLC0415 - it needs numpy
 
     if base is not None:
-        return standard_form(path, _with_tokenizer(base, key=key, download=download))
+        return standard_form(path, with_tokenizer(base, key=key, download=download))
     return standard_form(path)
 
 
@@ -164,7 +164,7 @@ def skips_weights() -> bool:
     return _PREVIEW.get() is not None
 
 
-def _with_tokenizer(name: str, *, key: str | None, download: bool = True) -> Path:
+def with_tokenizer(name: str, *, key: str | None, download: bool = True) -> Path:
     """Return a directory with a model's tokenizer. Its weights are downloaded only to merge it."""
     path = locate("model", name, key=key, files=TOKENIZER_FILES, download=download)
     if has_tokenizer(path):
@@ -178,7 +178,7 @@ def teacher_directory(
 ) -> Path:
     """Resolve a teacher's path. An endpoint needs no weights, so its few files are downloaded."""
     if teacher.endpoint is not None:
-        return _with_tokenizer(teacher.path, key=key)
+        return with_tokenizer(teacher.path, key=key)
     return resolve("model", teacher.path, key=key, download=download)
 
 

@@ -306,6 +306,20 @@ class RunDir:
     def export(self) -> Path:
         return self.path / "export"
 
+    def final_export(self, config: RunConfig) -> Path:
+        """Return the final export's directory, which `checkpoint.export_dir` may put elsewhere."""
+        if config.checkpoint.export_dir is None:
+            return self.export
+        return self.working_directory(config) / resolve_path(config.checkpoint.export_dir)
+
+    def working_directory(self, config: RunConfig) -> Path:
+        """Return the directory that the run was started from, as far as `runs_dir` reveals it."""
+        relative = Path(config.runs_dir, config.name)
+        depth = len(relative.parts)
+        if not relative.is_absolute() and self.path.parts[-depth:] == relative.parts:
+            return self.path.parents[depth - 1]
+        return Path.cwd()
+
     @property
     def exports(self) -> Path:
         """The directory of the intermediate exports."""

@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Convert a Megatron-Core checkpoint to a Hugging Face model (`megadistill convert hf`)."""
+"""Convert a run or a Megatron-Core checkpoint to a Hugging Face model (`megadistill convert hf`)."""
 
 import sys
 

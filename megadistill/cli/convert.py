@@ -14,7 +14,7 @@ from megadistill.cli.application import command, command_group
 convert = command_group(
     "convert",
     "Convert, merge or prune model checkpoints.",
-    example="convert megatron Qwen/Qwen3-8B ckpt/",
+    example="convert hf runs/camopd_medical out/",
 )
 
 Target = Annotated[
@@ -90,24 +90,40 @@ def megatron(
         print(hf_to_megatron(source, directory, max_file_bytes=max_file_gb * 1e9))
 
 
-@command(convert, example="convert hf ckpt/ out/ --model Qwen/Qwen3-8B")
+@command(
+    convert,
+    example=(
+        "convert hf runs/camopd_medical out/",
+        "convert hf runs/camopd_medical/checkpoints/step-000110 out/",
+        "convert hf ckpt/ out/ --model Qwen/Qwen3-8B",
+    ),
+)
 def hf(
-    source: Annotated[str, Argument(metavar="SOURCE", help="A Megatron distributed checkpoint.")],
+    source: Annotated[
+        str,
+        Argument(
+            metavar="SOURCE",
+            help="A run's directory, one of its checkpoints, or any other Megatron checkpoint.",
+        ),
+    ],
     target: Target,
     model: Annotated[
         str | None,
         Option(
             "--model",
             metavar="MODEL",
-            help="The model to take the config and tokenizer from, if the checkpoint has none.",
+            help="The model that training started from. It is needed only if that model has "
+            "moved, or if another trainer wrote the checkpoint.",
         ),
     ] = None,
     max_file_gb: MaxFileGb = 5,
     _keep: _UnusedKeep = None,
 ) -> None:
-    """Convert a Megatron checkpoint to a Hugging Face model.
+    """Convert a run or a checkpoint to a Hugging Face model.
 
-    The model does not have to fit in memory.
+    A finished run gives its result, which is its last or its best step. An unfinished run gives its
+    latest complete checkpoint, even while it trains. LoRA adapters are merged into the model, which
+    does not have to fit in memory.
     """
     from megadistill.convert.conversion import megatron_to_hf
 

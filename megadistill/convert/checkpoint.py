@@ -16,6 +16,7 @@ from itertools import product
 from operator import ge
 from pathlib import Path
 from pickle import UnpicklingError
+from typing import Any
 
 import torch
 from torch.distributed.checkpoint.default_planner import create_default_global_save_plan
@@ -35,10 +36,12 @@ from torch.distributed.checkpoint.planner_helpers import create_read_items_for_c
 
 from megadistill.convert.adapters import PART
 from megadistill.convert.chunks import (
+    COMMON_FILE,
     ChunkLoadPlanner,
     ItemData,
     LazySavePlanner,
     chunk_item,
+    read_common,
     serialized,
 )
 from megadistill.convert.hf_files import SafetensorsReader
@@ -117,7 +120,7 @@ def write_checkpoint(
     writer.finish(metadata, results)
     # This tells loaders how the keys were built.
     content = {"singleton_local_shards": False, "non_homogeneous_layers": bool(spec.layers)}
-    torch.save({"content_metadata": content}, directory / "common.pt")
+    torch.save({"content_metadata": content}, directory / COMMON_FILE)
     (directory / "metadata.json").write_text(json.dumps(_CONFIG), encoding="utf-8")
 
 
@@ -141,20 +144,28 @@ class CheckpointReader:
         """Open a checkpoint. Raises `ValueError` if `directory` is not a distributed checkpoint."""
         self.directory = Path(directory)
         if not (self.directory / ".metadata").exists():
-            raise ValueError(
-                f"{directory}: found no .metadata file. Pass a directory written by "
-                "Megatron-Core's dist_checkpointing, which is often a subdirectory such as "
-                "`iter_0000010`."
-            )
+            raise ValueError(f"{directory}: found no .metadata file, expected a checkpoint")
         self._storage = SafeFileSystemReader(self.directory)
         with self._reporting_corruption():
-            metadata = self._storage.read_metadata()
-        self._storage.set_up_storage_reader(metadata, is_coordinator=True)
+            self._metadata = self._storage.read_metadata()
+        self._storage.set_up_storage_reader(self._metadata, is_coordinator=True)
         self._tensors = {
             key: tensor
-            for key, tensor in metadata.state_dict_metadata.items()
+            for key, tensor in self._metadata.state_dict_metadata.items()
             if isinstance(tensor, TensorStorageMetadata)
         }
+
+    @property
+    def has_adapters(self) -> bool:
+        """Whether the checkpoint holds LoRA adapters instead of all weights."""
+        return any(PART in name for name in self._tensors)
+
+    def run_state(self) -> dict[str, Any]:
+        """Return the `RunState` in a checkpoint that a run wrote, as JSON values."""
+        with self._reporting_corruption():
+            common = read_common(self.directory, self._storage, self._metadata)
+        state: dict[str, Any] = json.loads(common.get("extra", "{}"))
+        return state
 
     def dtype(self, name: str) -> torch.dtype:
         """Return the dtype of a parameter, named as in `read`."""
@@ -217,15 +228,9 @@ class CheckpointReader:
             key, stack_index = _stacked_key(name, by_layer=True)
         stored = self._tensors.get(key)
         if stored is None or not stack_index or any(map(ge, stack_index, stored.size)):
-            if any(PART in name for name in self._tensors):
-                raise ValueError(
-                    f"{self.directory}: the checkpoint holds only LoRA adapters, not a full model. "
-                    "Run `megadistill train` on the run directory, which exports the student when "
-                    "it finishes."
-                )
             raise ValueError(
                 f"{self.directory}: no parameter {name} among the checkpoint's "
-                f"{len(self._tensors)} tensors. Was it trained with a different model config?"
+                f"{len(self._tensors)} tensors. Pass the model that was trained with --model."
             )
         return key, stored, stack_index
 

@@ -5,17 +5,29 @@ They work without a process group, so the converter and the trainer's forked wri
 
 import io
 from collections.abc import Callable, Mapping, Sequence
+from pathlib import Path
+from typing import Any
 
 import torch
-from torch.distributed.checkpoint.default_planner import DefaultLoadPlanner, DefaultSavePlanner
+from torch.distributed.checkpoint.default_planner import (
+    DefaultLoadPlanner,
+    DefaultSavePlanner,
+    create_default_local_load_plan,
+)
+from torch.distributed.checkpoint.filesystem import FileSystemReader
 from torch.distributed.checkpoint.metadata import (
     ChunkStorageMetadata,
+    Metadata,
     MetadataIndex,
     TensorProperties,
 )
 from torch.distributed.checkpoint.planner import ReadItem, TensorWriteData, WriteItem, WriteItemType
 
 ItemData = torch.Tensor | io.BytesIO
+COMMON_FILE = "common.pt"
+"""The file of the unsharded state in checkpoints of Megatron-Core 0.16."""
+COMMON_KEY = "common_state/shard_0_1"
+"""The key of the unsharded state in checkpoints of Megatron-Core 0.19 and later."""
 
 
 def chunk_item(
@@ -68,3 +80,13 @@ class ChunkLoadPlanner(DefaultLoadPlanner):
         """Deserialize an object without executing code."""
         (loaded,) = torch.load(value, map_location="cpu", weights_only=True)
         self.objects[read_item.dest_index.fqn] = loaded
+
+
+def read_common(directory: Path, storage: FileSystemReader, metadata: Metadata) -> Any:
+    """Read a checkpoint's unsharded state without executing code."""
+    if COMMON_KEY not in metadata.state_dict_metadata:
+        return torch.load(directory / COMMON_FILE, map_location="cpu", weights_only=True)
+    planner = ChunkLoadPlanner({})
+    plan = create_default_local_load_plan({COMMON_KEY: None}, metadata)
+    storage.read_data(plan, planner).wait()
+    return planner.objects[COMMON_KEY]

@@ -1,6 +1,7 @@
-"""Converts a model between a Hugging Face directory and a Megatron distributed checkpoint."""
+"""Converts a model between a Hugging Face directory and a Megatron checkpoint or a run."""
 
 import shutil
+import sys
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
@@ -9,24 +10,26 @@ import torch
 from pydantic import TypeAdapter
 from rich.progress import DownloadColumn, Progress
 
-from megadistill.convert.checkpoint import CheckpointReader, write_checkpoint
-from megadistill.convert.families import ModelSpec, read_spec
+from megadistill.convert.checkpoint import write_checkpoint
+from megadistill.convert.families import read_spec
 from megadistill.convert.hf_files import SafetensorsReader, copy_auxiliary_files, writing_model
-from megadistill.convert.mapping import Entry, entries
+from megadistill.convert.mapping import entries
 from megadistill.convert.model_card import CARD_FILE, Origin, model_card, shown
+from megadistill.convert.source_tensors import num_bytes
+from megadistill.convert.sources import Source, check_intact, find_source, is_model
 from megadistill.convert.tensor_names import Naming
 from megadistill.convert.text_model import TextModelReader, write_text_model
+from megadistill.convert.to_hf_plan import HF_DIR, Plan, plan_conversion
 from megadistill.convert.weight_checks import check_model_weights
 from megadistill.convert.weight_files import INDEX_FILE, SINGLE_FILE
 from megadistill.resolve import resolve
-from megadistill.rundir import check_checkpoint
+from megadistill.rundir import is_whole
 from megadistill.support.atomic import atomic_directory, remove_incomplete
+from megadistill.support.escaping import terminal_text
 from megadistill.support.json_files import read_as
 from megadistill.support.model_files import read_settings
 from megadistill.support.text_config import is_wrapper
 
-HF_DIR = "hf"
-"""Subdirectory of a converted checkpoint with `config.json`, the tokenizer and a model card."""
 NAMING_FILE = "tensor_names.json"
 UNTRAINED_DIR = "untrained"
 """The entries of `HF_DIR` for the source's `Naming` and for the tensors that Megatron lacks."""
@@ -52,7 +55,7 @@ def hf_to_megatron(src: str | Path, dst: str | Path, *, max_file_bytes: float = 
         _save_naming(reader, staging / HF_DIR)
         origin = Origin(name=shown(str(src)), method=TO_MEGATRON, bases={"source": str(src)})
         (staging / HF_DIR / CARD_FILE).write_text(model_card(origin), encoding="utf-8")
-        total = sum(_num_bytes(spec, entry, reader.dtype(entry.hf[0])) for entry in entries(spec))
+        total = sum(num_bytes(spec, entry, reader.dtype(entry.hf[0])) for entry in entries(spec))
         with _progress_bar(f"{spec.family} to Megatron", total) as advance:
             write_checkpoint(staging, spec, reader, max_file_bytes=max_file_bytes, advance=advance)
     return dst
@@ -65,43 +68,71 @@ def megatron_to_hf(
     model: str | Path | None = None,
     max_shard_bytes: float = 5e9,
 ) -> Path:
-    """Convert the Megatron checkpoint `src`, of any parallel sizes, to a model directory `dst`.
+    """Convert a run or a Megatron checkpoint `src` to a model directory `dst`, and say which step.
 
-    The config and tokenizer come from `model`, a directory or Hub name. By default they are the
-    copies that `hf_to_megatron` saved in `src`. `dst` is written atomically, one tensor at a time,
-    in files of at most `max_shard_bytes`. Raises `ValueError` if the checkpoint does not match the
-    config or `dst` exists.
+    See `megadistill.megatron_to_hf` for the arguments.
     """
-    check_checkpoint(Path(src))
-    if model is None and not (Path(src) / HF_DIR).is_dir():
-        raise ValueError(
-            f"{src}: has no {HF_DIR}/ directory with a config.json. Specify the Hugging Face model "
-            "that the checkpoint was trained from."
-        )
-    source = resolve("model", str(model or Path(src) / HF_DIR))
-    spec = read_spec(source)
-    reader = CheckpointReader(src)
-    total = sum(_num_bytes(spec, entry, reader.dtype(entry.megatron)) for entry in entries(spec))
-    reader.check_only(entry.megatron for entry in entries(spec))
-    naming, untrained = _load_naming(source)
+    source = find_source(src)
+    while True:
+        try:
+            plan = _convert(source, Path(dst), str(model) if model else None, max_shard_bytes)
+            break
+        except (OSError, ValueError):
+            if source.checkpoint is None or is_whole(source.checkpoint):
+                raise
+            # A run that is still training deletes its old checkpoints. This then finds a newer
+            # one, or raises an error that lists those that are left.
+            newer = find_source(src)
+            if newer.checkpoint == source.checkpoint:
+                raise
+            source = newer
+    sys.stdout.write(terminal_text(f"{_describe(plan.source)}\n"))
+    return Path(dst).absolute()
+
+
+def _convert(source: Source, dst: Path, model: str | None, max_shard_bytes: float) -> Plan:
+    plan = plan_conversion(source, model)
+    metadata = resolve("model", plan.model)
+    naming, untrained = _load_naming(metadata)
 
     def tensors(advance: Callable[[int], None]) -> Iterator[tuple[str, torch.Tensor]]:
-        for entry in entries(spec):
-            full = reader.read(entry.megatron)
-            _check_shape(spec, entry, full)
-            for name, tensor in entry.split(spec, full).items():
-                yield name, tensor
-                advance(tensor.nbytes)
+        for name, tensor in plan.tensors.items:
+            yield name, tensor
+            advance(tensor.nbytes)
 
-    with (
-        writing_model(dst, max_shard_bytes) as writer,
-        _progress_bar(f"{spec.family} to Hugging Face", total) as advance,
-    ):
-        write_text_model(writer, tensors(advance), naming, untrained)
-        writer.copy_metadata(source)
-        bases = {"configuration and tokenizer": str(model or source)}
-        writer.write_card(Origin(name=Path(dst).name, method=TO_HF, bases=bases))
-    return Path(dst).absolute()
+    with writing_model(dst, max_shard_bytes) as writer:
+        if plan.source.checkpoint is not None:
+            check_intact(plan.source.checkpoint, plan.source.run)
+        title = f"{read_spec(metadata).family} to Hugging Face"
+        with _progress_bar(title, plan.tensors.num_bytes) as advance:
+            write_text_model(writer, tensors(advance), naming, untrained)
+        writer.copy_metadata(metadata)
+        if plan.student is not None:
+            writer.stop_like(plan.imitated)
+        export = plan.source.export
+        if model is None and export and is_model(export) and (export / CARD_FILE).is_file():
+            writer.copy_card(export)
+        else:
+            writer.write_card(_origin(plan, dst.absolute().name))
+    return plan
+
+
+def _origin(plan: Plan, name: str) -> Origin:
+    bases = {"configuration and tokenizer": plan.model}
+    if plan.student is None or plan.source.step is None:
+        return Origin(name=name, method=TO_HF, bases=bases)
+    method = f"Step {plan.source.step} of a training run. Its training data is not recorded here."
+    teachers = {f"teacher {key}": path for key, path in plan.student.teachers.items()}
+    return Origin(name=name, method=method, bases=bases, teachers=teachers)
+
+
+def _describe(source: Source) -> str:
+    """Say which step was converted, why it was chosen, and where its weights came from."""
+    directory = source.checkpoint or source.export
+    if source.step is None:
+        return f"Converted {directory}."
+    choice = f" ({source.choice})" if source.choice else ""
+    return f"Converted step {source.step}{choice} from {directory}."
 
 
 def _save_naming(reader: TextModelReader, directory: Path) -> None:
@@ -130,25 +161,10 @@ def _load_naming(source: Path) -> tuple[Naming, Iterable[tuple[str, torch.Tensor
     return naming, ((name, files.read(name)) for name in naming.untrained)
 
 
-def _check_shape(spec: ModelSpec, entry: Entry, full: torch.Tensor) -> None:
-    """Raise `ValueError` unless the shape matches the spec, ignoring vocabulary padding."""
-    expected = entry.shape(spec)
-    actual = tuple(full.shape)
-    padded = entry.dims[0] == "V" and actual[0] >= expected[0] and actual[1:] == expected[1:]
-    if actual != expected and not padded:
-        raise ValueError(
-            f"{entry.megatron}: found shape {actual}, expected {expected} from config.json"
-        )
-
-
-def _num_bytes(spec: ModelSpec, entry: Entry, dtype: torch.dtype) -> int:
-    return torch.Size(entry.shape(spec)).numel() * dtype.itemsize
-
-
 @contextmanager
 def _progress_bar(title: str, total: int) -> Iterator[Callable[[int], None]]:
     """Show a progress bar over `total` bytes, and yield the function that advances it."""
     columns = (*Progress.get_default_columns(), DownloadColumn())
     with Progress(*columns) as bar:
         task = bar.add_task(title, total=total)
-        yield lambda num_bytes: bar.advance(task, num_bytes)
+        yield lambda amount: bar.advance(task, amount)

@@ -182,6 +182,10 @@ class SafetensorsWriter:
         """Write the model card."""
         (self._directory / CARD_FILE).write_text(model_card(origin), encoding="utf-8")
 
+    def copy_card(self, model: Path) -> None:
+        """Copy the model card of a model with the same weights."""
+        shutil.copyfile(model / CARD_FILE, self._directory / CARD_FILE)
+
     def close(self) -> None:
         """Finish the shard that is being written."""
         for shard in self._shards[-1:]:

@@ -73,6 +73,12 @@ def _is_hidden(relative_path: Path) -> bool:
     return any(name.startswith(".") for name in relative_path.parts)
 
 
+def weights_fingerprint(model: Path) -> str:
+    """Hash the names, sizes and sampled blocks of a model's weight files and its config."""
+    files = [*sorted(model.glob("*.safetensors")), *model.glob("config.json")]
+    return hash_of(part for file in files for part in file_bytes(file))
+
+
 def file_bytes(file: Path) -> Iterator[bytes]:
     """Yield a file's name, size and sampled blocks, from which a run's input hashes are built."""
     yield f"{file.name} {file.stat().st_size}".encode()

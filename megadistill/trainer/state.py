@@ -7,12 +7,13 @@ from pathlib import Path
 from typing import Any
 
 from megadistill.config import RunConfig
+from megadistill.convert.student_record import StudentRecord
 from megadistill.preflight import model_paths
 from megadistill.resolve import resolve
 from megadistill.rollout.store import read_rollouts, write_rollouts
 from megadistill.run_result import Ending, Validation
 from megadistill.rundir import RunDir, damaged_files, is_whole, step_of, was_completed
-from megadistill.support.hashing import file_bytes, hash_of
+from megadistill.support.hashing import weights_fingerprint
 from megadistill.types import Rollout, TrainingEngine
 
 log = logging.getLogger(__name__)
@@ -91,6 +92,7 @@ def save(
     engine.await_save(wait=True)
     if engine.is_writer:
         directory = run.new_checkpoint(state.step)
+        StudentRecord.of(run.look_at_config(), Path.cwd()).write(directory)
         if ahead:
             write_rollouts(directory / AHEAD, ahead)
     engine.barrier()
@@ -149,13 +151,11 @@ def fingerprint(path: str) -> str:
     Raises `ValueError` if the model does not exist or has no weights.
     """
     directory = resolve("model", path)
-    weights = sorted(directory.glob("*.safetensors"))
-    if not weights:
+    if not any(directory.glob("*.safetensors")):
         raise ValueError(
             f"{directory}: there are no *.safetensors files. Use a Hugging Face model directory."
         )
-    files = [*weights, *directory.glob("config.json")]
-    return hash_of(part for file in files for part in file_bytes(file))
+    return weights_fingerprint(directory)
 
 
 def _latest_intact_checkpoint(run: RunDir, engine: TrainingEngine) -> Path | None:

@@ -10,6 +10,7 @@ import pytest
 import torch
 from transformers import AutoModelForCausalLM
 
+from megadistill import megatron_to_hf
 from megadistill.metrics import read_metrics
 from megadistill.rundir import RunDir, is_whole
 from megadistill.verify.small_run import (
@@ -21,6 +22,7 @@ from megadistill.verify.small_run import (
     train_command,
     write_run,
 )
+from tests.convert.conftest import assert_same, read_all
 from tests.e2e.local_slurm import shared_cluster
 from tests.forking.proxy import COLD
 
@@ -124,7 +126,8 @@ def test_a_finished_run_can_be_extended_with_a_different_parallel_layout(
     assert found[:4] == expected[:4]
     assert found[4] == pytest.approx(expected[4], rel=1e-3, abs=1e-6)
     assert killed.step_export(4).is_dir()
-    assert killed.export.is_dir()
+    converted = megatron_to_hf(killed.checkpoint(5), killed.path.with_name("converted"))
+    assert_same(read_all(converted), read_all(killed.export))
     assert len(list((killed.path / "logs").glob("trainer-1.*"))) == 1
 
 

@@ -22,7 +22,6 @@ from megatron.core.dist_checkpointing.state_dict_utils import load_preprocess
 from megatron.core.dist_checkpointing.strategies.torch import TorchDistSaveShardedStrategy
 from megatron.core.dist_checkpointing.utils import extract_sharded_base
 from torch import Tensor
-from torch.distributed.checkpoint.default_planner import create_default_local_load_plan
 from torch.distributed.checkpoint.metadata import (
     ChunkStorageMetadata,
     MetadataIndex,
@@ -30,14 +29,9 @@ from torch.distributed.checkpoint.metadata import (
 )
 from torch.distributed.checkpoint.planner import WriteItem, WriteItemType
 
-from megadistill.convert.chunks import ChunkLoadPlanner, ItemData, chunk_item, serialized
+from megadistill.convert.chunks import ItemData, chunk_item, read_common, serialized
 from megadistill.convert.safe_metadata import SafeFileSystemReader
 from megadistill.megatron.checkpoint.reading import Target, read_parts
-
-COMMON_FILE = "common.pt"
-"""The file of the unsharded state in checkpoints of Megatron-Core 0.16."""
-COMMON_KEY = "common_state/shard_0_1"
-"""The key of the unsharded state in checkpoints of Megatron-Core 0.19 and later."""
 
 
 class StagingStrategy(TorchDistSaveShardedStrategy):  # type: ignore[misc]
@@ -69,7 +63,7 @@ class StagingStrategy(TorchDistSaveShardedStrategy):  # type: ignore[misc]
 class CheckpointReader:
     """A reader of this rank's part of a checkpoint.
 
-    Megatron's own loader cannot read every checkpoint: 0.16 needs `COMMON_FILE`, and 0.21 rejects
+    Megatron's own loader cannot read every checkpoint: 0.16 needs `common.pt`, and 0.21 rejects
     classes that earlier releases and some versions of Python pickled into the metadata.
     """
 
@@ -84,7 +78,7 @@ class CheckpointReader:
         expanded, kept, factories = load_preprocess(template)
         sharded, _ = extract_sharded_base(expanded)
         self.fill(nested_values(sharded))
-        state = self._read_common()
+        state = read_common(self._directory, self._storage, self._metadata)
         merge(state, kept)
         merge(state, dict_list_map_outplace(lambda shard: shard.data.detach(), sharded))
         return cast(dict[str, Any], apply_factory_merges(state, factories))
@@ -117,14 +111,6 @@ class CheckpointReader:
                 f"{self._directory}: {shard.key} has shape {tuple(stored.size)} in the checkpoint, "
                 f"expected {shard.global_shape}. {advice}"
             )
-
-    def _read_common(self) -> object:
-        if COMMON_KEY not in self._metadata.state_dict_metadata:
-            return torch.load(self._directory / COMMON_FILE, map_location="cpu", weights_only=True)
-        planner = ChunkLoadPlanner({})
-        plan = create_default_local_load_plan({COMMON_KEY: None}, self._metadata)
-        self._storage.read_data(plan, planner).wait()
-        return planner.objects[COMMON_KEY]
 
 
 def _chunk(shard: ShardedTensor) -> ChunkStorageMetadata:

@@ -6,6 +6,7 @@ from typing import Any
 
 from megadistill.config.schema import RunConfig
 from megadistill.convert.families import parse_spec
+from megadistill.convert.student_record import imitated_teachers
 from megadistill.data.tokens.tokenizer_files import stop_ids
 from megadistill.data.tokens.vocabularies import learned_stop_ids
 from megadistill.resolve import resolve, teacher_directory
@@ -36,9 +37,8 @@ def eos_token_ids(path: Path) -> list[int]:
 
 
 def imitated_models(config: RunConfig) -> list[Path]:
-    """Return the other models whose token IDs the student learns to write."""
-    teachers = (t for t in config.teachers.values() if t.tokenizer != "own")
-    return [teacher_directory(t) for t in teachers if t.path != config.student.path]
+    """Return the directories of the other models whose token IDs the student learns to write."""
+    return [teacher_directory(teacher) for teacher in imitated_teachers(config)]
 
 
 def student_stop_ids(config: RunConfig) -> list[int]:

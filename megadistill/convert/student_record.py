@@ -1,0 +1,96 @@
+"""Records the model that a run's checkpoint was trained from, and finds that model again."""
+
+from collections.abc import Iterable, Iterator
+from contextlib import suppress
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Self
+
+from pydantic import TypeAdapter
+
+from megadistill.config import RunConfig
+from megadistill.config.lora import LoraConfig
+from megadistill.config.schema import TeacherConfig
+from megadistill.resolve import BASE_SEPARATOR, resolve, split_adapter_name, with_tokenizer
+from megadistill.rundir import RunDir
+from megadistill.support.hashing import weights_fingerprint
+from megadistill.support.json_files import read_as
+
+RECORD_FILE = "student.json"
+"""The file in a checkpoint that holds its `StudentRecord`. Versions before 0.7 wrote none."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class StudentRecord:
+    """What a conversion needs from the run's config. Models are named as in that config."""
+
+    path: str
+    """The initial student."""
+    lora: LoraConfig | None
+    teachers: dict[str, str]
+    imitated: tuple[str, ...]
+    """The teachers whose stop tokens the student may have learned."""
+    working_directory: Path
+    """The directory that relative paths start from."""
+
+    @classmethod
+    def of(cls, config: RunConfig, working_directory: Path) -> Self:
+        return cls(
+            path=config.student.path,
+            lora=config.student.lora,
+            teachers={name: teacher.path for name, teacher in config.teachers.items()},
+            imitated=tuple(teacher.path for teacher in imitated_teachers(config)),
+            working_directory=working_directory,
+        )
+
+    def write(self, checkpoint: Path) -> None:
+        (checkpoint / RECORD_FILE).write_bytes(TypeAdapter(StudentRecord).dump_json(self, indent=1))
+
+
+def imitated_teachers(config: RunConfig) -> list[TeacherConfig]:
+    """Return the other models whose token IDs the student learns to write."""
+    teachers = (teacher for teacher in config.teachers.values() if teacher.tokenizer != "own")
+    return [teacher for teacher in teachers if teacher.path != config.student.path]
+
+
+def read_record(checkpoint: Path | None, run: RunDir | None) -> StudentRecord | None:
+    """Return the checkpoint's own record, or else the one that follows from its run's config."""
+    if checkpoint and (record := read_as(StudentRecord, checkpoint / RECORD_FILE)):
+        return record
+    if run is None:
+        return None
+    config = run.look_at_config()
+    return StudentRecord.of(config, run.working_directory(config))
+
+
+def find_model(name: str, folders: Iterable[Path], fingerprint: str | None = None) -> str | None:
+    """Return a name under which a run's model can be loaded now, or None if there is none.
+
+    A relative path may start from any of `folders`. A model with another `fingerprint` is skipped.
+    """
+    for candidate in _candidates(name, folders):
+        try:
+            directory = resolve("model", candidate)
+        except ValueError:
+            continue
+        if fingerprint is None or weights_fingerprint(directory) == fingerprint:
+            return candidate
+    return None
+
+
+def find_tokenizer(name: str, folders: Iterable[Path]) -> Path | None:
+    """Return a directory with the config and tokenizer of a run's model, if there is one."""
+    for candidate in _candidates(name, folders):
+        with suppress(ValueError):
+            return with_tokenizer(candidate, key=None)
+    return None
+
+
+def _candidates(name: str, folders: Iterable[Path]) -> Iterator[str]:
+    """Yield the local directories that `name` may mean, and then the name itself."""
+    parts = [part for part in split_adapter_name(name) if part]
+    for folder in dict.fromkeys(folders):
+        anchored = [str(folder / part) if (folder / part).is_dir() else part for part in parts]
+        if anchored != parts:
+            yield BASE_SEPARATOR.join(anchored)
+    yield name
