@@ -1,5 +1,5 @@
 site_name: megadistill
-site_description: Give a fine-tuned language model its general ability back, and keep its new skill.
+site_description: "On-policy distillation for Slurm clusters: CaMOPD and RAFT on Megatron-Core and vLLM, without Ray."
 docs_dir: docs
 site_dir: site
 theme:
@@ -32,38 +32,13 @@ nav:
   - Overview: index.md
   - Start here:
       - 1. Install: installation.md
-      - 2. Diagnose: diagnose.md
-      - 3. Recover: recover.md
-      - 4. Read the result and serve it: results.md
-      - 5. Run on a cluster: cluster.md
+      - 2. CaMOPD: camopd.md
+      - 3. RAFT: raft.md
+      - 4. Python and conversion: python.md
+      - 5. Recipes: recipes.md
   - Evidence:
       - Benchmarks: benchmarks.md
       - What has been tested: status.md
-  - Recovering and specializing:
-      - Adjusting a recovery: adjusting.md
-      - Personas and languages: scope.md
-      - Serving: serving.md
-      - The closed-form fit: fit.md
-      - Specialize: specialize.md
-      - RAFT: raft.md
-      - Pipeline rules: reference/pipeline-rules.md
-      - The mixture: reference/contexts.md
-      - Training for mixed use: reference/mixed-training.md
-  - Measuring models:
-      - Evaluation: evaluation.md
-      - Studies: studies.md
-      - Ability probes: reference/ability-probes.md
-      - Conversation checks: reference/conversation-checks.md
-      - Measuring mixed use: reference/mixed-use.md
-      - Answer parsing: reference/answer-parsing.md
-      - Evaluation protocols: reference/evaluation-protocols.md
-  - Data and models:
-      - Data: data.md
-      - Chat templates: chat-templates.md
-      - Models: models.md
-      - Data formats: reference/data-formats.md
-      - Derived data: reference/derived-data.md
-      - Model files: reference/model-files.md
   - Designing a training run:
       - Your own domain: own-domain.md
       - Concepts and glossary: concepts.md
@@ -79,6 +54,21 @@ nav:
       - Scaling: scaling.md
       - Metrics and logs: reference/metrics.md
       - Rollout engines: reference/rollout-engines.md
+  - Measuring models:
+      - Evaluation: evaluation.md
+      - Studies: studies.md
+      - Ability probes: reference/ability-probes.md
+      - Conversation checks: reference/conversation-checks.md
+      - Measuring mixed use: reference/mixed-use.md
+      - Answer parsing: reference/answer-parsing.md
+      - Evaluation protocols: reference/evaluation-protocols.md
+  - Data and models:
+      - Data: data.md
+      - Chat templates: chat-templates.md
+      - Models: models.md
+      - Data formats: reference/data-formats.md
+      - Derived data: reference/derived-data.md
+      - Model files: reference/model-files.md
   - Setup and problems:
       - Troubleshooting: troubleshooting.md
       - pip and containers: packages.md
@@ -91,12 +81,21 @@ nav:
       - Python API: api.md
       - Extending: extending.md
       - Architecture: architecture.md
+  - The recipes:
+      - Diagnose: diagnose.md
+      - Recover: recover.md
+      - Reading the result: results.md
+      - Recipes on a cluster: cluster.md
+      - Adjusting a recovery: adjusting.md
+      - Personas and languages: scope.md
+      - Serving: serving.md
+      - The closed-form fit: fit.md
+      - Specialize: specialize.md
+      - Pipeline rules: reference/pipeline-rules.md
+      - The mixture: reference/contexts.md
+      - Training for mixed use: reference/mixed-training.md
   - Commands and settings:
       - Command line: reference/cli.md
-      - Diagnose: reference/diagnose.md
-      - Recover: reference/recover.md
-      - Specialize: reference/specialize.md
-      - The fit: reference/fit.md
       - Training runs: reference/run.md
       - Evaluations: reference/eval.md
       - Refinements: reference/refine.md
@@ -105,3 +104,7 @@ nav:
       - Questions about documents: reference/questions.md
       - Campaigns: reference/campaign.md
       - Studies: reference/study.md
+      - Diagnose: reference/diagnose.md
+      - Recover: reference/recover.md
+      - Specialize: reference/specialize.md
+      - The fit: reference/fit.md

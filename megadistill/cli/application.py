@@ -183,4 +183,4 @@ def _root(
         ),
     ] = False,
 ) -> None:
-    """Give a fine-tuned language model its general ability back, and keep its new skill."""
+    """On-policy distillation for Slurm clusters: CaMOPD and RAFT on Megatron-Core and vLLM."""

@@ -9,14 +9,13 @@ from typing import Any
 from typer.core import TyperCommand, TyperGroup
 
 SECTIONS = {
-    "Start here": ("diagnose", "recover", "specialize"),
-    "Configure": ("recipes", "new", "config", "plan"),
-    "Train": ("train", "submit", "campaign", "study"),
-    "Monitor": ("status", "cancel", "report"),
-    "Data": ("data", "prepare", "refine"),
-    "Evaluate": ("eval", "gradients"),
-    "Models": ("download", "fit", "convert", "push"),
-    "Cluster": ("doctor", "verify", "profile"),
+    "Check the installation": ("doctor", "verify"),
+    "Train with CaMOPD or RAFT": ("download", "prepare", "refine", "train", "submit"),
+    "Follow a run": ("status", "cancel", "report"),
+    "Convert and evaluate the result": ("convert", "push", "eval"),
+    "Configure your own run": ("new", "recipes", "config", "data", "plan"),
+    "Compare and analyze runs": ("campaign", "study", "gradients", "profile"),
+    "Recipes (experimental)": ("diagnose", "recover", "specialize", "fit"),
 }
 """The headings of the top-level help, and the commands under each."""
 
