@@ -19,6 +19,7 @@ BENCHMARKS = {
     "medical_heldout": "medical:MEDICAL_HELDOUT",
     "coser": "coser:COSER",
     **dict.fromkeys(MATCH_KINDS, "matching:RULES"),
+    "key_terms": "key_terms:KEY_TERMS",
     "d_acc": "raft:D_ACC",
     "ms_bench": "raft:MS_BENCH",
     "tool_calls": "tool_calls:TOOL_CALLS",
