@@ -25,7 +25,9 @@ from megadistill.report.tradeoff import pareto_front
 from megadistill.rundir import RunDir
 from megadistill.study import results
 from megadistill.study.results import START, Cell
+from megadistill.study.score_report import ScoreReport
 from megadistill.support.atomic import write_atomic
+from megadistill.support.escaping import markdown_text
 
 FORMATS = ("md", "csv", "tex")
 NATS = "nats per token, lower is better"
@@ -38,7 +40,7 @@ def write_study(root: Path, config: StudyConfig) -> str:
     cells = results.read_cells(root, config)
     folder = root / "report"
     folder.mkdir(mode=0o700, parents=True, exist_ok=True)
-    values: dict[str, Any] = {"name": config.name, "heads": [], "best": {}}
+    values: dict[str, Any] = {"name": config.name, "heads": [], "best": {}, "scores": None}
     quantities: list[str] = []
     text = "No run has finished yet.\n"
     if any(cell.done for cell in cells):
@@ -68,11 +70,42 @@ def write_study(root: Path, config: StudyConfig) -> str:
             best = results.table_of(results.tuned(cells, config), config)
             write_atomic(folder / "tuned.md", RENDERERS["md"](best))
             values |= {"tuned": config.tuned, "best": rows_of(best)}
+    if (report := ScoreReport.read(root, config)) is not None:
+        scores_text, values["scores"] = write_scores(folder, report, config.name)
+        text = f"{text}\n{scores_text}"
     runs = described_runs(cells, quantities)
     console = Console(stderr=True)
     values["runs"] = list(track(runs, "Writing run reports", len(config.runs()), console=console))
     write_atomic(folder / "study.html", render("study.html", values))
     return f"{text}\npage: {folder / 'study.html'}"
+
+
+def write_scores(folder: Path, report: ScoreReport, title: str) -> tuple[str, dict[str, Any]]:
+    """Write the benchmarks' tables and plots. Return their Markdown and the template's values."""
+    table = report.table()
+    comparisons = list(report.comparisons())
+    text = RENDERERS["md"](table)
+    for rows in comparisons:
+        columns = next(iter(rows.values()))
+        lines = [["system", *map(markdown_text, columns)], ["---"] * (1 + len(columns))]
+        lines += [[markdown_text(name), *row.values()] for name, row in rows.items()]
+        text += "\n" + "".join(f"| {' | '.join(line)} |\n" for line in lines)
+    write_atomic(folder / "scores.md", text)
+    for suffix in ("csv", "tex"):
+        write_atomic(folder / f"scores.{suffix}", RENDERERS[suffix](table))
+    by_step = list(report.curves())
+    if by_step:
+        save_png(folder / "score_curves.png", by_step, title)
+    planes = [plane] if (plane := report.plane()) else []
+    if plane:
+        save_png(folder / "score_trade.png", [replace(plane, width=1.5 * plane.width)], title)
+    return text, {
+        "heads": table.frame.drop_duplicates("benchmark").title.tolist(),
+        "rows": rows_of(table),
+        "note": table.note,
+        "comparisons": comparisons,
+        "panels": [*planes, *by_step],
+    }
 
 
 def described_runs(cells: Sequence[Cell], quantities: Sequence[str]) -> Iterator[Mapping[str, Any]]:

@@ -3,6 +3,8 @@
 RUNS/NAME/study.yaml       the resolved config, which is itself a valid input
 RUNS/NAME/runs/CELL-sSEED  the run directories
 RUNS/NAME/texts/           held-out texts shared by all runs (in `results_dir` if that is set)
+RUNS/NAME/evaluations/     an evaluation directory for each model that is scored on benchmarks
+RUNS/NAME/scores/          their scores by item, which the report reads
 RUNS/NAME/report/          the HTML page, tables and plots
 RUNS/NAME/stages...        as in any campaign, so `status` and `cancel` work on a study
 """
@@ -22,9 +24,9 @@ from megadistill.launch.slurm import delete_if_rejected
 from megadistill.launch.workflow.campaign import Campaign, load_file_or_directory
 from megadistill.launch.workflow.records import Stage, read_plan
 from megadistill.launch.workflow.run_stage import Gang
-from megadistill.launch.workflow.stages import ShardedStage
+from megadistill.launch.workflow.stages import ShardedStage, StageRecord
 from megadistill.launch.workflow.submit import cancel, submit_stages
-from megadistill.study import figures
+from megadistill.study import evaluations, figures
 from megadistill.study.page import write_study
 from megadistill.support.atomic import write_atomic
 
@@ -50,6 +52,7 @@ def campaign_of(config: StudyConfig) -> CampaignConfig:
         file, *changes = _run_arguments(config, cell)
         overrides = {"name": name, "runs_dir": root / "runs", "evaluate.texts": texts}
         settings = [f"{key}={value}" for key, value in overrides.items()]
+        settings += evaluations.export_settings(config, cell, seed)
         stages[name] = StageConfig(
             verb="train",
             config=file,
@@ -57,6 +60,9 @@ def campaign_of(config: StudyConfig) -> CampaignConfig:
             needs=list(config.before),
             lanes=[lanes[index % len(lanes)]],
         )
+    scoring = evaluations.stages_of(config, root)
+    stages |= scoring
+    lanes += dict.fromkeys(lane for stage in scoring.values() for lane in stage.lanes)
     report_resources = ONE_CORE.model_copy(
         update={"memory_gib": config.cluster.small_job_memory_gib}
     )
@@ -75,14 +81,16 @@ def _saved_split(config: StudyConfig) -> Split | None:
 
 
 def check_trade(config: StudyConfig) -> None:
-    """Raise `ValueError` unless every run measures the `trade` metrics, which the report needs."""
+    """Raise `ValueError` unless the runs and evaluations measure what the report needs."""
     config = config.model_copy(update={"seeds": config.seeds[:1]})
     stages = campaign_of(config).stages
+    evaluations.check_benchmarks(config, stages)
     for name in config.runs():
         try:
             run = load(RunConfig, str(stages[name].config), stages[name].args)
         except ValueError as error:
             raise ValueError(f"{name}: {error}") from None
+        evaluations.check_steps(config, name, run)
         for quantity in config.trade:
             if quantity not in run.evaluate.quantities:
                 measured = ", ".join(run.evaluate.quantities) or "nothing"
@@ -136,7 +144,7 @@ class Study:
     def begin(self, *, keeps_plan: bool = False) -> list[Stage]:
         """Create the study directory, restore saved results, and return the stages, report last.
 
-        The shared stages are skipped if all runs are done. With `keeps_plan`, an existing plan is
+        The shared stages are skipped if all others are done. With `keeps_plan`, an existing plan is
         not overwritten, because running jobs may depend on it.
         """
         check_trade(self.config)
@@ -158,9 +166,15 @@ class Study:
         if self.config.kept is not None:
             for run in runs:
                 figures.restore(run.record, self.config.kept)
-        if all(run.is_done for run in runs):
-            return [*runs, page]
-        return [*stages.values(), page]
+        evaluations.restore(self.config, self.campaign)
+        # Each run is followed by its evaluations, so that its results are saved early.
+        names = [subject.stage for subject in self.config.subjects() if not subject.is_run]
+        for run in runs:
+            names += [run.name, *evaluations.stages_of_run(self.config, run.name)]
+        own = [stages.pop(name) for name in names]
+        if all(stage.is_done for stage in own):
+            return [*own, page]
+        return [*stages.values(), *own, page]
 
     def submit(self) -> dict[str, list[str]]:
         """Submit the stages that are neither done nor queued, and the report after them."""
@@ -177,16 +191,21 @@ class Study:
         """Run the stages locally, write the report, and return whether all stages are done.
 
         With a time budget of `minutes`, a stage starts only if the longest one so far would still
-        fit. Calling this again resumes the study.
+        fit. A run and its evaluations count as one stage. Calling this again resumes the study.
         """
         *stages, page = self.begin()
         start = last = time.monotonic()
         longest = 0.0
+        records = {stage.name: stage.record for stage in stages}
+        before_evaluation: set[str] = set()
+        for run in self.config.runs():
+            before_evaluation.update([run, *evaluations.stages_of_run(self.config, run)][:-1])
 
         def after(stage: Stage) -> bool:
             nonlocal last, longest
-            if self.config.kept is not None and stage.name in self.config.runs():
-                figures.keep(stage.record, self.config.kept)
+            save_results(self.config, self.root, records, self.config.kept)
+            if stage.name in before_evaluation:
+                return True
             now = time.monotonic()
             longest = max(longest, now - last)
             last = now
@@ -202,10 +221,20 @@ class Study:
             say(write_study(self.root, self.config))
             assert isinstance(page, ShardedStage)
             if is_done:  # Let `status` show that the report's stage has nothing left to do.
-                page.prepare(afresh=True)
-                for folder in page.folders.values():
-                    write_atomic(folder.done_file, "{}")
+                evaluations.mark_done(page)
         return is_done
+
+
+def save_results(
+    config: StudyConfig, root: Path, stages: Mapping[str, StageRecord], results_dir: Path | None
+) -> None:
+    """Collect the new benchmark scores, and save the runs whose weights are no longer needed."""
+    scored = evaluations.collect(config, root, stages, results_dir)
+    if results_dir is None:
+        return
+    for run in config.runs():
+        if run in stages and scored.issuperset(evaluations.stages_of_run(config, run)):
+            figures.keep(stages[run], results_dir)
 
 
 def write_report(source: str | Path, overrides: Sequence[str] = ()) -> str:
@@ -234,9 +263,11 @@ def write_report(source: str | Path, overrides: Sequence[str] = ()) -> str:
                 f"{root}: `{' '.join(overrides)}` changes the runs of {name}. A report can only "
                 "change what is shown, such as `seeds`; use another `name` to train different runs."
             )
-    if config.kept is not None:
+    if config.kept is not None or original.evaluation is not None:
         plan = read_plan(root)
-        for stage in plan.stages:
-            if stage.name in config.runs():
-                figures.keep(stage, plan.directory / config.kept)
+        stages = {stage.name: stage for stage in plan.stages}
+        results_dir = None if config.kept is None else plan.directory / config.kept
+        # An override must not hide an evaluation that still needs a run's weights.
+        planned = config if original.evaluation is None else original
+        save_results(planned, root, stages, results_dir)
     return write_study(root, config)
