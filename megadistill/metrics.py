@@ -20,6 +20,8 @@ Row = Mapping[str, Any]
 
 ACTIVITIES = ("rollout", "score", "train", "publish", "evaluate")
 """The phases that are timed as `time/...`. Reports show the rest of a step as `other`."""
+MAX_ALERT_TITLE = 63
+"""The longest title that Weights & Biases accepts for an alert."""
 
 
 class MetricWriter:
@@ -35,6 +37,7 @@ class MetricWriter:
         if file.exists():  # A new run creates the file with its first line.
             write_atomic(file, "".join(json.dumps(row) + "\n" for row in rows))
         self._wandb: Any = None  # wandb is untyped.
+        self._warnings: Mapping[str, str] | None = None
         if config.wandb != "off":
             run_id = wandb_id(file.parent / "state" / "wandb-id", anew=steps_taken == 0)
             with self._tolerate_wandb_errors():
@@ -50,6 +53,20 @@ class MetricWriter:
             with self._tolerate_wandb_errors():
                 # Use our own step metric: wandb's would drop the steps that a resumed run repeats.
                 self._wandb.log({"step": step, **values})
+
+    def show_warnings(self, warnings: Mapping[str, str]) -> None:
+        """Show the run's current warnings, by title, in Weights & Biases.
+
+        They replace those in the run's summary, and each new title sends an alert.
+        """
+        if self._wandb is None or warnings == self._warnings:
+            return
+        with self._tolerate_wandb_errors():
+            self._wandb.summary["warnings"] = "\n".join(warnings.values()) or "none"
+            for title, text in warnings.items():
+                if title not in (self._warnings or {}):
+                    self._wandb.alert(title=title[:MAX_ALERT_TITLE], text=text, level="WARN")
+        self._warnings = warnings
 
     def close(self) -> None:
         """Flush and finish the Weights & Biases run. Calling this again does nothing."""

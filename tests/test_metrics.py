@@ -161,6 +161,8 @@ def test_offline_runs_are_recorded_for_a_later_upload(file: Path) -> None:
         "writer = MetricWriter(file, LogConfig(wandb='offline', project='p'), 'tiny', 0)\n"
         "writer.write(0, {'branch': 'start', 'loss': 0.5})\n"
         "writer.write(1, {'branch': 'general', 'loss': 0.25})\n"
+        "for text in ('flat at step 20', 'flat at step 40'):\n"
+        "    writer.show_warnings({'Not closing': text})\n"
         "writer.close()\n"
     )
     environment = {key: value for key, value in os.environ.items() if key != "WANDB_MODE"}
@@ -175,6 +177,8 @@ def test_offline_runs_are_recorded_for_a_later_upload(file: Path) -> None:
     content = record.read_bytes()
     assert b"loss" in content
     assert b"general" in content
+    assert content.count(b"Not closing") == content.count(b"WARN") == 1  # The alert is sent once.
+    assert b"flat at step 40" in content  # The summary has the latest text.
     assert steps_in(file) == [0, 1]
 
 

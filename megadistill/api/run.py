@@ -2,12 +2,12 @@
 
 import os
 import time
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import TYPE_CHECKING, Self
 
 from megadistill.api.inputs import ConfigSource, existing_run, load_run
-from megadistill.config import RunConfig, resolve_path
+from megadistill.config import RunConfig
 from megadistill.config.loading import Overrides
 from megadistill.launch.runtime.attempts import (
     State,
@@ -28,7 +28,7 @@ from megadistill.launch.workflow.phase_records import PHASES
 from megadistill.launch.workflow.records import PLAN
 from megadistill.launch.workflow.stages import read_jobs
 from megadistill.metrics import read_metrics
-from megadistill.report.alarms import current_warnings
+from megadistill.report.metric_history import History
 from megadistill.support.json_files import read_json
 from megadistill.support.locks import is_locked
 
@@ -52,8 +52,13 @@ class RunStatus:
     error: str | None
     """The error of the latest failed attempt. None if there is none or the run is done."""
     warnings: tuple[str, ...] = ()
-    """Signs that a preserved domain has degraded or that responses have stopped ending, each with
-    its measurements and advice. A run can be done and still have warnings."""
+    """Signs that the run is not working, such as a gap that does not close or a degraded domain,
+    each with its measurements and advice. A run can be done and still have warnings."""
+    heldout_kl: dict[str, float] = field(default_factory=dict, hash=False)
+    """The latest KL(teacher || student) of each held-out metric, in nats per token."""
+    gap_closed: dict[str, float] = field(default_factory=dict, hash=False)
+    """The fraction of the initial gap to its teacher that each recovering branch has closed. It is
+    negative if the gap has grown. Without a held-out evaluation, it is a noisy estimate."""
 
     @property
     def done(self) -> bool:
@@ -121,10 +126,7 @@ class Run:
 
         It exists once the run is done, unless `checkpoint.export` is false.
         """
-        config = self.config
-        if config.checkpoint.export_dir is None:
-            return self._run.export
-        return self._working_directory(config) / resolve_path(config.checkpoint.export_dir)
+        return self._run.final_export(self.config)
 
     def status(self) -> RunStatus:
         """Return the current state and progress. Slurm is asked at most every ten seconds."""
@@ -132,8 +134,13 @@ class Run:
         if state in ("stopped", "failed") and (queued := queue_state(self._run)):
             state, detail = "queued", queued  # it was requeued or submitted again
         progress = self._run.read_progress()
+        heldout_kl: dict[str, float] = {}
+        gap_closed: dict[str, float] = {}
         try:
-            warnings = current_warnings(self._run)
+            history = History(self.config, read_metrics(self._run.metrics_file))
+            warnings = [str(alarm) for alarm in history.warnings.alarms if alarm.is_active]
+            heldout_kl = {name: kl.latest for name, kl in history.gaps.forward.items()}
+            gap_closed = {name: gap.closed for name, gap in history.gaps.current.items()}
         except ValueError as error:  # Damaged metrics must not hide the state.
             warnings = [str(error)]
         return RunStatus(
@@ -143,6 +150,8 @@ class Run:
             detail=detail,
             error=None if state == "done" else last_error(self._run),
             warnings=tuple(warnings),
+            heldout_kl=heldout_kl,
+            gap_closed=gap_closed,
         )
 
     def metrics(self) -> "pd.DataFrame":
@@ -212,14 +221,6 @@ class Run:
         if jobs and (problem := complaint_of("scancel", *jobs)):
             raise ValueError(problem)
         return Cancelled(jobs=tuple(jobs), stop_requested=is_local)
-
-    def _working_directory(self, config: RunConfig) -> Path:
-        """Return the directory that the run was started from, as far as `runs_dir` reveals it."""
-        relative = Path(config.runs_dir, config.name)
-        depth = len(relative.parts)
-        if not relative.is_absolute() and self.path.parts[-depth:] == relative.parts:
-            return self.path.parents[depth - 1]
-        return Path.cwd()
 
     def _has_process(self) -> bool:
         """Check whether a process is working on the run."""

@@ -10,13 +10,13 @@ def show(root: Path, *, watch: bool) -> None:
     """Show the progress of a workflow, once or until it ends."""
     from megadistill.compat.upgrade import read_plan
     from megadistill.launch.workflow import status
-    from megadistill.report.alarms import read_alarms
+    from megadistill.report.alarms import read_recipe_alarms
     from megadistill.support.terminal import plain_console
 
     if watch:
-        status.watch(root, plain_console(), read_alarms, read_plan)
+        status.watch(root, plain_console(), read_recipe_alarms, read_plan)
     else:
-        status.WorkflowState.of(root, read=read_plan).show(plain_console(), read_alarms)
+        status.WorkflowState.of(root, read=read_plan).show(plain_console(), read_recipe_alarms)
 
 
 def cancel(directory: str) -> int:

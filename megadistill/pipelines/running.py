@@ -32,7 +32,7 @@ from megadistill.pipelines.report.findings import Findings
 from megadistill.pipelines.report.outcome import RESULTS_FILE, Outcome
 from megadistill.pipelines.workspace.directory import Workspace
 from megadistill.pipelines.workspace.starting_over import reject_inputs_inside, set_work_aside
-from megadistill.report.alarms import read_alarms
+from megadistill.report.alarms import read_recipe_alarms
 from megadistill.support.atomic import write_atomic
 from megadistill.support.escaping import shell_word
 from megadistill.support.locks import held_lock
@@ -61,7 +61,7 @@ def run_pipeline(config: PipelineConfig, program: Program, *, wait: bool = False
         return Outcome.read(root)
     cluster = config.cluster if config.slurm else None
     words = (command, str(root / CONFIG_FILE))
-    driver = Driver(root, root.name, words, cluster, read_alarms=read_alarms)
+    driver = Driver(root, root.name, words, cluster, read_alarms=read_recipe_alarms)
     in_job = driver.allocation.is_this_process
     # The job cannot start over, because that would move its own files away.
     must_match = record if in_job or _has_results(root) else None

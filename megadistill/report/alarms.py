@@ -1,4 +1,4 @@
-"""Warnings that a run is damaging its student, derived from its config and its metrics alone.
+"""Warnings that a run is not working, derived from its config and its metrics alone.
 
 Nothing is stored, so the warnings survive resuming and also show for runs of earlier releases.
 docs/reference/metrics.md lists the thresholds, and results/defaults.md their calibration.
@@ -6,6 +6,7 @@ docs/reference/metrics.md lists the thresholds, and results/defaults.md their ca
 A signal's baseline is the branch's first step, or the teacher's held-out responses if the student
 starts as that teacher. A held-out metric counts for a branch unless it uses another branch's pool
 or another teacher. A warning clears once every signal that raised it is below `CLEAR_BELOW`.
+`stalls.py` decides whether a gap is closing.
 """
 
 import math
@@ -16,11 +17,14 @@ from statistics import fmean
 from typing import Literal
 
 from megadistill.config import RunConfig
-from megadistill.config.distillation import PrefixTokens, SharesSchedule
+from megadistill.config.distillation import PrefixTokens
 from megadistill.metrics import Row, branches_of, read_metrics
+from megadistill.report.branch_setup import heldout_kls, responses_per_step, starts_at_teacher
+from megadistill.report.gap_closure import GapTracker
+from megadistill.report.stalls import StallWatch
 from megadistill.rundir import RunDir
 
-Kind = Literal["domain", "ending", "skipped"]
+Kind = Literal["domain", "ending", "skipped", "stalled"]
 
 KL_RISE = 0.12
 """The tolerated rise of the held-out KL to a preserving teacher, in nats per token."""
@@ -48,6 +52,7 @@ TITLES: Mapping[Kind, str] = {
     "domain": "the preserved domain degraded",
     "ending": "responses stopped ending",
     "skipped": "many steps were skipped",
+    "stalled": "the gap is not closing",
 }
 ADVICE: Mapping[Kind, str] = {
     "domain": (
@@ -79,10 +84,17 @@ class Alarm:
     """The latest measurements that were past their thresholds, as sentences."""
     cleared_step: int | None = None
     """The step at which the measurements were back to normal, or None if they are not."""
+    advice: str = ""
+    """What to change, if that depends on the evidence. Otherwise it is in `ADVICE`."""
 
     @property
     def is_active(self) -> bool:
         return self.cleared_step is None
+
+    @property
+    def title(self) -> str:
+        """A few words that identify the warning within its run."""
+        return f"{TITLES[self.kind].capitalize()} ({self.branch})"
 
     @property
     def summary(self) -> str:
@@ -93,7 +105,9 @@ class Alarm:
         return f"Earlier warning {what}. {self.evidence} This cleared at step {self.cleared_step}."
 
     def __str__(self) -> str:
-        return f"{self.summary} {ADVICE[self.kind]}" if self.is_active else self.summary
+        if not self.is_active:
+            return self.summary
+        return f"{self.summary} {self.advice or ADVICE[self.kind]}"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -124,9 +138,12 @@ def read_alarms(run: RunDir) -> list[Alarm]:
     return find_alarms(run.look_at_config(), rows) if rows else []
 
 
-def current_warnings(run: RunDir) -> list[str]:
-    """Return the text of each of a run's warnings that has not cleared."""
-    return [str(alarm) for alarm in read_alarms(run) if alarm.is_active]
+def read_recipe_alarms(run: RunDir) -> list[Alarm]:
+    """Return the warnings that `recover` and `specialize` show about one of their runs.
+
+    They choose the settings and measure the result themselves, so a stalled gap is left out.
+    """
+    return [alarm for alarm in read_alarms(run) if alarm.kind != "stalled"]
 
 
 def news(alarms: Iterable[Alarm], step: int) -> list[str]:
@@ -163,7 +180,9 @@ class AlarmTracker:
     """A run's warnings, updated one step at a time in constant time and memory."""
 
     def __init__(self, config: RunConfig) -> None:
+        self.gaps = GapTracker(config)
         self._config = config
+        self._stalls = {name: StallWatch(config, name, self.gaps) for name in self.gaps.branches}
         self._signals: dict[str, _BranchSignals] = {}
         self._skips: dict[str, deque[bool]] = {}
         self._raised: dict[tuple[Kind, str], dict[str, str]] = {}
@@ -189,6 +208,13 @@ class AlarmTracker:
             text = f"By step {row['step']}, it had skipped {sum(skips)} of its last {len(skips)}."
             reading = _Reading(signal="skipped", severity=sum(skips) / MAX_SKIPS, text=text)
             self._follow("skipped", name, row["step"], [reading])
+        self.gaps.add(row)
+        for name, watch in self._stalls.items():
+            watch.add(row)
+            evidence, advice = (
+                (watch.stall.evidence, watch.stall.advice) if watch.stall else ("", "")
+            )
+            self._update("stalled", name, row["step"], evidence, advice)
 
     def _follow(self, kind: Kind, branch: str, step: int, readings: Iterable[_Reading]) -> None:
         """Raise a warning when any signal passes its threshold, and clear it when all return."""
@@ -198,10 +224,14 @@ class AlarmTracker:
                 raised[reading.signal] = reading.text
             elif reading.severity < CLEAR_BELOW:
                 raised.pop(reading.signal, None)
+        self._update(kind, branch, step, " ".join(raised.values()))
+
+    def _update(self, kind: Kind, branch: str, step: int, evidence: str, advice: str = "") -> None:
+        """Raise or renew a warning, or clear it if there is no `evidence`."""
         alarm = self._alarms.get((kind, branch))
-        if raised:
+        if evidence:
             since = alarm.step if alarm is not None and alarm.is_active else step
-            alarm = Alarm(kind=kind, branch=branch, step=since, evidence=" ".join(raised.values()))
+            alarm = Alarm(kind=kind, branch=branch, step=since, evidence=evidence, advice=advice)
         elif alarm is not None and alarm.is_active:
             alarm = replace(alarm, cleared_step=step)
         self._alarms[kind, branch] = alarm
@@ -214,13 +244,13 @@ class _BranchSignals:
         self._config = config
         self._name = name
         self._is_preserved = config.algorithm.all_branches()[name].role == "preserve"
-        self._count = _responses_per_step(config, name)
+        self._count = responses_per_step(config, name)
         self._window_steps = math.ceil(WINDOW / (self._count or 1))
 
         self._heldout = list(_heldout_signals(config, name))
         self._first_measured: dict[str, Row] = {}
         # A branch's first turn may come several steps after the start.
-        self._start_gap = 0.0 if _starts_at_teacher(config, name) else None
+        self._start_gap = 0.0 if starts_at_teacher(config, name) else None
         self._gap_samples: list[_Sample] = []
         self._earlier_window: _Sample | None = None
 
@@ -266,13 +296,9 @@ def _heldout_signals(config: RunConfig, name: str) -> Iterator[tuple[str, str, f
     """Yield the key, the label and the tolerated rise of a preserving branch's held-out metrics."""
     branches = config.algorithm.all_branches()
     branch = branches[name]
-    # A pool that no branch trains on may be a test set of this domain. Another branch's is not.
+    for metric in heldout_kls(config, name):
+        yield f"heldout/{metric}/forward_kl", f"The held-out KL to its teacher ({metric})", KL_RISE
     other_pools = {other.pool for other in branches.values()} - {branch.pool}
-    for metric, teacher in config.evaluate.teachers.items():
-        heldout = config.evaluate.heldout.get(metric) or config.evaluate.answers[metric]
-        if teacher == branch.teacher and heldout.pool not in other_pools:
-            label = f"The held-out KL to its teacher ({metric})"
-            yield f"heldout/{metric}/forward_kl", label, KL_RISE
     is_only_domain = sum(other.role == "preserve" for other in branches.values()) == 1
     for metric, answers in config.evaluate.answers.items():
         if answers.teacher is not None:
@@ -307,15 +333,6 @@ def _gap_reading(start: float, earlier: _Sample, latest: _Sample) -> _Reading:
             f"{latest.step}, when {latest.capped:.0%} of its responses were truncated."
         ),
     )
-
-
-def _starts_at_teacher(config: RunConfig, name: str) -> bool:
-    """Check whether the untrained student is this branch's teacher."""
-    branch = config.algorithm.all_branches()[name]
-    teacher = config.teachers.get(branch.teacher or "")
-    if teacher is None or teacher.has_own_template or branch.teacher_context:
-        return False
-    return teacher.path == config.student.path
 
 
 def _gap_severity(start: float, gap: float) -> float:
@@ -368,15 +385,6 @@ def _capped_severity(first: _Sample, latest: _Sample) -> float:
     return (latest.capped - first.capped) / max(CAPPED_RISE, 3 * math.sqrt(variance))
 
 
-def _responses_per_step(config: RunConfig, name: str) -> float:
-    """Return the number of responses that a branch samples in one of its first steps."""
-    count = float(config.batch.size * config.batch.responses)
-    schedule = getattr(config.algorithm, "schedule", None)
-    if isinstance(schedule, SharesSchedule):
-        count *= schedule.first_shares(list(config.algorithm.all_branches()))[name]
-    return count * (1 - config.algorithm.all_branches()[name].fixed_share)
-
-
 def _sample(row: Row, name: str, count: float) -> _Sample | None:
     """Return a branch's rollout metrics, or None if the step did not sample it."""
     keys = [f"{name}/{metric}" for metric in ("capped_fraction", "response_tokens")]
@@ -394,7 +402,7 @@ def _sample_before_training(config: RunConfig, name: str, first_row: Row) -> _Sa
     Without them, responses that stop ending before the branch's first turn would look normal.
     """
     branch = config.algorithm.all_branches()[name]
-    if not branch.samples or not _starts_at_teacher(config, name):
+    if not branch.samples or not starts_at_teacher(config, name):
         return None
     for metric, heldout in config.evaluate.heldout.items():
         capped = first_row.get(f"texts/{metric}/truncated", 1.0)

@@ -10,6 +10,8 @@ from megadistill.report.plots import Columns, Curves, Point, Series
 Row = Mapping[str, Any]  # One line of metrics.jsonl.
 
 METRICS = {
+    "gap_closed": "closed fraction of the held-out KL(teacher ‖ student)",
+    "gap_closed_sampled": "closed fraction of the gap, estimated from the student's responses",
     "loss": "loss",
     "reward": "mean reward",
     "rewarded_fraction": "fraction of responses with a nonzero reward advantage",

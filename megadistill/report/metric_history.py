@@ -19,6 +19,7 @@ class History:
         self.last_of_branch: dict[str, Row] = {}
         self.branches = config.algorithm.all_branches()
         self.warnings = AlarmTracker(config)
+        self.gaps = self.warnings.gaps
         self._steps: Counter[str] = Counter()
         self._skipped: Counter[str] = Counter()
         for row in rows:

@@ -21,6 +21,7 @@ from megadistill.metrics import read_metrics
 from megadistill.report.answers import read_answers
 from megadistill.report.curves import phase_timeline, run_curves
 from megadistill.report.effect import effect_table, effects
+from megadistill.report.gap_closure import with_closed_gaps
 from megadistill.report.ledger import cost_ledger, ledger_table
 from megadistill.report.metric_history import History
 from megadistill.report.noise import noise_lines
@@ -56,13 +57,14 @@ def write_page(run: RunDir, file: Path) -> Path:
         "written": last_writes(run),
         "last_error": last_error(run),
         "alarms": history.warnings.alarms,
+        "gaps": history.gaps.lines(),
         "skips": history.skip_lines(),
         "noise": noise_lines(rows),
         "nodes": read_nodes(run),
         "evaluations": read_evaluations(run),
         "effects": effect_table(effects(run)),
         "answers": read_answers(run, run.exported_step(config.steps)),
-        "charts": shown(run_curves(rows).values()),
+        "charts": shown(run_curves(list(with_closed_gaps(config, rows))).values()),
         "timeline": shown([phase_timeline(rows)]),
         "costs": ledger_table(cost_ledger(run, config)),
         "groups": sample_groups(run, config),

@@ -129,15 +129,15 @@ class _FollowedRun:
         """None while the run has no metrics."""
         self._follower = MetricFollower(run.metrics_file)
 
-    def refresh(self) -> Sequence[Row]:
-        """Update the history, and return the rows that were read."""
+    def refresh(self, on_row: Callable[[History], None] = lambda _: None) -> None:
+        """Update the history, and call `on_row` after each row that it takes in."""
         rows, is_from_start = self._follower.read()
         if is_from_start:
             self.history = None
         for row in rows:
             self.history = self.history or History(self.run.look_at_config())
             self.history.add(row)
-        return rows
+            on_row(self.history)
 
 
 @contextmanager
@@ -153,7 +153,7 @@ def _screen(run: RunDir, console: Console) -> Iterator[Callable[[], None]]:
 
 @dataclass(slots=True)
 class _PlainLines:
-    """Prints each new step and warning, and a line whenever the run starts waiting."""
+    """Prints each new step, KL and warning, and a line whenever the run starts waiting."""
 
     followed: _FollowedRun
     console: Console
@@ -168,14 +168,10 @@ class _PlainLines:
             self.say(f"{run.path.name}: {line.plain}")
         has_just_finished = state == "done" and self._state != "done"
         self._state = state
-        rows = self.followed.refresh()
+        self.followed.refresh(self._say_step)
         history = self.followed.history
         if history is None:
             return
-        for row in rows:
-            if row["step"] > self._step:
-                self._step = row["step"]
-                self.say(step_line(run, row, history.recent))
         alarms = history.warnings.alarms
         for alarm in alarms:
             event = (alarm.kind, alarm.branch, alarm.step, alarm.cleared_step)
@@ -186,6 +182,14 @@ class _PlainLines:
             for text in (*history.skip_lines(), *closing_lines(alarms)):
                 self.say(text)
 
+    def _say_step(self, history: History) -> None:
+        row = history.recent[-1]
+        if row["step"] <= self._step:  # A resumed run repeats some steps.
+            return
+        self._step = row["step"]
+        for line in step_lines(self.followed.run, history):
+            self.say(line)
+
     def say(self, line: str) -> None:
         self.console.print(plain_text(line), highlight=False, markup=False, soft_wrap=True)
 
@@ -193,6 +197,12 @@ class _PlainLines:
 def alarm_lines(alarms: Sequence[Alarm]) -> list[Text]:
     """Style a run's warnings for a terminal."""
     return [plain_text(str(alarm), WARNING_STYLE if alarm.is_active else "dim") for alarm in alarms]
+
+
+def step_lines(run: RunDir, history: History) -> list[str]:
+    """Describe the latest step for a log: its metrics, and the KLs and gaps that it measured."""
+    row = history.recent[-1]
+    return [step_line(run, row, history.recent), *history.gaps.lines(row["step"])]
 
 
 def step_line(run: RunDir, row: Row, recent: Iterable[Row] | None = None) -> str:
@@ -218,6 +228,7 @@ def _view(followed: _FollowedRun) -> RenderableType:
         plain_text(f"{run.path.name}: step {done} of {total}  {_eta(run, rows)}".rstrip()),
         _bar(done, total if isinstance(total, int) else 1),
         *_health(run, history, sum(alarm.is_active for alarm in alarms)),
+        *(plain_text(line, "bold") for line in (history.gaps.lines() if history else ())),
         *alarm_lines(alarms),
         _last_steps(rows),
         *(_branches(history) if history else ()),

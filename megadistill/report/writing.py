@@ -48,7 +48,8 @@ def write_report(runs: Sequence[RunDir], picture: str | None, page: str | None) 
             message = f"{run.path.name}: no held-out evaluation after training yet"
             console.print(message)
         history = History(run.look_at_config(), rows)
-        for line in (*map(plain_text, history.skip_lines()), *alarm_lines(history.warnings.alarms)):
+        texts = (*history.gaps.lines(), *history.skip_lines())
+        for line in (*map(plain_text, texts), *alarm_lines(history.warnings.alarms)):
             console.print(line)
     if len(runs) > 1:
         curves = forgetting_curves(runs)

@@ -23,7 +23,7 @@ from megadistill.metrics import read_metrics
 from megadistill.report.alarms import closing_lines, news
 from megadistill.report.metric_history import History
 from megadistill.report.profile import Recorder
-from megadistill.report.status import step_line
+from megadistill.report.status import step_lines
 from megadistill.run_result import REASONS
 from megadistill.rundir import is_whole
 from megadistill.trainer import startup
@@ -58,8 +58,8 @@ def train(parts: TrainerParts, state: RunState) -> None:
     config = parts.config
     engine = parts.engine
 
-    state, pace = begin(parts, state)
     history = History(config, read_metrics(parts.run.metrics_file) if engine.is_writer else ())
+    state, pace = begin(parts, state, history)
     guard = Guard(config.checks, state.guard)
     profiler = Recorder(parts.run.profile, config.log.profile if engine.is_writer else 0)
 
@@ -117,13 +117,15 @@ def train(parts: TrainerParts, state: RunState) -> None:
     finish(parts, state, pace, history)
 
 
-def begin(parts: TrainerParts, state: RunState) -> tuple[RunState, Pace]:
+def begin(parts: TrainerParts, state: RunState, history: History) -> tuple[RunState, Pace]:
     """Prepare the first step of this attempt. Must be called on all ranks."""
     # A new run first evaluates the untrained student, as the baseline of every curve.
     if state.step == 0:
         metrics = weight_memory(parts) | teacher_lengths(parts) | evaluate(parts, 0)
-        log_start(parts, metrics)
+        log_start(parts, metrics, history)
         state = with_validation(parts.config, state, metrics)
+    else:
+        log_resume(history)
     state = resumed(parts.config, state)
     pace = start_pace(parts, state)
     # After a kill, the exports may be ahead of the checkpoint or behind it.
@@ -316,12 +318,23 @@ def teacher_lengths(parts: TrainerParts) -> dict[str, float]:
     return metrics
 
 
-def log_start(parts: TrainerParts, measured: Mapping[str, float]) -> None:
+def log_start(parts: TrainerParts, measured: Mapping[str, float], history: History) -> None:
     """Log the measurements of the untrained student as step 0."""
     if parts.engine.is_writer:
-        assert parts.metrics is not None
-        parts.metrics.write(0, {"branch": "start", **parts.start_metrics, **measured})
+        write_metrics(parts, 0, {"branch": "start", **parts.start_metrics, **measured}, history)
         report_progress(parts, 0, parts.config.steps, "start")
+        for line in history.gaps.lines():
+            log.info("%s", line)
+        log_warnings(parts, 0, history)
+
+
+def log_resume(history: History) -> None:
+    """Repeat the latest KLs and the current warnings, since every attempt has its own log."""
+    for line in history.gaps.lines():
+        log.info("%s", line)
+    for alarm in history.warnings.alarms:
+        if alarm.is_active:
+            log.warning("%s", alarm)
 
 
 def log_step(
@@ -342,7 +355,6 @@ def log_step(
             parts.rollout_log.write(steps_taken, batch)
     if not parts.engine.is_writer:
         return
-    assert parts.metrics is not None
     max_norm = parts.config.optimizer.clip_grad
     values = {
         "loss": result.loss,
@@ -357,13 +369,29 @@ def log_step(
     }
     if parts.config.minutes is not None:
         values |= {"progress": plan.progress, "time/used": parts.clock.seconds}
-    row: dict[str, float | str] = {"branch": batch.branch, **values}
-    parts.metrics.write(steps_taken, row)
+    write_metrics(parts, steps_taken, {"branch": batch.branch, **values}, history)
     report_progress(parts, steps_taken, plan.total_steps, batch.branch)
-    history.add({"step": steps_taken, **row})
-    log.info("%s", step_line(parts.run, history.recent[-1], history.recent))
-    for text in news(history.warnings.alarms, steps_taken):
+    for line in step_lines(parts.run, history):
+        log.info("%s", line)
+    log_warnings(parts, steps_taken, history)
+
+
+def write_metrics(
+    parts: TrainerParts, step: int, row: Mapping[str, float | str], history: History
+) -> None:
+    """Add a step's metrics to the history, and write them with the closed gaps that follow."""
+    assert parts.metrics is not None
+    history.add({"step": step, **row})
+    parts.metrics.write(step, {**row, **history.gaps.metrics(step)})
+
+
+def log_warnings(parts: TrainerParts, step: int, history: History) -> None:
+    """Log the warnings that appeared or cleared at `step`, and update Weights & Biases."""
+    assert parts.metrics is not None
+    alarms = history.warnings.alarms
+    for text in news(alarms, step):
         log.warning("%s", text)
+    parts.metrics.show_warnings({alarm.title: str(alarm) for alarm in alarms if alarm.is_active})
 
 
 def report_progress(

@@ -28,6 +28,7 @@ from megadistill.trainer.collect import Batch
 from megadistill.types import Scored
 from tests.launch.test_submit import make_command
 from tests.report.runs import ROWS, Row, make_run, step_row, store_rollouts, write_end, write_rows
+from tests.tiers import in_tiers
 from tests.tiny import camopd_tree, decisions, make_scored
 
 
@@ -63,9 +64,12 @@ def test_heldout_measurements_are_found_by_name() -> None:
     assert heldout_names(ROWS) == ["domain", "general"]
 
 
-@pytest.mark.parametrize("rows", [ROWS, ROWS[:1], ROWS[1:2], []], ids=["all", "0", "1", "none"])
-def test_the_effect_plot_is_a_png_with_three_panels(run: RunDir, rows: list[Row]) -> None:
-    write_rows(run, rows)
+PLOTTED = {"all": ROWS, "start": ROWS[:1], "one step": ROWS[1:2], "none": []}
+
+
+@pytest.mark.parametrize("case", in_tiers(PLOTTED, extended=["start", "one step"]))
+def test_the_effect_plot_is_a_png_with_three_panels(run: RunDir, case: str) -> None:
+    write_rows(run, PLOTTED[case])
     file = effect_picture(run, run.report / "effect.png")
     assert file.read_bytes().startswith(b"\x89PNG\r\n\x1a\n")
     pixels = image.imread(file)
@@ -74,6 +78,7 @@ def test_the_effect_plot_is_a_png_with_three_panels(run: RunDir, rows: list[Row]
     assert pixels.min() < 0.5 < pixels.max()
 
 
+@pytest.mark.extended
 def test_more_data_changes_the_plot(run: RunDir) -> None:
     pictures = []
     for rows in (ROWS[:3], ROWS):

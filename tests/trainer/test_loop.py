@@ -373,6 +373,26 @@ def test_a_degraded_domain_is_logged_when_it_appears_and_again_at_the_end(
     assert logged[-1] == caplog.messages[-1]
 
 
+def test_a_resumed_run_repeats_its_kl_and_warnings_in_the_log_and_in_wandb(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    stopped = attempt(tmp_path)
+    stopped.trainer.before_step = lambda: setattr(stopped.trainer, "weights", 0.5)
+    stopped.engines.before_generate = lambda: (
+        stopped.run.request_stop("time limit") if len(stopped.rows) == 2 else None
+    )
+    stopped.train()
+    caplog.clear()
+    caplog.set_level("INFO", "megadistill.trainer.loop")
+    shown: list[Mapping[str, str]] = []
+    monkeypatch.setattr(MetricWriter, "show_warnings", lambda _, warnings: shown.append(warnings))
+    attempt(tmp_path).train()
+    kl, warning = [r.message for r in caplog.records if r.name == "megadistill.trainer.loop"][:2]
+    assert "step 2: all 0.000 -> " in kl
+    assert "branch domain, step 2" in warning
+    assert list(shown[0].values()) == [warning]
+
+
 def test_checkpoints_are_saved_at_the_configured_interval_and_at_the_end(tmp_path: Path) -> None:
     stage = attempt(tmp_path, checkpoint={"every": 2, "keep": 9}).train()
     assert [step for step, _ in stage.run.whole_checkpoints()] == [2, 4, 5]
