@@ -4,7 +4,8 @@
 #   sbatch slurm/camopd_medical.sh [CONFIG] [key=value ...]
 #
 # CONFIG defaults to configs/camopd/medical.yaml, which the #SBATCH options below are sized for.
-# Override them on the command line, e.g. sbatch --nodes=8 --partition=hopper slurm/...
+# Override them on the command line, e.g. sbatch --nodes=3 --partition=hopper slurm/...
+# That config's layout follows the number of nodes. See docs/camopd.md.
 # 15 minutes before the time limit, or on preemption, the run checkpoints and requeues itself. It
 # resumes automatically until it is done. See slurm/env.sh for site settings.
 #SBATCH --job-name=camopd-medical

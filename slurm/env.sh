@@ -180,7 +180,7 @@ keep_config() {
   [[ -f $log ]] || return 0
   kept=${log%/*}/${name//\//-}-$SLURM_JOB_ID.yaml # Several jobs may share a log.
   if ((${SLURM_RESTART_COUNT:-0} == 0)) || [[ ! -s $kept ]]; then
-    "$python" -u -m megadistill config show "$config" ${overrides[@]+"${overrides[@]}"} >"$kept" ||
+    "$python" -u -m megadistill job-config "$config" ${overrides[@]+"${overrides[@]}"} >"$kept" ||
       { rm "$kept"; exit 2; }
   fi
   config=$kept overrides=()

@@ -17,8 +17,13 @@ NODES = (1, 2, 4, 8, 16)
 
 
 def modelled(nodes: int, prompts: int, recipe: str = "medical") -> PlannedJob:
-    """Model a recipe of the medical run on this many 8-GPU nodes, in the fastest layout."""
+    """Model a recipe of the medical run on this many 8-GPU nodes, in the fastest layout.
+
+    The default recipe derives its own.
+    """
     size = f"cluster.nodes={nodes} cluster.rollout_nodes=0 batch.size={prompts}"
+    if recipe == "medical":
+        return medical_job(recipe, size)
     best = quickest(medical_job(recipe, f"{size} rollout.placement=split rollout.engines=1"))
     assert best is not None
     return best

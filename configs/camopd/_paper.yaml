@@ -6,19 +6,17 @@ precision: bf16
 batch: {size: 512, micro_batch_tokens: 36864}
 optimizer: {lr: 2.0e-6, beta1: 0.9, beta2: 0.999, eps: 1.0e-8, weight_decay: 0.0, clip_grad: 1.0}
 data: {max_prompt_tokens: 4096, heldout_fraction: 0.02}
+# All GPUs take turns: one engine per node samples, and then trainers in pairs of GPUs score and train. Settings such
+# as rollout.max_staleness give the engines their own nodes instead. See docs/scaling.md#the-default-layout.
+auto_layout: true
 rollout:
-  # Two nodes run four engines of four GPUs each, and the other two train. A step ends with its longest response
-  # decoding alone, which is modeled to be four times as fast on four GPUs as on one.
-  engines: 4
-  tp: 4
-  placement: dedicated
   dispatch: queue
   max_tokens: 32768
   temperature: 1.0
   top_p: 1.0
   max_num_seqs: 256
   timeout_s: 5400
-parallel: {tp: 4, sequence_parallel: true, recompute: full}
+parallel: {recompute: full}
 checks:
   # vLLM and Megatron-Core round differently in bf16. On SmolLM2-135M their log-probs differ by 0.03 nats on
   # average, while wrong weights or a wrong tokenizer give 1 or more.
@@ -26,4 +24,4 @@ checks:
   max_masked_fraction: 0.02
 evaluate: {every: 20}
 checkpoint: {every: 10, keep: 2}
-cluster: {nodes: 4, gpus_per_node: 8, rollout_nodes: 2, time_minutes: 1440}
+cluster: {nodes: 4, gpus_per_node: 8, time_minutes: 1440}

@@ -1,7 +1,7 @@
 # yaml-language-server: $schema=../schemas/run.json
 # The paper's medical run: II-Medical-8B recovers the general ability of Qwen3-8B.
 # Create its prompts with `megadistill prepare`, from configs/prepare/nemotron_10k.yaml and medical_10k.yaml.
-# medical_colocated.yaml is the same run in a layout that is modeled to be faster.
+# To run it, see docs/camopd.md.
 include: _paper.yaml
 name: camopd_medical
 student: {path: Intelligent-Internet/II-Medical-8B}

@@ -5,7 +5,7 @@
 #   sbatch slurm/camopd_medical.sh configs/camopd/medical_async.yaml
 #
 # The settings come from a simulation, and have not run on GPUs. See docs/scaling.md#the-asynchronous-recipe.
-include: medical.yaml
+include: medical_dedicated.yaml
 name: camopd_medical_async
 algorithm:
   # The gaps come from the trainer's current weights. The engines' log-probs are stale, and would bias the selection.

@@ -1,11 +1,8 @@
 # yaml-language-server: $schema=../schemas/run.json
-# The medical run in its fastest strictly on-policy layout, for the same 4 x 8 H100s: all GPUs sample, and then all
-# train. Only the layout differs from medical.yaml, so name=camopd_medical continues a run of that file.
-#
-#   sbatch slurm/camopd_medical.sh configs/camopd/medical_colocated.yaml
-#
-# The settings come from a simulation, and have not run on GPUs. See docs/scaling.md#the-on-policy-recipe.
-include: medical.yaml
+# The medical run with colocated engines that get their weights through files. Prefer medical.yaml, which is modeled
+# to be faster and to leave more GPU memory free. Only the layout differs, so either file can continue the other's
+# run if you pass its `name`.
+include: medical_dedicated.yaml
 name: camopd_medical_colocated
 rollout:
   # One engine per node. The weights reach them through the run directory, which should be on a fast file system.

@@ -10,6 +10,7 @@
 # For an 80 GB GPU, set rollout.memory_fraction: 0.45 and batch.micro_batch_tokens: 8192.
 include: medical.yaml
 name: camopd_medical_lora
+auto_layout: false
 student:
   lora: {rank: 32, alpha: 64}
 # Ten times the learning rate of full fine-tuning, as is usual for LoRA.

@@ -5,6 +5,7 @@ from collections.abc import Iterator, Mapping
 from pathlib import Path
 
 from megadistill.config import ConfigError, RunConfig, load, parse
+from megadistill.config.auto_layout import without_layout
 from megadistill.config.fields import Config
 from megadistill.config.loading import Overrides, apply_overrides, override_strings
 from megadistill.rundir import RunDir
@@ -22,6 +23,10 @@ def load_run(source: ConfigSource, overrides: Overrides = ()) -> tuple[RunConfig
             hint = "unknown field, set by `model_copy`. Check the name, or pass it in `overrides`."
             raise ConfigError.listing(source_name(source), [f"{key}: {hint}" for key in unknown])
         tree = source.model_dump(mode="json", warnings=False)
+        if changes and "auto_layout" in source.model_fields_set:
+            # A layout that was derived on loading follows the overrides, as the file's would.
+            derived = parse(RunConfig, without_layout(tree), source_name(source))
+            tree = without_layout(tree) if derived == source else tree
         config = parse(RunConfig, apply_overrides(tree, changes), source_name(source))
     elif not isinstance(source, str | os.PathLike):
         raise TypeError(f"config: found {type(source).__name__}, expected a RunConfig or a path")

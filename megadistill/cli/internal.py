@@ -1,12 +1,13 @@
 """Commands that job scripts call. They are hidden from the list of commands."""
 
+import os
 from pathlib import Path
 from typing import Annotated
 
 from typer import Argument
 
 from megadistill.cli.application import app, command
-from megadistill.cli.arguments import Overrides, RunOrSource
+from megadistill.cli.arguments import Overrides, RunOrSource, Source
 
 
 @command(app, hidden=True, example="node configs/camopd/medical.yaml")
@@ -16,11 +17,24 @@ def node(config: RunOrSource, overrides: Overrides = None) -> int:
     Call it from an sbatch script through srun, with one task per node.
     """
     from megadistill.api.checks import check_run
+    from megadistill.launch.job_shape import with_job_shape
     from megadistill.launch.runtime.node import run_under_slurm
     from megadistill.launch.runtime.node_context import slurm_context
 
-    check_run(config, overrides or (), slurm_context())
-    return run_under_slurm(config, overrides or ())
+    context = slurm_context()
+    changes = with_job_shape(config, overrides or (), context.num_nodes, context.second_component)
+    check_run(config, changes, context)
+    return run_under_slurm(config, changes)
+
+
+@command(app, "job-config", hidden=True, example="job-config configs/camopd/medical.yaml")
+def job_config(config: Source, overrides: Overrides = None) -> None:
+    """Print a run's resolved config for the nodes of this batch job."""
+    from megadistill.config import RunConfig, dump, load
+    from megadistill.launch.job_shape import batch_shape, with_job_shape
+
+    changes = with_job_shape(config, overrides or (), *batch_shape(os.environ))
+    print(dump(load(RunConfig, config, changes)), end="")
 
 
 @command(app, hidden=True, example="shard runs/NAME/stages/STAGE/shards/KEY")

@@ -7,6 +7,7 @@ from typing import Annotated, Literal
 from pydantic import Field, model_validator
 
 from megadistill.config.algorithm import AlgorithmConfig, DistillationConfig
+from megadistill.config.auto_layout import with_auto_layout
 from megadistill.config.capabilities import environment_problems, reward_problems, teacher_problems
 from megadistill.config.cluster import ClusterConfig
 from megadistill.config.data import DataConfig
@@ -449,6 +450,16 @@ class RunConfig(Config):
     checks: ChecksConfig = Field(default_factory=ChecksConfig)
     log: LogConfig = Field(default_factory=LogConfig)
     cluster: ClusterConfig = Field(default_factory=ClusterConfig)
+    auto_layout: bool = added_setting(False)
+    """Derive the layout settings that are not given from the job's GPUs, for a student of up to 8B
+    parameters on GPUs of 80 GB. The engines are colocated unless another setting needs them to have
+    their own GPUs. The resolved config holds the derived values in place of this setting.
+    """
+
+    @model_validator(mode="before")
+    @classmethod
+    def _complete_layout(cls, tree: object) -> object:
+        return with_auto_layout(tree) if isinstance(tree, dict) else tree
 
     @property
     def context(self) -> int:

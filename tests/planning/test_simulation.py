@@ -6,15 +6,14 @@ import numpy as np
 import pytest
 
 from megadistill.convert.families import parse_spec
-from megadistill.planning.estimate import cache_tokens, engine_model, step_seconds
+from megadistill.planning.estimate import PlannedJob, cache_tokens, engine_model, step_seconds
 from megadistill.planning.lengths import Lengths
 from megadistill.planning.sampling import EngineModel
-from megadistill.planning.suggest import problems
+from megadistill.planning.suggest import problems, quickest
 from megadistill.rollout.scheduler import Job
-from megadistill.rundir import RunDir
 from tools.bench.scale.idle import MODES
 from tools.bench.scale.idle_engine import Response, SimulatedEngine
-from tools.bench.scale.idle_jobs import LENGTHS, QWEN3_8B, medical_job
+from tools.bench.scale.idle_jobs import LENGTHS, QWEN3_8B, RECIPES, medical_job
 from tools.bench.scale.idle_simulation import simulate
 
 TOLERANCE = 0.15
@@ -33,7 +32,7 @@ ONE_GPU = "rollout.tp=1 rollout.memory_fraction=0.9"
 @pytest.mark.parametrize("mode", MODES)
 @pytest.mark.parametrize("layout", LAYOUTS)
 def test_the_plan_is_close_to_the_simulation(layout: str, mode: str) -> None:
-    job = medical_job("medical", f"{LAYOUTS[layout]} {MODES[mode]}")
+    job = medical_job("medical_dedicated", f"{LAYOUTS[layout]} {MODES[mode]}")
     planned_s = sum(step_seconds(job).values())
     assert planned_s == pytest.approx(simulate(job).step_s, rel=TOLERANCE)
 
@@ -53,19 +52,32 @@ def test_the_asynchronous_recipe_fits_and_trains_on_the_same_responses() -> None
     assert slow.max_age == 0 < fast.max_age
 
 
-def test_the_colocated_recipe_fits_and_continues_the_papers_run(tmp_path) -> None:
-    paper = medical_job("medical")
-    recipe = medical_job("medical_colocated", "name=camopd_medical")
-    longest_prompts = replace(LENGTHS, prompt=recipe.config.data.max_prompt_tokens)
-    assert not problems(replace(recipe, lengths=longest_prompts))
-    # This is the simulated cost of the best synchronous layout that the search finds.
-    assert 32 * 120 * sum(step_seconds(recipe).values()) / 3600 == pytest.approx(231, rel=0.01)
+def worst_case(job: PlannedJob) -> PlannedJob:
+    return replace(job, lengths=replace(LENGTHS, prompt=job.config.data.max_prompt_tokens))
 
-    run = RunDir(tmp_path)
-    run.create(paper.config)
-    run.metrics_file.touch()  # From now on, only settings that do not affect results may change.
-    run.create(recipe.config)
-    assert run.load_config().rollout == recipe.config.rollout
+
+@pytest.mark.parametrize("nodes", [1, 2, 3, 4, 8])
+def test_the_default_layout_fits_on_gpus_with_a_tenth_less_memory(nodes: int) -> None:
+    job = worst_case(medical_job("medical", f"cluster.nodes={nodes}"))
+    assert not problems(replace(job, hardware=replace(job.hardware, memory=72e9)))
+
+
+@pytest.mark.parametrize("recipe", ["medical_dedicated", "medical_colocated"])
+def test_another_layout_fits_but_is_slower_than_the_default(recipe: str) -> None:
+    job = medical_job(recipe)
+    assert not problems(worst_case(job))
+    assert sum(step_seconds(job).values()) > sum(step_seconds(medical_job("medical")).values())
+
+
+def test_no_layout_with_the_same_margin_is_faster_than_the_default() -> None:
+    job = worst_case(medical_job("medical"))
+    job = replace(job, hardware=replace(job.hardware, memory=72e9))
+    assert sum(step_seconds(job).values()) <= 1.001 * sum(step_seconds(quickest(job)).values())
+
+
+def test_every_variation_of_the_papers_run_fits() -> None:
+    for file in (RECIPES.parent / "mopd").glob("*.yaml"):
+        assert not problems(worst_case(medical_job(f"../mopd/{file.stem}"))), file.name
 
 
 def finish_times(model: EngineModel, responses: list[Response]) -> list[float]:
@@ -80,7 +92,9 @@ def finish_times(model: EngineModel, responses: list[Response]) -> list[float]:
 
 
 def test_the_simulated_engine_matches_one_that_goes_token_by_token() -> None:
-    model = replace(engine_model(medical_job("medical")), cache_tokens=150, max_sequences=5)
+    model = replace(
+        engine_model(medical_job("medical_dedicated")), cache_tokens=150, max_sequences=5
+    )
     lengths = np.random.default_rng(0).integers(1, 90, 30).tolist()
     contexts = dict.fromkeys(range(30), 10)
     waiting = list(contexts)
@@ -118,7 +132,7 @@ def test_an_engine_is_somewhat_slower_than_vllm_was_measured_to_be(
     requests: int, prompt: int, response: int, tokens_per_s: float
 ) -> None:
     """Qwen3-8B in bf16 on one H100, from github.com/tgarg01/silybench-data (perf_points.csv)."""
-    model = engine_model(medical_job("medical", ONE_GPU))
+    model = engine_model(medical_job("medical_dedicated", ONE_GPU))
     seconds = max(finish_times(model, [Response(prompt, response) for _ in range(requests)]))
     assert 0.7 < requests * response / seconds / tokens_per_s < 1
 
@@ -127,14 +141,14 @@ def test_an_engine_is_somewhat_slower_than_vllm_was_measured_to_be(
 def test_a_decoding_step_takes_what_the_vllm_blog_measured(dtype: str, measured_ms: float) -> None:
     """Llama-3.1-8B on one H100, for eight requests of 20,000 + 2,000 tokens."""
     shape = {"num_hidden_layers": 32, "intermediate_size": 14336, "vocab_size": 128256}
-    job = medical_job("medical", f"{ONE_GPU} rollout.kv_cache_dtype={dtype}")
+    job = medical_job("medical_dedicated", f"{ONE_GPU} rollout.kv_cache_dtype={dtype}")
     model = engine_model(replace(job, student=parse_spec(QWEN3_8B | shape)))
     assert 1 < 1000 * model.decode_s(8, 8 * 21000) / measured_ms < 1.05
 
 
 def test_an_fp8_cache_holds_twice_the_tokens() -> None:
-    fp8 = medical_job("medical", "rollout.kv_cache_dtype=fp8")
-    assert cache_tokens(fp8) == 2 * cache_tokens(medical_job("medical"))
+    fp8 = medical_job("medical_dedicated", "rollout.kv_cache_dtype=fp8")
+    assert cache_tokens(fp8) == 2 * cache_tokens(medical_job("medical_dedicated"))
 
 
 @pytest.mark.parametrize("mean", [1, 100, 8192, 32000, 32768])

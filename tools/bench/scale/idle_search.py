@@ -3,15 +3,16 @@
     python -m tools.bench scale.idle_search [OUTPUT.json]
 
 For each policy, the planner searches the division of the GPUs, the parallel sizes, recomputation
-and the micro-batch size. Its choice is then simulated. This takes about three minutes.
+and the micro-batch size. Its choice is then simulated, as are alternatives to both recipes. This
+takes about five minutes.
 """
 
 import argparse
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from dataclasses import replace
 from pathlib import Path
 
-from megadistill.planning.estimate import PlannedJob
+from megadistill.planning.estimate import PlannedJob, trainer_memory
 from megadistill.planning.hardware import H100
 from megadistill.planning.suggest import quickest
 from tools.bench.scale.idle import MODES, simulated_rows, write_results
@@ -20,7 +21,6 @@ from tools.bench.scale.idle_jobs import LENGTHS, medical_job
 COLOCATED = "rollout.placement=colocated rollout.memory_fraction=0.8"
 POLICIES = {
     "synchronous": MODES["synchronous"],
-    "synchronous, colocated": f"{MODES['synchronous']} {COLOCATED}",
     "partial, colocated": f"{MODES['partial']} {COLOCATED}",
     "staleness 1": "rollout.max_staleness=1 rollout.tail=wait",
     "staleness 2": MODES["stale"],
@@ -30,6 +30,27 @@ POLICIES = {
     "staleness 4, whole batches": "rollout.max_staleness=4 rollout.carry.after=1",
     "staleness 2, partial, FP8 KV cache": "rollout.kv_cache_dtype=fp8",
 }
+ON_POLICY = (
+    ("medical", ""),
+    ("medical", "rollout.publish=files"),
+    ("medical", "rollout.tp=4"),
+    ("medical", "rollout.memory_fraction=0.7"),
+    ("medical", "parallel.recompute=none"),
+    ("medical", "cluster.nodes=3"),
+    ("medical", "algorithm.selection=rollout"),
+    ("medical", "rollout.kv_cache_dtype=fp8"),
+    ("medical_colocated", ""),
+)
+"""Alternatives to the default job: a recipe and its overrides."""
+THREE_NODES = "cluster.nodes=3 rollout.engines=4 parallel.cp=2"
+CHEAPER = (
+    "rollout.max_staleness=6 rollout.memory_fraction=0.95",
+    "rollout.max_staleness=4 algorithm.selection=rollout",
+    THREE_NODES,
+    f"{THREE_NODES} rollout.max_staleness=4 algorithm.selection=rollout",
+    "rollout.max_staleness=3 rollout.kv_cache_dtype=fp8",
+)
+"""Combinations of settings that make the asynchronous recipe cheaper."""
 SETTINGS = (
     "rollout.engines=4",
     "rollout.engines=6",
@@ -52,6 +73,15 @@ def best_layouts() -> Iterator[tuple[str, PlannedJob]]:
         trainers = f"TP {parallel.tp}, PP {parallel.pp}, CP {parallel.cp}, DP {job.replicas}"
         engines = f"{rollout.engines} engines of {rollout.tp}"
         yield f"{policy}: {engines}; {trainers}, recompute {parallel.recompute}", job
+
+
+def variations(cases: Iterable[tuple[str, str]]) -> Iterator[tuple[str, PlannedJob]]:
+    """Yield the job of each recipe and its overrides, named after both and its trainers' memory."""
+    for recipe, overrides in cases:
+        job = medical_job(recipe, overrides)
+        longest = replace(LENGTHS, prompt=job.config.data.max_prompt_tokens)
+        gigabytes = sum(trainer_memory(replace(job, lengths=longest)).values()) / 1e9
+        yield f"{recipe} {overrides}".strip() + f", {gigabytes:.0f} GB per trainer", job
 
 
 def assumptions() -> Iterator[tuple[str, PlannedJob]]:
@@ -78,7 +108,7 @@ def scenarios() -> Iterator[tuple[str, PlannedJob]]:
         pass_share=0.3,
         network=H100.network / 10,
     )
-    for recipe in ("medical_colocated", "medical_async"):
+    for recipe in ("medical", "medical_async"):
         job = medical_job(recipe)
         for mean in (4096, 8192, 12288):
             yield f"{recipe}, mean {mean}", replace(job, lengths=replace(LENGTHS, response=mean))
@@ -94,7 +124,10 @@ def main() -> None:
     parser.add_argument("output", nargs="?", type=Path, help="a file for the raw figures")
     options = parser.parse_args()
     changed = ((setting, medical_job("medical_async", setting)) for setting in SETTINGS)
+    cheaper = variations(("medical_async", overrides) for overrides in CHEAPER)
     results = {
+        "on_policy": simulated_rows("Alternatives to the default job", variations(ON_POLICY)),
+        "cheaper": simulated_rows("medical_async with several settings changed", cheaper),
         "policies": simulated_rows("The best layout of each policy", best_layouts()),
         "settings": simulated_rows("medical_async with one setting changed", changed),
         "assumptions": simulated_rows("medical_async with one assumption changed", assumptions()),
