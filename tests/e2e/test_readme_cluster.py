@@ -1,8 +1,10 @@
-"""The README's cluster section, command by command, on three local Slurm nodes with emulated GPUs."""
+"""The README's `sbatch` command, and the manual's steps before it, on two nodes of emulated GPUs."""
 
 import re
 import shlex
+import subprocess
 import sys
+from contextlib import contextmanager
 from pathlib import Path
 
 import huggingface_hub
@@ -13,9 +15,12 @@ from transformers import AutoModelForCausalLM, AutoTokenizer
 from megadistill.launch.runtime.attempts import read_attempts
 from megadistill.metrics import read_metrics
 from megadistill.rundir import RunDir
+from megadistill.verify.fp8 import WHOLE_BLOCKS
 from megadistill.verify.small_run import make_model, make_tokenizer
-from tests.e2e.local_slurm import ROOT, local_cluster, wait_until
+from tests.e2e.local_slurm import ROOT, Cluster, local_cluster, wait_until
 from tests.emulator.environment import emulated_environment
+from tests.emulator.vllm_cpu import EVENTS
+from tests.forking.proxy import COLD
 from tests.prepare import mock_hub
 from tests.prepare.published import UNKNOWN_COMMIT, VOCABULARY, Repository
 
@@ -29,20 +34,15 @@ pytestmark = [
 ]
 
 GENERAL, SPECIALIST = "Qwen/Qwen3-8B", "Intelligent-Internet/II-Medical-8B"
-NODES = ["--nodes=3", "--gpus-per-node=2"]
+NODES = ["--nodes=2", "--gpus-per-node=2"]
+SBATCH = ("sbatch", "slurm/camopd_medical.sh")
+RELEASE_0_6 = "fe339e27"
 PLUGINS = ["tests.gpu.crash", "tests.gpu.thresholds"]
 PREEMPT_WITH_SIGTERM = "SlurmctldParameters=idle_on_node_suspend"
 """This only replaces the local cluster's `preempt_send_user_signal`."""
 OVERRIDES = [
-    "precision=fp8_current",
-    # Layout: one pipeline stage on each of two nodes, and the engine on the third.
-    "cluster.nodes=3",
+    # The layout follows from the size of the job.
     "cluster.gpus_per_node=2",
-    "cluster.rollout_nodes=1",
-    "parallel.tp=2",
-    "parallel.pp=2",
-    "rollout.engines=1",
-    "rollout.tp=2",
     "rollout.max_num_seqs=2",
     # Steps: three general ones and a medical one.
     "steps=4",
@@ -60,11 +60,11 @@ OVERRIDES = [
 ]
 
 
-def readme_commands(*prefix):
-    """Return the commands of the cluster section's first code block that begin with `prefix`."""
-    section = (ROOT / "README.md").read_text(encoding="utf-8").partition("## On a cluster")[2]
-    block = re.search(r"```bash\n(.*?)```", section, re.DOTALL)[1]
-    commands = [shlex.split(line, comments=True) for line in block.replace("&&", "\n").splitlines()]
+def commands_in(page, *prefix):
+    """Return the commands in a page's shell blocks that begin with `prefix`."""
+    blocks = re.findall(r"```bash\n(.*?)```", (ROOT / page).read_text(encoding="utf-8"), re.DOTALL)
+    lines = "".join(blocks).replace("\\\n", "").replace("&&", "\n").splitlines()
+    commands = [shlex.split(line, comments=True) for line in lines]
     return [words for words in commands if tuple(words[: len(prefix)]) == prefix]
 
 
@@ -72,7 +72,7 @@ def tiny_repositories(directory):
     """Return the two models of the paper as tiny Qwen3 models, the second near the first."""
     tokenizer = make_tokenizer([VOCABULARY])
     shape = {"vocab_size": len(tokenizer), "num_hidden_layers": 2, "initializer_range": 0.02}
-    model = make_model("qwen3", **shape).bfloat16()
+    model = make_model("qwen3", **shape, **WHOLE_BLOCKS).bfloat16()
     repositories = []
     for name in (GENERAL, SPECIALIST):
         model.save_pretrained(directory / name)
@@ -94,32 +94,48 @@ def preempt_when_waiting(cluster, job, run_dir):
     wait_until(is_waiting, patience_s=1500, every_s=2)
     hosts = cluster.call("squeue", "--noheader", f"--jobs={job}", "--format=%N")
     urgent = ("--partition=high", f"--nodelist={hosts}", "--exclusive", "--output=/dev/null")
-    cluster.call("sbatch", *urgent, "--nodes=3", "--wrap=true")
+    cluster.call("sbatch", *urgent, "--nodes=2", "--wrap=true")
 
 
-@pytest.fixture(scope="module")
-def directory(tmp_path_factory):
-    """Run the section in a directory that stands for the user's clone, and return it."""
-    directory = tmp_path_factory.mktemp("clone")
+@contextmanager
+def prepared_cluster(directory):
+    """Start a cluster, and get the models and prompts in `directory`, which stands for a clone."""
     for name in ("configs", "slurm"):
         (directory / name).symlink_to(ROOT / name)
     cache = directory / "hub"
     mock_hub.fill_cache(cache, with_tokenizers=False)
     with mock_hub.serve(tiny_repositories(directory / "models"), cache):
-        for *_, name in readme_commands("hf", "download"):
+        for *_, name in commands_in("docs/camopd.md", "hf", "download"):
             huggingface_hub.snapshot_download(name)
     environment = emulated_environment(directory / "gpus", 2, PLUGINS)
     environment["MEGADISTILL_SLURM_SETTINGS"] = PREEMPT_WITH_SIGTERM
     environment["PATH"] = f"{Path(sys.executable).parent}:{environment['PATH']}"
-    with local_cluster(HF_HUB_CACHE=str(cache), **environment) as cluster:
-        for command in readme_commands("megadistill", "prepare"):
+    with local_cluster(HF_HUB_CACHE=str(cache), WANDB_MODE="offline", **environment) as cluster:
+        for command in commands_in("docs/camopd.md", "megadistill", "prepare"):
             cluster.call(*command, "recipe.total=200", cwd=directory)
-        ((sbatch, script),) = readme_commands("sbatch", "slurm/camopd_medical.sh")
-        job = cluster.call(sbatch, "--parsable", *NODES, script, *OVERRIDES, cwd=directory)
+        yield cluster
+
+
+def assert_ends(cluster, job, directory, state):
+    cluster.wait_for_state(job, "COMPLETED", "FAILED", patience_s=1500)
+    assert cluster.state(job) == state, (directory / f"camopd-medical-{job}.log").read_text()
+
+
+def steps_by_attempt(run):
+    logs = [run.log_file("trainer-0", attempt).read_text() for attempt in range(run.num_attempts)]
+    return [[int(step) for step in re.findall(r" step (\d+) +phase", log)] for log in logs]
+
+
+@pytest.fixture(scope="module")
+def directory(tmp_path_factory):
+    """Run the README's command with FP8 and Weights & Biases, and return the user's clone."""
+    directory = tmp_path_factory.mktemp("clone")
+    commands = commands_in("README.md", *SBATCH)
+    ((sbatch, *arguments),) = {tuple(one) for one in commands if "log.wandb=online" in one}
+    with prepared_cluster(directory) as cluster:
+        job = cluster.call(sbatch, "--parsable", *NODES, *arguments, *OVERRIDES, cwd=directory)
         preempt_when_waiting(cluster, job, directory / "runs" / "camopd_medical")
-        cluster.wait_for_state(job, "COMPLETED", "FAILED", patience_s=1500)
-        log = (directory / f"camopd-medical-{job}.log").read_text()
-        assert cluster.state(job) == "COMPLETED", log
+        assert_ends(cluster, job, directory, "COMPLETED")
     return directory
 
 
@@ -135,14 +151,30 @@ def test_the_run_follows_the_schedule_in_fp8_on_gpus(run):
     )
     assert all(row["grad_norm"] > 0 and row["publish/gb"] > 0 for row in rows[1:])
     assert rows[1]["fp8/p99_gap_error"] > 0
-    assert run.load_config().on_gpu
+    config = run.load_config()
+    assert (config.on_gpu, config.precision) == (True, "fp8_blockwise")
     assert run.read_progress().done
+
+
+def test_each_node_has_one_engine_that_takes_turns_with_its_trainers(run, directory):
+    config = run.load_config()
+    assert (config.rollout.engines, config.rollout.tp, config.parallel.tp) == (2, 2, 2)
+    assert not config.publishes_files
+    events = (directory / "gpus" / EVENTS).read_text().split()
+    assert events.count("wake") >= 2 * 2 * 4  # Two engines sample and load weights in four steps.
+    assert events[-1] == "sleep"
+
+
+def test_weights_and_biases_has_a_log_of_every_attempt(run):
+    assert run.load_config().log.wandb == "online"
+    files = sorted(run.path.glob("wandb/offline-run-*/*.wandb"))
+    assert len(files) == run.num_attempts
+    assert b"grad_norm" in files[-1].read_bytes()
 
 
 def test_a_kill_loses_the_steps_since_the_checkpoint_and_preemption_loses_none(run):
     logs = [run.log_file("trainer-0", attempt).read_text() for attempt in range(run.num_attempts)]
-    steps = [[int(step) for step in re.findall(r" step (\d+) +phase", log)] for log in logs]
-    assert steps == [[1, 2, 3], [3], [4]]
+    assert steps_by_attempt(run) == [[1, 2, 3], [3], [4]]
     assert [attempt.status for attempt in read_attempts(run)] == ["failed", "stopped", "done"]
     assert "SIGTERM" in read_attempts(run)[1].message
     assert "deprecated" not in "".join(logs).lower()  # Megatron's notices to its callers
@@ -162,3 +194,38 @@ def test_the_export_loads_in_transformers_and_has_moved_by_four_small_steps(run,
     chat = [{"role": "user", "content": "What is the"}]
     prompt = tokenizer.apply_chat_template(chat, add_generation_prompt=True, return_tensors="pt")
     assert exported(**prompt).logits.isfinite().all()
+
+
+def unpack_release(directory):
+    """Unpack release 0.6, with its medical layout reduced to one trainer node and one engine."""
+    command = ["git", "archive", RELEASE_0_6, "configs", "megadistill", "slurm"]
+    archive = subprocess.run(command, cwd=ROOT, capture_output=True, check=False)
+    if archive.returncode:
+        pytest.skip("This checkout lacks the history of release 0.6.")
+    directory.mkdir()
+    subprocess.run(["tar", "-x"], input=archive.stdout, cwd=directory, check=True)
+    paper = directory / "configs" / "camopd" / "_paper.yaml"
+    text = paper.read_text().replace("engines: 4", "engines: 1").replace("tp: 4", "tp: 2")
+    paper.write_text(text.replace("rollout_nodes: 2", "rollout_nodes: 1"))
+    return directory
+
+
+@pytest.mark.extended
+def test_the_same_command_finishes_a_run_that_release_0_6_began(tmp_path):
+    release = unpack_release(tmp_path / "release")
+    run = RunDir(tmp_path / "runs" / "camopd_medical")
+    command = ("sbatch", "--parsable", "--no-requeue", *NODES, SBATCH[1], *OVERRIDES)
+    with prepared_cluster(tmp_path) as cluster:
+        path = f"{release}:{cluster.environment['PYTHONPATH']}"
+        old = {"PYTHONPATH": path, "MEGADISTILL_PROJECT": str(release)}
+        old[COLD] = "megadistill"  # A fork would have imported the current release.
+        job = Cluster(cluster.environment | old).call(*command, cwd=tmp_path)
+        assert_ends(cluster, job, tmp_path, "FAILED")  # `tests.gpu.crash` kills a rank.
+        assert run.load_config().rollout.placement == "dedicated"
+        undisturbed = cluster.environment | emulated_environment(tmp_path / "gpus", 2)
+        undisturbed["PATH"] = cluster.environment["PATH"]
+        job = Cluster(undisturbed).call(*command, cwd=tmp_path)
+        assert_ends(cluster, job, tmp_path, "COMPLETED")
+    assert run.load_config().rollout.placement == "colocated"
+    assert steps_by_attempt(run) == [[1, 2, 3], [3, 4]]
+    assert AutoModelForCausalLM.from_pretrained(run.export).config.model_type == "qwen3"
