@@ -11,10 +11,11 @@ from safetensors.torch import load_file
 from megadistill.compat.formats import CURRENT_FORMAT, read_format
 from tests.compat.scripted_commands import INPUTS, OUTPUT, STOPS, run
 from tests.compat.support import assert_includes, contents, run_cli, unpack
+from tests.tiers import in_tiers
 
 pytestmark = [
     pytest.mark.integration,
-    pytest.mark.parametrize("version", ["0.4", "0.5", "0.6"]),
+    pytest.mark.parametrize("version", in_tiers(["0.4", "0.5", "0.6"], extended=["0.5"])),
 ]
 
 FINISHED = Path("finished", "out")

@@ -16,6 +16,7 @@ from megadistill.launch.workflow.staged_work import read_states
 from megadistill.metrics import read_metrics
 from megadistill.rundir import MAY_CHANGE, RunDir, changed_settings, damaged_files
 from tests.compat.support import HERE, STOPPED_RUNS, ScriptedEndpoint, contents, run_cli
+from tests.tiers import in_tiers
 
 pytestmark = pytest.mark.integration
 
@@ -88,8 +89,8 @@ def test_a_finished_run_opens_and_is_not_trained_again(work, capsys):
     [
         pytest.param("0.1", "camopd", marks=pytest.mark.vllm),
         ("0.2", "sft"),
-        ("0.3", "sft"),
-        ("0.4", "sft"),
+        pytest.param("0.3", "sft", marks=pytest.mark.extended),
+        pytest.param("0.4", "sft", marks=pytest.mark.extended),
         pytest.param("0.5", "camopd", marks=[pytest.mark.vllm, pytest.mark.extended]),
         pytest.param("0.6", "camopd", marks=pytest.mark.vllm),
     ],
@@ -109,7 +110,7 @@ def test_an_interrupted_run_continues_as_the_release_would_have(work, name):
 
 
 @pytest.mark.megatron
-@pytest.mark.parametrize("version", STOPPED_RUNS)
+@pytest.mark.parametrize("version", in_tiers(STOPPED_RUNS, extended=["0.5"]))
 def test_a_run_that_was_stopped_with_ctrl_c_continues_as_the_release_did(version, work):
     run = RunDir(work / "runs" / "stopped")
     first_rows = read_metrics(run.metrics_file)

@@ -43,15 +43,42 @@ MIGRATED = ("0.3", "0.4", "0.5")
 """The releases that had another method than today's."""
 FINISHED = [(version, name) for version, scenarios in SCENARIOS.items() for name in scenarios]
 IN_CI = {
-    "recover": ("fixed-answers", "fit-1", "conversations", "distill", "test"),
-    "recover-refits": ("validate-blends",),
-    "recover-failed": ("failed",),
-    "mixed": ("mixed-fixed",),
-    "average": ("round-1",),
-    "camopd": ("validate-1",),
-    "specialize": ("sft", "fit-2", "raft"),
+    "0.3": {
+        "recover": ("averages", "round-1", "report"),
+        "camopd": ("round-1",),
+        "specialize": ("sft",),
+    },
+    "0.4": {
+        "recover": ("calibration", "fit-2", "distill", "test"),
+        "recover-short": ("fit-1",),
+        "recover-refits": ("blends",),
+        "camopd": ("round-1",),
+        "specialize": ("fit-1", "raft"),
+    },
+    "0.5": {
+        "recover": ("fixed-answers", "fit-1", "conversations", "distill", "test"),
+        "recover-refits": ("validate-blends",),
+        "recover-failed": ("failed",),
+        "mixed": ("mixed-fixed",),
+        "average": ("round-1",),
+        "camopd": ("validate-1",),
+        "specialize": ("sft", "fit-2", "raft"),
+    },
+    "0.6": {
+        "recover": ("mixture", "fit", "conversations", "measure-models", "test", "report"),
+        "recover-budget": ("conversations",),
+        "recover-short": ("measure-models",),
+        "recover-failed": ("failed",),
+        "recover-migrated": ("conversations-2",),
+        "adapter": ("adapter",),
+        "mixed": ("conversations-on-policy",),
+        "average": ("conversations",),
+        "camopd": ("conversations",),
+        "specialize": ("conversations",),
+        "specialize-all": ("fit",),
+    },
 }
-"""One stop of release 0.5 for each kind of state. Its other stops are variations of these."""
+"""One stop of each release for each kind of state. Its other stops are variations of these."""
 STARTS = {
     ("recover", "fixed-answers"): ("conversations", "models/fit-*"),
     ("recover", "fit-1"): ("conversations", "models/fit-1-*"),
@@ -75,7 +102,7 @@ def stopped_cases():
     variations = [
         (version, name, stop)
         for version, name, stop in cases
-        if version == "0.5" and stop not in IN_CI.get(name, ())
+        if stop not in IN_CI[version].get(name, ())
     ]
     return in_tiers(cases, extended=variations)
 
@@ -150,7 +177,9 @@ def test_a_stopped_pipeline_finishes_and_keeps_its_work(version, name, stop, sce
     finished = finished_files(version, name)
     # The release itself deletes the weights of models that cannot win.
     kept = {file: state for file, state in stored_work().items() if file in finished}
-    assert OUTPUT / "data/domain_test.jsonl" in kept
+    # Sampled domain prompts are split only once they are chosen.
+    split = "general" if stop.startswith("domain_prompts") else "domain"
+    assert OUTPUT / f"data/{split}_test.jsonl" in kept
     begun = [one for one in map(RunDir, OUTPUT.glob("runs/*")) if one.whole_checkpoints()]
 
     code, stages = run(scenario)
