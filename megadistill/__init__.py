@@ -39,6 +39,7 @@ __all__ = [
     "megatron_to_hf",
     "recover",
     "run_here",
+    "run_task",
     "specialize",
     "submit",
 ]
@@ -48,7 +49,7 @@ if TYPE_CHECKING:
     from megadistill.api.conversion import hf_to_megatron, megatron_to_hf
     from megadistill.api.diagnosis import Diagnosis, diagnose
     from megadistill.api.fitting import FitSummary, fit
-    from megadistill.api.launching import Submitted, run_here, submit
+    from megadistill.api.launching import Submitted, run_here, run_task, submit
     from megadistill.api.pipelines import Outcome, recover, specialize
     from megadistill.api.run import Cancelled, Run, RunStatus
     from megadistill.config import ConfigError, RunConfig, load
@@ -71,6 +72,7 @@ else:  # hidden from type checkers, which would otherwise accept any misspelled 
         "megatron_to_hf": "api.conversion",
         "recover": "api.pipelines",
         "run_here": "api.launching",
+        "run_task": "api.launching",
         "specialize": "api.pipelines",
         "submit": "api.launching",
     }

@@ -1,4 +1,4 @@
-"""Start a training run, as a Slurm job or on this machine."""
+"""Start a training run: as a Slurm job, in a job of the user's own, or on this machine."""
 
 import os
 import sys
@@ -13,10 +13,12 @@ from megadistill.config.loading import Overrides, override_strings
 from megadistill.launch.allowed_paths import check_run_roots
 from megadistill.launch.gang import submit_gang
 from megadistill.launch.layout import describe, layout
-from megadistill.launch.runtime.attempts import queue_state
+from megadistill.launch.own_executor import Task
+from megadistill.launch.runtime.attempts import last_error, queue_state
 from megadistill.launch.runtime.node import gpus_per_node, run_node
 from megadistill.launch.runtime.node_context import local_context
 from megadistill.launch.runtime.processes import show
+from megadistill.launch.runtime.stopping import DONE, STOPPED, stop_requests
 from megadistill.launch.slurm import batch_executor, wait_for
 from megadistill.report.alarms import closing_lines, read_alarms
 
@@ -96,6 +98,56 @@ def submit(  # noqa: PLR0913 - two of them are the keywords of earlier releases
         wait_for(job)
     log = Path(job.task(0).paths.stdout)
     return Submitted(job_id=job.job_id, run_dir=run.path, log=log, script=script, layout=table)
+
+
+def run_task(config: ConfigSource, overrides: Overrides = (), *, check: bool = True) -> Run:
+    """Train in a job of your own submitit executor, as in `executor.submit(run_task, config)`.
+
+    The job needs one task per node, and `cluster.gpus_per_node` GPUs on each. The executor decides
+    everything else about the job, and its number of nodes replaces `cluster.nodes`.
+
+    On submitit's timeout or preemption signal, the run finishes its step and saves a checkpoint.
+    The job then requeues itself and resumes, up to `cluster.max_attempts` times. submitit's
+    `max_num_timeout` does not apply, and no `checkpoint` method is called. Submitting an unfinished
+    run again resumes it too.
+
+    Args:
+        config: A `RunConfig`, a YAML file, or the directory of a run to resume. A YAML file is read
+            when the job first starts.
+        overrides: Changes to the config, as for `submit`.
+        check: Run the preflight checks of `check_run` when the job first starts.
+
+    Returns:
+        The finished run, on every node.
+
+    Raises:
+        ValueError: The run cannot start, or the job does not suit it.
+        RuntimeError: The run failed, and the job was not requeued.
+    """
+    task = Task.begin()
+    # submitit's own handler must not come back before the task has exited.
+    with stop_requests(task.warning) as stop:
+        overrides = override_strings(overrides)
+        if (saved := task.saved_config) is not None:
+            config = saved
+            overrides = []
+        resolved, run = load_run(config, overrides)
+        if task.context.job_id is not None and resolved.cluster.nodes != task.context.num_nodes:
+            overrides = [*overrides, f"cluster.nodes={task.context.num_nodes}"]
+            resolved, run = load_run(config, overrides)
+        if check and task.context.restarts == 0:
+            check_run(config, overrides, task.context)
+        if isinstance(config, RunConfig) or not Path(config).is_dir():
+            task.save_config(resolved)
+            code = run_node(resolved, context=task.context, stop=stop)
+        else:  # The directory may have moved, so its config does not lead to it.
+            code = run_node(run.path, overrides, context=task.context, stop=stop)
+        if code == STOPPED:
+            task.exit_unfinished(stop, run.path)
+    if code != DONE:
+        cause = f": {error}" if (error := last_error(run)) else ""
+        raise RuntimeError(f"{run.path}: the run failed{cause}. See {run.path / 'logs'}.")
+    return Run(run.path)
 
 
 def run_here(

@@ -1,4 +1,4 @@
-"""An SFT algorithm that waits for the test, so that a run uses no CPU while Slurm takes its time."""
+"""Algorithms that wait for the test, so that a run uses no CPU while Slurm takes its time."""
 
 import itertools
 import os
@@ -6,7 +6,7 @@ import time
 from dataclasses import dataclass
 from pathlib import Path
 
-from megadistill.algorithms import Sft
+from megadistill.algorithms import Mopd, Sft
 
 FREE_STEPS = 2
 _steps = itertools.count()
@@ -28,3 +28,14 @@ class PacedSft(Sft):
             while not ((signals / "release").exists() or Path(self.run, "control/stop").exists()):
                 time.sleep(0.5)
         return super().samples(answers)
+
+
+@dataclass(kw_only=True)
+class HeldMopd(Mopd):
+    """Creates `held` and waits in its step, as long as the working directory has a file `hold`."""
+
+    def keep(self, branch, scores):
+        while Path("hold").exists():
+            Path("held").touch()
+            time.sleep(0.2)
+        return super().keep(branch, scores)

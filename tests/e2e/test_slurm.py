@@ -244,6 +244,7 @@ def test_a_heterogeneous_job_trains_on_its_first_component(
     job.check_steps()
 
 
+@pytest.mark.extended
 def test_a_submitit_job_requeues_and_returns(job: Job, monkeypatch: pytest.MonkeyPatch) -> None:
     for name, value in job.cluster.environment.items():
         monkeypatch.setenv(name, value)

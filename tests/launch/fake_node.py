@@ -6,6 +6,7 @@ With NODE and OF it plays one of several nodes on this machine, otherwise its pl
 import os
 import sys
 import time
+from functools import partial
 from pathlib import Path
 
 from megadistill.launch.gang import leave_unless_done
@@ -47,6 +48,14 @@ def fake_task(run_dir: Path) -> int:
     return leave_unless_done(
         run_node(run_dir, context=context, command=fake_command, timeouts=QUICK)
     )
+
+
+def own_task(*arguments):
+    """Stands for `run_task` in jobs of a user's own executor."""
+    from megadistill.api import launching  # The other fakes start faster without it.
+
+    launching.run_node = partial(run_node, command=fake_command, timeouts=QUICK)
+    return launching.run_task(*arguments, check=False)
 
 
 def read_the_image_when_stopped(ready):

@@ -64,11 +64,13 @@ def run_node(
     context: NodeContext,
     command: RoleCommand = role_command,
     timeouts: Timeouts | None = None,
+    stop: StopRequest | None = None,
 ) -> int:
     """Run this node's part of a training run until it ends.
 
     `source` is a config, a YAML file or a run directory, and `command` builds each role's command
-    line. Call this from the main thread only, because it installs signal handlers.
+    line. Call this from the main thread only, because it installs signal handlers, unless the
+    caller has installed them and passes their `stop`.
 
     Returns 0 if the run is done, 75 if it was stopped and can be resumed (under Slurm it has then
     been requeued), or 1 if a role failed. Raises `ValueError` if the config cannot run here.
@@ -80,7 +82,9 @@ def run_node(
     if is_done(run, config) and (context.node == 0 or own_launch(run, context) is None):
         return report_already_done(run, context)
     if context.may_requeue:  # Slurm does not requeue a job that it kills at the time limit.
-        timeouts = replace(timeouts, stop_s=min(timeouts.stop_s, config.cluster.saving_s))
+        warning_s = context.warning_s or config.cluster.signal_seconds
+        saving_s = config.cluster.model_copy(update={"signal_seconds": warning_s}).saving_s
+        timeouts = replace(timeouts, stop_s=min(timeouts.stop_s, saving_s))
     plan = layout(
         config,
         context.num_nodes,
@@ -89,7 +93,7 @@ def run_node(
         cores=sorted(os.sched_getaffinity(0)),
     )
     with ExitStack() as stack:
-        stop = stack.enter_context(stop_requests())
+        stop = stop or stack.enter_context(stop_requests())
         if context.node == 0:
             run.make_directories()
         if context.job_id is not None and context.may_requeue:

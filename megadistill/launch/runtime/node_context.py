@@ -55,6 +55,10 @@ class NodeContext:
     """Number of trailing nodes that form the second component of a heterogeneous job."""
     is_in_pipeline: bool = False
     """Whether the job belongs to a pipeline, which then limits the save and requeues the job."""
+    warning_s: int | None = None
+    """Seconds from Slurm's warning to the time limit, if a user's submitit executor has set them.
+    They then replace `cluster.signal_seconds`.
+    """
 
     @property
     def host(self) -> str:

@@ -17,8 +17,14 @@ STOPPED = 75
 
 WARNING_POLL_S = 1.0
 
+
+def warning_reason(number: signal.Signals) -> str:
+    """Return the reason for a stop that the job's warning signal has requested."""
+    return f"{number.name}, Slurm's time limit or preemption warning"
+
+
 STOP_SIGNALS = {
-    signal.SIGUSR1: "SIGUSR1, Slurm's time limit or preemption warning",
+    signal.SIGUSR1: warning_reason(signal.SIGUSR1),
     signal.SIGTERM: "SIGTERM",
     signal.SIGHUP: "SIGHUP, the terminal was closed",
     signal.SIGINT: "Ctrl-C",
@@ -34,20 +40,22 @@ class StopRequest:
 
 
 @contextmanager
-def stop_requests() -> Iterator[StopRequest]:
-    """Record stop signals instead of exiting on them. A second Ctrl-C interrupts immediately."""
+def stop_requests(warning: signal.Signals = signal.SIGUSR1) -> Iterator[StopRequest]:
+    """Record stop signals instead of exiting on them. A second Ctrl-C interrupts immediately.
+
+    `warning` is the signal that Slurm sends this job before its time limit.
+    """
+    reasons = STOP_SIGNALS | {warning: warning_reason(warning)}
     request = StopRequest()
     interrupts = itertools.count()
 
     def handle_signal(number: int, _frame: FrameType | None) -> None:
         if number == signal.SIGINT and next(interrupts) > 0:
             raise KeyboardInterrupt
-        request.reason = request.reason or STOP_SIGNALS[signal.Signals(number)]
+        request.reason = request.reason or reasons[signal.Signals(number)]
 
     # nohup ignores SIGHUP, and it must stay ignored.
-    handled = [
-        n for n in STOP_SIGNALS if n != signal.SIGHUP or signal.getsignal(n) != signal.SIG_IGN
-    ]
+    handled = [n for n in reasons if n != signal.SIGHUP or signal.getsignal(n) != signal.SIG_IGN]
     previous = {number: signal.signal(number, handle_signal) for number in handled}
     try:
         with _relayed_warning(request):

@@ -132,7 +132,9 @@ class Leader:
             summary = (
                 f"has trainers still running {self.timeouts.stop_s:.0f} s after the stop request"
             )
-            if self.context.job_id is not None:
+            if self.context.warning_s is not None:
+                summary += "; increase the executor's slurm_signal_delay_s"
+            elif self.context.job_id is not None:
                 summary += f"; {SLOW_SAVE_ADVICE}"
             return self.blame(late[0], summary).outcome()
         return None
