@@ -6,6 +6,7 @@ In format 4, `recover` and `specialize` fit models. Version 0.3 would take such 
 of its own, and would replace its phases.
 In format 5, they plan and select their candidates differently, so version 0.4 would do the same.
 Format 6 keeps version 0.5 from resuming work that a later version has planned or migrated.
+Format 7 may have config keys that version 0.6 does not know.
 
 Raise `CURRENT_FORMAT` whenever this version would misread a directory that the next one writes.
 """
@@ -14,7 +15,7 @@ import os
 import secrets
 from pathlib import Path
 
-CURRENT_FORMAT = 6
+CURRENT_FORMAT = 7
 FORMAT_FILE = "FORMAT"
 """The file with a directory's format number. It has no suffix, so it is never read as data."""
 STORED_CONFIGS = ("config.yaml", "campaign.yaml", "study.yaml")
