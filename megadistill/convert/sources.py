@@ -43,7 +43,7 @@ def find_source(name: str | Path) -> Source:
     """
     given = Path(resolve_path(os.fspath(name)))
     # Either the path or a part of the run, such as `checkpoints`, may be a link.
-    paths = (Path(os.path.abspath(given)), given.resolve())  # noqa: PTH100 - it keeps links
+    paths = [Path(os.path.abspath(given)), given.resolve()]  # noqa: PTH100 - it keeps links
     paths = paths if paths[0].resolve() == paths[1] else paths[1:]
     check_checkpoint(given)
     if (given / METADATA).is_file():
