@@ -1,5 +1,5 @@
 site_name: megadistill
-site_description: "On-policy distillation for Slurm clusters: CaMOPD and RAFT on Megatron-Core and vLLM, without Ray."
+site_description: "On-policy distillation for Slurm: CaMOPD and RAFT on Megatron-Core and vLLM, without Ray."
 docs_dir: docs
 site_dir: site
 theme:

@@ -1,9 +1,6 @@
-"""Give a fine-tuned language model its general ability back, and keep its new skill.
+"""On-policy distillation for Slurm: CaMOPD and RAFT on Megatron-Core and vLLM, without Ray.
 
     import megadistill
-
-    outcome = megadistill.recover("my/specialist", domain="my.jsonl", minutes=30)
-    print(outcome.summary, outcome.model_dir)
 
     run = megadistill.submit("configs/camopd/medical.yaml", {"steps": 40}).run
     run.wait()

@@ -183,4 +183,4 @@ def _root(
         ),
     ] = False,
 ) -> None:
-    """On-policy distillation for Slurm clusters: CaMOPD and RAFT on Megatron-Core and vLLM."""
+    """On-policy distillation for Slurm: CaMOPD and RAFT on Megatron-Core and vLLM, without Ray."""
