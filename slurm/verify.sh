@@ -4,6 +4,7 @@
 #   sbatch slurm/verify.sh [--quick] [--only STAGE,...]
 #   sbatch --nodes=2 slurm/verify.sh     Also test NCCL between nodes.
 #
+# It also trains tiny models in the layout of slurm/camopd_medical.sh, in bf16 and in FP8.
 # It needs no model and no internet access. It prints a table of results at the end of its log and
 # writes verify.md, verify.json and bug-report.json to ./verify. See slurm/env.sh for site settings.
 #SBATCH --job-name=verify

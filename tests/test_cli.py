@@ -38,7 +38,10 @@ FAMILIES = {
 ROOT_COMMAND = typer.main.get_command(app)
 LINES = [[name] for name in ROOT_COMMAND.commands]
 LINES += [[name, verb] for name in FAMILIES for verb in FAMILIES[name]]
-HIDDEN = {"": {"node", "shard", "prepare-model", "probe"}, "campaign": {"status", "cancel"}}
+HIDDEN = {
+    "": {"node", "job-config", "shard", "prepare-model", "probe"},
+    "campaign": {"status", "cancel"},
+}
 
 
 def run_cli(*arguments: str) -> int:

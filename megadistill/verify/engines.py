@@ -1,5 +1,6 @@
 """The engines stage: vLLM's log-probs across weight sync and sleep, and as a served teacher."""
 
+import math
 import os
 import subprocess
 import sys
@@ -15,6 +16,7 @@ import numpy as np
 import torch
 
 from megadistill.config import RunConfig, load
+from megadistill.config.auto_layout import COLOCATED_TP
 from megadistill.config.schema import ChecksConfig
 from megadistill.convert.families import read_spec
 from megadistill.launch.runtime.node_context import LOCALHOST, free_port
@@ -61,7 +63,7 @@ class EngineGpus:
     @property
     def shared(self) -> bool:
         """Whether the engine is colocated with the trainer."""
-        return self.gpus == (0,)
+        return 0 in self.gpus
 
 
 def placements(context: StageContext) -> list[EngineGpus]:
@@ -74,12 +76,15 @@ def placements(context: StageContext) -> list[EngineGpus]:
         available.append(EngineGpus(name="own GPU: ", gpus=(1,)))
     if count > 2:
         available.append(EngineGpus(name="tp 2: ", gpus=(1, 2)))
+    if (tp := math.gcd(COLOCATED_TP, count)) > 1:  # The engine that `auto_layout` chooses.
+        available.append(EngineGpus(name=f"colocated, tp {tp}: ", gpus=tuple(range(tp))))
     return available
 
 
 def findings(context: StageContext) -> Iterator[Finding]:
     """Check each placement, and then a served teacher, in separate run directories."""
-    shape = {}
+    largest = max(len(placement.gpus) for placement in placements(context))
+    shape: dict[str, Any] = {"num_attention_heads": max(4, largest)}
     if context.full_size:
         shape = QWEN3_0_6B | {"max_position_embeddings": 2 * speed.MAX_TOKENS}
     make_models(context.folder, partial(make_model, "qwen3", **shape))
@@ -94,7 +99,7 @@ def findings(context: StageContext) -> Iterator[Finding]:
     with serving(run, "teacher", (0,) if context.gpu else ()):
         yield from teacher_findings(run, tolerance(run.load_config()))
     if not context.gpu:
-        yield needs_gpu("CUDA engines, sleep and wake, NCCL, tp 2")
+        yield needs_gpu("CUDA engines, sleep and wake, NCCL, tensor parallelism")
 
 
 def make_run(context: StageContext, placement: EngineGpus) -> RunDir:
@@ -177,7 +182,7 @@ def compare(run: RunDir, placement: EngineGpus) -> Iterator[Finding]:
         yield figure("engine and trainer startup", time.monotonic() - start, " s")
         limit = tolerance(config)
         yield at_most("log-probs against the trainer", gap(trainer, pool, 0), limit, ADVICE)
-        if placement.shared:
+        if placement.gpus == (0,):
             spec = read_spec(Path(config.student.path))
             yield speed.decoding_speed(pool, spec, random_prompts(seed=0))
         methods = weight_sync_methods(trainer, pool, run, placement)
@@ -193,7 +198,7 @@ Way = Callable[[int], int]
 def weight_sync_methods(
     trainer: Engine, pool: EnginePool, run: RunDir, placement: EngineGpus
 ) -> dict[str, Way]:
-    """Return the placement's weight sync methods. Within a single GPU, streaming uses CUDA IPC."""
+    """Return the placement's weight sync methods. On the trainer's GPU, streaming uses CUDA IPC."""
 
     def by_files(version: int) -> int:
         published = publish_files(trainer.hf_tensors(), run.weights, version)
@@ -204,7 +209,8 @@ def weight_sync_methods(
         return pool.stream(version, trainer.hf_tensors()).num_bytes
 
     if placement.shared:  # Files come first, because they are the fallback if IPC fails.
-        return {"files": by_files, "CUDA IPC": by_memory}
+        streaming = "CUDA IPC and NCCL" if len(placement.gpus) > 1 else "CUDA IPC"
+        return {"files": by_files, streaming: by_memory}
     return {"memory": by_memory, "files": by_files}
 
 
@@ -248,10 +254,14 @@ def sleep_and_wake(
 ) -> Iterator[Finding]:
     """Check that sleeping frees the engine's memory, and that log-probs match after waking."""
     before, total = torch.cuda.mem_get_info()
+    start = time.monotonic()
     pool.sleep()
+    sleep_s = time.monotonic() - start
     freed = (torch.cuda.mem_get_info()[0] - before) / 2**30
     minimum = 0.5 * MEMORY_FRACTION * total / 2**30
     advice = "sleeping engines do not release their memory; use `rollout.placement: split`"
     yield at_least("memory freed by sleep", freed, minimum, advice, " GiB")
+    start = time.monotonic()
     pool.wake()
+    yield figure("time to sleep and wake", sleep_s + time.monotonic() - start, " s")
     yield at_most("log-probs after waking", gap(trainer, pool, version), limit, ADVICE)

@@ -58,7 +58,7 @@ def findings(context: StageContext) -> Iterator[Finding]:
     """Check every FP8 recipe that the device supports."""
     precisions: list[Precision] = []
     for precision in PRECISIONS[context.device]:
-        if context.gpu and torch.cuda.get_device_capability() < MIN_CAPABILITY[precision]:
+        if context.gpu and not gpu_supports(precision):
             yield Finding(check=precision, verdict="skip", found="needs a newer GPU")
         else:
             precisions.append(precision)
@@ -82,6 +82,11 @@ def findings(context: StageContext) -> Iterator[Finding]:
             yield replace(finding, check=f"{precision}: {finding.check}")
     if not context.gpu:
         yield needs_gpu("Transformer Engine's FP8 matmuls and their speed")
+
+
+def gpu_supports(precision: Precision) -> bool:
+    """Return whether Transformer Engine runs an FP8 recipe on this machine's GPUs."""
+    return torch.cuda.get_device_capability() >= MIN_CAPABILITY[precision]
 
 
 def run_passes(config: RunConfig, samples: Sequence[Sample]) -> Passes:

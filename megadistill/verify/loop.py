@@ -8,16 +8,19 @@ from typing import Any
 import torch
 
 from megadistill.config import RunConfig, load
+from megadistill.config.schema import Precision
 from megadistill.metrics import ACTIVITIES, Row, read_metrics
 from megadistill.report.ledger import cost_ledger
 from megadistill.rundir import RunDir, is_whole
 from megadistill.verify.doctor import Finding, judge
 from megadistill.verify.findings import StageContext, at_most, figure, needs_gpu
+from megadistill.verify.fp8 import WHOLE_BLOCKS, gpu_supports
 from megadistill.verify.small_run import (
     finish,
     kill_when,
     losses,
-    make_models,
+    make_model,
+    save_model,
     start,
     train_command,
     write_run,
@@ -28,23 +31,73 @@ QUICK_STEPS = 4
 LOOSE = {"max_mean_log_ratio": 0.2, "max_masked_fraction": 0.2}
 """Relaxed checks, because a few tokens can dominate these statistics for tiny models in bf16."""
 HELDOUT = "heldout/general/reverse_kl"
+FP8: Precision = "fp8_blockwise"
+DIVISIBLE: dict[str, Any] = {**WHOLE_BLOCKS, "num_attention_heads": 8, "num_key_value_heads": 8}
+"""A shape that an engine of eight GPUs can split, and two trainers into whole FP8 blocks."""
+FINE_TUNING_STEPS = 10
+FAVORED_WORDS = 8
+
+Sections = dict[str, Any]
 
 
 def findings(context: StageContext) -> Iterator[Finding]:
-    """Train once for each engine placement that this machine has enough GPUs for."""
-    make_models(context.folder)
-    count = torch.cuda.device_count() if context.gpu else 0
-    placements = ["split", "colocated"] if count > 1 else ["colocated"] if count else ["cpu"]
+    """Train once in each layout that this machine has enough GPUs for."""
+    make_teachers(context.folder)
+    runs: dict[str, Sections] = {"cpu": {}}
+    if context.gpu:
+        runs = gpu_runs(torch.cuda.device_count(), fp8=not context.quick and gpu_supports(FP8))
     steps = QUICK_STEPS if context.quick else STEPS
-    for placement in placements:
-        changes: dict[str, Any] = {"steps": steps, "checkpoint": {"every": steps // 2}}
-        if count:
-            rollout = {"max_tokens": 8, "max_num_seqs": 8, "placement": placement}
-            changes |= {"device": "cuda", "precision": "bf16", "cluster": {"gpus_per_node": count}}
-            changes |= {"rollout": rollout | {"memory_fraction": 0.3}, "checks": LOOSE}
-        yield from run_once(write_run(context.folder, placement, **changes), placement)
+    for name, sections in runs.items():
+        file = write_run(
+            context.folder, name, steps=steps, checkpoint={"every": steps // 2}, **sections
+        )
+        yield from run_once(file, name)
     if not context.gpu:
         yield needs_gpu("engines on separate GPUs, and colocated with the trainer")
+
+
+def make_teachers(directory: Path) -> None:
+    """Save a random `general` model, and a `domain` model that is fine-tuned to favor a few words.
+
+    Almost every sampled token shows this difference, so a few steps reliably reduce it. With a
+    random difference, the noise of such small batches would decide whether the held-out KL falls.
+    """
+    model = make_model(**DIVISIBLE)
+    save_model(model, directory / "general")
+    optimizer = torch.optim.Adam(model.parameters(), lr=1e-3)
+    for _ in range(FINE_TUNING_STEPS):
+        logits_BTV = model(torch.randint(model.config.vocab_size, (8, 20))).logits
+        optimizer.zero_grad()
+        (-logits_BTV.log_softmax(-1)[..., -FAVORED_WORDS:].mean()).backward()
+        optimizer.step()
+    save_model(model, directory / "domain")
+
+
+def gpu_runs(count: int, *, fp8: bool) -> dict[str, Sections]:
+    """Return the settings of each run on a node of `count` GPUs, by its name.
+
+    The colocated runs have the layout of a node of `configs/camopd/medical.yaml`.
+    """
+    common = {
+        "device": "cuda",
+        "precision": "bf16",
+        "cluster": {"gpus_per_node": count},
+        "checks": LOOSE,
+    }
+    rollout = {"max_tokens": 8, "max_num_seqs": 8}
+    runs: dict[str, Sections] = {}
+    if count > 1:
+        runs["split"] = common | {
+            "rollout": rollout | {"placement": "split", "memory_fraction": 0.3}
+        }
+    runs["colocated"] = common | {
+        "auto_layout": True,
+        "rollout": rollout | {"dispatch": "queue"},
+        "parallel": {"recompute": "full"},
+    }
+    if fp8:
+        runs[f"colocated-{FP8}"] = runs["colocated"] | {"precision": FP8}
+    return runs
 
 
 def run_once(file: Path, name: str) -> Iterator[Finding]:

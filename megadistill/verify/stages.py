@@ -36,8 +36,8 @@ LIMITS_S: Mapping[str, Mapping[Device, float]] = {
     "head": {"cpu": 300, "cuda": 600},
     "fp8": {"cpu": 600, "cuda": 900},
     "fit": {"cpu": 300, "cuda": 600},
-    "engines": {"cpu": 600, "cuda": 1800},
-    "loop": {"cpu": 900, "cuda": 1800},
+    "engines": {"cpu": 600, "cuda": 2400},
+    "loop": {"cpu": 900, "cuda": 2700},
     "slurm": {"cpu": 300, "cuda": 900},
 }
 """Stage -> time limit in seconds per device, in dependency order."""

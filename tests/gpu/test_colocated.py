@@ -19,6 +19,7 @@ from tests.gpu.conftest import SMALL_ENGINE, emulated_gpus
 
 pytestmark = [
     pytest.mark.emulated,
+    pytest.mark.extended,  # In CI, e2e/test_readme_cluster.py has this weight sync.
     pytest.mark.megatron,
     pytest.mark.vllm,
     pytest.mark.multi,

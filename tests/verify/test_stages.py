@@ -11,10 +11,12 @@ import numpy as np
 import pytest
 import torch
 
+from megadistill.config import RunConfig, load
 from megadistill.config.schema import ChecksConfig
 from megadistill.convert.families import parse_spec
 from megadistill.fitting import least_squares
 from megadistill.planning.estimate import engine_model
+from megadistill.preflight import engine_problems
 from megadistill.rollout.pool.connection import EngineTimeoutError
 from megadistill.types import TokenScores, TopK
 from megadistill.verify import engines, environment, fit, fp8, head, layers, loop, slurm, speed
@@ -23,7 +25,7 @@ from megadistill.verify.findings import StageContext
 from megadistill.verify.head_rows import Problem
 from megadistill.verify.parity import measure_engine, random_spans
 from megadistill.verify.served_teacher import TOP_K, score_errors
-from megadistill.verify.small_run import QWEN3_0_6B, make_model, save_model
+from megadistill.verify.small_run import QWEN3_0_6B, make_model, save_model, write_run
 from megadistill.verify.stages import HOME_CHECK, StageResult, chosen_stages, end_within, run_stage
 from tests.e2e.local_slurm import local_cluster
 from tools.bench.scale.idle_jobs import QWEN3_8B, medical_job
@@ -150,6 +152,28 @@ def test_a_hung_engine_times_out_with_its_log(
     said = r" 1 s\b.*engine 0.*engine-0\.0\.log"
     with pytest.raises(EngineTimeoutError, match=said):
         list(engines.findings(context))
+
+
+def test_a_node_of_eight_gpus_is_checked_in_the_layout_of_the_medical_job(
+    context: StageContext, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    runs = loop.gpu_runs(8, fp8=True)
+    for name, precision in {
+        "colocated": "bf16",
+        "colocated-fp8_blockwise": "fp8_blockwise",
+    }.items():
+        job = medical_job("medical", f"cluster.nodes=1 precision={precision}")
+        config = load(RunConfig, write_run(context.folder, name, **runs[name]))
+        assert (config.precision, config.parallel) == (precision, job.config.parallel)
+        sizes = {"max_tokens", "max_num_seqs", "timeout_s"}
+        assert config.rollout.model_dump(exclude=sizes) == job.config.rollout.model_dump(
+            exclude=sizes
+        )
+    spec = parse_spec(make_model(**loop.DIVISIBLE).config.to_dict())
+    assert not engine_problems(spec, 8)
+    monkeypatch.setattr(torch.cuda, "device_count", lambda: 8)
+    largest = engines.placements(replace(context, device="cuda"))[-1]
+    assert (largest.shared, largest.gpus) == (True, job.layout.nodes[0].engines[0].gpus)
 
 
 @pytest.mark.integration
