@@ -47,7 +47,6 @@ BETWEEN_TRAINER_RANKS = {"megatron/transport.py", "algorithms/peers.py"}
 WEIGHTS_ONLY = {
     "convert/chunks.py",
     "megatron/checkpoint/reading.py",
-    "megatron/checkpoint/shards.py",
 }
 FROM_THE_PARENT_PROCESS = {"fitting/ranks.py"}
 

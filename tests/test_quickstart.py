@@ -1,4 +1,4 @@
-"""The quickstart's two programs on a tiny model, and its script with recorded commands."""
+"""The quickstart's programs on tiny models, and its scripts with recorded commands."""
 
 import json
 import os
@@ -14,12 +14,14 @@ from megadistill.cli import app
 from megadistill.resolve import resolve
 from megadistill.verify.small_run import make_model, save_model
 from tests.diagnosis.models import write_letter_model
-from tools import quickstart_chat, quickstart_rows
+from tools import quickstart_chat, quickstart_compare, quickstart_rows
 
 ROOT = Path(__file__).parents[1]
 RECORDER = """#!/bin/sh
 echo "${0##*/} $*" >>commands
+[ "$1" != convert ] || { mkdir -p "$4" && touch "$4/config.json"; }
 [ "$1" = train ] || exit 0
+[ "$2" != "$FAILING" ] || exit 1
 run=runs/$(sed -n 's/^name: //p' "$2")
 mkdir -p "$run/export"
 touch "$run/export/config.json" "$run/config.yaml"
@@ -68,25 +70,62 @@ def test_each_model_answers_the_first_heldout_questions_among_other_requests(
         assert file.name in capsys.readouterr().err
 
 
-@pytest.mark.integration
-def test_the_script_runs_valid_commands_and_fine_tunes_only_once(tmp_path, monkeypatch):
+def test_the_comparison_shows_the_first_prompts_and_scores_each_models_own_answers(
+    tmp_path, monkeypatch, capsys
+):
+    for name in ("DOMAIN_TOKENS", "GENERAL_TOKENS", "ITEMS_PER_PROBE"):
+        monkeypatch.setattr(quickstart_compare, name, 3)
+    rows = [{"prompt": f"Question {n}?", "terms": ["bbb", "ccc" if n else "bbb"]} for n in range(4)]
+    (test := tmp_path / "test.jsonl").write_text("\n".join(map(json.dumps, rows)))
+    monkeypatch.setattr(quickstart_compare, "DOMAIN_TEST", str(test))
+    base, specialist, result = (write_letter_model(tmp_path / letter, letter) for letter in "dbc")
+    teachers = [f"teachers.general.path={base}", f"teachers.domain.path={specialist}"]
+    quickstart_compare.main([str(ROOT / "configs/quickstart/camopd.yaml"), str(result), *teachers])
+    output = capsys.readouterr().out
+    assert re.findall(r"Question (\d)", output) == ["0", "1"]
+    assert len(re.findall(r"ddd ….*bbb ….*ccc …", output)) == 5
+    assert re.search(r"Medical: .* 4 .* 0% +62% +38%", output)
+    assert re.search(r"General: 9 .* 0% +0% +0%", output)
+
+
+@pytest.fixture
+def quickstart(tmp_path, monkeypatch):
+    """Runs the script in a clone whose commands are only recorded, and checks their syntax."""
     monkeypatch.chdir(tmp_path)
     for file in map(Path, (".venv/bin/megadistill", ".venv/bin/python", "tools/setup_env.sh")):
         file.parent.mkdir(parents=True, exist_ok=True)
         file.write_text(RECORDER)
         file.chmod(0o755)
     Path("configs").symlink_to(ROOT / "configs")
-    script = shutil.copy(ROOT / "tools/quickstart.sh", "tools")
-    for _ in range(2):
-        environment = os.environ | {"MEGADISTILL_NO_SLURM": "1"}
-        subprocess.run([script], env=environment, check=True)
-    lines = [line.split() for line in Path("commands").read_text().splitlines()]
-    assert all((ROOT / words[1]).is_file() for words in lines if words[0] == "python")
-    chat = next(" ".join(words) for words in lines if "tools/quickstart_chat.py" in words)
-    assert "runs/quickstart_heldout.jsonl Base model=HuggingFaceTB/" in chat
-    calls = [words[1:] for words in lines if words[0] == "megadistill"]
-    first_run = ["download", "train", "recover", "train", "status"]
-    assert [name for name, *_ in calls[:7]] == [*first_run, "download", "recover"]
+    for script in ROOT.glob("tools/quickstart*.sh"):
+        shutil.copy(script, "tools")
     commands = get_command(app).commands
-    for name, *arguments in calls:
-        commands[name].make_context(name, arguments)  # This rejects an unknown flag.
+
+    def run(*arguments, code=0, **variables):
+        Path("commands").write_text("")
+        environment = os.environ | {"MEGADISTILL_NO_SLURM": "1"} | variables
+        done = subprocess.run(["tools/quickstart.sh", *arguments], env=environment, check=False)
+        assert done.returncode == code
+        lines = [line.split() for line in Path("commands").read_text().splitlines()]
+        assert all((ROOT / words[1]).is_file() for words in lines if words[0] == "python")
+        for name, *words in (words[1:] for words in lines if words[0] == "megadistill"):
+            commands[name].make_context(name, words)  # This rejects an unknown flag.
+        return [Path(words[1]).stem for words in lines if len(words) > 1]
+
+    return run
+
+
+@pytest.mark.integration
+def test_the_script_resumes_and_repeats_no_finished_step(quickstart):
+    failing = "configs/quickstart/camopd.yaml"
+    assert quickstart(code=1, FAILING=failing) == ["download", "train", "train"]
+    assert quickstart() == ["download", "train", "status", "convert", "quickstart_compare"]
+    assert quickstart() == ["download", "status", "quickstart_compare"]
+    assert quickstart("--recovre", code=2) == []
+
+
+@pytest.mark.integration
+def test_a_flag_selects_the_demonstration_of_recover(quickstart):
+    steps = ["quickstart_rows", "quickstart_rows", "recover", "quickstart_chat"]
+    assert quickstart("--recover") == ["download", "train", *steps]
+    assert quickstart("--recover") == ["download", *steps]

@@ -1,5 +1,5 @@
 # yaml-language-server: $schema=../schemas/run.json
-# The data and settings that the training runs of tools/quickstart.sh share. The domain task is to name the
+# The data and settings of `tools/quickstart.sh --recover`. The domain task is to name the
 # specialty that a medical question belongs to, such as "neurology".
 precision: bf16
 device: cpu

@@ -1,5 +1,5 @@
 # yaml-language-server: $schema=../schemas/run.json
-# The Slurm job of tools/quickstart.sh: one cycle of CaMOPD's schedule, starting from the recovered model.
+# One cycle of CaMOPD's schedule, starting from the model that `tools/quickstart.sh --recover` returns.
 include: _quickstart.yaml
 name: quickstart_camopd
 steps: 4

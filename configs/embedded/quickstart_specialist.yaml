@@ -1,5 +1,5 @@
 # yaml-language-server: $schema=../schemas/run.json
-# The specialist of tools/quickstart.sh: two epochs of SFT, after which the model answers everything with a specialty.
+# The specialist of `tools/quickstart.sh --recover`: two epochs of SFT, after which the model answers everything with a specialty.
 include: _quickstart.yaml
 name: quickstart_specialist
 steps: 32
