@@ -8,6 +8,7 @@ from megadistill.config import ConfigError, RunConfig, load, parse
 from megadistill.config.auto_layout import without_layout
 from megadistill.config.fields import Config
 from megadistill.config.loading import Overrides, apply_overrides, override_strings
+from megadistill.launch.job_shape import load_stored
 from megadistill.rundir import RunDir
 
 ConfigSource = RunConfig | str | os.PathLike[str]
@@ -32,7 +33,7 @@ def load_run(source: ConfigSource, overrides: Overrides = ()) -> tuple[RunConfig
         raise TypeError(f"config: found {type(source).__name__}, expected a RunConfig or a path")
     elif Path(source).is_dir():
         run = existing_run(source)
-        return load(RunConfig, run.config_file, changes), run
+        return load_stored(run, changes), run
     else:
         config = load(RunConfig, os.fspath(source), changes)
     return config, RunDir.of(config)

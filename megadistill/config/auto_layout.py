@@ -46,12 +46,17 @@ class _Parallel(_View):
     recompute: str = "none"
 
 
+class _Student(_View):
+    path: str = ""
+
+
 class _Teacher(_View):
     serve: TeacherServerConfig | None = None
 
 
 class _Request(_View):
-    auto_layout: bool = False
+    auto_layout: bool | list[str] = False
+    student: _Student = Field(default_factory=_Student)
     device: str = "auto"
     rollout: RolloutConfig | None = None
     cluster: ClusterConfig = Field(default_factory=ClusterConfig)
@@ -103,7 +108,7 @@ def without_layout(tree: dict[str, Any]) -> dict[str, Any]:
         for section, keys in DERIVED.items()
         if tree[section] is not None
     }
-    return tree | sections | {"auto_layout": True}
+    return tree | sections | {"auto_layout": [tree["student"]["path"]]}
 
 
 def _given(value: Any) -> Any:
@@ -135,6 +140,10 @@ def _colocates(request: _Request, rollout: RolloutConfig) -> bool:
     cluster = request.cluster
     parallel = request.parallel
     if rollout.max_staleness or request.served_gpus or request.fills_gpus:
+        return False
+    # Another student may be larger, or have a number of heads that a whole node does not divide.
+    names = {request.student.path, request.student.path.partition("@")[0]}
+    if isinstance(request.auto_layout, list) and names.isdisjoint(request.auto_layout):
         return False
     if cluster.rollout_nodes or cluster.rollout_gpus_per_node:
         return False

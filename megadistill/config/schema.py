@@ -450,10 +450,11 @@ class RunConfig(Config):
     checks: ChecksConfig = Field(default_factory=ChecksConfig)
     log: LogConfig = Field(default_factory=LogConfig)
     cluster: ClusterConfig = Field(default_factory=ClusterConfig)
-    auto_layout: bool = added_setting(False)
+    auto_layout: bool | list[str] = added_setting(False)
     """Derive the layout settings that are not given from the job's GPUs, for a student of up to 8B
     parameters on GPUs of 80 GB. The engines are colocated unless another setting needs them to have
-    their own GPUs. The resolved config holds the derived values in place of this setting.
+    their own GPUs. A list of models limits colocation to those values of `student.path`. The
+    resolved config holds the derived values in place of this setting.
     """
 
     @model_validator(mode="before")

@@ -1,9 +1,38 @@
-"""The overrides that let a config with `auto_layout` follow the nodes that its Slurm job got."""
+"""Lets a layout that `auto_layout` derives follow the nodes of a job, also when a run resumes."""
 
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 
-from megadistill.config import read_tree
+from megadistill.config import ConfigError, RunConfig, load, parse, read_tree
+from megadistill.config.auto_layout import without_layout
+from megadistill.config.loading import apply_overrides
+from megadistill.rundir import RunDir
+
+
+def has_derived_layout(config: RunConfig) -> bool:
+    """Return whether a config has the colocated layout that `auto_layout` would give it."""
+    if config.rollout is None or config.rollout.placement != "colocated":
+        return False
+    try:
+        return parse(RunConfig, without_layout(config.model_dump(mode="json"))) == config
+    except ConfigError:
+        return False
+
+
+def load_stored(run: RunDir, overrides: Sequence[str]) -> RunConfig:
+    """Load a run's stored config. A derived layout follows the overrides, as its file's would."""
+    if overrides and has_derived_layout(stored := load(RunConfig, run.config_file)):
+        tree = apply_overrides(without_layout(stored.model_dump(mode="json")), overrides)
+        return parse(RunConfig, tree, str(run.config_file))
+    return load(RunConfig, run.config_file, overrides)
+
+
+def follows_job(source: str | Path, overrides: Sequence[str]) -> bool:
+    """Return whether the layout of a config file or a run directory depends on the job's nodes."""
+    if not Path(source).is_dir():
+        return bool(read_tree(source, overrides).get("auto_layout"))
+    file = RunDir(Path(source).absolute()).config_file
+    return file.exists() and has_derived_layout(load(RunConfig, file))
 
 
 def with_job_shape(
@@ -13,7 +42,7 @@ def with_job_shape(
 
     `second_component` is how many of the `nodes` host the engines in a heterogeneous job.
     """
-    if Path(source).is_dir() or not read_tree(source, overrides).get("auto_layout"):
+    if not follows_job(source, overrides):
         return list(overrides)
     engine_nodes = [f"cluster.rollout_nodes={second_component}"] if second_component else []
     return [*overrides, f"cluster.nodes={nodes}", *engine_nodes]

@@ -5,11 +5,13 @@ from pathlib import Path
 import pytest
 
 from megadistill.api.inputs import load_run
-from megadistill.config import ConfigError, RunConfig, dump, load
+from megadistill.config import CampaignConfig, ConfigError, RunConfig, dump, load, parse
 from megadistill.config.cluster import ClusterConfig
 from megadistill.config.schema import ParallelConfig
 from megadistill.launch.job_shape import batch_shape, with_job_shape
 from megadistill.launch.layout import layout
+from megadistill.launch.runtime.node import open_run
+from megadistill.launch.workflow.campaign import Campaign
 from megadistill.preflight import setting_problems
 from megadistill.rundir import RunDir
 from tests.test_cli import run_cli
@@ -28,6 +30,8 @@ def medical(overrides: str = "") -> RunConfig:
     [
         ("", 4, 8, 2),
         ("precision=fp8_blockwise log.wandb=online", 4, 8, 2),
+        ("student.path=./mine auto_layout=true", 4, 8, 2),
+        ("student.path=Intelligent-Internet/II-Medical-8B@main", 4, 8, 2),
         ("cluster.nodes=3", 3, 8, 2),
         ("cluster.nodes=8 cluster.gpus_per_node=4", 8, 4, 2),
         ("cluster.nodes=1 cluster.gpus_per_node=6", 3, 2, 2),
@@ -64,6 +68,7 @@ def test_every_gpu_samples_and_trains(overrides, engines, engine_tp, trainer_tp)
         "rollout.placement=split rollout.engines=5 cluster.rollout_nodes=0",
         "rollout.memory_fraction=0.9",
         "parallel.dp=4",
+        "student.path=Qwen/Qwen2.5-14B-Instruct",
         "cluster.nodes=5 parallel.pp=3",
         "teachers.general.serve={} rollout.engines=3 evaluate.heldout={}",
         str(CONFIGS / "embedded" / "_medical.yaml"),
@@ -96,6 +101,22 @@ def test_a_loaded_config_takes_overrides_as_its_file_does(file, override):
     assert config == load(RunConfig, file, [override])
 
 
+@pytest.mark.parametrize("file", [MEDICAL, RELEASED])
+def test_a_run_directory_resumes_on_fewer_nodes_as_its_file_does(tmp_path, file):
+    RunDir(tmp_path).create(load(RunConfig, file))
+    overrides = with_job_shape(tmp_path, [], 3, 0) or ["cluster.nodes=3"]
+    expected = load(RunConfig, file, ["cluster.nodes=3"])
+    for config, _ in (load_run(tmp_path, overrides), open_run(tmp_path, overrides)):
+        assert (config.rollout, config.cluster) == (expected.rollout, expected.cluster)
+
+
+def test_the_layout_follows_the_resources_of_a_campaigns_stage(tmp_path):
+    stage = {"command": "train", "config": str(MEDICAL), "resources": {"nodes": 3}}
+    tree = {"name": "mine", "runs_dir": str(tmp_path), "stages": {"recover": stage}}
+    config = Campaign.of(parse(CampaignConfig, tree)).stages["recover"].config
+    assert (config.cluster.nodes, config.rollout.engines) == (3, 3)
+
+
 def test_sections_may_be_objects():
     config = medical()
     sections = {
@@ -114,8 +135,9 @@ def test_sections_may_be_objects():
 def test_an_invalid_setting_is_the_only_problem(override):
     with pytest.raises(ConfigError) as raised:
         medical(override)
-    (problem,) = raised.value.problems
-    assert problem.startswith(f"{override.partition('=')[0]}: ")
+    assert {problem.partition(": ")[0] for problem in raised.value.problems} == {
+        override.partition("=")[0]
+    }
 
 
 def test_a_batch_job_stores_the_layout_for_its_own_nodes(monkeypatch, capsys):

@@ -16,6 +16,7 @@ from pathlib import Path
 
 from megadistill.config import RunConfig, load
 from megadistill.launch.allowed_paths import check_run_roots
+from megadistill.launch.job_shape import load_stored
 from megadistill.launch.layout import Layout, NodePlan, describe, layout
 from megadistill.launch.runtime.attempt_log import close_attempts, note_failure
 from megadistill.launch.runtime.final_errors import is_final
@@ -179,7 +180,7 @@ def open_run(source: RunConfig | str | Path, overrides: Sequence[str]) -> tuple[
         run = RunDir.of(config)
     elif Path(source).is_dir():
         run = RunDir(Path(source).absolute())
-        config = load(RunConfig, run.config_file, overrides)
+        config = load_stored(run, overrides)
     else:
         config = load(RunConfig, Path(source), overrides)
         run = RunDir.of(config)

@@ -28,6 +28,7 @@ from megadistill.config.loading import Kind
 from megadistill.config.stored_reading import keep_reading
 from megadistill.config.stored_split import SPLIT_BY_ID, Split, campaign_split, with_split
 from megadistill.launch.allowed_paths import check_root
+from megadistill.launch.job_shape import follows_job
 from megadistill.launch.runtime.node import open_run
 from megadistill.launch.runtime.processes import say
 from megadistill.launch.slurm import JOBS, delete_if_rejected
@@ -171,7 +172,13 @@ class StagePlan:
     def open_run(self) -> tuple[RunConfig, RunDir]:
         """Return a training stage's config, with the campaign's resources, and its directory."""
         assert self.config.config is not None
-        config, run = open_run(self.config.config, self.config.args)
+        overrides = list(self.config.args)
+        shape = self.config.resources.model_dump(
+            include={"nodes", "gpus_per_node"}, exclude_none=True
+        )
+        if shape and follows_job(self.config.config, overrides):
+            overrides += [f"cluster.{key}={value}" for key, value in shape.items()]
+        config, run = open_run(self.config.config, overrides)
         site = inherit(config.cluster, self.campaign.cluster)
         data = config.data if run.config_file.exists() else with_split(config.data, self.split)
         changes = {"cluster": with_resources(site, self.config), "data": data}
