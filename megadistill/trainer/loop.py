@@ -203,7 +203,7 @@ def take_step(
         flush_rollouts(parts)
         parts.engine.await_save(wait=True)
         if state.step and not parts.engine.broadcast(is_whole(parts.run.checkpoint(state.step))):
-            save(parts.run, parts.engine, state, parts.config.checkpoint.keep)
+            save(parts.run, parts.engine, state, parts.config.checkpoint.keep, config=parts.config)
             parts.engine.await_save(wait=True)
         raise
     return replace(result, logprobs=balanced.send_back(result.logprobs))
@@ -420,7 +420,8 @@ def save_checkpoint(parts: TrainerParts, state: RunState) -> None:
     config = parts.config
     with parts.clock.pause("save"):
         flush_rollouts(parts)
-        save(parts.run, parts.engine, state, config.checkpoint.keep, pending=pending_share(parts))
+        pending = pending_share(parts)
+        save(parts.run, parts.engine, state, config.checkpoint.keep, pending=pending, config=config)
         if config.minutes is not None and "save" not in parts.clock.longest:
             parts.engine.await_save(wait=True)  # This measures how long the last one will take.
 

@@ -72,7 +72,7 @@ WriteShare = Callable[[Path], None]
 """Writes one rank's share of the pending rollouts into a checkpoint's directory."""
 
 
-def save(
+def save(  # noqa: PLR0913 - the last three are options
     run: RunDir,
     engine: TrainingEngine,
     state: RunState,
@@ -80,19 +80,22 @@ def save(
     ahead: Sequence[Rollout] = (),
     *,
     pending: WriteShare | None = None,
+    config: RunConfig | None = None,
 ) -> None:
     """Start writing a checkpoint atomically in the background.
 
     This blocks only until the previous checkpoint is finished. Old checkpoints are deleted once the
     new one is complete. Rollouts for upcoming steps are saved either in shares by `pending`, or
-    from `ahead` by rank 0 alone.
+    from `ahead` by rank 0 alone. With the run's `config`, the checkpoint names its initial student,
+    so that it can be converted elsewhere.
 
     Must be called on all ranks.
     """
     engine.await_save(wait=True)
     if engine.is_writer:
         directory = run.new_checkpoint(state.step)
-        StudentRecord.of(run.look_at_config(), Path.cwd()).write(directory)
+        if config is not None:
+            StudentRecord.of(config, Path.cwd()).write(directory)
         if ahead:
             write_rollouts(directory / AHEAD, ahead)
     engine.barrier()
