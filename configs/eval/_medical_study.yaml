@@ -1,3 +1,4 @@
+# yaml-language-server: $schema=../schemas/eval.json
 # The benchmarks of configs/studies/paper_medical.yaml, which supplies the systems.
 benchmarks:
   ifeval: {}

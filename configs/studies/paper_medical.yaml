@@ -3,13 +3,9 @@
 # evaluation of each on IF-Eval and the paper's two medical benchmarks. It needs no judge. Prepare the models and
 # prompts as docs/camopd.md describes, which also downloads the benchmarks.
 #
+#   megadistill convert merge Qwen/Qwen3-8B Intelligent-Internet/II-Medical-8B runs/paper_medical_average
 #   megadistill study configs/studies/paper_medical.yaml configs/clusters/_mysite.yaml
 name: paper_medical
-before:
-  average:
-    command: convert
-    args: [merge, &base Qwen/Qwen3-8B, &specialist Intelligent-Internet/II-Medical-8B, ./runs/paper_medical_average]
-    resources: {nodes: 1, gpus_per_node: 0, exclusive: false, memory_gib: 64}
 methods:
   mopd: [configs/mopd/medical.yaml]
   camopd: [configs/camopd/medical.yaml]
@@ -23,8 +19,8 @@ evaluation:
     engine: {max_num_seqs: 128}
     extra_body: {chat_template_kwargs: {enable_thinking: true}}
   models:
-    base: *base
-    specialist: *specialist
+    base: Qwen/Qwen3-8B
+    specialist: Intelligent-Internet/II-Medical-8B
     average: ./runs/paper_medical_average
   steps: {mopd: [20, 60], camopd: [20, 60]}
   # This job only submits the evaluation's own job arrays.

@@ -12,7 +12,7 @@ import os
 from collections.abc import Mapping
 from pathlib import Path
 
-from megadistill.config import EvaluateConfig, RunConfig, StudyConfig, load, read_tree
+from megadistill.config import EvaluateConfig, RunConfig, StudyConfig, load, read_tree, resolve_path
 from megadistill.config.campaign import StageConfig
 from megadistill.config.study import Levels, Subject
 from megadistill.launch.workflow.campaign import Campaign
@@ -20,7 +20,7 @@ from megadistill.launch.workflow.stages import ShardedStage, StageRecord
 from megadistill.rundir import RunDir
 from megadistill.study.scores import ModelScores, extract_scores, read_scores, scores_file
 from megadistill.support.atomic import write_atomic
-from megadistill.support.hashing import content_hash
+from megadistill.support.hashing import content_hash, fingerprint
 from megadistill.support.json_files import read_json
 
 SYSTEM = "model"
@@ -56,12 +56,33 @@ def model_path(config: StudyConfig, root: Path, subject: Subject) -> str:
     return os.path.join(os.curdir, export)  # noqa: PTH118 - Without `./`, it could be a Hub name.
 
 
+def _local_files(config: StudyConfig) -> list[str]:
+    """List the benchmarks' local files, or nothing if one is missing on this machine."""
+    assert config.evaluation is not None
+    benchmarks = read_tree(config.evaluation.config, config.evaluation.args).get("benchmarks")
+    entries = benchmarks.values() if isinstance(benchmarks, dict) else ()
+    paths = [str(entry.get("path")) for entry in entries if isinstance(entry, dict)]
+    files = [resolve_path(path) for path in paths if path.startswith((".", "/", "~"))]
+    return files if all(Path(file).exists() for file in files) else []
+
+
+def _rows_hash(config: StudyConfig) -> str | None:
+    files = _local_files(config)
+    return content_hash([fingerprint(Path(file)) for file in files]) if files else None
+
+
+def _is_current(scores: ModelScores, digest: str, rows: str | None) -> bool:
+    """Return whether scores fit these inputs. A report can be rebuilt without the rows."""
+    return scores.digest == digest and (None in (rows, scores.rows) or scores.rows == rows)
+
+
 def stages_of(config: StudyConfig, root: Path) -> dict[str, StageConfig]:
     """Build one evaluation stage per subject. They have their own lanes, and so delay no run."""
     evaluation = config.evaluation
     if evaluation is None:
         return {}
     stages = {}
+    files = _local_files(config)
     for index, subject in enumerate(config.subjects()):
         system = {"kind": "serve", "path": model_path(config, root, subject), **evaluation.serve}
         settings = [
@@ -75,6 +96,7 @@ def stages_of(config: StudyConfig, root: Path) -> dict[str, StageConfig]:
             args=[*evaluation.args, *settings],
             needs=[subject.name] if subject.is_run else list(config.before),
             lanes=[f"evaluation-lane-{index % config.concurrency}"],
+            inputs=files,
             resources=evaluation.resources,
         )
     return stages
@@ -127,15 +149,18 @@ def restore(config: StudyConfig, campaign: Campaign) -> None:
     Raises `ValueError` if saved scores come from different inputs, or if the weights of a run that
     still needs an evaluation are gone.
     """
+    if config.evaluation is None:
+        return
     root = campaign.root
+    rows = _rows_hash(config)
     for subject in config.subjects():
         stage = campaign.plans[subject.stage].runnable()
         assert isinstance(stage, ShardedStage)
         digest = _digest(config, campaign, subject)
         write_atomic(stage.root / INPUTS, json.dumps({"digest": digest}))
         file = scores_file(root, subject)
-        scores = _saved_scores(config.kept, subject, digest) or read_scores(file)
-        if scores is not None and scores.digest == digest:
+        scores = _saved_scores(config.kept, subject, digest, rows) or read_scores(file)
+        if scores is not None and _is_current(scores, digest, rows):
             _write(file, scores)
             mark_done(stage)
             continue
@@ -149,12 +174,14 @@ def restore(config: StudyConfig, campaign: Campaign) -> None:
             )
 
 
-def _saved_scores(results_dir: Path | None, subject: Subject, digest: str) -> ModelScores | None:
+def _saved_scores(
+    results_dir: Path | None, subject: Subject, digest: str, rows: str | None
+) -> ModelScores | None:
     if results_dir is None:
         return None
     file = scores_file(results_dir, subject)
     scores = read_scores(file)
-    if scores is not None and scores.digest != digest:
+    if scores is not None and not _is_current(scores, digest, rows):
         raise ValueError(
             f"{file}: holds the scores of a different model or different benchmarks; change the "
             "study's `results_dir`, or delete that file"
@@ -173,7 +200,9 @@ def collect(
         results = root / "evaluations" / subject.stage / "results" / SYSTEM
         if scores is None and stage is not None and stage.state({}).status == "done":
             inputs = read_json(root / "stages" / subject.stage / INPUTS)
-            scores = extract_scores(results, inputs["digest"]) if inputs else None
+            scores = (
+                extract_scores(results, inputs["digest"], _rows_hash(config)) if inputs else None
+            )
         if scores is None:
             continue
         for folder in filter(None, (root, results_dir)):

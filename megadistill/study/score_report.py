@@ -105,6 +105,7 @@ class ScoreReport:
             interval = sample.interval(is_share=benchmark.is_share)
             # With one run on each side, a difference may be the seed's and not the method's.
             is_testable = len(entry.seeds) + len(self.cells[0].seeds) > 2
+            is_testable &= entry.starts_from_base == self.cells[0].starts_from_base
             if baseline is not None and entry is not self.cells[0] and is_testable:
                 p_value = score_statistics.p_value(sample, baseline)
         return {

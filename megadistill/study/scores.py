@@ -39,6 +39,8 @@ class ModelScores(BaseModel):
 
     digest: str
     """The hash of the model and the benchmarks' settings."""
+    rows: str | None
+    """The hash of the benchmarks' local files, if they have any."""
     benchmarks: dict[str, BenchmarkScores]
 
 
@@ -52,7 +54,7 @@ def read_scores(file: Path) -> ModelScores | None:
     return read_as(ModelScores, file)
 
 
-def extract_scores(directory: Path, digest: str) -> ModelScores:
+def extract_scores(directory: Path, digest: str, rows: str | None) -> ModelScores:
     """Read the scores in an evaluation's `results/SYSTEM` directory, without the answers."""
     benchmarks = {}
     for column in read_columns({directory.name: [directory]}):
@@ -71,4 +73,4 @@ def extract_scores(directory: Path, digest: str) -> ModelScores:
             has_score=summary["score"] is not None,
             remark=summary["remark"],
         )
-    return ModelScores(digest=digest, benchmarks=benchmarks)
+    return ModelScores(digest=digest, rows=rows, benchmarks=benchmarks)

@@ -160,6 +160,13 @@ def test_a_study_scores_each_model_once_and_reports_what_came_back(world):
     assert write_report("runs/small") == text
     with pytest.raises(ValueError, match=r"saved/scores/eval-base.json: .*different"):
         world.run("evaluation.args=[benchmarks.general.max_tokens=5]")
+    rows = Path("domain.jsonl").read_text()
+    Path("domain.jsonl").write_text(rows.replace('"7"', '"8"'))
+    with pytest.raises(ValueError, match=r"saved/scores/eval-base.json: .*different"):
+        world.run()
+    Path("domain.jsonl").unlink()
+    assert world.run(), "the report does not need the rows"
+    Path("domain.jsonl").write_text(rows)
     Path("saved/scores/eval-raft-s0.json").unlink()
     shutil.rmtree("runs")
     with pytest.raises(ValueError, match=r"eval-raft-s0: .*raft-s0/export does not exist"):
