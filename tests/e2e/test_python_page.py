@@ -102,7 +102,7 @@ def variables(cluster):
 
 @pytest.fixture(scope="module")
 def submitted(variables):
-    return RunDir(Path("runs/camopd_medical").absolute())
+    return RunDir(Path("runs/seed_1").absolute())
 
 
 @pytest.fixture(scope="module")
