@@ -9,6 +9,7 @@ import pytest
 import yaml
 
 from megadistill.config import PrepareConfig, load
+from tools import medquad_facts
 
 CONFIGS = Path(__file__).parents[2] / "configs"
 MADE = {
@@ -17,6 +18,7 @@ MADE = {
     for config in [load(PrepareConfig, path)]
     for name in (config.name, config.sft_name)
 }
+MADE |= {f"./data/medquad_facts/{split}.jsonl" for split in medquad_facts.SPLITS}
 ALL = sorted(CONFIGS.rglob("*.yaml"))
 
 
