@@ -98,10 +98,11 @@ def test_help_lists_every_public_command_with_its_whole_summary(
 
 def test_top_level_help_is_grouped_by_task(capsys):
     assert run_cli("-h") == 0
-    sections = dict(re.findall(r"^(\w+):\n((?:  .*\n)+)", capsys.readouterr().out, re.M))
-    expected = {"Train": "submit", "Data": "prepare", "Evaluate": "eval", "Models": "download"}
-    for heading, name in {**expected, "Cluster": "doctor"}.items():
-        assert re.search(rf"^  {name}  ", sections[heading], re.M)
+    sections = dict(re.findall(r"^(\w.*):\n((?:  .*\n)+)", capsys.readouterr().out, re.M))
+    names = re.findall(r"^  (\w+)  ", "".join(sections.values()), re.M)
+    path = ["verify", "refine", "submit", "convert", "recover"]  # the order of the manual
+    assert [name for name in names if name in path] == path
+    assert "  recover  " in sections["Recipes (experimental)"]
 
 
 @pytest.mark.parametrize(

@@ -119,8 +119,8 @@ def quickstart(tmp_path, monkeypatch):
 def test_the_script_resumes_and_repeats_no_finished_step(quickstart):
     failing = "configs/quickstart/camopd.yaml"
     assert quickstart(code=1, FAILING=failing) == ["download", "train", "train"]
-    assert quickstart() == ["download", "train", "status", "convert", "quickstart_compare"]
-    assert quickstart() == ["download", "status", "quickstart_compare"]
+    assert quickstart() == ["download", "train", "convert", "quickstart_compare"]
+    assert quickstart() == ["download", "quickstart_compare"]
     assert quickstart("--recovre", code=2) == []
 
 

@@ -23,7 +23,7 @@ esac
 base=HuggingFaceTB/SmolLM2-135M-Instruct@12fd25f77366fa6b3b4b768ec3050bf629380bac
 specialist=runs/quickstart_medical/export
 config=configs/quickstart/camopd.yaml
-run=runs/quickstart_recovery
+run=runs/quickstart_job
 result=runs/quickstart_model
 begun=$SECONDS
 

@@ -1,7 +1,7 @@
 # yaml-language-server: $schema=../schemas/run.json
-# The Slurm job of tools/quickstart.sh: the algorithm of configs/camopd/medical.yaml, at a size for two CPU cores.
+# The Slurm job of tools/quickstart.sh: CaMOPD with the paper's schedule, selection and scales, for two CPU cores.
 include: _run.yaml
-name: quickstart_recovery
+name: quickstart_job
 steps: 24
 student: {path: ./runs/quickstart_medical/export}
 teachers:

@@ -129,7 +129,7 @@ def cancel(directory: WorkDirectory) -> int:
     app,
     example=[
         "report runs/camopd_medical",
-        "report runs/quickstart_recovery --answers 2",
+        "report runs/quickstart_job --answers 2",
         "report runs/camopd_medical runs/mopd_medical --page compared.html",
     ],
 )
