@@ -11,7 +11,7 @@ LIBRARIES = frozenset(
 """The libraries whose warnings are labeled as such. Those of a user's extension are not."""
 _WARNING_STARTS = (
     r"\[warning from \w+\] ",  # `_LabelingFormatter`
-    r"(\[rank\d+\]: ?)?\[?W\d{4} \d\d:\d\d:",  # PyTorch
+    r"(\[rank\d+\]: ?)?\[?W\d{3,4} \d\d:\d\d:",  # PyTorch, whose C++ does not pad the month
     r"(\(.*pid=\d+\) )?WARNING \d\d-\d\d \d\d:\d\d:",  # vLLM
     r"\[transformers\] ",
     # Python follows a warning with the line of source that caused it.

@@ -13,6 +13,7 @@ from megadistill.support.logs import without_library_warnings
     [
         "[W1231 14:29:45.150850904 utils.cpp:68] Warning: NUMA binding: Using MEMBIND policy",
         "[rank0]:W0102 03:04:05.678000 91 torch/distributed/run.py:774] Setting OMP_NUM_THREADS",
+        "[W104 13:12:46.796079672 utils.cpp:68] Warning: NUMA binding: Using MEMBIND policy",
         "(MainProcess pid=91) WARNING 01-02 03:04:05 [cpu.py:12] Casting to float32",
         "[transformers] `torch_dtype` is deprecated!",
         "/venv/site-packages/torch/cuda/__init__.py:63: FutureWarning: Old.\n  import pynvml",
