@@ -18,7 +18,7 @@ algorithm:
 data:
   pools:
     general: {sources: [{kind: file, path: "packaged:calibration_prompts", ignore: [kind]}]}
-optimizer: {lr: 1.0e-4, warmup_steps: 1, decay: linear}
+optimizer: {lr: 5.0e-5, warmup_steps: 1, decay: linear}
 rollout: {max_tokens: 48, engines: 1, threads: 2, max_num_seqs: 16, timeout_s: 3600}
 evaluate:
   every: 6
