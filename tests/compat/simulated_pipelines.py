@@ -225,7 +225,7 @@ def run_shard(simulation, shard, output, *, is_recorded):
             shutil.copy(output.parents[4] / file, output)
 
 
-def train_halfway(stage, simulation):
+def train_halfway(stage, simulation, keeps_best):
     stage.begin()
     stage.run.metrics_file.touch()
     steps = stage.config.steps
@@ -235,7 +235,7 @@ def train_halfway(stage, simulation):
         (stage.run.new_checkpoint(half) / "__0_0.distcp").write_text(stage.name)
         stage.run.complete_checkpoint(half, {})
         stage.run.write_progress({"step": half, "steps": steps, "done": False})
-        if getattr(stage.config.evaluate, "best", None):
+        if keeps_best and getattr(stage.config.evaluate, "best", None):
             keep_best(stage.run, half, simulation)
 
 
@@ -260,7 +260,7 @@ def holding(lock):
 
 
 @contextmanager
-def simulated(scenario, on_start=None, failing=None):
+def simulated(scenario, on_start=None, failing=None, keeps_best=True):
     """Replace engines, trainers, the hardware and the clock, and list the stages that start."""
     simulation = make_simulation(scenario)
     if not on_start:
@@ -289,7 +289,7 @@ def simulated(scenario, on_start=None, failing=None):
 
     @holding(lock)
     def train(stage, *_):
-        train_halfway(stage, simulation)
+        train_halfway(stage, simulation, keeps_best)
         start(stage)
         if stage.name == failing:
             return

@@ -42,8 +42,9 @@ def without_charts(monkeypatch):
 
 
 def recover(options="", failing=None, **results):
-    """Return the command's exit code, and the stages that did any work."""
-    with simulated(Scenario(RECOVER, results=results), failing=failing) as stages:
+    """Return the command's exit code, and its stages. A failing run has saved no best step."""
+    scenario = Scenario(RECOVER, results=results)
+    with simulated(scenario, failing=failing, keeps_best=False) as stages:
         return run_cli(f"{RECOVER} {options} {SETTINGS} probes=0"), stages
 
 
