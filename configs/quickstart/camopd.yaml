@@ -11,7 +11,7 @@ algorithm:
   kind: camopd
   schedule: {general: 3, domain: 1}
   selection: rollout  # In fp32, the engine agrees with the trainer, so this only saves a forward pass.
-  # The paper estimates this KL from the sampled tokens alone, which is too noisy for a batch of 8 instead of 512.
+  # The paper estimates this KL from the sampled tokens alone, which is noisy in a batch of 8 instead of 512.
   loss: {kind: reverse_kl}
   general: {pool: general, teacher: general, mass: 0.8, scale: 2.0}
   domain: {pool: medical, teacher: domain, mass: 0.8, scale: 1.0}

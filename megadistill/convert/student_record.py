@@ -22,7 +22,7 @@ RECORD_FILE = "student.json"
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class StudentRecord:
-    """What a conversion needs from the run's config. Models are named as in that config."""
+    """The model paths and LoRA settings for converting a checkpoint, as in the run's config."""
 
     path: str
     """The initial student."""

@@ -85,7 +85,7 @@ class Alarm:
     cleared_step: int | None = None
     """The step at which the measurements were back to normal, or None if they are not."""
     advice: str = ""
-    """What to change, if that depends on the evidence. Otherwise it is in `ADVICE`."""
+    """Advice for this alarm's cause, which replaces the default in `ADVICE`."""
 
     @property
     def is_active(self) -> bool:

@@ -1,4 +1,4 @@
-"""What a run's config implies about a branch, for the code that monitors the run."""
+"""Derives a branch's teacher, batch size and held-out metrics from a run's config."""
 
 from megadistill.config import RunConfig
 from megadistill.config.distillation import SharesSchedule

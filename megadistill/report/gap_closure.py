@@ -30,7 +30,7 @@ MIN_LATEST_STEPS = 4
 MAX_LATEST_STEPS = 16
 """The size of the sliding window that is compared with that baseline."""
 SPARSE_EVALUATION = 0.25
-"""The fraction of a run between evaluations above which the first one comes too late to wait."""
+"""The evaluation interval, as a fraction of the run, above which an estimate is shown at first."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

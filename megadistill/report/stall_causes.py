@@ -35,7 +35,7 @@ class Stall:
 
 @dataclass(slots=True)
 class Evidence:
-    """What a run has logged so far about the updates of one branch."""
+    """Running statistics of one branch's updates."""
 
     steps: int = 0
     skipped: int = 0

@@ -85,7 +85,7 @@ class StallWatch:
         reverse = self._gaps.reverse.get(gap.metric or "")
         directions = [gap, reverse] if reverse and reverse.start > NO_GAP else [gap]
         movement = self._evidence.movement
-        # A held-out evaluation does not inherit the doubts of an on-policy estimate.
+        # A stall in the on-policy estimate does not carry over to a held-out evaluation.
         was_stalled = self.stall is not None and self.stall.metric == gap.metric
         if all(
             is_stalled(one, progress=progress, movement=movement, was_stalled=was_stalled)
