@@ -27,7 +27,7 @@ from megadistill.support.hub_pins import pinned_commit, remember_snapshot
 from megadistill.support.locks import held_lock
 from megadistill.support.model_files import ADAPTER_CONFIG, ADAPTER_WEIGHTS, read_settings
 from megadistill.support.tokenizer_location import has_tokenizer, tokenizer_home
-from megadistill.support.training_outputs import output_problem
+from megadistill.support.training_outputs import TINKER_DOWNLOAD, VERL_ADAPTER, output_problem
 
 log = logging.getLogger(__name__)
 
@@ -221,6 +221,10 @@ def base_of_adapter(directory: Path, *, download: bool = True, base: str | None 
     settings = read_settings(file)
     name = settings.get("base_model_name_or_path") if base is None else base
     revision = settings.get("revision") if base is None else None
+    parent = directory.resolve().parent
+    if base is None and not name and directory.resolve().name == VERL_ADAPTER:
+        # verl's model merger names no base model, but saves it around the adapter.
+        name = str(parent) if any(parent.glob("model*.safetensors")) else name
     key = f"{file}: base_model_name_or_path" if base is None else f"{directory}: base model"
     if not isinstance(name, str) or not name:
         raise ValueError(f"{key}: found {name!r}, expected a model. {BASE_ADVICE}")
@@ -324,6 +328,8 @@ def locate(
     if name.startswith(PACKAGED) and kind in _PACKAGED:
         names = _packaged_names(kind)
         raise ValueError(f"{where}, expected packaged:NAME with one of {names}")
+    if kind == "model" and name.startswith("tinker://"):
+        raise ValueError(f"{where}, which is stored at Tinker. {TINKER_DOWNLOAD}")
     path = Path(resolve_path(name))
     if path.is_file():
         raise ValueError(f"{where}, a file, expected a directory")

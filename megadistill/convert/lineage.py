@@ -138,16 +138,6 @@ def weight_correlation(first: Path, second: Path) -> float | None:
     return statistics.median(finite) if finite else None
 
 
-def have_same_weights(first: Path, second: Path) -> bool:
-    """Return whether two models' matrices start with the same values, up to rounding to bf16."""
-    pairs = _matrix_pairs(first, second)
-    return bool(pairs) and all(
-        a.shape == b.shape
-        and np.allclose(a.first_values(MIN_ENTRIES), b.first_values(MIN_ENTRIES), 2**-8, 1e-7)
-        for a, b in pairs
-    )
-
-
 def _unrelated(first: Path, second: Path) -> str | None:
     """Describe the evidence that two models do not descend from the same weights."""
     correlation = weight_correlation(first, second)

@@ -16,6 +16,7 @@ from megadistill.rundir import (
     step_of,
 )
 from megadistill.support.model_files import ADAPTER_CONFIG, ADAPTER_WEIGHTS
+from megadistill.support.training_outputs import output_problem
 
 METADATA = ".metadata"
 """The index of a distributed checkpoint's tensors."""
@@ -182,6 +183,8 @@ def _nearby(path: Path) -> str:
     readable = [one for one in (folder, *inside) if os.access(one, os.R_OK | os.X_OK)]
     if found := [one for one in readable if (one / METADATA).is_file() or is_run(one)]:
         return _pass_one_of(found)
+    if path.is_dir() and (problem := output_problem(path)):
+        return f"It {problem}"
     return "Pass a run's directory, or a checkpoint in Megatron's torch_dist format."
 
 

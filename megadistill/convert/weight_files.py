@@ -11,7 +11,10 @@ import numpy.typing as npt
 from safetensors import SafetensorError, safe_open
 
 from megadistill.convert.shapes import EMBEDDING, HEAD
+from megadistill.support.escaping import shell_word
 from megadistill.support.model_files import ADAPTER_CONFIG, check_content, read_settings
+from megadistill.support.sharded_outputs import pickle_advice
+from megadistill.support.training_outputs import enclosing_problem
 
 SINGLE_FILE = "model.safetensors"
 INDEX_FILE = "model.safetensors.index.json"
@@ -23,9 +26,9 @@ _OTHER_FORMATS = {
     "adapter_model.*": f"An adapter needs its {ADAPTER_CONFIG}.",
     "*.gguf": "Use the Hugging Face model that the GGUF file was made from.",
     "consolidated*": "Use the model's release in the Hugging Face format.",
-    "pytorch_model*.bin": "If you trust this pickle, convert it with `save_pretrained`.",
 }
 """Advice for a directory that has only these weight files."""
+_STATE_DICTS = ("*model*.pt", "*model*.pth", "*.ckpt")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -162,4 +165,21 @@ def _no_weights(directory: Path) -> ValueError:
     for pattern, advice in _OTHER_FORMATS.items():
         if file := min(directory.glob(pattern), default=None):
             return ValueError(f"{problem}. Found {file.name}. {advice}")
+    if file := min(directory.glob("pytorch_model*.bin"), default=None):
+        return ValueError(
+            f"{problem}. Found {file.name}. If you trust this pickle, {resave_advice(directory)}"
+        )
+    if shards := enclosing_problem(directory):
+        return ValueError(f"{problem}. {shards}")
+    if file := next((file for pattern in _STATE_DICTS for file in directory.glob(pattern)), None):
+        return ValueError(f"{problem}. Found {file.name}. {pickle_advice(file)}")
     return ValueError(problem)
+
+
+def resave_advice(directory: Path) -> str:
+    """Name the command that saves a model again with transformers, as the end of a sentence."""
+    program = (
+        "import sys, transformers as t; [auto.from_pretrained(sys.argv[1]).save_pretrained("
+        "'resaved') for auto in (t.AutoModelForCausalLM, t.AutoTokenizer)]"
+    )
+    return f'run `python -c "{program}" {shell_word(directory)}`, and pass `resaved` instead.'

@@ -11,6 +11,7 @@ from megadistill.config import ConfigError, dump, first_day
 from megadistill.config.diagnose import DiagnosisConfig
 from megadistill.config.inference import ServedConfig
 from megadistill.convert.lineage import base_warnings, chat_notes, template_advice
+from megadistill.convert.same_weights import is_unchanged, unchanged_problem
 from megadistill.data.tokens.tokenizer_files import DEFAULT, MissingTemplateError, chat_templates
 from megadistill.diagnosis import report
 from megadistill.diagnosis.comparison import compare
@@ -120,9 +121,18 @@ def model_problems(
             problems.append(f"{flag}: {template_advice(error, is_base=flag == '--base')}")
         except ValueError as error:
             problems.append(f"{flag}: {str(error).removeprefix(f'{flag}: ')}")
+    problems = problems or _pair_problems(config)
     for note in () if problems else _model_notes(config):
         log.warning("%s", note)
     return problems
+
+
+def _pair_problems(config: DiagnosisConfig) -> list[str]:
+    """Reject a copy of the base model. Naming one model twice remains a way to run a control."""
+    base, model = (resolve("model", name, download=False) for name in (config.base, config.model))
+    if model.samefile(base) or not is_unchanged(model, base):
+        return []
+    return [f"MODEL: {unchanged_problem(config.model, f'--base {config.base}')}"]
 
 
 def _model_notes(config: DiagnosisConfig) -> tuple[str, ...]:

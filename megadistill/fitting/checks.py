@@ -8,6 +8,7 @@ from pathlib import Path
 from megadistill.config.fit import FitConfig
 from megadistill.convert.lineage import base_warnings, chat_notes, template_advice
 from megadistill.convert.merging import open_compatible
+from megadistill.convert.same_weights import check_changed
 from megadistill.convert.standard_form import describe_borrowing
 from megadistill.convert.weight_checks import check_before_download, check_model_weights
 from megadistill.data.readers.files import files_of
@@ -57,6 +58,7 @@ def check_inputs(config: FitConfig, *, download: bool = True) -> None:
     specialists = {
         one.path: path for one, path in zip(config.specialists, directories, strict=False)
     }
+    check_changed(specialists, base.directory)
     notes = chat_notes(config.specialists[0].path, first.directory, base.directory)
     for warning in (*base_warnings(base.directory, specialists), *notes):
         log.warning("%s", warning)

@@ -20,7 +20,16 @@ def trainer_output(directory: Path) -> Path | None:
 
 
 def tokenizer_home(directory: Path) -> Path | None:
-    """Return the directory with a model's tokenizer: its own, or that of its Trainer run."""
-    return next(
-        (one for one in (directory, trainer_output(directory)) if one and has_tokenizer(one)), None
-    )
+    """Return the directory with a model's tokenizer: its own, or that of its training run."""
+    places = (directory, trainer_output(directory), *_saved_beside(directory.resolve()))
+    return next((one for one in places if one and has_tokenizer(one)), None)
+
+
+def _saved_beside(directory: Path) -> list[Path]:
+    """List the places where verl and NeMo RL save the tokenizer for these weights."""
+    if directory.name == "lora_adapter":
+        return [directory.parent, directory.parent / "huggingface"]
+    if directory.parts[-2:] == ("huggingface", "adapter"):
+        return [directory.parent]
+    folders = (directory, *directory.parents[:2])
+    return [folder.with_name("tokenizer") for folder in folders if folder.name == "weights"]

@@ -14,8 +14,8 @@ import yaml
 from huggingface_hub import metadata_load
 
 from megadistill.config import cache_dir, read_tree
-from megadistill.convert.lineage import have_same_weights
 from megadistill.convert.model_card import CARD_FILE, shown
+from megadistill.convert.same_weights import have_same_weights
 from megadistill.convert.weight_checks import check_model_weights
 from megadistill.resolve import (
     BASE_SEPARATOR,
@@ -126,7 +126,8 @@ def other_base_note(specialist: str, base: str) -> str | None:
     if own is None or own == base:
         return None
     with suppress(ValueError):  # Without both models here, their names must do.
-        if have_same_weights(*(resolve("model", name, download=False) for name in (own, base))):
+        first, second = (resolve("model", name, download=False) for name in (own, base))
+        if have_same_weights(first, second, sampled=True):
             return None
     return (
         f"The adapter is merged into {shown(own)}, but compared with {shown(base)}, so any "
