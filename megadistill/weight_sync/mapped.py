@@ -8,8 +8,11 @@ import base64
 import itertools
 import json
 import os
+import re
 import time
 import weakref
+from collections.abc import Iterator
+from contextlib import contextmanager
 from dataclasses import dataclass
 from typing import Any
 
@@ -22,6 +25,7 @@ MIN_BUFFER_BYTES = 64 << 20
 """The minimum size of a buffer. It fits a whole piece, so buffers are not reallocated."""
 
 _reductions: Any = reductions  # This module is untyped.
+_allocator: Any = torch._C  # PyTorch has no public way to change the allocator's settings.
 
 Offer = list[Any]
 """The JSON values that another process needs to open a buffer."""
@@ -38,7 +42,8 @@ class Buffer:
     def new(cls, size: int, device: torch.device, num_workers: int) -> "Buffer":
         """Allocate `size` bytes. Each worker gets its own offer, because CUDA counts references."""
         if device.type == "cuda":
-            memory = torch.empty(size, dtype=torch.uint8, device=device)
+            with without_expandable_segments():
+                memory = torch.empty(size, dtype=torch.uint8, device=device)
             return cls(memory, [_offer_of(memory) for _ in range(num_workers)])
         file = os.memfd_create("weights")
         path = f"/proc/{os.getpid()}/fd/{file}"
@@ -106,6 +111,26 @@ class Taken:
     def wait(self) -> None:
         while not self.is_completed():
             time.sleep(POLL_S)
+
+
+@contextmanager
+def without_expandable_segments() -> Iterator[None]:
+    """Allocate plain CUDA memory in this block, whatever the user's allocator settings are.
+
+    Opening another process's expandable segment needs ptrace permission, which many containers and
+    sites deny (PyTorch issue 165685).
+    """
+    settings = _allocator._accelerator_getAllocatorSettings()
+    plain = re.sub(r"expandable_segments\s*:\s*True", "expandable_segments:False", settings)
+    if plain == settings:
+        yield
+        return
+    # Pass all the settings, because PyTorch resets some of those that are left out.
+    _allocator._accelerator_setAllocatorSettings(plain)
+    try:
+        yield
+    finally:
+        _allocator._accelerator_setAllocatorSettings(settings)
 
 
 def _synchronize(device: torch.device) -> None:

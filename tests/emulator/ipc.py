@@ -10,13 +10,17 @@ from tests.emulator import devices, memory
 
 def _share(storage):
     index = memory.storage_index(storage)
+    settings = storage.__dict__[memory.MARK].settings.replace(" ", "").split(",")
+    is_expandable = "expandable_segments:True" in settings
     descriptor, nbytes = storage._share_fd_cpu_()
-    handle = [os.getpid(), descriptor, str(devices.uuid_of(index))]
+    handle = [os.getpid(), descriptor, str(devices.uuid_of(index)), is_expandable]
     return index, json.dumps(handle).encode(), nbytes, 0, b"counter", 0, b"event", True
 
 
 def _open(index, handle, nbytes, offset, counter, counter_offset, event, event_sync_required):
-    owner, descriptor, gpu = json.loads(handle)
+    owner, descriptor, gpu, is_expandable = json.loads(handle)
+    if is_expandable:  # As without ptrace permission.
+        raise RuntimeError("pidfd_getfd: Operation not permitted")
     if owner == os.getpid():
         raise RuntimeError("CUDA error: invalid device context: a process opened its own handle")
     if gpu != str(devices.uuid_of(index)):

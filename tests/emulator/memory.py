@@ -91,9 +91,10 @@ def release_context():
 class Allocation:
     """The mark on a storage, which returns the storage's bytes when it is collected."""
 
-    __slots__ = ("_allocator", "index", "nbytes")
+    __slots__ = ("_allocator", "index", "nbytes", "settings")
 
     def __init__(self, index, nbytes):
+        self.settings = torch._C._accelerator_getAllocatorSettings()
         self.index = index
         self.nbytes = 0
         self._allocator = allocator(index)

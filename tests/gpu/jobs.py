@@ -298,7 +298,7 @@ def sync_weights(directory, way):
         link = broadcast.Link(meeting, engine.rank, engine.world.device)
         weights = [(name, tensor.clone()) for name, tensor in engine.hf_tensors()]
         received = []
-        with patch.object(broadcast, "PIECE_BYTES", 1 << 14):
+        with patch.object(broadcast, "PIECE_BYTES", 1 << 14), expandable_segments():
             for _ in range(2):
                 if engine.is_writer:
                     broadcast.send(link, weights, look=lambda: None)
@@ -307,6 +307,15 @@ def sync_weights(directory, way):
                     received.append(({str(one.device) for _, one in tensors}, checksum(tensors)))
                 engine.barrier()
         return engine.join(received)
+
+
+@contextlib.contextmanager
+def expandable_segments():
+    """Use the allocator setting that many sites export."""
+    before = torch._C._accelerator_getAllocatorSettings()
+    torch._C._accelerator_setAllocatorSettings("expandable_segments:True")
+    yield
+    torch._C._accelerator_setAllocatorSettings(before or "expandable_segments:False")
 
 
 def cpu_workarounds():
