@@ -4,13 +4,14 @@ import json
 import logging
 import os
 import secrets
-from collections.abc import Iterator, Mapping
-from contextlib import contextmanager
+from collections.abc import Mapping
+from functools import partial
 from pathlib import Path
 from typing import Any, Literal
 
 from megadistill.config.schema import LogConfig
 from megadistill.support.atomic import write_atomic
+from megadistill.support.background import BackgroundCalls
 from megadistill.support.json_files import parse_json_lines, read_json_lines
 
 log = logging.getLogger(__name__)
@@ -22,12 +23,18 @@ ACTIVITIES = ("rollout", "score", "train", "publish", "evaluate")
 """The phases that are timed as `time/...`. Reports show the rest of a step as `other`."""
 MAX_ALERT_TITLE = 63
 """The longest title that Weights & Biases accepts for an alert."""
+START_WAIT_S = 20.0
+"""How long training waits for Weights & Biases to start. After that, the metrics are queued."""
+FINISH_WAIT_S = 20.0
+"""How long wandb may upload at the end of an attempt, unless `WANDB_FINISH_TIMEOUT` is set."""
+FINISH_MARGIN_S = 10.0
 
 
 class MetricWriter:
     """The writer of `metrics.jsonl`, whose line n describes the run after n optimizer steps.
 
-    A resumed run first drops the lines of the steps that it is about to repeat.
+    A resumed run first drops the lines of the steps that it is about to repeat. All calls of wandb
+    are made in a background thread, so that an outage cannot stall the job.
     """
 
     def __init__(self, file: Path, config: LogConfig, name: str, steps_taken: int) -> None:
@@ -38,51 +45,88 @@ class MetricWriter:
             write_atomic(file, "".join(json.dumps(row) + "\n" for row in rows))
         self._wandb: Any = None  # wandb is untyped.
         self._warnings: Mapping[str, str] | None = None
+        self._calls: BackgroundCalls | None = None
         if config.wandb != "off":
             run_id = wandb_id(file.parent / "state" / "wandb-id", anew=steps_taken == 0)
-            with self._tolerate_wandb_errors():
-                self._wandb = _start_wandb(config, name, run_id, file.parent)
+            self._calls = BackgroundCalls("wandb", on_error=_report_wandb_failure)
+            self._calls.submit(partial(self._start_wandb, config, name, run_id))
+            if not self._calls.wait(START_WAIT_S):
+                log.warning("Weights & Biases has not answered yet. Training starts without it.")
 
     def write(self, step: int, values: Mapping[str, float | str]) -> None:
         """Append the line for `step` and sync it to disk."""
+        row = {"step": step, **values}
         with self._file.open("a", encoding="utf-8") as stream:
-            stream.write(json.dumps({"step": step, **values}) + "\n")
+            stream.write(json.dumps(row) + "\n")
             stream.flush()
             os.fsync(stream.fileno())
-        if self._wandb is not None:
-            with self._tolerate_wandb_errors():
-                # Use our own step metric: wandb's would drop the steps that a resumed run repeats.
-                self._wandb.log({"step": step, **values})
+        if self._calls is not None:
+            # Use our own step metric: wandb's would drop the steps that a resumed run repeats.
+            self._calls.submit(lambda: self._wandb.log(row))
 
     def show_warnings(self, warnings: Mapping[str, str]) -> None:
         """Show the run's current warnings, by title, in Weights & Biases.
 
         They replace those in the run's summary, and each new title sends an alert.
         """
-        if self._wandb is None or warnings == self._warnings:
-            return
-        with self._tolerate_wandb_errors():
-            self._wandb.summary["warnings"] = "\n".join(warnings.values()) or "none"
-            for title, text in warnings.items():
-                if title not in (self._warnings or {}):
-                    self._wandb.alert(title=title[:MAX_ALERT_TITLE], text=text, level="WARN")
-        self._warnings = warnings
+        if self._calls is not None and warnings != self._warnings:
+            self._calls.submit(partial(self._send_warnings, warnings, self._warnings or {}))
+            self._warnings = warnings
 
     def close(self) -> None:
-        """Flush and finish the Weights & Biases run. Calling this again does nothing."""
-        if self._wandb is not None:
-            with self._tolerate_wandb_errors():
-                self._wandb.finish()
-            self._wandb = None
+        """Finish the Weights & Biases run, within a time limit. Calling this again does nothing."""
+        calls, self._calls = self._calls, None
+        if calls is None:
+            return
+        calls.submit(self._finish_wandb)
+        timeout_s = self._wandb.settings.finish_timeout if self._wandb is not None else 0.0
+        # wandb's own limit covers neither its start, nor an unsent alert, nor a frozen service.
+        if not calls.wait(timeout_s + FINISH_MARGIN_S):
+            self._report_missing_upload()
+        calls.close()
 
-    @contextmanager
-    def _tolerate_wandb_errors(self) -> Iterator[None]:
-        """Turn off Weights & Biases if it fails (no login, no network), and keep training."""
+    def _start_wandb(self, config: LogConfig, name: str, run_id: str) -> None:
+        import wandb  # noqa: PLC0415 - slow to import, and most runs do not need it
+
+        os.environ.setdefault("WANDB_SILENT", "true")
+        mode: Literal["online", "offline"] = "online" if config.wandb == "online" else "offline"
+        self._wandb = wandb.init(
+            project=config.project,
+            name=name,
+            id=run_id,
+            resume="allow",
+            dir=str(self._file.parent),
+            mode=None if "WANDB_MODE" in os.environ else mode,
+            settings=wandb.Settings(
+                console="off",
+                x_disable_stats=True,
+                finish_timeout=float(os.environ.get("WANDB_FINISH_TIMEOUT") or 0) or FINISH_WAIT_S,
+                finish_timeout_raises=True,
+            ),
+        )
+        self._wandb.define_metric("*", step_metric="step")
+
+    def _send_warnings(self, warnings: Mapping[str, str], earlier: Mapping[str, str]) -> None:
+        self._wandb.summary["warnings"] = "\n".join(warnings.values()) or "none"
+        for title, text in warnings.items():
+            if title not in earlier:
+                self._wandb.alert(title=title[:MAX_ALERT_TITLE], text=text, level="WARN")
+
+    def _finish_wandb(self) -> None:
         try:
-            yield
-        except Exception as error:  # noqa: BLE001 - wandb raises many unrelated types
-            self._wandb = None
-            log.warning("Weights & Biases failed, so training continues without it: %s", error)
+            self._wandb.finish()
+        except TimeoutError:
+            self._report_missing_upload()
+
+    def _report_missing_upload(self) -> None:
+        advice = f"They are all in {self._file}."
+        if self._wandb is not None:
+            advice = f"Upload them later with `wandb sync {self._wandb.settings.sync_dir}`."
+        log.warning("Weights & Biases did not receive the metrics in time. %s", advice)
+
+
+def _report_wandb_failure(error: Exception) -> None:
+    log.warning("Weights & Biases failed, so training continues without it: %s", error)
 
 
 def read_metrics(file: Path) -> list[dict[str, Any]]:
@@ -164,21 +208,3 @@ def wandb_id(file: Path, *, anew: bool) -> str:
         file.parent.mkdir(exist_ok=True)
         write_atomic(file, secrets.token_hex(8))
     return file.read_text(encoding="utf-8")
-
-
-def _start_wandb(config: LogConfig, name: str, run_id: str, directory: Path) -> Any:
-    import wandb  # noqa: PLC0415 - slow to import, and most runs do not need it
-
-    os.environ.setdefault("WANDB_SILENT", "true")
-    mode: Literal["online", "offline"] = "online" if config.wandb == "online" else "offline"
-    wandb_run = wandb.init(
-        project=config.project,
-        name=name,
-        id=run_id,
-        resume="allow",
-        dir=str(directory),
-        mode=None if "WANDB_MODE" in os.environ else mode,
-        settings=wandb.Settings(console="off", x_disable_stats=True),
-    )
-    wandb_run.define_metric("*", step_metric="step")
-    return wandb_run

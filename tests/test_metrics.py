@@ -5,12 +5,16 @@ import math
 import os
 import subprocess
 import sys
+import threading
+from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 
 import pytest
 
 from megadistill.config.schema import LogConfig
 from megadistill.metrics import MetricFollower, MetricWriter, read_metrics, recent_metrics, wandb_id
+from megadistill.support.background import BackgroundCalls
+from tests.tiers import in_tiers
 
 OFF = LogConfig(wandb="off")
 
@@ -128,46 +132,135 @@ def test_a_failed_resume_leaves_the_metrics_intact(
     assert steps_in(file) == [0, 1, 2, 3, 4, 5]
 
 
+PROJECT = {"id": "p", "name": "megadistill", "entity": {"id": "e", "name": "team"}}
+GRAPHQL = {
+    "viewer": {"id": "u", "entity": "team", "username": "u", "flags": "{}", "teams": {"edges": []}},
+    "serverInfo": {"features": []},
+    "model": None,
+    "upsertBucket": {"bucket": {"id": "b", "name": "run", "project": PROJECT}, "inserted": True},
+    "createRunFiles": {"runID": "b", "uploadHeaders": [], "files": []},
+}
+"""One answer that has the fields of every query with which wandb starts and ends a run."""
+
+
+class WandbHandler(BaseHTTPRequestHandler):
+    def do_POST(self):
+        self.rfile.read(int(self.headers.get("Content-Length", 0)))
+        body = json.dumps({"data": GRAPHQL}).encode()
+        self.send_response(503 if self.server.outage.exists() else 200)
+        self.send_header("Content-Length", str(len(body)))
+        self.end_headers()
+        self.wfile.write(body)
+
+    def log_message(self, *_):
+        pass
+
+
+@pytest.fixture
+def wandb_environment(tmp_path):
+    """Point wandb at a local server, which is down while the file `outage` exists."""
+    with ThreadingHTTPServer(("127.0.0.1", 0), WandbHandler) as server:
+        server.outage = tmp_path / "outage"
+        threading.Thread(target=server.serve_forever, args=(0.01,), daemon=True).start()
+        yield {key: value for key, value in os.environ.items() if not key.startswith("WANDB_")} | {
+            "HOME": str(tmp_path),
+            "NO_PROXY": "127.0.0.1",
+            "WANDB_BASE_URL": f"http://127.0.0.1:{server.server_port}",
+            "WANDB_API_KEY": "0" * 40,
+            "WANDB_ERROR_REPORTING": "false",
+            "WANDB_X_DISABLE_META": "true",
+        }
+        server.shutdown()
+
+
+ONLINE_RUN = """
+import logging, os, pathlib, signal, sys
+from megadistill import metrics
+from megadistill.config.schema import LogConfig
+
+logging.basicConfig(format="%(message)s")
+file, fault = pathlib.Path(sys.argv[1]), sys.argv[2]
+metrics.START_WAIT_S = 0.1 if fault == "down at the start" else 600
+metrics.FINISH_WAIT_S = 0.5
+metrics.FINISH_MARGIN_S = 600 if fault == "down later" else 0.5
+if fault == "down at the start":
+    file.with_name("outage").touch()
+if fault == "no login":
+    del os.environ["WANDB_API_KEY"]
+writer = metrics.MetricWriter(file, LogConfig(wandb="online"), "tiny", 0)
+file.with_name("outage").touch()
+services = []
+if fault == "frozen service":
+    import psutil
+    services = psutil.Process().children()
+    assert services
+for service in services:
+    service.send_signal(signal.SIGSTOP)
+for step in range(3):
+    writer.write(step, {"branch": "x" * 500_000 + f"end {step}"})  # A socket buffers less.
+    if fault != "down later":
+        writer.show_warnings({f"Warning {step}": "text"})
+writer.close()
+for service in services:
+    service.kill()
+os._exit(0)  # As a trainer does.
+"""
+FAULTS = {
+    "down later": "wandb sync",
+    "down during an alert": "wandb sync",
+    "down at the start": "has not answered",
+    "frozen service": "wandb sync",
+    "no login": "Weights & Biases failed",
+}
+
+
 @pytest.mark.integration
-def test_a_run_continues_when_wandb_login_fails(file: Path) -> None:
-    code = (
-        "import sys, pathlib, logging\n"
-        "logging.basicConfig(format='%(message)s')\n"
-        "from megadistill.config.schema import LogConfig\n"
-        "from megadistill.metrics import MetricWriter\n"
-        "file = pathlib.Path(sys.argv[1])\n"
-        "writer = MetricWriter(file, LogConfig(wandb='online', project='p'), 'tiny', 0)\n"
-        "writer.write(1, {'branch': 'general', 'loss': 0.25})\n"
-        "writer.close()\n"
-    )
-    environment = {k: v for k, v in os.environ.items() if not k.startswith("WANDB_")}
-    environment |= {"HOME": str(file.parent), "WANDB_BASE_URL": "http://127.0.0.1:9"}
+@pytest.mark.parametrize("fault", in_tiers(FAULTS, extended=["down later", "frozen service"]))
+def test_a_wandb_fault_neither_stalls_nor_stops_a_run(fault, file, wandb_environment):
     done = subprocess.run(
-        [sys.executable, "-c", code, str(file)], capture_output=True, text=True, env=environment
+        [sys.executable, "-c", ONLINE_RUN, str(file), fault],
+        stdin=subprocess.DEVNULL,
+        capture_output=True,
+        text=True,
+        env=wandb_environment,
+        timeout=80,  # Its output ends only when wandb's service process has exited too.
     )
     assert done.returncode == 0, done.stderr
-    assert "Weights & Biases failed" in done.stderr
-    assert steps_in(file) == [1]
+    assert FAULTS[fault] in done.stderr
+    assert steps_in(file) == [0, 1, 2]
+
+
+def test_background_calls_stop_at_the_first_failure():
+    events = []
+    calls = BackgroundCalls("test", on_error=events.append)
+    for call in (lambda: events.append(1), lambda: 1 / 0, lambda: events.append(2)):
+        calls.submit(call)
+    assert calls.wait(60)
+    calls.close()
+    assert [type(event) for event in events] == [int, ZeroDivisionError]
 
 
 @pytest.mark.integration
-def test_offline_runs_are_recorded_for_a_later_upload(file: Path) -> None:
+def test_offline_runs_are_recorded_for_a_later_upload(file: Path, wandb_environment) -> None:
     """In a process of its own: wandb starts a service and hooks into the interpreter's exit."""
     code = (
         "import sys, pathlib\n"
         "from megadistill.config.schema import LogConfig\n"
-        "from megadistill.metrics import MetricWriter\n"
+        "from megadistill import metrics\n"
+        "metrics.START_WAIT_S = metrics.FINISH_WAIT_S = 600\n"
         "file = pathlib.Path(sys.argv[1])\n"
-        "writer = MetricWriter(file, LogConfig(wandb='offline', project='p'), 'tiny', 0)\n"
+        "writer = metrics.MetricWriter(file, LogConfig(wandb='offline', project='p'), 'tiny', 0)\n"
         "writer.write(0, {'branch': 'start', 'loss': 0.5})\n"
         "writer.write(1, {'branch': 'general', 'loss': 0.25})\n"
         "for text in ('flat at step 20', 'flat at step 40'):\n"
         "    writer.show_warnings({'Not closing': text})\n"
         "writer.close()\n"
     )
-    environment = {key: value for key, value in os.environ.items() if key != "WANDB_MODE"}
     done = subprocess.run(
-        [sys.executable, "-c", code, str(file)], capture_output=True, text=True, env=environment
+        [sys.executable, "-c", code, str(file)],
+        capture_output=True,
+        text=True,
+        env=wandb_environment,
     )
     assert (done.returncode, done.stdout, done.stderr) == (0, "", "")
     (directory,) = (file.parent / "wandb").glob("offline-run-*")
