@@ -22,7 +22,7 @@ import re
 import secrets
 import time
 import zlib
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import asdict, dataclass, replace
 from pathlib import Path
@@ -34,6 +34,7 @@ from megadistill.config.algorithm import DistillationConfig
 from megadistill.config.loading import with_released_split
 from megadistill.config.stored_reading import keep_reading
 from megadistill.config.stored_split import stored_split, with_split
+from megadistill.run_inputs import KnownInput, content_of, inputs_of, name_of, renamed
 from megadistill.run_result import RunResult
 from megadistill.support.atomic import move_directory, sync_directory, sync_tree, write_atomic
 from megadistill.support.json_files import read_as
@@ -134,10 +135,10 @@ class RunDir:
 
         Only the owner of the run may call this (see `launch.runtime.heartbeats.sole_owner`).
 
-        On resume, the settings in `MAY_CHANGE` may differ from the stored ones. So may `minutes`,
-        and `steps` if no step that may be repeated depends on it. Raising them reopens a finished
-        run. A run that has not logged any metrics accepts any change. Changes are recorded in
-        `state/events.jsonl`.
+        On resume, the settings in `MAY_CHANGE` may differ from the stored ones, and models and data
+        may be at other paths. `minutes` may differ too, and `steps` if no step that may be repeated
+        depends on it. Raising them reopens a finished run. A run that has not logged any metrics
+        accepts any change. Changes are recorded in `state/events.jsonl`.
 
         Raises `ValueError` if the directory holds a run with other settings.
         """
@@ -146,7 +147,7 @@ class RunDir:
         changed: dict[str, str] = {}
         if self.config_file.exists():
             changed = changed_settings(self.load_config(), config)
-            forbidden = self._forbidden_changes(changed, config)
+            forbidden = self._forbidden_changes(config)
             if forbidden and self.metrics_file.exists():
                 raise ValueError(
                     f"{self.path} holds a run with other settings ({', '.join(forbidden[:5])}). "
@@ -155,6 +156,9 @@ class RunDir:
             if forbidden:  # The prompts and held-out texts depend on the old settings.
                 self.data_file.unlink(missing_ok=True)
                 self.texts_file.unlink(missing_ok=True)
+                self._inputs_file.unlink(missing_ok=True)
+            elif changed:
+                self._record_earlier_paths(config)
         keep_reading(self.path)
         write_format(self.path)
         if self._changes_length(changed, config) and self.read_progress().step:
@@ -183,7 +187,7 @@ class RunDir:
         if not (self.read_progress().done and self.config_file.exists()):
             return False
         changed = changed_settings(self.load_config(), self.as_begun(config))
-        if self._forbidden_changes(changed, config):
+        if self._forbidden_changes(config):
             return False
         return not self._changes_length(changed, config)
 
@@ -199,18 +203,98 @@ class RunDir:
         data = with_split(config.data, stored_split(self.config_file))
         return config.model_copy(update={"data": data.model_copy(update={"date": date})})
 
-    def _forbidden_changes(self, changed: Mapping[str, str], config: RunConfig) -> list[str]:
+    def record_inputs(self, config: RunConfig) -> None:
+        """Record the contents of the models and data, once the trainer has accepted them."""
+        known = self._known_inputs()
+        self._update_inputs(
+            {
+                key: KnownInput.of(known.get(key, section), content_of(section))
+                for key, section in inputs_of(config).items()
+            }
+        )
+
+    def _record_earlier_paths(self, config: RunConfig) -> None:
+        """Record the unknown inputs that `config` moves, so that its paths never vouch for them."""
+        known = self._known_inputs()
+        current = inputs_of(config)
+        self._update_inputs(
+            {
+                key: KnownInput.of(section, content_of(section))
+                for key, section in inputs_of(self.load_config()).items()
+                if key not in known and name_of(section) != name_of(current[key])
+            }
+        )
+
+    def _update_inputs(self, inputs: Mapping[str, KnownInput]) -> None:
+        known = self._known_inputs()
+        if (updated := {**known, **inputs}) != known:
+            rows = {key: asdict(one) for key, one in updated.items()}
+            write_atomic(self._inputs_file, json.dumps(rows, indent=1))
+
+    def with_first_paths(self, config: RunConfig) -> RunConfig:
+        """Give the inputs that have only moved the paths that they had when the run began."""
+        known = self._known_inputs()
+        moved = {
+            key: first
+            for key, section in inputs_of(config).items()
+            if (first := known.get(key))
+            and name_of(first) != name_of(section)
+            and first.content is not None
+            and content_of(section) == first.content
+        }
+        return renamed(config, moved)
+
+    def _known_inputs(self) -> dict[str, KnownInput]:
+        return read_as(dict[str, KnownInput], self._inputs_file) or {}
+
+    def _forbidden_changes(self, config: RunConfig) -> list[str]:
         """Return the changes that a started run cannot accept, as `key: old -> new`."""
-        forbidden = [
-            f"{key}: {change}"
-            for key, change in changed.items()
-            if not (key.startswith(MAY_CHANGE) or SCORING_RESOURCES.match(key))
-        ]
-        if "minutes" in changed and config.minutes and self.load_config().minutes:
-            forbidden.remove(f"minutes: {changed['minutes']}")
+        config = self.as_begun(config)
+        stored = self.load_config()
+        before = inputs_of(stored)
+        moved = {key: before[key] for key in inputs_of(config) if key in before}
+        changed = changed_settings(stored, renamed(config, moved))
+        if "minutes" in changed and config.minutes and stored.minutes:
+            del changed["minutes"]
         if "steps" in changed and self._accepts_steps(config):
-            forbidden.remove(f"steps: {changed['steps']}")
-        return forbidden
+            del changed["steps"]
+        if "runs_dir" in changed and RunDir.of(config).path.resolve() == self.path.resolve():
+            del changed["runs_dir"]
+        return [
+            *self._replaced_inputs(stored, config),
+            *(
+                f"{key}: {change}"
+                for key, change in changed.items()
+                if not (key.startswith(MAY_CHANGE) or SCORING_RESOURCES.match(key))
+            ),
+        ]
+
+    def _replaced_inputs(self, stored: RunConfig, config: RunConfig) -> Iterator[str]:
+        """Describe each model or data source whose new path does not have the run's files."""
+        known = self._known_inputs()
+        before = inputs_of(stored)
+        for key, section in inputs_of(config).items():
+            if key not in before or name_of(before[key]) == name_of(section):
+                continue
+            expected = known[key].content if key in known else content_of(before[key])
+            found = content_of(section)
+            change = f"{key}: {before[key].path} -> {section.path}"
+            if found is None:
+                yield f"{change}, which cannot be read"
+            elif expected is None and not self._trainer_checks_inputs(config):
+                yield f"{change}, which cannot be compared with the files that are gone"
+            elif expected not in (None, found):
+                yield f"{change}, which has other files"
+
+    def _trainer_checks_inputs(self, config: RunConfig) -> bool:
+        """Return whether a trainer will compare the inputs with the hashes in a checkpoint.
+
+        Runs that version 0.6 or earlier began have no other record of their models.
+        """
+        progress = self.read_progress()
+        changed = changed_settings(self.load_config(), config)
+        has_work = not progress.done or self._changes_length(changed, config)
+        return has_work and bool(self.whole_checkpoints())
 
     def _accepts_steps(self, config: RunConfig) -> bool:
         """Return whether a started run can change its `steps` to those of `config`."""
@@ -241,10 +325,9 @@ class RunDir:
         export_dir = config.checkpoint.export_dir
         export = Path(resolve_path(export_dir)).absolute() if export_dir else self.export
         record = self._export_record(export)
-        has_exported = record.exists() or progress.step >= progress.steps
         is_same_place = export_dir == self.load_config().checkpoint.export_dir
         # Otherwise, a directory at `export_dir` is someone else's.
-        if export.exists() and (not export_dir or (has_exported and is_same_place)):
+        if export.exists() and (not export_dir or (self.has_exported and is_same_place)):
             self.exports.mkdir(mode=0o700, exist_ok=True)
             target = self.step_export(self.exported_step(progress.steps))
             if record.exists() and not target.exists():
@@ -282,6 +365,10 @@ class RunDir:
     def data_file(self) -> Path:
         """The JSON file with the hashes of the prompt sources (see `data.manifest`)."""
         return self.path / "state" / "data.json"
+
+    @property
+    def _inputs_file(self) -> Path:
+        return self.path / "state" / "inputs.json"
 
     @property
     def texts_file(self) -> Path:
@@ -344,6 +431,12 @@ class RunDir:
         """Return the step of the final export, or `default` if no result names one."""
         result = self.read_result()
         return result.export_step if result and result.export_step else default
+
+    @property
+    def has_exported(self) -> bool:
+        """Whether the run may already have written its final export."""
+        progress = self.read_progress()
+        return self._export_record(self.export).exists() or progress.step >= progress.steps > 0
 
     def record_export(self, export: Path) -> None:
         """Record the files of a new export, so that deleting it spares those that are added."""
