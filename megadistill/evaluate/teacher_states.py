@@ -15,7 +15,8 @@ from torch import Tensor
 
 from megadistill.data.batching.packing import num_inputs, unweighted
 from megadistill.head import VocabularyHead, divergences
-from megadistill.types import FloatArray, MicroBatch, Replica, ScoreRequest, TokenSpan
+from megadistill.megatron.replica import EngineReplica
+from megadistill.types import FloatArray, MicroBatch, ScoreRequest, TokenSpan
 
 MAX_CACHED_TOKENS = 2**18
 """The most scored tokens whose states a replica keeps: 2 GiB at a hidden size of 4,096 in bf16."""
@@ -25,7 +26,7 @@ QUANTITIES = ("forward_kl", "reverse_kl")
 class TeacherStates:
     """One replica's share of a teacher's states. Every method must be called on all ranks."""
 
-    def __init__(self, replica: Replica, teacher: str, spans: Sequence[TokenSpan]) -> None:
+    def __init__(self, replica: EngineReplica, teacher: str, spans: Sequence[TokenSpan]) -> None:
         """Run the teacher on `spans`, or on their `for_teacher` where they have one."""
         self._replica = replica
         self._lengths = [span.num_scored for span in spans]
@@ -44,8 +45,8 @@ class TeacherStates:
         ]
 
     def measure(self) -> dict[str, FloatArray]:
-        """Compute each text's mean forward and reverse KL between the student and the teacher."""
-        sums = self._replica.measure(self._samples, self._sums)
+        """Compute each text's mean forward and reverse KL. The student never runs in FP8."""
+        sums = self._replica.measure(self._samples, self._sums, fp8=False)
         return {
             quantity: np.array(
                 [sums[f"{quantity}/{text}"] / length for text, length in enumerate(self._lengths)],

@@ -2,6 +2,7 @@
 
 import functools
 from collections.abc import Callable, Hashable, Mapping, Sequence
+from contextlib import nullcontext
 from dataclasses import dataclass, replace
 from typing import Concatenate, ParamSpec, Protocol, TypeVar
 
@@ -16,6 +17,7 @@ from megadistill.megatron import transport
 from megadistill.megatron.batches import MicroBatches, replica_batches
 from megadistill.megatron.hidden import num_columns, own_columns
 from megadistill.megatron.kept import KeptGraphs
+from megadistill.megatron.layers.fp8 import without_fp8
 from megadistill.megatron.layers.model import output_weight
 from megadistill.megatron.offload import TeacherOffloader
 from megadistill.megatron.sample_shapes import check_shapes
@@ -235,11 +237,17 @@ class EngineReplica:
         )
 
     @notes_rank_on_error
-    def measure(self, samples: Sequence[Sample], loss: Loss) -> dict[str, float]:
-        """Compute the named sums that `step` would report for `loss`, without training."""
+    def measure(
+        self, samples: Sequence[Sample], loss: Loss, *, fp8: bool = True
+    ) -> dict[str, float]:
+        """Compute the named sums that `step` would report for `loss`, without training.
+
+        Without `fp8`, an FP8 student runs in the dtype of its weights.
+        """
         self._checked_tokens(samples)
         loss_of_rows = self._with_heads(loss, samples, training=False)
-        with self._models.offloader.on_device(self._student.model):
+        model = self._student.model
+        with self._models.offloader.on_device(model), nullcontext() if fp8 else without_fp8(model):
             return self._student.measure(self._batches(samples), loss_of_rows)
 
     @notes_rank_on_error

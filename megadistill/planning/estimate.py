@@ -6,13 +6,12 @@ T is the number of tokens and H is the hidden size.
 
 import math
 from collections import Counter
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field, replace
-from itertools import groupby
 
 from megadistill.config import RunConfig
 from megadistill.config.algorithm import DistillationConfig, ScheduleConfig
-from megadistill.config.distillation import CycleSchedule, SharesSchedule
+from megadistill.config.distillation import CounteractionSchedule, CycleSchedule, SharesSchedule
 from megadistill.config.schema import ParallelConfig, scores_student, scoring_chunk_tokens
 from megadistill.convert.families import ModelSpec
 from megadistill.launch.layout import Layout
@@ -158,7 +157,7 @@ def step_seconds(job: PlannedJob) -> dict[str, float]:
         seconds["score"] = max([seconds["score"], *(served_s(job, name) for name in job.served)])
         seconds["train"] += job.kept * training_passes(job) * forward_s
         seconds["publish"] = publish_s(job)
-    seconds["score"] += fixed_score_s
+    seconds["score"] += fixed_score_s + teacher_copies(job) * _teacher_copy_s(job)
     if algorithm.needs_rollouts:
         seconds["rollout"] = _waiting_s(job, seconds)
     return seconds
@@ -210,10 +209,50 @@ def _fixed_s(job: PlannedJob, shares: Mapping[str, float]) -> tuple[float, float
     return score_s, train_s
 
 
+def teacher_copies(job: PlannedJob) -> float:
+    """Count the teachers per step whose copy to the GPU the trainer waits for, on average.
+
+    A step's first teacher is prefetched, unless colocated engines have just needed its memory.
+    `_swapped_bytes` covers `student.offload`.
+    """
+    config = job.config
+    if job.hardware.cores or job.offloads_student:
+        return 0.0
+    branches = config.algorithm.all_branches()
+    schedule = getattr(config.algorithm, "schedule", None)
+    takes_turns = isinstance(schedule, ScheduleConfig | CycleSchedule | CounteractionSchedule)
+
+    def models(names: Iterable[str | None]) -> set[str]:
+        paths = {config.teachers[name].path for name in names if name in job.teachers}
+        # With LoRA, the initial student is already on the GPU.
+        return paths - {config.student.path} if config.student.lora else paths
+
+    teachers = config.algorithm.fixed_teachers
+    in_warmup = 0 if takes_turns else max(len(models(teachers.values())) - 1, 0)
+    sampling = [branch for branch in branches.values() if branch.samples]
+    if config.rollout is None or not sampling:
+        return in_warmup
+    sampled = models(branch.teacher for branch in sampling)
+    fixed = models(teacher for name, teacher in teachers.items() if branches[name].fixed_share)
+    # The fixed answers are scored second, starting with the teacher that is already there.
+    copies = len(sampled) + len(fixed) - bool(sampled & fixed)
+    if takes_turns:
+        copies = min(copies, 1)
+    if config.rollout.placement != "colocated":
+        copies = max(copies - 1, 0)
+    warmup = min(branch.fixed_warmup for branch in sampling)
+    return warmup * in_warmup + (1 - warmup) * copies
+
+
+def _teacher_copy_s(job: PlannedJob) -> float:
+    """Estimate the seconds in which a rank copies its shard of the largest teacher to its GPU."""
+    return job.weight_bytes * max(teacher_parameters(job), default=0.0) / HOST_LINK
+
+
 def _swapped_bytes(job: PlannedJob) -> tuple[float, float]:
     """Estimate the copies to a GPU while a step with `student.offload` scores, and while it trains.
 
-    The branches score in order. Then the student returns, and each micro-batch fetches an LM head
+    The teachers score in turn. Then the student returns, and each micro-batch fetches an LM head
     for each of its branches. Every step and micro-batch is assumed to hold all branches.
     """
     config = job.config
@@ -221,7 +260,7 @@ def _swapped_bytes(job: PlannedJob) -> tuple[float, float]:
     others = [name for name in names if config.teachers[name].path != config.student.path]
     if not others:
         return 0.0, 0.0
-    turns = [job.teachers[name] for name, _ in groupby(names)]
+    turns = [job.teachers[name] for name in dict.fromkeys(names)]
     scoring = sum(_local_parameters(spec, config.parallel) for spec in turns)
     tokens = job.sequences / job.replicas * (job.lengths.prompt + job.lengths.answer)
     heads = len(others) * math.ceil(tokens / config.batch.micro_batch_tokens)

@@ -17,7 +17,7 @@ def origin_of(run: RunDir, config: RunConfig) -> Origin:
     # Imported here because it loads pandas and matplotlib.
     from megadistill.report.effect import effect_table, effects  # noqa: PLC0415
 
-    steps = recent_metrics(run.metrics_file, 1)[0]["step"]
+    steps = max((row["step"] for row in recent_metrics(run.metrics_file, 1)), default=0)
     method = (type(config.algorithm).__doc__ or "").partition("\n")[0]
     if config.rollout is None:
         method = method.replace("on-policy distillation", "distillation on fixed answers")

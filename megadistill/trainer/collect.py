@@ -188,7 +188,8 @@ class OnPolicyCollector:
         shard, measured = self._score_sampled(step, sampled, times) if sampled else ({}, {})
         if fixed:
             with timed(times, "time/score"):
-                shard |= self._score_fixed(fixed, sum(self.replica.gather(len(shard))), times)
+                first = sum(self.replica.gather(len(shard)))
+                shard |= self._score_fixed(fixed, first, self._by_teacher(fixed, sampled), times)
         rewards = {}
         if self._rewarder is not None:
             rewards = self._rewarder.report(self.replica, logs=self._engine.is_writer)
@@ -203,8 +204,10 @@ class OnPolicyCollector:
         )
 
     def prefetch(self, step: int) -> None:
-        for branch in self._algorithm.draws(step):
-            teacher = self._branches[branch].teacher
+        sampled = self._sampled(step)
+        teachers = [self._branches[name].teacher for name in sampled]
+        teachers += map(self._fixed_teacher, self._algorithm.draws(step))
+        for teacher in teachers:
             if teacher is not None and teacher not in self.teachers.served:
                 self._engine.prefetch(teacher)
                 return
@@ -346,12 +349,34 @@ class OnPolicyCollector:
             )
         return shard, measured | speed
 
+    def _fixed_teacher(self, branch: str) -> str | None:
+        """Return the teacher that scores a branch's fixed answers, if it has both."""
+        algorithm = self._algorithm
+        return algorithm.config.fixed_teachers.get(branch) if isinstance(algorithm, Mopd) else None
+
+    def _by_teacher(self, fixed: Collection[str], sampled: Collection[str]) -> list[str]:
+        """Order the `fixed` branches so that each teacher is copied to the GPU only once.
+
+        The last teacher of the `sampled` branches comes first, because it is still there.
+        """
+        earlier = dict.fromkeys(filter(None, (self._branches[name].teacher for name in sampled)))
+        teachers = [*list(earlier)[-1:], *map(self._fixed_teacher, fixed)]
+        return sorted(fixed, key=lambda name: teachers.index(self._fixed_teacher(name)))
+
     def _score_fixed(
-        self, positions: Mapping[str, range], first: int, times: dict[str, float]
+        self,
+        positions: Mapping[str, range],
+        first: int,
+        order: Sequence[str],
+        times: dict[str, float],
     ) -> dict[int, Scored]:
-        """Read and score this replica's share of a step's fixed answers, numbered from `first`."""
+        """Read and score this replica's share of a step's fixed answers, numbered from `first`.
+
+        The branches are scored in `order`, which does not affect the result.
+        """
         loads = [0] * self.replica.count
-        shard: dict[int, Scored] = {}
+        answers: dict[str, dict[int, Rollout]] = {}
+        branch_of: dict[str, dict[int, str]] = {}
         for name, drawn in positions.items():
             pool = self._pools[self._branches[name].pool]
             rows = dict(enumerate(pool.rows(drawn.start, len(drawn)), first))
@@ -359,12 +384,15 @@ class OnPolicyCollector:
             counts = token_counts(pool.train), answer_counts(pool.train)
             lengths = {i: int(counts[0][row] + counts[1][row]) for i, row in rows.items()}
             prompts = {index: (pool.name, str(row)) for index, row in rows.items()}
-            branch_of = dict.fromkeys(rows, name)
-            owned = self._assign(branch_of, lengths, prompts, loads)
+            branch_of[name] = dict.fromkeys(rows, name)
+            owned = self._assign(branch_of[name], lengths, prompts, loads)
             with shared_errors(self.replica):
-                answers = {index: self._answer(pool.train[rows[index]]) for index in owned}
-            shard |= self._scorer.for_fixed(name).score(answers, branch_of, times)
-        return shard
+                answers[name] = {index: self._answer(pool.train[rows[index]]) for index in owned}
+        scored = {
+            name: self._scorer.for_fixed(name).score(answers[name], branch_of[name], times)
+            for name in order
+        }
+        return {index: item for name in positions for index, item in scored[name].items()}
 
     def _answer(self, prompt: Prompt) -> Rollout:
         assert self._tokenizer is not None, "fixed answers need the student's tokenizer"

@@ -1,6 +1,7 @@
 """Export of the student in Hugging Face format, during a run and at its end."""
 
 import shutil
+from collections.abc import Callable
 from pathlib import Path
 
 from megadistill.config import resolve_path
@@ -81,17 +82,25 @@ def export(parts: TrainerParts, target: Path) -> None:
     Must be called on all ranks.
     """
     with parts.clock.pause("export"):
-        _write_student(parts, target)
+        if write_student(parts, target):
+            parts.run.record_export(target)
 
 
-def _write_student(parts: TrainerParts, target: Path) -> None:
+def write_student(
+    parts: TrainerParts, target: Path, keeps: Callable[[str], bool] = lambda _: True
+) -> bool:
+    """Write the tensors whose names pass `keeps`, and return whether this rank has written them.
+
+    Must be called on all ranks.
+    """
     student = parts.config.student
     adapter_only = student.lora is not None and student.lora.export == "adapter"
     tensors = parts.engine.adapter_tensors() if adapter_only else parts.engine.hf_tensors()
     if not parts.engine.is_writer or target.exists():
         for _ in tensors:
             pass  # Every rank must take part in all the gathers.
-        return
+        return False
+    tensors = ((name, tensor) for name, tensor in tensors if keeps(name))
     if student.lora is not None and adapter_only:
         remove_incomplete(target.parent, target.name)
         with atomic_directory(target) as directory:
@@ -109,4 +118,4 @@ def _write_student(parts: TrainerParts, target: Path) -> None:
             writer.copy_metadata(source.directory)
             writer.stop_like(imitated_models(parts.config))
             writer.write_card(origin_of(parts.run, parts.config))
-    parts.run.record_export(target)
+    return True

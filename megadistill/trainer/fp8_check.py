@@ -1,6 +1,8 @@
 """The checks of FP8 scores against bf16 and the rollout engines, and the fallback to bf16."""
 
 import logging
+from collections.abc import Iterator
+from contextlib import contextmanager
 from dataclasses import replace
 
 from megadistill.algorithms.fp8_budget import over_budget
@@ -11,8 +13,20 @@ from megadistill.trainer.parts import TrainerParts, make_room
 from megadistill.trainer.startup import check_first_batch, first_batch_problem
 from megadistill.trainer.state import RunState
 from megadistill.trainer.timing import timed
+from megadistill.types import TrainingEngine
 
 log = logging.getLogger(__name__)
+
+
+@contextmanager
+def bf16_scores(engine: TrainingEngine) -> Iterator[None]:
+    """Make FP8 models score in bf16 within this block. Other models are not affected."""
+    scores_fp8 = engine.scores_fp8
+    engine.scores_fp8 = False
+    try:
+        yield
+    finally:
+        engine.scores_fp8 = scores_fp8
 
 
 def check_fp8_scores(parts: TrainerParts, state: RunState) -> tuple[RunState, dict[str, float]]:

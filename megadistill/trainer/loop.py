@@ -31,17 +31,18 @@ from megadistill.trainer.best import keep_best
 from megadistill.trainer.collect import Batch
 from megadistill.trainer.deadline import Plan
 from megadistill.trainer.export import export_final, export_step
-from megadistill.trainer.fp8_check import check_first_scores, check_fp8_scores
+from megadistill.trainer.fp8_check import bf16_scores, check_first_scores, check_fp8_scores
 from megadistill.trainer.gradients import compare_gradients
 from megadistill.trainer.guard import Guard
 from megadistill.trainer.pace import Pace, start_pace
-from megadistill.trainer.parts import TrainerParts, make_room, shares_gpus
+from megadistill.trainer.parts import TrainerParts, make_room
 from megadistill.trainer.pending import pending_share
+from megadistill.trainer.rehearsal import ExtraCheckpoints
 from megadistill.trainer.state import RunState, save
 from megadistill.trainer.teacher_setup import check_alignment
 from megadistill.trainer.timing import timed
 from megadistill.trainer.validation import resumed, with_ending, with_validation
-from megadistill.trainer.weight_sync import sync_weights
+from megadistill.trainer.weight_sync import is_last_idle_step, sync_weights, wakes_engines
 from megadistill.types import Sample, Scored, StepResult, TokenScores
 
 log = logging.getLogger(__name__)
@@ -62,6 +63,7 @@ def train(parts: TrainerParts, state: RunState) -> None:
     state, pace = begin(parts, state, history)
     guard = Guard(config.checks, state.guard)
     profiler = Recorder(parts.run.profile, config.log.profile if engine.is_writer else 0)
+    extra_checkpoints = ExtraCheckpoints(parts, state, pace)
 
     while state.ending is None:
         step = state.step
@@ -107,9 +109,10 @@ def train(parts: TrainerParts, state: RunState) -> None:
         profiler.step()
 
         # 6. Save. Checkpoints are written in the background while training continues. All ranks
-        # follow rank 0's view of the stop file, so that they stop at the same step.
+        # follow rank 0's view of the stop file, so that they stop at the same step. One extra
+        # checkpoint comes early in the run, and another before the engines begin to work.
         stopping = engine.broadcast(parts.run.stop_file.exists())
-        save_step(parts, state, plan, stopping=stopping)
+        save_step(parts, state, extra_checkpoints.added_to(plan), stopping=stopping)
         if stopping:
             pace.close()
             return
@@ -135,11 +138,12 @@ def begin(parts: TrainerParts, state: RunState, history: History) -> tuple[RunSt
 
 
 def collect(parts: TrainerParts, step: int) -> Batch:
-    """Free GPU memory for colocated engines, then collect this step's batch.
+    """Free GPU memory for colocated engines if they have to sample, and collect the step's batch.
 
     Must be called on all ranks.
     """
-    make_room(parts)
+    if wakes_engines(parts, step):
+        make_room(parts)
     batch = parts.collector.collect(step)
     prefetch_teacher(parts, step + 1)
     check_alignment(batch.selection.metrics, parts.config.checks)
@@ -149,9 +153,9 @@ def collect(parts: TrainerParts, step: int) -> Batch:
 def prefetch_teacher(parts: TrainerParts, step: int) -> None:
     """Start copying the first teacher of `step` to the GPU in the background.
 
-    Colocated engines need that memory first, so nothing is prefetched in that placement.
+    Nothing is prefetched if colocated engines need that memory first.
     """
-    if not shares_gpus(parts.config):
+    if not wakes_engines(parts, step):
         parts.collector.prefetch(step)
 
 
@@ -285,12 +289,14 @@ def validate(parts: TrainerParts, state: RunState, plan: Plan) -> tuple[RunState
 def evaluate(parts: TrainerParts, steps_taken: int) -> dict[str, float]:
     """Compute the held-out metrics, if the run has any.
 
+    They never use FP8. The export does not either, and its rounding can exceed the KL itself.
+
     Must be called on all ranks.
     """
     if not parts.heldout.texts:
         return {}
     metrics: dict[str, float] = {}
-    with timed(metrics, "time/evaluate"), parts.clock.pause("evaluate"):
+    with timed(metrics, "time/evaluate"), parts.clock.pause("evaluate"), bf16_scores(parts.engine):
         file = parts.run.heldout_file(steps_taken) if parts.engine.is_writer else None
         metrics |= parts.heldout.measure(parts.engine, file, at_start=steps_taken == 0)
     return metrics
@@ -424,6 +430,8 @@ def save_checkpoint(parts: TrainerParts, state: RunState) -> None:
         save(parts.run, parts.engine, state, config.checkpoint.keep, pending=pending, config=config)
         if config.minutes is not None and "save" not in parts.clock.longest:
             parts.engine.await_save(wait=True)  # This measures how long the last one will take.
+        elif is_last_idle_step(parts, state.step):
+            parts.engine.await_save(wait=True)  # An engine's failure would also kill the writers.
 
 
 def flush_rollouts(parts: TrainerParts) -> None:
@@ -451,7 +459,6 @@ def finish(parts: TrainerParts, state: RunState, pace: Pace, history: History) -
     parts.engine.barrier()
     if parts.engine.is_writer:
         assert parts.metrics is not None
-        parts.metrics.close()
         shutil.rmtree(parts.run.pools, ignore_errors=True)
         report_progress(parts, state.step, state.step, "done", done=True)
         if result := parts.run.read_result():
@@ -459,3 +466,4 @@ def finish(parts: TrainerParts, state: RunState, pace: Pace, history: History) -
             log.info("The run ended because %s. Its result is step %s.", why, result.export_step)
         for line in (*history.skip_lines(), *closing_lines(history.warnings.alarms)):
             log.warning("%s", line)
+        parts.metrics.close()  # This comes last, because it may wait for Weights & Biases.

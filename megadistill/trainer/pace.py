@@ -67,6 +67,10 @@ class Pace:
         """Decide what follows this step."""
         return deadline.plan_by_steps(self._config, steps_taken)
 
+    def has_time_to_save(self) -> bool:
+        """Return whether a checkpoint that the latest plan lacks would leave time for a step."""
+        return True
+
     def close(self) -> None:
         """Record the time that has passed since the last step."""
 
@@ -98,6 +102,12 @@ class TimedPace(Pace):
         tick = from_first_rank(self._parts.engine, lambda: self._record(self._decide(steps_taken)))
         self._ticks.append(tick)
         return tick.plan
+
+    def has_time_to_save(self) -> bool:
+        tick = self._ticks[-1]
+        step_s = tick.trained_s / tick.plan.step
+        needed_s = step_s + (self._assumed | self._clock.longest)["save"]
+        return self._parts.engine.broadcast(self._left_s() >= needed_s)
 
     def close(self) -> None:
         from_first_rank(self._parts.engine, lambda: self._record(self._ticks[-1]))

@@ -21,7 +21,6 @@ from megadistill.data.tokens.teacher_view import TeacherViews
 from megadistill.evaluate.heldout import Heldout, Texts, answer_texts, as_rows, teacher_texts
 from megadistill.evaluate.teacher_states import MAX_CACHED_TOKENS, TeacherStates
 from megadistill.megatron.engine import Engine
-from megadistill.megatron.loading import precision_of
 from megadistill.megatron.timeouts import TEXTS_WAIT_S
 from megadistill.metrics import MetricWriter
 from megadistill.planning.utilisation import Utilisation
@@ -37,9 +36,11 @@ from megadistill.support.hashing import content_hash
 from megadistill.support.locks import held_lock
 from megadistill.trainer import startup
 from megadistill.trainer.collect import AnswerCollector, Collector, OnPolicyCollector
+from megadistill.trainer.fp8_check import bf16_scores
 from megadistill.trainer.parts import TrainerParts, make_room, shares_gpus
 from megadistill.trainer.pending import restore_pending
 from megadistill.trainer.pools import open_pools, read_pools, share_pools, wait_for_pools
+from megadistill.trainer.rehearsal import start_engines, try_outputs
 from megadistill.trainer.rollout_log import open_rollout_log
 from megadistill.trainer.state import RunState, fingerprint, model_fingerprints, restore
 from megadistill.trainer.teacher_noise import measure_noise
@@ -47,7 +48,6 @@ from megadistill.trainer.teacher_setup import open_teachers
 from megadistill.trainer.teachers import Teachers
 from megadistill.trainer.template_check import check_templates
 from megadistill.trainer.timing import Clock
-from megadistill.trainer.weight_sync import send_student
 from megadistill.trainer.whole_batch import replica_for
 from megadistill.types import Prompt, Rollout
 from megadistill.weight_sync.files import published_at
@@ -69,10 +69,12 @@ def assemble(run: RunDir, started: float | None = None) -> tuple[TrainerParts, R
     state = restore(run, engine, config)
     _check_engine(engine, pools, state)
     parts = _build(run, engine, sampler, pools, tokenizer, views, state)
+    if engine.is_writer:
+        run.record_inputs(config)
+    try_outputs(parts, state)
     restore_pending(parts, state)
     heldout = _heldout(parts, pools, tokenizer, views)
-    if engine.broadcast(parts.sampler is not None and parts.sampler.version != state.step):
-        send_student(parts, state.step)
+    start_engines(parts, state, pools)
     start_metrics = measure_noise(parts, pools, views, is_new=state.step == 0)
     if parts.rewarder is not None:
         with shared_errors(parts.replica):
@@ -172,10 +174,9 @@ def _start(
 
 def _check_engine(engine: Engine, pools: Mapping[str, PromptPool], state: RunState) -> None:
     """Check the models' scores, and restore whether they are computed in FP8."""
-    scores_fp8 = engine.scores_fp8 and state.scores_fp8
-    engine.scores_fp8 = False  # FP8 scales depend on all the sequences of a micro-batch.
-    startup.check_packing(engine.config, engine.replica.score)
-    engine.scores_fp8 = scores_fp8
+    engine.scores_fp8 = engine.scores_fp8 and state.scores_fp8
+    with bf16_scores(engine):  # FP8 scales depend on all the sequences of a micro-batch.
+        startup.check_packing(engine.config, engine.replica.score)
     startup.check_vocabularies(engine.config, pools, engine.read)
 
 
@@ -240,15 +241,13 @@ def _heldout(
 def _teacher_states(engine: Engine, texts: Texts) -> dict[str, TeacherStates]:
     """Run the teachers on the held-out answers whose hidden states can be kept."""
     config = engine.config
-    models = config.student, *config.trainer_teachers.values()
-    if any(precision_of(config, model).startswith("fp8") for model in models):
-        return {}  # Scoring may fall back to bf16 at any step.
     states = {}
     room = MAX_CACHED_TOKENS * engine.replica.count
     for name, metric in config.evaluate.answers.items():
         num_tokens = sum(span.num_scored for span in texts[name])
         if metric.teacher is not None and num_tokens <= room:
-            states[name] = TeacherStates(engine.replica, metric.teacher, texts[name])
+            with bf16_scores(engine):
+                states[name] = TeacherStates(engine.replica, metric.teacher, texts[name])
             room -= num_tokens
     return states
 

@@ -5,7 +5,7 @@ import time
 from megadistill.algorithms import Mopd
 from megadistill.resolve import resolve
 from megadistill.rollout.protocol import FIRST_TEACHER_VERSION
-from megadistill.trainer.parts import TrainerParts, make_room
+from megadistill.trainer.parts import TrainerParts, make_room, shares_gpus
 from megadistill.weight_sync.files import publish_adapter, publish_files, published_at
 
 
@@ -18,21 +18,37 @@ def sync_weights(parts: TrainerParts, steps_taken: int) -> dict[str, float]:
 
     Must be called on all ranks.
     """
+    return send_student(parts, steps_taken) if is_sync_due(parts, steps_taken) else {}
+
+
+def is_sync_due(parts: TrainerParts, steps_taken: int) -> bool:
+    """Return whether the engines need new weights after this many steps."""
     rollout = parts.config.rollout
     if rollout is None or steps_taken % rollout.sync_every:
-        return {}
-    if _are_idle_through(parts, steps_taken + rollout.max_staleness):
-        return {}
-    return send_student(parts, steps_taken)
-
-
-def _are_idle_through(parts: TrainerParts, step: int) -> bool:
-    """Return whether the engines have nothing to sample for `step` or any step before it."""
-    algorithm = parts.algorithm
-    if not isinstance(algorithm, Mopd):
         return False
+    return not are_idle(parts, steps_taken)
+
+
+def are_idle(parts: TrainerParts, steps_taken: int) -> bool:
+    """Return whether the engines have not had anything to sample yet, after this many steps."""
+    algorithm = parts.algorithm
+    rollout = parts.config.rollout
+    if rollout is None or not isinstance(algorithm, Mopd):
+        return False
+    step = steps_taken + rollout.max_staleness
     sampling = (name for name, branch in algorithm.branches.items() if branch.samples)
     return all(algorithm.is_warming_up(name, step) for name in sampling)
+
+
+def is_last_idle_step(parts: TrainerParts, steps_taken: int) -> bool:
+    """Return whether the engines begin to work after the next step, which ends the warmup."""
+    return are_idle(parts, steps_taken) and not are_idle(parts, steps_taken + 1)
+
+
+def wakes_engines(parts: TrainerParts, step: int) -> bool:
+    """Return whether colocated engines take over the GPUs before `step` is scored."""
+    config = parts.config
+    return shares_gpus(config) and config.algorithm.needs_rollouts and not are_idle(parts, step)
 
 
 def send_student(parts: TrainerParts, version: int) -> dict[str, float]:

@@ -28,6 +28,7 @@ from megadistill.planning.estimate import (
     cache_tokens,
     forward_flops,
     step_seconds,
+    teacher_copies,
     trainer_memory,
 )
 from megadistill.planning.hardware import GPUS, product_rate
@@ -71,6 +72,13 @@ def job(nodes: int, gpus: int, **changes: Tree) -> PlannedJob:
         hardware=GPUS["h100"],
         layout=layout(config, nodes, gpus),
     )
+
+
+def test_only_colocated_engines_make_an_alternating_run_wait_for_its_teacher():
+    dedicated = job(2, 8)
+    rollout = {"placement": "colocated", "engines": 8, "max_tokens": 8192}
+    colocated = job(1, 8, rollout=rollout)
+    assert (teacher_copies(dedicated), teacher_copies(colocated)) == (0, 1)
 
 
 def test_forward_flops_match_the_torch_flop_counter() -> None:

@@ -237,6 +237,16 @@ def test_a_run_takes_all_steps_and_is_marked_done(tmp_path: Path) -> None:
     assert (progress.step, progress.steps, progress.done) == (5, 5, True)
 
 
+def test_a_run_is_marked_done_before_it_waits_for_wandb(tmp_path, monkeypatch):
+    stage = attempt(tmp_path, steps=1)
+    was_done = []
+    monkeypatch.setattr(
+        MetricWriter, "close", lambda _: was_done.append(stage.run.read_progress().done)
+    )
+    stage.train()
+    assert was_done == [True]
+
+
 def test_a_program_can_assign_its_parts_as_in_earlier_releases(tmp_path: Path) -> None:
     expected = attempt(tmp_path / "new").train()
     stage = attempt(tmp_path / "old")
