@@ -227,6 +227,79 @@ def test_a_shared_instruction_hides_no_facts_and_survives_rewording(tmp_path, be
     assert all(one.startswith(before) and one.endswith(after) for one in asked(domain))
 
 
+PARTS = ("fan", "valve", "pump", "belt", "door", "hose", "drum", "lamp", "seal", "fuse")
+STATES = ("blocked", "loose", "worn", "missing", "wet", "overheated")
+
+
+def numbered_rows(question, answer):
+    rng = random.Random(0)
+    table = []
+    for index, a in enumerate(rng.sample(range(100, 1000), 60)):
+        b = rng.randrange(2, 99)
+        values = {
+            "a": a,
+            "b": b,
+            "fault": f"the {PARTS[index // 6]} is {STATES[index % 6]}",
+            "value": rng.randrange(1000, 9000),
+            "version": ".".join(str(a)),
+            "sum": a + b,
+            "difference": a - b,
+            "product": a * b,
+            "remainder": a % b,
+            "fahrenheit": a * 9 / 5 + 32,
+            "parity": ("even", "odd")[a % 2],
+            "band": CITIES[a // 100],
+            "word": rng.choice(PARTS),
+            "firm": rng.choice(FIRMS),
+        }
+        table.append({"question": question.format(**values), "answer": answer.format(**values)})
+    return table
+
+
+@pytest.mark.parametrize(
+    ("question", "answer", "kind"),
+    [
+        ("What does error {a} mean?", "It means that {fault}.", "facts"),
+        ("What does E-{a}-{b} mean?", "It means that {fault}.", "facts"),
+        ("What does error {a} mean on model {b}?", "It means that {fault}.", "facts"),
+        ("What changed in version {version}?", "It warns if {fault}.", "facts"),
+        ("How many tests does v{version} have?", "{value}", "facts"),
+        ("What is the weight of part {a}?", "{value} g", "facts"),
+        ("Who supplies part #{a}?", "{firm}", "facts"),
+        ("Wer liefert Teil {a}?", "{firm}", "facts"),
+        ("Explain error {a}.", "You see it when {fault}.", "unsure"),
+        ("error {a}", "It means that {fault}.", "unsure"),
+        ("What does {a} mean?", "It means that {fault}.", "unsure"),
+        ("How many tests does {version} have?", "{value}", "unsure"),
+        ("What is the range of the {a}?", "{value} km", "unsure"),
+        ("What is the torque of bolt {b} on pump {a}?", "{value} Nm", "unsure"),
+        ("What is {a} modulo {b}?", "{remainder}", "unsure"),
+        ("What is {a} plus {b}?", "{sum}", "skill"),
+        ("What is {a}-{b}?", "{a}-{b} is {difference}.", "skill"),
+        ("Calculate {a} times {b}.", "{product}", "skill"),
+        ("Wie viel ist {a} plus {b}?", "{sum}", "skill"),
+        ("请问{a}加{b}等于多少\uff1f", "{sum}", "skill"),
+        ("What is {a} Celsius in Fahrenheit?", "{fahrenheit}", "skill"),
+        ("What does {firm} pay for {a} parts at ${b} per {word}?", "${product}", "skill"),
+        ("Which parity has number {a}?", "{parity}", "skill"),
+        ("Which depot takes weight {a}?", "{band}", "skill"),
+    ],
+)
+def test_numbers_that_name_a_subject_are_told_from_operands(question, answer, kind):
+    pairs = numbered_rows(question, answer)
+    assert kind_of([Record(id="", prompt=r["question"], answer=r["answer"]) for r in pairs]) == kind
+
+
+def test_numbered_facts_are_trained_in_full_or_the_user_is_told_how(tmp_path, caplog):
+    table = numbered_rows("What is the meaning of error {a}?", "It means that {fault}.")
+    assert prepare(tmp_path, write(tmp_path / "d.jsonl", table)).train.count == len(table)
+    table = numbered_rows("What does error {a} mean?", "It means that {fault}.")
+    source = write(tmp_path / "e.jsonl", table)
+    assert prepare(tmp_path, source).may_be_facts  # No rule rewords this question.
+    assert "domain.knowledge=true" in caplog.text
+    assert prepare(tmp_path, source, knowledge=True).train.count == len(table)
+
+
 def test_a_shared_passage_with_the_answers_makes_a_skill():
     passage = " ".join(row["answer"] for row in rows())
     table = rows(passage + "\nWhere was {firm} founded?")

@@ -64,6 +64,7 @@ class Bench(Taught):
 
     def run(self, **changes):
         domain = {"source": {"kind": "file", "path": str(self.folder / "input.jsonl")}}
+        domain["knowledge"] = self.knowledge
         tree = {"base": str(self.base), "output": str(self.folder / "out"), "domain": domain}
         tree |= {"ifeval": 0, "cluster": {"gpus_per_node": 0}, "date": "2026-01-01"}
         self.workspace = Workspace(parse(SpecializeConfig, tree | changes))
@@ -72,7 +73,9 @@ class Bench(Taught):
         self.seconds = 0.0
         return drive(specialize.specialize_program(self.workspace, self), self._phase)
 
-    def write_rows(self, rows):
+    def write_rows(self, rows, knowledge=False):
+        """Write the rows. With `knowledge=None`, the pipeline decides what they teach."""
+        self.knowledge = knowledge
         (self.folder / "input.jsonl").write_text("".join(f"{json.dumps(row)}\n" for row in rows))
 
     def use_shape(self, shape, tokenizer=None):
@@ -501,7 +504,7 @@ def test_the_thoughts_that_the_references_teach_get_room(bench):
 
 
 def test_all_facts_are_trained_ten_times_and_the_report_says_what_was_scored(bench):
-    bench.write_rows(fact_rows())
+    bench.write_rows(fact_rows(), knowledge=None)
     findings = bench.run(method="sft")
     assert bench.config("sft").steps * bench.config("sft").batch.size == 400
     assert "reworded training rows" in all_series(findings)["domain"].metric.scope
@@ -519,7 +522,7 @@ def test_all_facts_are_trained_ten_times_and_the_report_says_what_was_scored(ben
     ids=["facts", "facts in tasks", "facts in a voice", "labels"],
 )
 def test_only_plain_facts_take_over_the_mixture(bench, rows, settings, expected):
-    bench.write_rows(rows)
+    bench.write_rows(rows, knowledge=None)
     bench.run(steps=4, **settings)
     algorithm = bench.config("conversations").algorithm
     assert algorithm.branches["domain"].scale == expected.domain_weight
