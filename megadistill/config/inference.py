@@ -57,6 +57,8 @@ class EndpointConfig(Config):
     extra_body: dict[str, Any] = Field(default_factory=dict)
     """Additional JSON fields for every request, such as `{reasoning_effort: low}`. A field that is
     null is left out, as in `{temperature: null, top_p: null}` for OpenAI's reasoning models.
+    vLLM, SGLang and llama.cpp are told to turn off their default top-k, min-p and penalties, which
+    `{top_k: null}` and the like keep.
     """
     price_prompt: Annotated[float, Field(ge=0)] = 0.0
     """Price per million prompt tokens, for the cost summary."""

@@ -19,7 +19,9 @@ from pydantic import Field, TypeAdapter, ValidationError
 from megadistill.config.inference import EndpointConfig, ServedConfig
 from megadistill.inference.openai_format import openai_messages
 from megadistill.inference.requests import ChatRequest, ChatResponse, ToolCall
+from megadistill.inference.server_defaults import ServerDefaults
 from megadistill.inference.thoughts import open_thought, split_thought
+from megadistill.support.endpoint_access import endpoint_access
 
 log = logging.getLogger(__name__)
 
@@ -41,6 +43,10 @@ _UNSUPPORTED = re.compile(r"unsupported (?:parameter|value): \W*(\w+)", re.IGNOR
 """How OpenAI's API, and proxies that quote it, name a field that the model does not accept."""
 RETRIED = (408, 409, 429)
 """Statuses that are retried, along with 5xx. Any other means that the endpoint is unusable."""
+ABORTED = ("abort", "error", "insufficient_system_resource")
+"""Finish reasons with which vLLM, SGLang and hosted APIs return part of a reply with status 200."""
+TRUNCATED = ("length", "model_length", "repetition")
+"""Finish reasons of a reply that the server ended at a limit, or because it was looping."""
 MAX_COROUTINES = 1024
 """Maximum number of live coroutines. Far fewer of them have a request in flight."""
 MAX_QUOTED = 200
@@ -165,11 +171,11 @@ class Usage:
 
 
 class _CheckedClient(openai.DefaultAsyncHttpxClient):
-    """Turns a slow attempt or a malformed completion into an error that the client retries."""
+    """Turns a slow attempt, or a malformed or aborted completion, into an error that is retried."""
 
-    def __init__(self, name: str, config: EndpointConfig | ServedConfig) -> None:
-        # Only external endpoints use the user's proxy. A local server's token must not go there.
-        super().__init__(timeout=None, trust_env=isinstance(config, EndpointConfig))
+    def __init__(self, name: str, base_url: str, config: EndpointConfig | ServedConfig) -> None:
+        access = endpoint_access(base_url)
+        super().__init__(timeout=None, trust_env=access.trust_env, verify=access.verify)
         self._name = name
         self._timeout_s = config.timeout_s
 
@@ -177,9 +183,12 @@ class _CheckedClient(openai.DefaultAsyncHttpxClient):
         try:
             async with asyncio.timeout(self._timeout_s):
                 response = await super().send(request, **options)
+            if request.method == "GET":
+                return response
+            reason = None
             if response.is_success:
                 # The openai client does not validate the body of a successful response.
-                _COMPLETION.validate_json(response.content)
+                reason = _COMPLETION.validate_json(response.content).choices[0].finish_reason
         except TimeoutError:
             problem = f"no response within {self._timeout_s:g} s"
         except ValidationError as error:
@@ -189,7 +198,9 @@ class _CheckedClient(openai.DefaultAsyncHttpxClient):
         else:
             if response.is_error:
                 log.warning("%s: status %d", self._name, response.status_code)
-            return response
+            if reason not in ABORTED:
+                return response
+            problem = f"the server did not finish the reply (finish_reason is {reason!r})"
         log.warning("%s: %s", self._name, problem)
         raise httpx2.RequestError(problem, request=request)
 
@@ -216,6 +227,7 @@ class ChatModel:
     _limit_name: str = field(init=False, default="max_tokens")
     """The name under which `max_tokens` is sent."""
     _client: openai.AsyncOpenAI = field(init=False)
+    _defaults: ServerDefaults = field(init=False)
     _slots: asyncio.Semaphore = field(init=False)
     _unanswered: Streak = field(init=False)
     _unread: Streak = field(init=False)
@@ -226,12 +238,16 @@ class ChatModel:
         self._unanswered = Streak(self.name)
         self._unread = Streak(self.name)
         self._slots = asyncio.Semaphore(self.config.concurrency)
+        http_client = _CheckedClient(self.name, self.base_url, self.config)
+        self._defaults = ServerDefaults(http_client, self.base_url, self.key)
+        if isinstance(self.config, ServedConfig):  # Our own servers start without defaults.
+            self._defaults.fields = {}
         self._client = openai.AsyncOpenAI(
             base_url=self.base_url,
             api_key=self.key,
             max_retries=self.config.tries - 1,
             timeout=None,
-            http_client=_CheckedClient(self.name, self.config),
+            http_client=http_client,
         )
 
     async def ask(self, request: ChatRequest, usage: Usage) -> ChatResponse:
@@ -240,7 +256,12 @@ class ChatModel:
         Raises `ChatError` if this request cannot be answered (`ContextError` if its prompt is too
         long), and `ValueError` if the endpoint cannot be used at all.
         """
+        neutral_fields = await self._defaults.identify()
         reply = await self._ask_once(request, usage)
+        if await self._defaults.identify(is_up=True) != neutral_fields:
+            # The server came up during the retries, and has sampled with its own defaults.
+            usage.retries += 1
+            reply = await self._ask_once(request, usage)
         if not reply.cut or reply.out_of_context or not reply.is_thinking:
             return reply
         max_tokens = max(request.sampling.max_tokens, request.thinking_max_tokens)
@@ -280,13 +301,14 @@ class ChatModel:
         if choice.finish_reason == "content_filter":
             usage.failed += 1
             raise ChatError("endpoint_filtered")
-        truncated = choice.finish_reason == "length"
+        truncated = choice.finish_reason in TRUNCATED
+        is_short = num_written < min(max_tokens or num_prompt, num_prompt)
         functions = [call.function for call in choice.message.tool_calls or ()]
         return ChatResponse(
             text=self._text(request, choice.message.content or ""),
             reasoning=_reasoning(choice, tokens),
             cut=truncated,
-            out_of_context=truncated and num_written < min(max_tokens or num_prompt, num_prompt),
+            out_of_context=truncated and is_short and choice.finish_reason != "repetition",
             tool_calls=tuple(ToolCall.of(f.name or "", f.arguments) for f in functions),
         )
 
@@ -390,6 +412,7 @@ class ChatModel:
             "top_p": sampling.top_p,
             "max_tokens": max_tokens,
             **({} if request.seed is None else {"seed": request.seed}),
+            **(self._defaults.fields or {}),
             **self.config.extra_body,
         }
         if request.tools:

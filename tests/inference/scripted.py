@@ -80,6 +80,8 @@ class Endpoint(ThreadingHTTPServer):
         self.script = script
         self.bodies: list[dict[str, Any]] = []
         self.headers: list[dict[str, str]] = []
+        self.model_lists: list[tuple[int, str]] = []
+        """The (status, body) of its next answers to `GET /models`. After them, it answers 404."""
         self.hung = threading.Event()
         self.busy = self.most_busy = 0
         self.lock = threading.Lock()
@@ -97,6 +99,10 @@ class Endpoint(ThreadingHTTPServer):
 
 class _Handler(BaseHTTPRequestHandler):
     server: Endpoint
+
+    def do_GET(self) -> None:
+        answers = self.server.model_lists
+        self.send(*(answers.pop(0) if answers else (404, "Not Found")))
 
     def do_POST(self) -> None:
         body = json.loads(self.rfile.read(int(self.headers["Content-Length"])))

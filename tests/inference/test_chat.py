@@ -6,7 +6,7 @@ import json
 import logging
 import threading
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from typing import Any
 from unittest import mock
 
@@ -27,24 +27,6 @@ Serve = Callable[..., Endpoint]
 REQUEST = ChatRequest(
     messages=[{"role": "user", "content": "What is it?"}], sampling=SamplingParams(max_tokens=9)
 )
-
-
-@pytest.fixture(autouse=True)
-def _short_waits(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("openai._base_client.INITIAL_RETRY_DELAY", 0.01)
-
-
-@pytest.fixture
-def serve() -> Iterator[Serve]:
-    running: list[Endpoint] = []
-
-    def start(script: Callable[[int, dict[str, Any]], Any]) -> Endpoint:
-        running.append(Endpoint(script))
-        return running[-1]
-
-    yield start
-    for server in running:
-        server.stop()
 
 
 def ask(

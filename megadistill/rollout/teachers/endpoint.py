@@ -13,6 +13,7 @@ from megadistill.config import RunConfig
 from megadistill.config.teachers import TeacherEndpointConfig
 from megadistill.rollout.pool.connection import EngineError
 from megadistill.rollout.teachers.limits import top_k_size
+from megadistill.support.endpoint_access import endpoint_access
 from megadistill.types import TokenScores, TokenSpan, TopK
 
 log = logging.getLogger(__name__)
@@ -47,7 +48,7 @@ class TeacherEndpoint:
             if variable not in os.environ:
                 raise ValueError(f"{self.name}.api_key_env: {variable} is not set")
             self._headers["Authorization"] = f"Bearer {os.environ[variable]}"
-        self._ssl = httpx2.create_ssl_context()
+        self._access = endpoint_access(config.base_url)
 
     @classmethod
     def of_replica(cls, config: RunConfig, name: str, num_replicas: int) -> Self:
@@ -125,7 +126,8 @@ class TeacherEndpoint:
                     json=body,
                     headers=self._headers,
                     timeout=config.timeout_s,
-                    verify=self._ssl,
+                    verify=self._access.verify,
+                    trust_env=self._access.trust_env,
                 )
             except httpx2.RequestError as error:
                 problem = f"{type(error).__name__}: {error}"
