@@ -10,7 +10,6 @@ import logging
 import multiprocessing
 import os
 import pickle
-import re
 import signal
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
@@ -26,6 +25,7 @@ import torch.distributed as dist
 from torch import Tensor
 from torch.multiprocessing.spawn import ProcessException
 
+from megadistill.launch.foreign_launchers import LAUNCHER_VARIABLE
 from megadistill.launch.runtime.node_context import LOCALHOST, free_port
 from megadistill.launch.runtime.node_group import NODE_GROUP, NodeGroup
 from megadistill.launch.runtime.roles import threads_per_process
@@ -39,9 +39,6 @@ COLLECTIVE_TIMEOUT = {"nccl": timedelta(minutes=20), "gloo": timedelta(hours=2)}
 """How long a collective may take, and thus how long a stalled GPU or link holds up the fit."""
 EXIT_S = 15
 """How long the shutdown of Python may take in a rank that has failed."""
-_LAUNCHER_VARIABLE = re.compile(
-    r"((LOCAL|GROUP|ROLE)_)?(RANK|WORLD_SIZE)|ROLE_NAME|MASTER_(ADDR|PORT)|TORCHELASTIC_\w+"
-)
 
 
 @dataclass(frozen=True, slots=True)
@@ -109,7 +106,7 @@ def local_ranks() -> int:
 @contextmanager
 def outside_launcher() -> Iterator[None]:
     """Hide the launcher's variables from subprocesses. vLLM would take its store for its own."""
-    names = [name for name in os.environ if _LAUNCHER_VARIABLE.fullmatch(name)]
+    names = [name for name in os.environ if LAUNCHER_VARIABLE.fullmatch(name)]
     hidden = {name: os.environ.pop(name) for name in names}
     try:
         yield

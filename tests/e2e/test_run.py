@@ -44,7 +44,9 @@ def said(folder: Path) -> str:
     kept = {"every": 1, "keep": 2, "export_every": 2}
     config = write_run(folder, "undisturbed", steps=5, checkpoint=kept)
     # This run starts cold, so the comparisons with it also show that forking changes no number.
-    return finish(start(["env", f"{COLD}=megadistill", sys.executable, str(EXAMPLE), str(config)]))
+    # Neither do the variables that other trainers' images and launchers leave behind.
+    variables = [f"{COLD}=megadistill", "NVTE_FLASH_ATTN=0", "TORCHELASTIC_USE_AGENT_STORE=True"]
+    return finish(start(["env", *variables, sys.executable, str(EXAMPLE), str(config)]))
 
 
 @pytest.fixture(scope="module")
@@ -57,6 +59,7 @@ def undisturbed(folder: Path, said: str) -> RunDir:
 def test_the_python_example_trains_and_reads_its_metrics(said: str) -> None:
     assert "1 trainer rank(s), 1 engine(s), 1 node(s)" in said  # planned, before it ran
     assert "step 1: general, loss " in said
+    assert "NVTE_FLASH_ATTN=0" in said
 
 
 @pytest.mark.timeout(1200)

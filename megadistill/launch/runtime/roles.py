@@ -6,6 +6,7 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 
 from megadistill.config import RunConfig
+from megadistill.launch.foreign_launchers import without_launcher
 from megadistill.launch.layout import Layout, NodePlan, Role
 from megadistill.launch.runtime.network import INTERFACE_VARIABLE, LOOPBACK, NodeAddress
 from megadistill.rundir import RunDir
@@ -67,7 +68,7 @@ def role_environment(
     LOCAL_RANK. Other roles see only their own GPUs. A CPU run sees no GPU, even if Slurm allocated
     some. The role listens at `address`, or at the node's host name if that is None.
     """
-    environment = {name: value for name, value in os.environ.items() if name not in RENDEZVOUS}
+    environment = without_launcher(os.environ)
     environment["MEGADISTILL_HOST"] = launch.hosts[node.node]
     if address is not None:
         environment["MEGADISTILL_HOST"] = address.ip

@@ -37,6 +37,7 @@ from pydantic import (
 )
 
 from megadistill.config.stored_split import SHARD_OUTPUT
+from megadistill.launch.foreign_launchers import without_launcher
 from megadistill.launch.runtime.processes import Exit, Processes, last_lines, say
 from megadistill.launch.runtime.roles import threads_per_process, visible_gpus
 from megadistill.launch.runtime.stopping import STOPPED, StopRequest
@@ -396,7 +397,7 @@ class Worker:
         slot = next(slot for slot in range(self.slots) if slot not in taken)
         values = folder.read()
         name = values["name"]
-        environment = {**os.environ, "PYTHONUNBUFFERED": "1"}
+        environment = without_launcher(os.environ) | {"PYTHONUNBUFFERED": "1"}
         environment |= {**self.environment, **values["environment"]}
         environment |= {OUTPUT: str(folder.output), MAY_WAIT: "1" if self.may_wait else ""}
         if self.gpus:

@@ -5,6 +5,8 @@ The last pipeline stage returns hidden states, not logits. Log-probs come from t
 """
 
 import importlib.util
+import logging
+import os
 from collections.abc import Callable, Mapping
 from functools import partial
 from pathlib import Path
@@ -34,6 +36,9 @@ from megadistill.megatron.layers.rotary import frequencies
 from megadistill.megatron.layers.spec import block_spec
 from megadistill.megatron.world import World
 
+log = logging.getLogger(__name__)
+
+ATTENTION_SWITCHES = ("NVTE_FLASH_ATTN", "NVTE_FUSED_ATTN", "NVTE_UNFUSED_ATTN")
 ACTIVATIONS: Mapping[Activation, Callable[[Tensor], Tensor]] = {
     "silu": functional.silu,
     "gelu_pytorch_tanh": partial(functional.gelu, approximate="tanh"),
@@ -101,6 +106,7 @@ def build_model(
     check_model(spec, parallel, precision, world.device)
     fused = uses_transformer_engine(precision, world.device)
     config = transformer_config(spec, parallel, precision, fused=fused)
+    _allow_all_attention_backends()
     model = GPTModel(
         config,
         block_spec(spec, config, transformer_engine=fused),
@@ -132,6 +138,14 @@ def build_model(
     if precision in EMULATED:
         emulate(model, EMULATED[precision])
     return model.to(world.device)  # Megatron leaves an MoE's gates on the host.
+
+
+def _allow_all_attention_backends() -> None:
+    """Undo the switches that other trainers' images and scripts set. Megatron rejects them."""
+    for name in ATTENTION_SWITCHES:
+        if (value := os.environ.get(name, "1")) != "1":
+            log.warning("Ignoring %s=%s: Transformer Engine chooses the attention.", name, value)
+            del os.environ[name]
 
 
 def transformer_config(
