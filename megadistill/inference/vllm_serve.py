@@ -5,6 +5,7 @@ import os
 import sys
 from pathlib import Path
 
+from megadistill.rollout.backend.vllm_sockets import shorten_socket_paths
 from megadistill.rollout.backend.vllm_wrappers import register_text_model
 from megadistill.rollout.vllm_server import follow_parent
 
@@ -12,6 +13,7 @@ from megadistill.rollout.vllm_server import follow_parent
 def main() -> None:
     """Serve until terminated. The arguments are those of `vllm serve`."""
     follow_asker()
+    shorten_socket_paths()
     sys.argv = ["vllm", "serve", *sys.argv[1:]]
     # Imported here because vLLM reads the environment on import.
     from vllm.entrypoints.cli.main import main as vllm  # noqa: PLC0415
