@@ -45,7 +45,10 @@ class RolloutConfig(LongTailConfig):
     max_tokens: PositiveInt = 32768
     """Maximum length of a response, in tokens."""
     temperature: PositiveFloat = 1.0
-    """Sampling temperature."""
+    """Sampling temperature. The trainer scores the student at temperature 1 and over the whole
+    vocabulary. Another temperature, `top_p` or `top_k` therefore makes the rollouts off-policy,
+    which `algorithm.importance` corrects and the `checks` of the first batch must allow.
+    """
     top_p: Fraction = 1.0
     """Nucleus sampling threshold. 1 disables it."""
     top_k: NaturalInt = 0
@@ -91,6 +94,18 @@ class RolloutConfig(LongTailConfig):
     def is_continuous(self) -> bool:
         """Whether the engines sample without pause, across steps and weight syncs."""
         return self.tail == "carry" and self.max_staleness > 0
+
+    @property
+    def off_policy_settings(self) -> str:
+        """The settings that make the engines sample from another distribution than the student's,
+        as text for a message. It is empty if there are none.
+        """
+        neutral = {"temperature": 1, "top_p": 1, "top_k": 0}
+        return ", ".join(
+            f"rollout.{name}={getattr(self, name):g}"
+            for name, value in neutral.items()
+            if getattr(self, name) != value
+        )
 
     @property
     def sync_every(self) -> int:

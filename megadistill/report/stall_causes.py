@@ -112,6 +112,8 @@ def _lost_updates(config: RunConfig, name: str, evidence: Evidence) -> tuple[str
         return None
     cause = f"the importance weights masked {masked:.0%} of the branch's tokens"
     bounds = "with algorithm.importance.kind set to truncate"
+    if config.rollout is not None and (settings := config.rollout.off_policy_settings):
+        return cause, f"Start a new run without {settings}, or {bounds}."
     if config.rollout is not None and config.rollout.max_staleness:
         return cause, f"Start a new run with a lower rollout.max_staleness, or {bounds}."
     return cause, (

@@ -158,6 +158,7 @@ def test_runs_that_have_another_objective_do_not_warn():
         ({}, run_rows(FLAT, every_step={"skipped": 1.0}), "15 of the branch's 15", "checks.max_spike"),
         ({}, run_rows(FLAT, every_step={"general/masked_fraction": 0.8}), "masked 80%", "algorithm.importance.kind"),
         ({"rollout": {"max_staleness": 4}}, run_rows(FLAT, every_step={"general/masked_fraction": 0.8}), "masked 80%", "rollout.max_staleness"),
+        ({"rollout": {"temperature": 0.3}}, run_rows(FLAT, every_step={"general/masked_fraction": 0.8}), "masked 80%", "rollout.temperature=0.3"),
         ({"optimizer": {"clip_grad": 1e-6}}, run_rows(FLAT), "at most 1e-06", "optimizer.clip_grad"),
     ],
 )  # fmt: skip
