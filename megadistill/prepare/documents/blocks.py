@@ -4,14 +4,15 @@ import re
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
 from functools import cache
+from itertools import zip_longest
 from typing import Literal
 
 from markdown_it import MarkdownIt
-from markdown_it.rules_block import StateBlock
+from markdown_it.rules_block import StateBlock, reference
 from markdown_it.token import Token
 from markdown_it.tree import SyntaxTreeNode
 
-from megadistill.prepare.documents.html_pages import to_markdown
+from megadistill.prepare.documents.html_pages import script_sign, to_markdown
 from megadistill.prepare.documents.sentences import is_finished
 
 MAX_HEADING_BYTES = 200
@@ -24,6 +25,7 @@ _HTML = re.compile(
     re.IGNORECASE,
 )
 """Other words in angle brackets are kept, because they may be placeholders or XML."""
+_STRUCK = re.compile(r"<(del|s|strike)(?:\s[^<>]*)?>", re.IGNORECASE)
 _TABLE_START = re.compile(r"(?:<\w[^<>]*>\s*)*<table[\s>]", re.IGNORECASE)
 _TYPED_MARKER = re.compile(
     r"(?:[•◦▪■●○‣·・➢\uf0b7\uf0a7]|(?:\(?(?:[a-z]|[ivx]{2,4})\)|\(\d{1,2}\)|[a-h]\.|\u2013)(?=\s)"
@@ -51,15 +53,16 @@ class Block:
 
 
 def parse_blocks(text: str, *, is_markdown: bool) -> list[Block]:
-    """List a text's blocks, without images, comments and HTML tags."""
+    """List a text's blocks, without images, comments, struck text and HTML tags."""
     tokens = _parser(is_markdown).parse(text)
+    _keep_extra_cells(tokens, text.split("\n"))
     for token in tokens:
         if token.type == "inline":
             children = token.children or []
             tags = (child.content for child in children if child.type == "html_inline")
             if any(map(_TABLE_START.match, tags)) and "</table>" in token.content.lower():
                 token.meta["html"] = token.content
-            token.content = _inline_text(children)
+            token.content = _inline_text(_without_struck(children) if is_markdown else children)
             token.children = None
     return list(_blocks(SyntaxTreeNode(tokens)))
 
@@ -68,10 +71,33 @@ def parse_blocks(text: str, *, is_markdown: bool) -> list[Block]:
 def _parser(is_markdown: bool) -> MarkdownIt:
     # Asterisks and underscores stay as they are, since they may be part of a formula or a name.
     parser = MarkdownIt("js-default", {"html": True})
-    parser.disable(["emphasis", "strikethrough", "text_join"])
+    parser.disable(["emphasis", "text_join"])
+    parser.block.ruler.at("reference", _link_definition)
     parser.block.ruler.before("table", "html_table", _html_table, {"alt": ["paragraph"]})
     parser.validateLink = lambda url: True  # type: ignore[method-assign]
-    return parser if is_markdown else parser.disable(["code", "escape"])
+    return parser if is_markdown else parser.disable(["code", "escape", "strikethrough"])
+
+
+def _link_definition(state: StateBlock, start: int, end: int, silent: bool) -> bool:
+    """Skip a link's definition, but not a footnote of one word, which has the same form."""
+    is_footnote = state.src.startswith("[^", state.bMarks[start] + state.tShift[start])
+    return not is_footnote and reference(state, start, end, silent)
+
+
+def _keep_extra_cells(tokens: Sequence[Token], lines: Sequence[str]) -> None:
+    """Add the cells that a row has beyond its header to its last cell. Markdown drops them."""
+    cells: list[Token] = []
+    line = ""
+    for token in tokens:
+        if token.type == "tr_open" and token.map:
+            cells = []
+            line = lines[token.map[0]].lstrip("> \t").removeprefix("|")
+        elif token.type == "inline":
+            cells.append(token)
+        elif token.type == "tr_close":
+            extra = filter(str.strip, re.split(r"(?<!\\)\|", line)[len(cells) :])
+            added = [Token("text", "", 0, content=f" | {text.strip()}") for text in extra]
+            cells[-1].children = [*(cells[-1].children or []), *added]
 
 
 def _html_table(state: StateBlock, start: int, end: int, silent: bool) -> bool:
@@ -108,18 +134,25 @@ def _blocks(node: SyntaxTreeNode) -> Iterator[Block]:
             yield Block(kind="table", rows=cells)
         case "hr":
             yield Block(kind="break")
+        case "ordered_list" if len({item.info for item in node.children}) == 1:
+            # Authors give every item the same number, and leave the counting to the renderer.
+            for number, item in enumerate(node.children, start=int(node[0].info)):
+                yield from _item_blocks(item, str(number))
         case "list_item":
-            yield from _item_blocks(node)
+            yield from _item_blocks(node, node.info)
         case _:
             for child in node.children:
                 yield from _blocks(child)
 
 
-def _item_blocks(item: SyntaxTreeNode) -> Iterator[Block]:
-    marker = f"{item.info}{item.markup} "
+def _item_blocks(item: SyntaxTreeNode, number: str) -> Iterator[Block]:
+    marker = f"{number}{item.markup} "
     blocks = [block for child in item.children for block in _blocks(child)]
     if not blocks and item.info:  # A number such as "1998." on its own line.
         yield Block(kind="prose", text=marker.strip())
+    if blocks and blocks[0].marker and not number and item[0].type == "paragraph":
+        yield blocks.pop(0)  # A label such as "(a)" takes the place of the bullet.
+        marker = ""
     for block in blocks:
         kind = "prose" if block.kind == "heading" else block.kind
         yield replace(block, kind=kind, depth=block.depth + 1, marker=marker + block.marker)
@@ -157,10 +190,31 @@ def _paragraphs(lines: Sequence[str]) -> Iterator[Block]:
         yield Block(kind="prose", text="\n".join(part), marker=bullet, depth=int(bool(bullet)))
 
 
+def _without_struck(tokens: Sequence[Token]) -> list[Token]:
+    kept: list[Token] = []
+    starts: dict[str, int] = {}
+    for token in tokens:
+        tag = token.content.lower() if token.type == "html_inline" else ""
+        closing = "</s>" if token.type == "s_close" else tag
+        if closing in starts:
+            del kept[starts.pop(closing) :]
+            continue
+        if opening := _STRUCK.match("<s>" if token.type == "s_open" else tag):
+            starts.setdefault(f"</{opening[1]}>", len(kept))
+        kept.append(token)
+    return kept
+
+
 def _inline_text(tokens: Sequence[Token]) -> str:
     parts: list[str] = []
     start = 0
-    for token in tokens:
+    for token, following in zip_longest(tokens, tokens[1:]):
+        if (
+            token.type == "html_inline"
+            and following
+            and (tag := re.match("<(su[bp])", token.content))
+        ):
+            parts.append(script_sign(tag[1], "".join(parts[-1:]), following.content))
         if token.type == "link_open":
             start = len(parts)
         parts.append(_token_text(token))
@@ -182,7 +236,7 @@ def _token_text(token: Token) -> str:
         case "code_inline":
             return f"{token.markup}{token.content}{token.markup}"
         case "html_inline" if tag := _HTML.match(token.content):
-            replacements = {"<br": "\n", "<li": "\n", "<p": "\n", "<sup": "^"}
+            replacements = {"<br": "\n", "<li": "\n", "<p": "\n"}
             return token.content if "svg" in tag[0] else replacements.get(tag[0].lower(), "")
         case "text_special" if token.info == "escape" and token.content in "\\(){}[],;":
             return token.markup  # It is more often LaTeX or a path.

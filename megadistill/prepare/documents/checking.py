@@ -25,7 +25,7 @@ FACT_BYTES = 800
 """A longer sentence, cell or code block is read in parts, to fit in the checker's context."""
 CONTEXT_BYTES = 400
 """The most that the checker reads of the previous sentence."""
-_MARKS = dict.fromkeys("✓✔✅☑", "Yes") | dict.fromkeys("✗✘✖❌\xd7", "No")
+_MARKS = dict.fromkeys("✓✔✅☑", "Yes") | dict.fromkeys("✗✘✖❌\xd7☐", "No")
 """The words for a table's check marks, which the checker does not understand."""
 
 
@@ -37,7 +37,8 @@ class CheckArguments(ShardArguments):
     of: int
     block: int
     answers: Upstream
-    checker: Runtime[str]
+    checker: Runtime[str | None]
+    """Without a model, an answer whose numbers and wording pass has a support of 1."""
     checker_hash: str
     min_overlap: float
     gpu: Runtime[bool]
@@ -70,10 +71,10 @@ def check(directory: Path, arguments: CheckArguments) -> None:
     blocks = Blocks(directory, COLUMNS, labels, size=arguments.block)
     if not (missing := blocks.missing()):
         return
-    # The command that planned this shard has downloaded the model.
-    model = EntailmentModel(
-        locate("model", arguments.checker, key="checker", download=False), gpu=arguments.gpu
-    )
+    model = None
+    if arguments.checker is not None:  # The command that planned this shard has downloaded it.
+        path = locate("model", arguments.checker, key="checker", download=False)
+        model = EntailmentModel(path, gpu=arguments.gpu)
     with blocks:
         for start in range(0, len(missing), arguments.block):
             positions = missing[start : start + arguments.block]
@@ -138,10 +139,11 @@ def _in_words(fact: Fact) -> Fact:
 
 
 def supports(
-    model: EntailmentModel, groups: Sequence[Mapping[Claim, int]]
+    model: EntailmentModel | None, groups: Sequence[Mapping[Claim, int]]
 ) -> Iterator[tuple[float, int] | tuple[None, None]]:
     """Yield the highest probability in each group of claims, and that claim's sentence."""
-    scores = iter(model.probabilities([claim for group in groups for claim in group]))
+    claims = [claim for group in groups for claim in group]
+    scores = iter([1.0] * len(claims) if model is None else model.probabilities(claims))
     for group in groups:
         scored = zip(islice(scores, len(group)), group.values(), strict=True)
         yield max(scored) if group else (None, None)

@@ -5,21 +5,18 @@ from pathlib import Path
 from megadistill.data.readers.notices import warn_once
 from megadistill.data.readers.paths import suffix_of
 from megadistill.prepare.documents.html_pages import read_page
+from megadistill.prepare.documents.pdf_lines import restore_lines
+from megadistill.prepare.documents.word_files import word_html
 from megadistill.support.model_files import check_content
 
-_WORD_STYLES = "\n".join(
-    [
-        "p[style-name='Title'] => h1:fresh",
-        *(f"p[style-name='Heading {level}'] => h{level + 1}:fresh" for level in range(1, 6)),
-        "p[style-name^='toc '] => !",
-    ]
-)
-"""Puts the title above the headings, and leaves out the table of contents."""
 _OCR_ADVICE = "Convert it to Markdown with a tool that has OCR, such as Docling."
 
 
 def convert(file: Path) -> str:
-    """Return a PDF or Word file as Markdown. Raises `ValueError` if it has no readable text."""
+    """Return a PDF or Word file as Markdown, and warn of any content that is left out.
+
+    Raises `ValueError` if it has no readable text.
+    """
     try:
         check_content(file, "a document")
         text = _read_pdf(file) if suffix_of(file) == ".pdf" else _read_word(file)
@@ -41,20 +38,37 @@ def convert(file: Path) -> str:
 def _read_pdf(file: Path) -> str:
     import pdf_inspector  # noqa: PLC0415 - optional
 
-    result = pdf_inspector.process_pdf_bytes(file.read_bytes())
-    if result.markdown and (pages := result.pages_needing_ocr):
+    content = file.read_bytes()
+    result = pdf_inspector.process_pdf_bytes(content)
+    if not result.markdown:
+        return ""
+    if pages := result.pages_needing_ocr:
         warn_once(
             f"{file}: the text of {len(pages)} of {result.page_count} pages, such as page "
             f"{pages[0]}, may be missing or garbled. {_OCR_ADVICE}"
         )
-    return result.markdown or ""
+    elif result.has_encoding_issues or "\ufffd" in result.markdown:
+        warn_once(f"{file}: some of its characters cannot be decoded. {_OCR_ADVICE}")
+    items = [
+        item
+        for item in pdf_inspector.extract_text_with_positions_bytes(content)
+        if item.item_type in ("text", "form_field") and item.page not in pages
+    ]
+    restored = restore_lines(result.markdown, items)
+    if lost := restored.unplaced:
+        warn_once(
+            f"{file}: {len(lost)} piece(s) of text are missing from its tables, such as "
+            f"{lost[0].text.strip()!r:.60} on page {lost[0].page}. To keep them, convert it to "
+            "Markdown with a tool such as Docling."
+        )
+    return restored.markdown
 
 
 def _read_word(file: Path) -> str:
-    import mammoth  # noqa: PLC0415 - optional
-
-    with file.open("rb") as stream:
-        result = mammoth.convert_to_html(stream, style_map=_WORD_STYLES, convert_image=lambda _: [])
-    if any("oMath" in message.message for message in result.messages):
-        warn_once(f"{file}: its equations are left out. To keep them, convert it with Pandoc.")
-    return read_page(result.value)[1]
+    html, omitted = word_html(file)
+    if omitted:
+        warn_once(
+            f"{file}: some content is left out: {'; '.join(omitted)}. If it has facts, write them "
+            "as text, or convert the file to Markdown with a tool such as Pandoc."
+        )
+    return read_page(html).text

@@ -1,7 +1,9 @@
 """The passages of a source, and the questions that are to be written about them."""
 
 import heapq
-from dataclasses import dataclass
+from collections import defaultdict
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass, replace
 from typing import NamedTuple, Self
 
 from megadistill.config.data import Source
@@ -30,18 +32,18 @@ class Corpus:
     @classmethod
     def read(cls, source: Source, settings: DocumentSettings, key: str = "") -> Self:
         """Read and split the documents. Raises `ValueError` as `read_documents` does."""
-        by_text: dict[str, Passage] = {}
+        by_text: dict[str, tuple[Passage, tuple[str, ...]]] = {}
         num_documents = 0
         for document in read_documents(source, settings, key):
             num_documents += 1
             try:
                 for passage in split_document(document, settings.passage_bytes):
-                    by_text.setdefault(passage.text, passage)
+                    by_text.setdefault(passage.text, (passage, document.path))
             except RecursionError:
                 raise ValueError(
                     f"{document.name}: its HTML is nested too deeply. Close its open tags."
                 ) from None
-        passages = [passage for passage in by_text.values() if passage.sentences]
+        passages = list(_told_apart([pair for pair in by_text.values() if pair[0].sentences]))
         if not passages:
             name = source.location.name if source.location else "source"
             raise ValueError(f"{name}: has no text to write questions about.")
@@ -58,6 +60,21 @@ class Corpus:
             f"{self.num_sentences:,} sentence(s), about which {len(self.tasks):,} question(s) are "
             "written."
         )
+
+
+def _told_apart(passages: Sequence[tuple[Passage, tuple[str, ...]]]) -> Iterator[Passage]:
+    """Start each title that several files share with the parts in which their paths differ.
+
+    A name such as `eu` or `200` says nothing by itself, but may be all that tells two files apart.
+    """
+    paths = defaultdict(set)
+    for passage, path in passages:
+        paths[passage.title].add(path)
+    common = {title: set.intersection(*map(set, group)) for title, group in paths.items()}
+    for passage, path in passages:
+        named = {*common[passage.title], *passage.title.split(" > ")}
+        parts = [part for part in path if part not in named]
+        yield replace(passage, title=" > ".join([*parts, passage.title])) if parts else passage
 
 
 def _tasks(passages: list[Passage], settings: DocumentSettings) -> list[Task]:

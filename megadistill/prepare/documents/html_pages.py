@@ -2,14 +2,22 @@
 
 import re
 import warnings
+from dataclasses import dataclass
 from itertools import takewhile
 
 from bs4 import BeautifulSoup, Tag, UnusualUsageWarning
 from bs4.element import PreformattedString
 from markdownify import MarkdownConverter
 
+from megadistill.prepare.documents.html_display import LABEL, remove_hidden, spell_out
+
 MAX_COLUMN_SPAN = 100
-_INVISIBLE = "head, script, style, template, noscript, svg, img, video, iframe, select, del, s"
+_INVISIBLE = (
+    "head, script, style, template, noscript, svg, img, video, iframe, select, del, s, strike, "
+    "rt, rp, .katex-html"
+)
+_RAISED_SUFFIX = re.compile(r"st|nd|rd|th|[eè]me|er?|re|[oa]s?|TM|SM")
+"""The superscripts that are part of their word, unlike exponents and the marks of footnotes."""
 _NAVIGATION = (
     "nav, [role=navigation], [role=search], [role=contentinfo], a.headerlink, .mw-editsection, "
     "footer:not(main footer, article footer, section footer, blockquote footer)"
@@ -18,32 +26,69 @@ _BLOCKS = ("address", "aside", "center", "dd", "details", "figure", "footer", "h
 """Elements that markdownify does not turn into paragraphs."""
 
 
-def read_page(html: str) -> tuple[str, str]:
-    """Return a page's title, and its content without the site's navigation."""
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Page:
+    """A web page without the site's navigation."""
+
+    title: str
+    text: str
+    """Its content as Markdown."""
+    hidden: list[str]
+    """The texts that are left out because it does not show them."""
+
+
+def read_page(html: str) -> Page:
+    """Convert a whole page."""
     soup = _parse(html)
     title = soup.select_one("head > title")
     for element in soup.select(_NAVIGATION):
         element.extract()
     mains = soup.select("main, [role=main]")
     content = mains[0] if len(mains) == 1 else soup
+    hidden = remove_hidden(soup, content)
     for text in content.find_all(string=True):
         if not isinstance(text, PreformattedString) and not text.find_parent(["pre", "code"]):
             # Unlike the HTML inside a Markdown file, a page has no Markdown between its tags.
             text.replace_with(re.sub(r"\A( ?)([#>])", r"\1\\\2", re.sub(r"\s+", " ", text)))
-    return " ".join(title.get_text().split()) if title else "", _convert(content)
+    name = " ".join(title.get_text().split()) if title else ""
+    return Page(title=name, text=_convert(content), hidden=hidden)
+
+
+def script_sign(tag: str, before: str, text: str) -> str:
+    """Return the sign that keeps a `sup` or `sub` element's text apart from the text before it."""
+    if tag == "sub":
+        return "_" if before[-1:].isdigit() and text[:1].isdigit() else ""
+    is_exponent = re.match(r"[-+\u2212(]?\w", text) and not _RAISED_SUFFIX.fullmatch(text.strip())
+    return "^" if is_exponent else ""
 
 
 def to_markdown(html: str) -> str:
     """Convert the HTML that is embedded in a Markdown file."""
-    return _convert(_parse(html))
+    soup = _parse(html)
+    remove_hidden(soup, soup)
+    return _convert(soup)
 
 
 class _Converter(MarkdownConverter):
     def escape(self, text: str, parent_tags: set[str]) -> str:
-        return text.replace("<", r"\<")
+        return text.replace("<", r"\<").replace("~~", r"\~\~")
 
     def convert_sup(self, el: Tag, text: str, parent_tags: set[str]) -> str:
-        return f"^{text}" if re.match(r"[-+\u2212]?\d", text) else text
+        before = el.find_previous(string=True) or ""
+        after = el.next_sibling.get_text() if el.next_sibling else ""
+        gap = " " if text[-1:].isdigit() and after[:1].isdigit() else ""
+        return script_sign(el.name, str(before), text) + text + gap
+
+    convert_sub = convert_sup
+
+    def convert_li(self, el: Tag, text: str, parent_tags: set[str]) -> str:
+        if not text.strip():
+            return "\n"
+        text = f"{el.get(LABEL, '')} {text.strip()}".lstrip()
+        if not re.match(r"\d{1,9}[.)] ", text):
+            text = f"- {text}"
+        indent = " " * (text.index(" ") + 1)
+        return re.sub(r"\n(?=.)", f"\n{indent}", text) + "\n"
 
     def convert_dt(self, el: Tag, text: str, parent_tags: set[str]) -> str:
         return f"\n\n{_as_lead_in(text)}\n\n"
@@ -84,9 +129,7 @@ def _parse(html: str) -> BeautifulSoup:
 
 
 def _convert(root: Tag) -> str:
-    for icon in root.select("td img[alt], td svg[aria-label]"):  # It may be a cell's check mark.
-        if (cell := icon.find_parent("td")) and not cell.get_text().strip():
-            icon.replace_with(str(icon.get("alt") or icon.get("aria-label") or ""))
+    spell_out(root)
     declarations = [node for node in root.descendants if isinstance(node, PreformattedString)]
     for node in [*root.select(_INVISIBLE), *declarations]:
         node.extract()
@@ -96,7 +139,7 @@ def _convert(root: Tag) -> str:
             part.name = "div"
     for element in root.find_all(_BLOCKS):
         element.name = "div"
-    converter = _Converter(heading_style="atx", bullets="-", strip=["a", "tr", "td", "th"])
+    converter = _Converter(heading_style="atx", strip=["a", "tr", "td", "th"])
     return converter.convert_soup(root).strip()
 
 

@@ -18,15 +18,16 @@ MAX_LABEL_CHARACTERS = 60
 MIN_PROSE_BYTES = 25
 """A shorter line without a stop is a label instead of an unfinished sentence."""
 
-_PAGE_LABEL = (
-    r"[-=\[ ]{0,9}(?:page|seite|p[aá]gina|strona|стр\.|страница) \d+"
+PAGE_WORD = r"page|seite|p[aá]gina|strona|стр\.|страница"
+PAGE_LABEL = (
+    rf"[-=\[ ]{{0,9}}(?:{PAGE_WORD}) \d+"
     r"(?: ?(?:/|of|von|sur|de|di|из) ?\d+)?[-=\] ]{0,9}"
     r"|\w.{0,60} [-|·•\u2013 ] +page \d+ of \d+"
     r"|[-\u2013\u2014] ?\d+ ?[-\u2013\u2014]|第 ?\d+ ?[页頁](?:\W*共 ?\d+ ?[页頁])?"
 )
 _FENCED = re.compile(r"^ *(?P<fence>```)(?s:.*?)^ *```", re.MULTILINE)
 _LABELED_BREAK = re.compile(
-    rf"{_FENCED.pattern}|^[ \t]*(?:{_PAGE_LABEL})[ \t]*$", re.IGNORECASE | re.MULTILINE
+    rf"{_FENCED.pattern}|^[ \t]*(?:{PAGE_LABEL})[ \t]*$", re.IGNORECASE | re.MULTILINE
 )
 _PAGE_NUMBER = re.compile(r"\d{1,3}(?: ?(?:/|of) ?\d+)?")
 _WORD = r"[^\W\d_]+"
@@ -45,11 +46,20 @@ def without_margins(text: str) -> str:
     margins = [_margin(lines, number) for number, lines in enumerate(pages)]
     counts = Counter(form for margin in margins for form in set().union(*margin.values()))
     running = {form for form, count in counts.items() if count >= min(MIN_REPEATS, len(pages))}
+    # A line that only some pages share is a value if other pages have another one in its place.
+    varying = {
+        family_of(lines[index])
+        for lines, margin in zip(pages, margins, strict=True)
+        for index, forms in margin.items()
+        if not forms & running and not _PAGE_NUMBER.fullmatch(lines[index].strip())
+    }
     width = max(len(line.strip()) for lines in pages for line in lines)
     seen: set[str] = set()
     for lines, margin in zip(pages, margins, strict=True):
         for index, forms in margin.items():
             line = lines[index].strip()
+            if forms & running and family_of(line) in varying:
+                continue
             is_header = not index and _is_label(line) and 2 * len(line) < width
             is_last = index == len(lines) - 1
             if forms & seen or (forms & running and _PAGE_NUMBER.fullmatch(line)):
@@ -58,6 +68,12 @@ def without_margins(text: str) -> str:
                 lines[index] = f"\n{line}\n"  # The first one is kept, as it may name the subject.
             seen |= forms & running
     return "\n\n***\n\n".join("\n".join(lines) for lines in pages)
+
+
+def family_of(line: str) -> str:
+    """Return a line without its value: what follows a colon, or else its numbers."""
+    name, colon, _ = " ".join(line.replace("\uff1a", ": ").split()).partition(": ")
+    return name if colon else re.sub(r"\d+", "0", name)
 
 
 def rejoined(blocks: Sequence[Block], *, is_pdf: bool) -> list[Block]:
@@ -109,14 +125,31 @@ def _margin(lines: Sequence[str], page: int) -> dict[int, set[str]]:
 
 
 def _joined_paragraphs(blocks: Sequence[Block], is_pdf: bool) -> Iterator[Block]:
+    """Join the parts of each sentence. Of the lines between them, drop only headers and footers."""
+    counts = Counter(block.text for block in blocks)
     index = 0
     while index < len(blocks):
         block = blocks[index]
         index += 1
+        labels = []
         while count := _continuation(block, blocks[index : index + 2 * MARGIN_LINES + 3], is_pdf):
+            *between, rest = blocks[index : index + count]
             index += count
-            block = replace(block, text=f"{block.text}\n{blocks[index - 1].text}")
+            has_break = any(other.kind == "break" for other in between)
+            lines = [block.text]
+            for other in between:
+                if _PAGE_NUMBER.fullmatch(other.text):
+                    lines += [] if has_break or _is_counted(other.text, counts) else [other.text]
+                elif counts[other.text] == 1 and (not has_break or re.search(r"\d", other.text)):
+                    labels.append(replace(other, kind="prose", level=0))
+            block = replace(block, text="\n".join([*lines, rest.text]))
         yield block
+        yield from labels
+
+
+def _is_counted(number: str, texts: Counter[str]) -> bool:
+    """Return whether a number on its own line is one of a series, as a page number is."""
+    return not number.isdigit() or any(str(int(number) + step) in texts for step in (-1, 1))
 
 
 def _continuation(block: Block, following: Sequence[Block], is_pdf: bool) -> int:

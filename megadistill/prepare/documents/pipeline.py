@@ -6,11 +6,13 @@ Directory layout:
     RUN/input/KEY.json    the passages, and the questions to write
     RUN/stages/write/     every question and answer, with the verdict on their form
     RUN/stages/check/     the checker's score of each answer
+    RUN/stages/rules/     the check of numbers and wording alone, if the checker was not available
     RUN/questions.jsonl, rejected.jsonl, summary.json
 """
 
 import textwrap
 from dataclasses import dataclass
+from pathlib import Path
 from typing import Any, Self
 
 from pydantic import TypeAdapter
@@ -27,7 +29,7 @@ from megadistill.preflight import check_model
 from megadistill.prepare.documents import checking, writing
 from megadistill.prepare.documents.assembly import QUESTIONS, REJECTED, QuestionSummary, assemble
 from megadistill.prepare.documents.corpus import Corpus
-from megadistill.prepare.documents.entailment import fetch_checker
+from megadistill.prepare.documents.entailment import fetch_checker, has_checker
 from megadistill.resolve import resolve
 from megadistill.support.atomic import write_atomic
 from megadistill.support.hashing import hash_of
@@ -56,8 +58,7 @@ class QuestionWork:
                 f"cluster.gpus_per_node: found {config.cluster.gpus_per_node}, but "
                 f"model.engine.tp needs {model.gpus} GPUs on the same node."
             )
-        if config.checker is not None:
-            fetch_checker(config.checker)
+        checker = _available_checker(config)
         work = begin(config, "data", "questions")
         records = _stored(corpus, config)
         make_shard = ShardMaker(gpu=gpu, threads=config.model.engine.threads)
@@ -79,7 +80,8 @@ class QuestionWork:
             )
             shards.append(make_shard(f"write {part}", writing.write, arguments, model.gpus))
         written = work.stage("write", shards)
-        work.stage("check", _check_shards(config, records, written, make_shard), [written.name])
+        checks = _check_shards(config, checker, records, written, make_shard)
+        work.stage("check" if checker else "rules", checks, [written.name])
         return cls(corpus, work, config.min_support)
 
     def finish(self) -> QuestionSummary:
@@ -110,12 +112,34 @@ def preview_questions(config: QuestionsConfig) -> str:
     return "\n\n".join([corpus.describe(), *shown])
 
 
+def lacked_checker(root: Path) -> bool:
+    """Return whether the answers in a directory were checked without the checker model."""
+    return _has_begun(root, "rules") and not _has_begun(root, "check")
+
+
+def _has_begun(root: Path, stage: str) -> bool:
+    return any(root.glob(f"stages/{stage}/shards/*"))
+
+
+def _available_checker(config: QuestionsConfig) -> str | None:
+    if config.checker is None:
+        return None
+    if _has_begun(config.root, "check"):  # Rows that it has checked must not give way to others.
+        fetch_checker(config.checker)
+        return config.checker
+    return config.checker if has_checker(config.checker) else None
+
+
 def _check_shards(
-    config: QuestionsConfig, records: KnownFile, written: ShardedStage, make_shard: ShardMaker
+    config: QuestionsConfig,
+    checker: str | None,
+    records: KnownFile,
+    written: ShardedStage,
+    make_shard: ShardMaker,
 ) -> list[Shard[Any]]:
     if config.checker is None:
         return []
-    checker_hash = model_hash(config.checker, "checker")
+    checker_hash = model_hash(checker, "checker") if checker else ""
     shards = []
     for part, shard in enumerate(written.shards):
         arguments = checking.CheckArguments(
@@ -124,12 +148,12 @@ def _check_shards(
             of=len(written.shards),
             block=config.shards.block,
             answers=written.upstream([shard]),
-            checker=config.checker,
+            checker=checker,
             checker_hash=checker_hash,
             min_overlap=config.min_overlap,
             gpu=make_shard.gpu,
         )
-        shards.append(make_shard(f"check {part}", checking.check, arguments, 1))
+        shards.append(make_shard(f"check {part}", checking.check, arguments, 1 if checker else 0))
     return shards
 
 

@@ -2,14 +2,15 @@
 
 import os
 import re
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from itertools import islice
 from pathlib import Path
 
 from bs4.dammit import EncodingDetector
 
-from megadistill.config.data import RowsSource, Source
+from megadistill.config import resolve_path
+from megadistill.config.data import FileSource, RowsSource, Source
 from megadistill.config.documents import DocumentSettings
 from megadistill.data.readers.files import DEFAULT
 from megadistill.data.readers.notices import warn_once
@@ -19,6 +20,7 @@ from megadistill.data.readers.text import open_text
 from megadistill.data.rows.cells import Cells, is_blank
 from megadistill.data.rows.document_rows import SAMPLE_ROWS, text_column
 from megadistill.data.sources import source_rows
+from megadistill.evaluate.answers.text import tokenize
 from megadistill.prepare.documents.conversion import convert
 from megadistill.prepare.documents.folders import list_files
 from megadistill.prepare.documents.html_pages import read_page
@@ -32,6 +34,8 @@ GENERIC_NAME = re.compile(
 )
 """A name, or a word of one, that says nothing about a document's subject."""
 TITLES = ("title", "metadata.title", "heading", "headline")
+MIN_HIDDEN_WORDS = 5
+"""A shorter hidden text is probably the label of a button, and causes no warning."""
 _UNDECODED = re.compile("[\ud800-\udfff]")
 
 
@@ -44,6 +48,10 @@ class Document:
     text: str
     title: str = ""
     """The title of the row or web page, or else the name of the file."""
+    path: tuple[str, ...] = ()
+    """The names of its folders below the source, and of its file. Empty for a row."""
+    hidden: tuple[str, ...] = ()
+    """The sentences that a web page has but does not show."""
     is_markdown: bool = False
     is_pdf: bool = False
 
@@ -69,37 +77,64 @@ def read_documents(source: Source, settings: DocumentSettings, key: str = "") ->
             "documents lack, convert them to Markdown."
         )
     files = files[: source.limit]
+    # The name of a source's only subfolder is not part of the documents' names, but is a subject.
+    top = Path(resolve_path(source.path)) if isinstance(source, FileSource) else root
+    shared = root.relative_to(top).parts if root.is_relative_to(top) else ()
     failures = []
+    hiding = []
     for file in files:
         try:
-            yield _read_document(file, root, settings.encoding, key)
+            document = _read_document(file, root, shared, settings.encoding, key)
         except ValueError as error:
             # One scan should not stop a whole folder. A text file can always be repaired.
             failures.append(error)
             if suffix_of(file) in TEXTS or len(failures) == len(files):
                 raise
+            continue
+        hiding += [(file, document.hidden[0])] if document.hidden else []
+        yield document
     for failure in failures:
         warn_once(f"Skipping {failure}")
+    if hiding:
+        file, text = hiding[0]
+        warn_once(
+            f"{root}: {len(hiding)} page(s) have hidden text, which is left out, such as "
+            f"{text[:80]!r} in {file.name}. To keep it, make it visible in the HTML."
+        )
 
 
-def _read_document(file: Path, root: Path, encoding: str | None, key: str) -> Document:
+def _spaced(name: str) -> str:
+    """Return the name of a file or folder as words."""
+    return re.sub(r"[_\s-]+", " ", _UNDECODED.sub("?", name))
+
+
+def _read_document(
+    file: Path, root: Path, shared: Sequence[str], encoding: str | None, key: str
+) -> Document:
     path = Path(_UNDECODED.sub("?", str(file.relative_to(root))))
     suffix = suffix_of(file)
     title = ""
+    hidden: list[str] = []
     if suffix in TEXTS:
         text = _read_file(file, encoding, key)
     elif suffix in HTML:
         try:
-            title, text = read_page(_read_file(file, encoding, key))
+            page = read_page(_read_file(file, encoding, key))
         except RecursionError:
             raise ValueError(f"{file}: is nested too deeply. Convert it to Markdown.") from None
+        title = page.title
+        text = page.text
+        hidden = [one for one in page.hidden if len(tokenize(one)) >= MIN_HIDDEN_WORDS]
     else:
         text = convert(file)
-    names = [title, *(re.sub(r"[_\s-]+", " ", n) for n in [stem_of(path), *path.parts[-2::-1]])]
+    parts = tuple(map(_spaced, [*shared, *path.parts[:-1], stem_of(path)]))
+    names = [title, *parts[::-1]]
     return Document(
         name=str(path),
         text=text,
         title=next((name for name in names if not GENERIC_NAME.fullmatch(name)), names[1]),
+        path=parts,
+        hidden=tuple(hidden),
         is_markdown=suffix in MARKDOWN or suffix not in TEXTS,
         is_pdf=suffix == ".pdf",
     )

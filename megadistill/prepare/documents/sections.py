@@ -31,7 +31,7 @@ class Section:
     """The blocks between two headings."""
 
     title: str
-    """The document's name and the headings above the blocks, from the outermost."""
+    """The document's folders and name, and the headings above the blocks, from the outermost."""
     heading: str
     """Its own heading, unless that is the document's title."""
     blocks: Sequence[Block]
@@ -60,6 +60,9 @@ def sections_of(document: Document) -> Iterator[Section]:
             names = [heading.text for heading in (headings if body else headings[:-1])]
             if not names or _words(name) - _words(" ".join(names)):
                 names.insert(0, name)
+            for folder in map(_normalized, document.path[-2::-1]):
+                if _words(folder) - _words(" ".join(names)):
+                    names.insert(0, folder)
             yield Section(
                 title=" > ".join(dict.fromkeys(filter(None, names))),
                 heading=headings[-1].text if headings and (headings[-1].level or not body) else "",
