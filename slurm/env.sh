@@ -17,6 +17,9 @@
 #   MASTER_ADDR               For fit.sh, the first node's name or address. Default: its address on
 #                             that interface, else Slurm's NodeAddr.
 #
+# The job expands variables in MEGADISTILL_PYTHON, MEGADISTILL_SRUN_OPTIONS and MEGADISTILL_CONTAINER,
+# so put those that only the node knows in single quotes: '--container-mounts=$SLURM_TMPDIR:/tmp'.
+#
 # sbatch itself reads SBATCH_PARTITION, SBATCH_ACCOUNT, SBATCH_QOS and so on from your shell.
 
 project=$(cd "$(dirname "${BASH_SOURCE[0]}")/.." && pwd)
@@ -26,6 +29,62 @@ if [[ -f $project/slurm/site.sh ]]; then
   source "$project/slurm/site.sh"
   set -eu
 fi
+
+# Append TEXT to `expanded`, with its variables expanded as config/variables.py does. Nothing in it
+# is evaluated. Arguments: SETTING TEXT
+append_expanded() {
+  local _rest=$2 _name _value _operator _word _id='[A-Za-z_][A-Za-z0-9_]*'
+  local _escaped='^\\\$[{A-Za-z_]' _plain="^\\\$($_id)|^\\\$\\{($_id)\\}"
+  local _conditional="^\\\$\\{($_id):([-+])(([^{}]|\\\$\\{$_id\\})*)\\}"
+  while [[ -n $_rest ]]; do
+    if [[ $_rest =~ $_escaped ]]; then
+      expanded+=${_rest:1:2} _rest=${_rest:3}
+    elif [[ $_rest == '$$'* ]]; then
+      expanded+=${_rest:0:2} _rest=${_rest:2}
+    elif [[ $_rest =~ $_plain ]]; then
+      _name=${BASH_REMATCH[1]}${BASH_REMATCH[2]} _rest=${_rest:${#BASH_REMATCH[0]}}
+      if [[ -z ${!_name:-} ]]; then
+        echo "$0: $_name is not set, but $1 needs it" >&2
+        exit 2
+      fi
+      expanded+=${!_name}
+    elif [[ $_rest =~ $_conditional ]]; then
+      _name=${BASH_REMATCH[1]} _operator=${BASH_REMATCH[2]} _word=${BASH_REMATCH[3]}
+      _value=${!_name:-} _rest=${_rest:${#BASH_REMATCH[0]}}
+      case $_operator${_value:+set} in
+        -set) expanded+=$_value ;;
+        - | +set) append_expanded "$1" "$_word" ;;
+      esac
+    else
+      expanded+=${_rest:0:1} _rest=${_rest:1}
+    fi
+  done
+}
+
+# Set `expanded` to TEXT with its variables and `~/` expanded. Arguments: SETTING TEXT
+expand() {
+  local _text=$2 _home='^(.*[:=,])?~/(.*)$'
+  while [[ $_text =~ $_home ]]; do _text=${BASH_REMATCH[1]}\$\{HOME\}/${BASH_REMATCH[2]}; done
+  expanded=
+  append_expanded "$1" "$_text"
+}
+
+# Set `words` to the expanded words of the variable with this name. A value may contain spaces.
+expand_words() {
+  local _index
+  read -r -a words <<<"${!1:-}"
+  for ((_index = 0; _index < ${#words[@]}; _index++)); do
+    expand "$1" "${words[_index]}"
+    words[_index]=$expanded
+  done
+}
+
+for setting in MEGADISTILL_PYTHON MEGADISTILL_CACHE; do
+  if [[ -n ${!setting:-} && ! -e ${!setting} ]]; then
+    expand "$setting" "${!setting}"
+    export "$setting=$expanded"
+  fi
+done
 
 in_container() {
   [[ -n ${MEGADISTILL_CONTAINER:-} || ${MEGADISTILL_SRUN_OPTIONS:-} =~ --container|--environment ]]
@@ -67,7 +126,9 @@ choose() {
 
 # Set `options` for srun, and `interpreter`, the command that starts Python in a task.
 prepare_tasks() {
-  read -r -a options <<<"${MEGADISTILL_SRUN_OPTIONS:-}"
+  local words=()
+  expand_words MEGADISTILL_SRUN_OPTIONS
+  options=(${words[@]+"${words[@]}"})
   if ! in_container; then
     find_python
     interpreter=("$python")
@@ -76,8 +137,8 @@ prepare_tasks() {
   if [[ -n ${MEGADISTILL_PYTHON:-} ]] || ! python=$(find_python 2>/dev/null && echo "$python"); then
     python=${MEGADISTILL_PYTHON:-python3} # It may exist only in the image.
   fi
-  read -r -a interpreter <<<"${MEGADISTILL_CONTAINER:-}"
-  interpreter+=(bash -c "$in_image" python "$python")
+  expand_words MEGADISTILL_CONTAINER
+  interpreter=(${words[@]+"${words[@]}"} bash -c "$in_image" python "$python")
   [[ ${MEGADISTILL_SRUN_OPTIONS:-} == *--container-image* ]] || return 0
   # By default Pyxis starts in the image's working directory, where a run's files would be lost.
   [[ $MEGADISTILL_SRUN_OPTIONS == *--container-workdir* ]] || options+=("--container-workdir=$PWD")

@@ -37,7 +37,8 @@ METHODS = sorted(
 SMALL = (
     str(CONFIGS / "embedded" / "_medical.yaml"),
     *("steps=2", "device=cpu", "precision=fp32", "batch.size=16", "parallel.dp=1", "log.wandb=off"),
-    *("evaluate={every: 0}", "checkpoint={export: false}", "optimizer.warmup_steps=0"),
+    *("evaluate={_replace_: true, every: 0}", "checkpoint={_replace_: true, export: false}"),
+    "optimizer.warmup_steps=0",
 )
 
 

@@ -1,6 +1,7 @@
 """Run every preflight check of a training run and report all problems together."""
 
 import logging
+import os
 from collections.abc import Callable, Iterable, Iterator
 from functools import partial
 
@@ -8,6 +9,7 @@ from megadistill.api.inputs import ConfigSource, load_run, source_name
 from megadistill.config import ConfigError, EvaluateConfig, RunConfig, load
 from megadistill.config.loading import FILES, Overrides
 from megadistill.config.stored_reading import data_as_begun
+from megadistill.config.variables import names_in, split
 from megadistill.config.work import WorkConfig
 from megadistill.data.records import trainable_turns
 from megadistill.data.sources import check_pool, read_pool
@@ -61,6 +63,12 @@ def check_run(
         ConfigError: Lists every problem with its config key.
     """
     config, run = load_run(source, overrides)
+    if models and context is None and (names := _job_variables_in_paths(config)):
+        log.warning(
+            "Warning: only the job knows $%s, so the models and data cannot be checked here.",
+            names[0],
+        )
+        models = False
     problems = collect_problems(
         [
             partial(check_run_roots, config, run.path),
@@ -88,6 +96,15 @@ def check_run(
         problems = problems or collect_problems(_pool_checks(config, rendered=prompts))
     if problems:
         raise ConfigError.listing(source_name(source), problems)
+
+
+def _job_variables_in_paths(config: RunConfig) -> list[str]:
+    """List the variables in model and data paths that only Slurm or the job script defines."""
+    sources = [source for pool in config.data.pools.values() for source in pool.sources]
+    inputs = (config.student, *config.teachers.values(), *sources)
+    names = (name for one in inputs for name in names_in(split(getattr(one, "path", ""))))
+    unknown = (name for name in names if name not in os.environ)
+    return [n for n in unknown if n.startswith("SLURM") or n in config.cluster.environment]
 
 
 def collect_problems(checks: Iterable[Check]) -> list[str]:

@@ -194,10 +194,6 @@ def _first_tree(target: str) -> dict[str, Any]:
     elif path.is_dir() or not target.endswith(FILES):
         return {"model": target}
     tree = read_tree(path)
-    if tree.get("engine") is None:  # An override cannot add a key to a null section.
-        tree.pop("engine", None)
-    if isinstance(tree.get("domain"), dict):
-        tree["domain"] = {key: value for key, value in tree["domain"].items() if value is not None}
     is_stored = path.name == CONFIG_FILE and is_diagnosis(path.parent)
     return tree | {"output": str(path.parent)} if is_stored else tree
 

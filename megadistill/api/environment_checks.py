@@ -50,8 +50,9 @@ def check_branch(config: RunConfig, name: str, *, models: bool) -> None:
 
 def _check_job_path(config: RunConfig, name: str) -> None:
     """Check that a job still finds the code if the config replaces the shell's `PYTHONPATH`."""
-    if (python_path := config.cluster.environment.get("PYTHONPATH")) is None:
+    if "PYTHONPATH" not in config.cluster.environment:
         return
+    python_path = config.cluster.expected_environment()["PYTHONPATH"]
     environment = config.algorithm.environments[name]
     paths = filter(
         None, [environment.import_path, *environment.tools, *environment.reward_functions]

@@ -6,7 +6,7 @@ In format 4, `recover` and `specialize` fit models. Version 0.3 would take such 
 of its own, and would replace its phases.
 In format 5, they plan and select their candidates differently, so version 0.4 would do the same.
 Format 6 keeps version 0.5 from resuming work that a later version has planned or migrated.
-Format 7 may have config keys that version 0.6 does not know.
+Format 7 may have config keys that version 0.6 does not know, and its overrides merge mappings.
 
 Raise `CURRENT_FORMAT` whenever this version would misread a directory that the next one writes.
 """
@@ -22,6 +22,11 @@ STORED_CONFIGS = ("config.yaml", "campaign.yaml", "study.yaml")
 """The names under which a directory stores its resolved config."""
 ACCEPTED_BY_0_1 = ("signal_seconds:", "optimizer.warmup_steps:", "checkpoint.export_every:")
 """The conflicts between settings that 0.1 did not reject, so that its runs may have them."""
+SHARD_OUTPUT = "MEGADISTILL_SHARD_OUTPUT"
+"""The environment variable with the output directory of the shard that a process belongs to."""
+OVERRIDES_REPLACE = "OVERRIDES_REPLACE"
+"""The file that marks work in which a `key={...}` override replaces the section."""
+FIRST_MERGING_FORMAT = 7
 
 
 class FormatError(ValueError):
@@ -68,12 +73,22 @@ def is_config_of_run(file: Path) -> bool:
     return file.name == "config.yaml" and (file.parent / "state").is_dir()
 
 
+def overrides_replace(directory: Path) -> bool:
+    """Return whether version 0.6 or earlier began work in the directory, which need not exist."""
+    if not any(os.path.isfile(directory / name) for name in STORED_CONFIGS):  # noqa: PTH113 - never raises
+        return False
+    is_older = (read_format(directory) or 0) < FIRST_MERGING_FORMAT
+    return is_older or (directory / OVERRIDES_REPLACE).exists()
+
+
 def write_format(directory: Path) -> None:
     """Record the current format in an existing directory, unless it has a newer one."""
     number = read_format(directory)
     check_number(directory, number)
     if number == CURRENT_FORMAT:
         return
+    if overrides_replace(directory):  # The new number would hide that.
+        (directory / OVERRIDES_REPLACE).touch()
     # `support.atomic` is in a higher layer, because loading a config checks the format.
     temporary = directory / f".{FORMAT_FILE}.{secrets.token_hex(4)}.tmp"
     try:

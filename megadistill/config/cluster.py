@@ -1,5 +1,6 @@
 """The `cluster` section: a job's Slurm request and the site's settings."""
 
+import os
 import re
 from collections.abc import Iterator, Sequence
 from typing import Annotated, Literal, Self
@@ -7,6 +8,7 @@ from typing import Annotated, Literal, Self
 from pydantic import Field
 
 from megadistill.config.fields import Config, NaturalInt, PositiveInt
+from megadistill.config.variables import expand, in_dependency_order, split_assignment
 
 SBATCH_OPTION = re.compile(r"--([a-z][a-z0-9-]*)(?:=(.+))?")
 SET_BY = {
@@ -52,7 +54,7 @@ def check_sbatch_options(options: Sequence[str]) -> Iterator[str]:
 
 
 class ContainerConfig(Config):
-    """The container in which a job's processes run."""
+    """The container in which a job's processes run. The job expands variables in its settings."""
 
     kind: Literal["pyxis", "apptainer", "singularity", "edf"]
     """The container runtime. `pyxis` is Pyxis with Enroot, `apptainer` and `singularity` run the
@@ -178,8 +180,8 @@ class ClusterConfig(Config):
     environment: dict[Annotated[str, Field(pattern=r"^[A-Za-z_][A-Za-z0-9_]*$")], str] = Field(
         default_factory=dict
     )
-    """Environment variables for the job, such as NCCL_SOCKET_IFNAME. The shell does not expand the
-    values.
+    """Environment variables for the job, such as NCCL_SOCKET_IFNAME. The job expands variables in
+    the values, as in `/opt/lib:$LD_LIBRARY_PATH`.
     """
     scratch: str | None = None
     """A fast node-local directory. TMPDIR is set to `scratch/megadistill-JOB`. The job expands
@@ -208,6 +210,13 @@ class ClusterConfig(Config):
         """
         sized_otherwise = self.memory_per_gpu_gib or self.exclusive
         return 4 if self.memory_gib or (sized_otherwise and not self.memory_per_cpu_gib) else None
+
+    def expected_environment(self) -> dict[str, str]:
+        """Predict a job's environment from this one. Variables unknown here stay as written."""
+        environment = dict(os.environ)
+        for name in in_dependency_order(self.environment):
+            environment[name] = expand(split_assignment(name, self.environment[name]), environment)
+        return environment
 
     def report_job(self) -> Self:
         """Return the settings for a small job without GPUs that only writes a report."""

@@ -2,7 +2,6 @@
 
 import json
 import os
-import re
 from collections.abc import Iterable
 from pathlib import Path
 from typing import Annotated, Self, TypeVar, get_args
@@ -11,9 +10,11 @@ from pydantic import AfterValidator, BaseModel, ConfigDict, Field, ValidationInf
 from pydantic.fields import FieldInfo
 from pydantic_core import PydanticCustomError
 
+from megadistill.config.notices import warn_once
+from megadistill.config.variables import Variable, expand, split
+
 T = TypeVar("T")
 
-_VARIABLE = re.compile(r"\$\{?(\w+)", re.ASCII)
 _UNKNOWN = "cannot expand {path} because {what} is not defined here"
 
 
@@ -29,21 +30,47 @@ def resolve_path(path: str) -> str:
     part of the name.
     """
     if path.startswith("cache:"):
-        return str(cache_dir() / path.removeprefix("cache:"))
-    return _expanded(path) if path[:1] in "~/.$" else path
+        name = path.removeprefix("cache:")
+        return str(cache_dir() / _relative(name, cache_dir()))
+    return _expanded(path) if path[:1] in "~/.$" else _relative(path, Path())
+
+
+def existing_path(path: str | Path) -> Path:
+    """Return the path of an input as it is if it exists, and expanded otherwise.
+
+    Unlike `resolve_path`, this suits a path that the shell or other code may have expanded already.
+    """
+    return Path(path if os.path.lexists(path) else resolve_path(str(path)))
+
+
+def _relative(path: str, parent: Path) -> str:
+    """Expand a relative path, unless an earlier release has left a `$` in a directory's name."""
+    if "$" not in path:
+        return path
+    head, dollar, tail = path.rpartition("$")
+    literal = parent / (head + dollar + tail.partition("/")[0])
+    if not os.path.lexists(literal):
+        return _expanded(path)
+    if expand(split(path), os.environ) != path:
+        warn_once(f"{literal} exists under that very name, so {path} is not expanded.")
+    return path
 
 
 def _expanded(path: str) -> str:
     try:
-        expanded = os.path.expandvars(str(Path(path).expanduser()))
+        parts = split(str(Path(path).expanduser()))
     except RuntimeError:
         home = path.partition("/")[0]
         what = "$HOME" if home == "~" else home
         raise PydanticCustomError("home", _UNKNOWN, {"path": path, "what": what}) from None
-    unset = [name for name in _VARIABLE.findall(path) if name not in os.environ]
-    if unset and not Path(expanded).exists():
-        raise PydanticCustomError("variable", _UNKNOWN, {"path": path, "what": f"${unset[0]}"})
-    return expanded
+    expanded = expand(parts, os.environ)
+
+    def undefined(variable: Variable) -> str:
+        if os.path.lexists(expanded):
+            return variable.written
+        raise PydanticCustomError("variable", _UNKNOWN, {"path": path, "what": f"${variable.name}"})
+
+    return expand(parts, os.environ, undefined)
 
 
 PositiveInt = Annotated[int, Field(ge=1)]

@@ -18,13 +18,23 @@ from pydantic_core import to_jsonable_python
 from megadistill.compat.formats import ACCEPTED_BY_0_1, check_stored_config, is_config_of_run
 from megadistill.config.aliases import ALIASES, add_to_schema, alias_at, resolve_aliases
 from megadistill.config.core_yaml import read_yaml, write_yaml
-from megadistill.config.fields import Config
+from megadistill.config.fields import Config, existing_path
+from megadistill.config.merging import REPLACE, inherited_keys, list_index, merge, without_markers
+from megadistill.config.notices import warn_once
+from megadistill.config.stored_overrides import older_work
 
 Kind = TypeVar("Kind", bound=Config)
 FILES = (".yaml", ".yml")
 """An override with one of these suffixes is a file to merge."""
 Overrides = Sequence[str] | Mapping[str, object]
 """Either `key=value` strings and YAML files, as on the command line, or dotted keys and values."""
+_MESSAGES = {
+    **dict.fromkeys(
+        ("model_type", "model_attributes_type", "dict_type"), "expected a mapping of settings"
+    ),
+    "union_tag_not_found": "`kind` is missing",
+}
+"""Type of a pydantic error -> a clearer message than its own."""
 
 
 class ConfigError(ValueError):
@@ -49,7 +59,7 @@ def load(kind: type[Kind], path: str | Path, overrides: Overrides = ()) -> Kind:
     merge on top. Raises `ConfigError`, which lists all problems at once.
     """
     tree = read_tree(path, overrides)
-    is_of_run = is_config_of_run(Path(path))
+    is_of_run = is_config_of_run(config_path(path))
     if is_of_run:
         tree = with_released_split(tree)
     return parse(kind, tree, source=str(path), stored=is_of_run and not overrides)
@@ -109,20 +119,58 @@ def json_schema(kind: type[Config]) -> dict[str, Any]:
 
 def read_tree(path: str | Path, overrides: Overrides = ()) -> dict[str, Any]:
     """Read a configuration file with its includes and overrides, without validating it."""
-    check_stored_config(Path(path))
-    return apply_overrides(_read_tree(Path(path), parents=()), overrides)
+    return apply_overrides(read_layer(path), overrides)
+
+
+def read_layer(path: str | Path) -> dict[str, Any]:
+    """Read a file with its includes, to be merged into other settings. `REPLACE` stays in it."""
+    file = config_path(path)
+    check_stored_config(file)
+    return _read_tree(file, parents=())
+
+
+def config_path(path: str | Path) -> Path:
+    """Expand the path of a configuration file. Raises `ConfigError` for an undefined variable."""
+    try:
+        return existing_path(path)
+    except ValueError as error:
+        raise ConfigError(str(error)) from None
 
 
 def apply_overrides(tree: Mapping[str, Any], overrides: Overrides) -> dict[str, Any]:
-    """Return a copy of the settings with each `key.path=value` or YAML file applied in turn."""
-    result: dict[str, Any] = _resolve(tree, "config")
-    for override in override_strings(overrides):
-        is_file = override.endswith(FILES) and ("=" not in override or Path(override).exists())
-        if is_file:
-            result = _merge(result, _read_tree(Path(override), parents=()))
-        else:
-            _apply_override(result, override)
+    """Return a copy of the settings with each `key.path=value` or YAML file applied in turn.
+
+    Up to version 0.6, `key={...}` replaced the section. Work begun then keeps that meaning, and
+    wherever the two meanings differ, a warning says which one applies.
+    """
+    words = override_strings(overrides)
+    result, inherited = _apply_overrides(tree, words)
+    if inherited and (directory := older_work(result)):
+        return _apply_overrides(tree, with_replacements(words, directory))[0]
+    for override, keys in inherited.items():
+        more = f" and {len(keys) - 5} more" if len(keys) > 5 else ""
+        warn_once(
+            f"override {override!r} is merged, so it keeps {', '.join(keys[:5])}{more}. To replace "
+            f"the section, as releases up to 0.6 did, add `{REPLACE}: true` to the mapping. Dotted "
+            f"keys or `{REPLACE}: false` merge without this warning."
+        )
     return result
+
+
+def with_replacements(overrides: Sequence[str], directory: Path) -> list[str]:
+    """Make each `key={...}` replace its section, for the older work in `directory`."""
+    words = []
+    for override in overrides:
+        key, _, text = override.partition("=")
+        value = None if _is_file(override) else _read_value(override, text)
+        if isinstance(value, dict) and value and REPLACE not in value:
+            warn_once(
+                f"override {override!r} drops the other settings of {key}, as it did in the "
+                f"release that began {directory}. To keep them, use dotted keys."
+            )
+            words.append(f"{key}=null")
+        words.append(override)
+    return words
 
 
 def override_strings(overrides: Overrides) -> list[str]:
@@ -214,8 +262,9 @@ def _read_tree(path: Path, parents: tuple[Path, ...]) -> dict[str, Any]:
         raise ConfigError(f"{path}: include: found {includes!r}, expected a file or a list of them")
     merged: dict[str, Any] = {}
     for name in names:
-        merged = _merge(merged, _read_tree(path.parent / name, (*parents, real_path)))
-    return _merge(merged, tree)
+        file = path.parent / (name if os.path.lexists(path.parent / name) else config_path(name))
+        merged = _merge(merged, _read_tree(file, (*parents, real_path)), str(file))
+    return _merge(merged, tree, str(path))
 
 
 @cache
@@ -224,41 +273,78 @@ def _read_pipe(path: Path) -> str:
     return path.read_text("utf-8")
 
 
-def _merge(base: dict[str, Any], top: dict[str, Any]) -> dict[str, Any]:
-    """Merge mappings key by key. Any other value, or a mapping of another `kind`, replaces."""
-    result = dict(base)
-    for key, value in top.items():
-        old = result.get(key)
-        if isinstance(old, dict) and isinstance(value, dict) and _same_kind(old, value):
-            value = _merge(old, value)
-        result[key] = value
-    return result
+def _merge(old: Any, new: Any, source: str, key: str = "") -> Any:
+    try:
+        return merge(old, new, key)
+    except ValueError as error:
+        raise ConfigError(f"{source}: {error}") from None
 
 
-def _same_kind(old: dict[str, Any], new: dict[str, Any]) -> bool:
-    return "kind" not in new or new["kind"] == old.get("kind")
+def _is_file(override: str) -> bool:
+    return override.endswith(FILES) and ("=" not in override or Path(override).exists())
 
 
-def _apply_override(tree: dict[str, Any], override: str) -> None:
+def _read_value(override: str, text: str) -> Any:
+    try:
+        return read_yaml(text)
+    except yaml.YAMLError as error:
+        raise ConfigError(f"override {override!r}: the value is not valid YAML: {error}") from None
+
+
+def _apply_overrides(
+    tree: Mapping[str, Any], overrides: Sequence[str]
+) -> tuple[dict[str, Any], dict[str, list[str]]]:
+    """Return the new settings, and override -> the keys that replacing would have dropped."""
+    result: dict[str, Any] = _resolve(tree, "config")
+    inherited = {}
+    for override in overrides:
+        if _is_file(override):
+            result = _merge(result, _read_tree(config_path(override), parents=()), override)
+        elif keys := _apply_override(result, override):
+            inherited[override] = keys
+    return without_markers(result), inherited
+
+
+def _apply_override(tree: dict[str, Any], override: str) -> list[str]:
+    """Merge one `key.path=value` into `tree`, and list the keys that replacing would drop."""
     key, separator, text = override.partition("=")
     source = f"override {override!r}"
+    key = re.sub(r"\[(-?[0-9]+)\]", r".\1", key)
     if not separator or not all(key.split(".")):
         raise ConfigError(f"{source}: expected key.path=value, or a .yaml file")
-    section = tree
-    path: list[str] = []
+    section, path = _find_setting(tree, key, source)
+    old = section[path[-1]]
+    new = _resolve(_read_value(override, text), source, path)
+    # Merging an empty mapping would do nothing, so `key={}` can only be meant to empty the section.
+    merged = new if new == {} else _merge(old, new, source, key)
+    section[path[-1]] = merged
+    is_explicit = isinstance(new, dict) and REPLACE in new
+    return [] if is_explicit else list(inherited_keys(merged, new, key))
+
+
+def _find_setting(tree: dict[str, Any], key: str, source: str) -> tuple[Any, list[Any]]:
+    """Return the mapping or list that holds a dotted key, and the key's parts. Create it if new."""
+    section: Any = tree
+    path: list[Any] = []
     while True:
-        name, key = _split_key(key, section)
-        alias = alias_at([*path, name])
-        path.append(alias.key if alias else name)
+        if isinstance(section, list):
+            name, _, key = key.partition(".")
+            try:
+                path.append(list_index(section, name, ".".join(map(str, path))))
+            except ValueError as error:
+                raise ConfigError(f"{source}: {error}") from None
+        else:
+            name, key = _split_key(key, section)
+            alias = alias_at([*path, name])
+            path.append(alias.key if alias else name)
+            section.setdefault(path[-1], None)
         if not key:
-            break
-        section = section.setdefault(path[-1], {})
-        if not isinstance(section, dict):
+            return section, path
+        if section[path[-1]] is None:
+            section[path[-1]] = {}
+        section = section[path[-1]]
+        if not isinstance(section, dict | list):
             raise ConfigError(f"{source}: {name!r} is not a section")
-    try:
-        section[path[-1]] = _resolve(read_yaml(text), source, path)
-    except yaml.YAMLError as error:
-        raise ConfigError(f"{source}: the value is not valid YAML: {error}") from None
 
 
 def _split_key(key: str, section: Mapping[str, Any]) -> tuple[str, str]:
@@ -288,12 +374,11 @@ def _describe(problem: Any, tree: Any, root: type[Config]) -> list[str]:
         message = f"but there is no such setting{_suggestion(keys, tree, root)}"
     if kind == "missing" and isinstance(keys[-1], int):
         message = "expected another value"
-    if kind in ("model_type", "model_attributes_type", "dict_type"):
-        message = "expected a mapping of settings"
+    message = _MESSAGES.get(kind, message)
+    if kind == "list_type" and isinstance(found, dict):
+        message = "expected a whole list. An index can only change an item that a file has set."
     if kind == "string_type" and isinstance(found, int | float):
         message = "expected text; put it in quotes"
-    if kind == "union_tag_not_found":
-        message = "`kind` is missing"
     if isinstance(found, dict | list) or kind == "missing":
         return [f"{key}: {message.removeprefix('but ')}"]
     return [f"{key}: found {json.dumps(found, default=str)}, {message}"]

@@ -7,14 +7,13 @@ import os
 from pathlib import Path
 from typing import Literal
 
+from megadistill.compat.formats import SHARD_OUTPUT as SHARD_OUTPUT
 from megadistill.compat.formats import is_config_of_run, read_format
 from megadistill.config.data import DataConfig
 from megadistill.config.loading import read_tree
 
 Split = Literal["content", "id"]
 
-SHARD_OUTPUT = "MEGADISTILL_SHARD_OUTPUT"
-"""The environment variable with the output directory of the shard that a process belongs to."""
 SPLIT_BY_ID = "SPLIT_BY_ID"
 """The file that marks a campaign in whose stages an unset `data.split` means `id`."""
 FIRST_CONTENT_FORMAT = 3

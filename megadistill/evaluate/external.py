@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import Any
 
 from megadistill.config.inference import ServedConfig
+from megadistill.config.variables import expand_argument
 from megadistill.inference.model_argument import ModelArgument
 from megadistill.inference.serving import open_models
 from megadistill.launch.workflow.shards import FAILED, KnownFile, Runtime, ShardArguments
@@ -75,7 +76,7 @@ def run(directory: Path, arguments: ExternalArguments) -> None:
         }
         command = [arguments.python, COMMAND.name, "--resume", "--retry-failures"]
         command += [str(part) for pair in options.items() for part in pair]
-        command += arguments.options
+        command += map(expand_argument, arguments.options)
         # LiveBench runs its steps in a shell, with the first `python` on PATH. VIRTUAL_ENV would
         # take precedence over that.
         path = f"{Path(arguments.python).parent}{os.pathsep}{os.environ['PATH']}"

@@ -20,6 +20,7 @@ from typing import Any
 import httpx2
 
 from megadistill.config.inference import ChatModelConfig, EndpointConfig, ServedConfig
+from megadistill.config.variables import expand_argument
 from megadistill.convert.weight_checks import check_before_serving
 from megadistill.data.records import Record
 from megadistill.data.tokens.tokenizer import chat_options, generation_ids, load_tokenizer
@@ -121,7 +122,7 @@ def serve_command(config: ServedConfig, name: str, port: int, *, gpu: bool) -> l
             command.append(f"--{option}" if value else f"--no-{option}")
         else:
             command += [f"--{option}", json.dumps(value) if isinstance(value, dict) else str(value)]
-    return [*command, *config.options]
+    return [*command, *map(expand_argument, config.options)]
 
 
 def step_command(command: Sequence[str], name: str, gpus: str | None) -> list[str]:

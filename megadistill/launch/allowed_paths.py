@@ -22,7 +22,8 @@ def check_run_roots(config: RunConfig, run_dir: Path) -> None:
 
 def check_root(key: str, path: Path) -> None:
     """Raise `ValueError` unless `path`, with symlinks resolved, is under an allowed root."""
-    roots = [Path(root).resolve() for root in os.environ.get(ROOTS, "").split(os.pathsep) if root]
+    names = filter(None, os.environ.get(ROOTS, "").split(os.pathsep))
+    roots = [Path(resolve_path(name)).resolve() for name in names]
     if roots and not any(path.resolve().is_relative_to(root) for root in roots):
         allowed = ", ".join(str(root) for root in roots)
         raise ValueError(f"{key}: found {path}, expected a path under {allowed} (set by {ROOTS})")

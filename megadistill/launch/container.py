@@ -8,9 +8,17 @@ from pathlib import Path
 
 from megadistill.config.cluster import ClusterConfig, ContainerConfig
 from megadistill.config.fields import cache_dir
+from megadistill.config.variables import escape, expand, split_with_home
+from megadistill.launch.shell_words import (
+    path_word,
+    shell_word,
+    undefined_warnings,
+    warn_of_shell_syntax,
+)
 
 log = logging.getLogger(__name__)
 
+KEY = "cluster.container"
 STARTED_BY_SRUN = ("pyxis", "edf")
 CLEAN_ENVIRONMENT = re.compile(r"--(cleanenv|containall|compat)(=true)?|-[a-z]*[eC][a-z]*")
 """Matches Apptainer's options that clear the environment."""
@@ -35,8 +43,14 @@ EXPORT_HOSTS = (
 
 def container_setup(cluster: ClusterConfig) -> list[str]:
     """Build the job script's lines that give a container the job's hosts and its caches."""
+    container = cluster.container
+    assert container is not None
     _warn_unless_mounted(cluster, Path.cwd())
+    for text in (container.image, container.python, *container.mounts, *container.options):
+        warn_of_shell_syntax(text, KEY)
     lines = [EXPORT_HOSTS]
+    for option in container.options:
+        lines += undefined_warnings(split_with_home(option), f"{KEY}.options")
     if shared := shared_caches(cluster):
         compiled = Path(shared["MEGADISTILL_CACHE"], "container")
         # Always set these: the submitting shell's values usually point to unmounted directories.
@@ -45,8 +59,9 @@ def container_setup(cluster: ClusterConfig) -> list[str]:
             for name, directory in COMPILER_CACHES.items()
             if name not in cluster.environment
         }
-        lines += [f"export {name}={shlex.quote(path)}" for name, path in caches.items()]
-        lines.append(shlex.join(["mkdir", "-p", *caches.values()]))
+        words = {name: path_word(path, f"{KEY}.share_caches") for name, path in caches.items()}
+        lines += [f"export {name}={word}" for name, word in words.items()]
+        lines.append(" ".join(["mkdir", "-p", *words.values()]))
     return lines
 
 
@@ -54,7 +69,8 @@ def _warn_unless_mounted(cluster: ClusterConfig, directory: Path) -> None:
     """Warn if `directory` is not mounted. It is not an error, since the site may mount it."""
     if cluster.container is None or cluster.container.kind == "edf":
         return
-    mounts = cluster.container.mounts
+    environment = cluster.expected_environment()
+    mounts = [expand(split_with_home(mount), environment) for mount in cluster.container.mounts]
     targets = [mount.split(":")[1] if ":" in mount else mount for mount in mounts]
     if not any(directory.is_relative_to(target) for target in targets):
         log.warning(
@@ -65,7 +81,10 @@ def _warn_unless_mounted(cluster: ClusterConfig, directory: Path) -> None:
 
 
 def shared_caches(cluster: ClusterConfig) -> dict[str, str]:
-    """Return the submitting user's cache directories to mount, by environment variable."""
+    """Return the submitting user's cache directories to mount, by environment variable.
+
+    They are written like settings, because `cluster.environment` may leave them to the job.
+    """
     if cluster.container is None or not cluster.container.share_caches:
         return {}
     home_cache = os.environ.get("XDG_CACHE_HOME") or "~/.cache"
@@ -76,10 +95,14 @@ def shared_caches(cluster: ClusterConfig) -> dict[str, str]:
     for name in ("HF_HUB_CACHE", "HF_DATASETS_CACHE"):  # These relocate parts of HF_HOME.
         if path := cluster.environment.get(name) or os.environ.get(name):
             defaults[name] = path
-    return {
-        name: str(Path(cluster.environment.get(name, path)).expanduser().absolute())
-        for name, path in defaults.items()
-    }
+    caches = {}
+    for name, default in defaults.items():
+        path = cluster.environment.get(name, escape(default))
+        if name in cluster.environment and path.startswith("$"):
+            caches[name] = f"${{{name}}}"  # The job script has already exported it.
+        else:
+            caches[name] = str(Path(escape(str(Path.cwd())), Path(path).expanduser()))
+    return caches
 
 
 def with_cache_mounts(cluster: ClusterConfig) -> ContainerConfig | None:
@@ -91,23 +114,33 @@ def with_cache_mounts(cluster: ClusterConfig) -> ContainerConfig | None:
 
 
 def pyxis_options(container: ContainerConfig) -> list[str]:
-    """Build the options with which srun starts the container."""
+    """Build the options with which srun starts the container, quoted for the job script."""
+    image = path_word(container.image, f"{KEY}.image")
     if container.kind == "edf":
-        return [f"--environment={container.image}", *container.options]
-    arguments = [f"--container-image={container.image}", f"--container-workdir={Path.cwd()}"]
-    if container.mounts:
-        mounts = [mount if ":" in mount else f"{mount}:{mount}" for mount in container.mounts]
+        return [f"--environment={image}", *_options(container)]
+    arguments = [f"--container-image={image}", shlex.quote(f"--container-workdir={Path.cwd()}")]
+    mounts = []
+    for mount in container.mounts:
+        word = path_word(mount, f"{KEY}.mounts")
+        has_target = any(":" in part for part in split_with_home(mount) if isinstance(part, str))
+        mounts.append(word if has_target else f"{word}:{word}")
+    if mounts:
         arguments.append(f"--container-mounts={','.join(mounts)}")
-    return [*arguments, *container.options]
+    return [*arguments, *_options(container)]
 
 
 def apptainer_command(container: ContainerConfig, with_gpus: bool) -> list[str]:
-    """Build `apptainer exec` or `singularity exec`, up to and including Python."""
+    """Build `apptainer exec` or `singularity exec`, up to the image, quoted for the job script."""
     if option := next(filter(CLEAN_ENVIRONMENT.fullmatch, container.options), None):
         raise ValueError(
             f"cluster.container.options: found {option}, which hides Slurm's variables from the "
             "job. Remove it; --contain and --no-home isolate only the files."
         )
-    arguments = [container.kind, "exec", *(["--nv"] if with_gpus else []), f"--pwd={Path.cwd()}"]
-    arguments += [f"--bind={mount}" for mount in container.mounts]
-    return [*arguments, *container.options, container.image, container.python]
+    arguments = [container.kind, "exec", *(["--nv"] if with_gpus else [])]
+    arguments.append(shlex.quote(f"--pwd={Path.cwd()}"))
+    arguments += [f"--bind={path_word(mount, f'{KEY}.mounts')}" for mount in container.mounts]
+    return [*arguments, *_options(container), path_word(container.image, f"{KEY}.image")]
+
+
+def _options(container: ContainerConfig) -> list[str]:
+    return [shell_word(split_with_home(option)) for option in container.options]

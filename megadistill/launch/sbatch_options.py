@@ -1,11 +1,10 @@
 """Translation of a site profile (the `cluster` section) into a job's options and environment.
 
-Config values are always quoted as a single word of an option, an export or a command. Only
-`cluster.setup` is inserted as shell code, and only `cluster.scratch` may name variables.
+A config value is always a single word of an option, an export or a command, in which only variables
+are expanded. Only `cluster.setup` is inserted as shell code.
 """
 
 import os
-import re
 import shlex
 import shutil
 import sys
@@ -14,6 +13,7 @@ from pathlib import Path
 from typing import Any
 
 from megadistill.config.cluster import ClusterConfig
+from megadistill.config.variables import expand_argument, split_with_home
 from megadistill.launch import job_script
 from megadistill.launch.container import (
     STARTED_BY_SRUN,
@@ -22,29 +22,23 @@ from megadistill.launch.container import (
     pyxis_options,
     with_cache_mounts,
 )
+from megadistill.launch.job_exports import SCRATCH as SCRATCH
+from megadistill.launch.job_exports import script_exports, task_exports
 from megadistill.launch.placement import SBATCH_CHOICES, placement_of
+from megadistill.launch.shell_words import path_word, shell_word
 
 # If one node process dies, Slurm must keep the others alive so that they can requeue the job.
 # An --export among the sbatch options must not hide the job script's variables from the tasks.
 SRUN_ARGS = ("--kill-on-bad-exit=0", "--wait=0", "--cpu-bind=none", "--export=ALL")
 
 # Start with USR1 ignored, so that a warning that arrives during Python's startup does not kill it.
-START = (
-    "bash",
-    "-c",
-    'trap "" USR1; [[ -z ${TMPDIR-} ]] || mkdir -p -m 700 "$TMPDIR"; exec "$@"',
-    "node",
-)
+IGNORE_WARNING = 'trap "" USR1'
+START = '[[ -z ${TMPDIR-} ]] || mkdir -p -m 700 "$TMPDIR"; exec "$@"'
 
 CPUS_PER_GPU = 4
 """The default on shared nodes, where Slurm would allocate one CPU for all of a job's GPUs."""
 
 MEMORY_OPTIONS = ("--mem", "--mem-per-cpu", "--mem-per-gpu")
-
-VARIABLE = re.compile(r"\$([A-Za-z_]\w*|\{[A-Za-z_]\w*\})", re.ASCII)
-
-SCRATCH = "megadistill-"
-"""Prefix of a job's directory in `cluster.scratch`; the job ID follows it."""
 
 JOB_SETUP = (
     'export MEGADISTILL_LAUNCH="$(date +%s%N)"',  # Unique for each start of the job.
@@ -78,7 +72,10 @@ def sbatch_parameters(
     if dependency:
         additional["kill-on-invalid-dep"] = "yes"
     other_gres = []
-    for option in placement.sbatch_options:
+    # sbatch reads its options before there is a node, and expands nothing in them.
+    for option in map(expand_argument, placement.sbatch_options):
+        if not option.isprintable():
+            raise ValueError(f"cluster.sbatch_options: found {option!r}, expected one line of text")
         key, _, value = option.removeprefix("--").partition("=")
         if key == "gres":
             other_gres += value.split(",")
@@ -100,7 +97,7 @@ def sbatch_parameters(
         "stderr_to_stdout": True,
         "additional_parameters": additional,
         "setup": setup_lines(cluster, folder),
-        "srun_args": srun_options(cluster),
+        "srun_args": list(SRUN_ARGS),
     }
 
 
@@ -172,15 +169,12 @@ def setup_lines(cluster: ClusterConfig, folder: Path) -> list[str]:
         lines.append(job_script.RELAY_WARNING)  # Until then, the signal would kill the script.
     if cluster.modules:
         lines.append("type module >/dev/null 2>&1 || source /etc/profile")
-        lines.append(shlex.join(["module", "load", *cluster.modules]))
+        modules = (shell_word(split_with_home(module)) for module in cluster.modules)
+        lines.append(" ".join(["module", "load", *modules]))
     # These variables are hidden from sbatch, but jobs that this job submits must still follow them.
     choices = {name: os.environ[name] for name in SBATCH_CHOICES if name in os.environ}
-    variables = choices | cluster.environment
-    lines += [f"export {name}={shlex.quote(text)}" for name, text in variables.items()]
-    if cluster.scratch is not None:
-        lines.append(
-            f"export TMPDIR={_quote_with_variables(cluster.scratch)}/{SCRATCH}$SLURM_JOB_ID"
-        )
+    lines += [f"export {name}={shlex.quote(text)}" for name, text in choices.items()]
+    lines += script_exports(cluster)
     lines += cluster.setup
     if cluster.container is not None:
         lines += container_setup(cluster)
@@ -196,16 +190,6 @@ def _requeue_lines(cluster: ClusterConfig) -> list[str]:
     return [job_script.REQUEUE, job_script.REQUEUE_IF_ASKED] if cluster.container else []
 
 
-def _quote_with_variables(text: str) -> str:
-    """Quote all of `text` but `$NAME` and `${NAME}`. An unset variable then fails the job."""
-    parts = VARIABLE.split(text)
-    return "".join(
-        f'"${{{part.strip("{}")}:?}}"' if index % 2 else shlex.quote(part)
-        for index, part in enumerate(parts)
-        if part
-    )
-
-
 def clear_scratch() -> None:
     """Delete this job's directory in `cluster.scratch` on this node, if it has one."""
     scratch = Path(os.environ.get("TMPDIR", ""))
@@ -214,18 +198,22 @@ def clear_scratch() -> None:
 
 
 def srun_options(cluster: ClusterConfig) -> list[str]:
-    """Build srun's options; with Pyxis, it is srun that starts the container."""
+    """Build the options with which srun starts a Pyxis container, quoted for the job script."""
     container = with_cache_mounts(cluster)
-    if container is None or container.kind not in STARTED_BY_SRUN:
-        return list(SRUN_ARGS)
-    return [*SRUN_ARGS, *pyxis_options(container)]
+    is_started_by_srun = container is not None and container.kind in STARTED_BY_SRUN
+    return pyxis_options(container) if container and is_started_by_srun else []
 
 
-def python_words(cluster: ClusterConfig) -> list[str]:
-    """Build the command that starts Python on a node, inside the container if there is one."""
+def python_command(cluster: ClusterConfig) -> str:
+    """Build the rest of the srun line, which starts Python on each node, in any container.
+
+    It begins with `srun_options`, since submitit would quote the variables in its `srun_args`.
+    """
+    start = "; ".join([IGNORE_WARNING, *task_exports(cluster), START])
+    words = [*srun_options(cluster), shlex.join(["bash", "-c", start, "node"])]
     container = with_cache_mounts(cluster)
     if container is None:
-        return [*START, sys.executable]
-    if container.kind in STARTED_BY_SRUN:
-        return [*START, container.python]
-    return [*START, *apptainer_command(container, with_gpus=cluster.gpus_per_node > 0)]
+        return " ".join([*words, shlex.quote(sys.executable)])
+    if container.kind not in STARTED_BY_SRUN:
+        words += apptainer_command(container, with_gpus=cluster.gpus_per_node > 0)
+    return " ".join([*words, path_word(container.python, "cluster.container.python")])

@@ -6,7 +6,6 @@ import logging
 import os
 import re
 import secrets
-import shlex
 import shutil
 import subprocess
 import time
@@ -27,7 +26,7 @@ from megadistill.launch.runtime.node_context import (
     command_output,
     run_slurm_command,
 )
-from megadistill.launch.sbatch_options import python_words, sbatch_parameters
+from megadistill.launch.sbatch_options import python_command, sbatch_parameters
 from megadistill.launch.site_policy import USUAL_QOS as USUAL_QOS
 from megadistill.launch.site_policy import read_policy
 from megadistill.launch.site_policy import slurm_settings as slurm_settings
@@ -95,8 +94,7 @@ def batch_executor(
             "expands in file names"
         )
     folder = root / "jobs" / f"{time.strftime('%Y%m%d-%H%M%S')}-{secrets.token_hex(3)}"
-    python = shlex.join(python_words(cluster))
-    executor = GangExecutor(folder, python=python)
+    executor = GangExecutor(folder, python=python_command(cluster))
     executor.update_parameters(**sbatch_parameters(name, cluster, folder, dependency))
     return executor
 

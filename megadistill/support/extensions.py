@@ -145,7 +145,9 @@ def extension_problems(config: Config, *, pools: Collection[str] | None = None) 
         used = {name: pool for name, pool in data.pools.items() if name in pools}
         config = config.model_copy(update={"data": data.model_copy(update={"pools": used})})
     cluster = getattr(config, "cluster", None)
-    job_path = cluster.environment.get("PYTHONPATH") if cluster else None
+    job_path = None
+    if cluster and "PYTHONPATH" in cluster.environment:
+        job_path = cluster.expected_environment()["PYTHONPATH"]
     problems = []
     for key, custom in _custom_sections(config, ""):
         try:

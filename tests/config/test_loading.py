@@ -511,7 +511,6 @@ def test_the_cache_defaults_to_the_home_directory(monkeypatch: pytest.MonkeyPatc
         ("$STORE/a", "/store/a"),
         ("/abs/$STORE", "/abs//store"),
         ("Qwen/Qwen3-8B", "Qwen/Qwen3-8B"),
-        ("org/$STORE", "org/$STORE"),
     ],
 )
 def test_paths_are_expanded_and_hub_names_are_not(

@@ -19,8 +19,7 @@ PROFILES = sorted((Path(__file__).parents[2] / "configs" / "clusters").glob("*.y
 
 def job_script(directory: Path, cluster: ClusterConfig) -> str:
     parameters = sbatch_options.sbatch_parameters("run", cluster, directory)
-    python = shlex.join(sbatch_options.python_words(cluster))
-    executor = slurm.GangExecutor(directory, python=python)
+    executor = slurm.GangExecutor(directory, python=sbatch_options.python_command(cluster))
     executor.update_parameters(**parameters)
     return executor.script()
 
@@ -142,7 +141,7 @@ def test_no_value_is_interpreted_by_the_shell(tmp_path: Path) -> None:
         container={"kind": "apptainer", "image": evil, "mounts": [evil], "options": [evil]},  # type: ignore[arg-type]
     )
     script = job_script(tmp_path, cluster)
-    assert script.count(shlex.quote(evil)) == 6  # partition, module, variable, scratch, container
+    assert script.count(shlex.quote(evil)) == 7  # Once for each setting above.
     words = shlex.split(next(line for line in script.splitlines() if line.startswith("srun ")))
     assert words.count(evil) == 2
     assert f"--bind={evil}" in words
@@ -169,20 +168,3 @@ def test_an_apptainer_option_that_hides_slurms_variables_is_rejected(tmp_path, o
     container = {"kind": "apptainer", "image": "image", "options": ["--contain", option]}
     with pytest.raises(ValueError, match=f"container.options: found {option},"):
         job_script(tmp_path, ClusterConfig(container=container))
-
-
-@pytest.mark.integration
-@pytest.mark.parametrize(
-    ("scratch", "expected"),
-    [
-        ("$SLURM_TMPDIR", "/a b/megadistill-7"),
-        ("/$(id)/${SLURM_JOB_ID}x", "/$(id)/7x/megadistill-7"),
-        ("$UNSET", ""),
-    ],
-)
-def test_the_job_expands_variables_in_the_scratch_directory(tmp_path, scratch, expected):
-    lines = sbatch_options.setup_lines(ClusterConfig(scratch=scratch), tmp_path)
-    command = ["bash", "-c", "\n".join([*lines, 'printf %s "$TMPDIR"'])]
-    variables = {"SLURM_TMPDIR": "/a b", "SLURM_JOB_ID": "7"}
-    done = subprocess.run(command, env=variables, capture_output=True, text=True, check=False)
-    assert done.stdout == expected

@@ -19,10 +19,10 @@ CONFIG = Path(__file__).parents[2] / "configs" / "embedded" / "raft_refine.yaml"
 OVERRIDES = (
     "name=real",
     "input.limit=6",
-    "shards={count: 1, block: 4}",
+    "shards={_replace_: true, count: 1, block: 4}",
     "rewrite.max_tokens=160",
     "fusion=null",
-    "diagnose={sample: 4, base_max_tokens: 24, examples: 1}",
+    "diagnose={_replace_: true, sample: 4, base_max_tokens: 24, examples: 1}",
 )
 
 

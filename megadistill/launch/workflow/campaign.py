@@ -19,12 +19,13 @@ from functools import cached_property
 from pathlib import Path
 from typing import Any
 
-from megadistill.compat.formats import check_format, write_format
-from megadistill.config import CampaignConfig, RunConfig, dump, load, read_tree
-from megadistill.config.campaign import StageConfig, in_order
+from megadistill.compat.formats import check_format, overrides_replace, write_format
+from megadistill.config import CampaignConfig, RunConfig, dump, load, parse, read_tree
+from megadistill.config.campaign import StageConfig, in_order, merge_clusters
 from megadistill.config.cluster import ClusterConfig
 from megadistill.config.core_yaml import write_yaml
-from megadistill.config.loading import Kind
+from megadistill.config.fields import existing_path
+from megadistill.config.loading import Kind, config_path, with_replacements
 from megadistill.config.stored_reading import keep_reading
 from megadistill.config.stored_split import SPLIT_BY_ID, Split, campaign_split, with_split
 from megadistill.launch.allowed_paths import check_root
@@ -111,7 +112,8 @@ class StagePlan:
         For a training run, these are only the settings that affect its results.
         """
         if self.is_gang:
-            return self._without_split(computed(self.open_run()[0]))
+            config, run = self.open_run()
+            return self._without_split(computed(run.with_first_paths(config)))
         file = self.config.config
         return None if file is None else self._without_split(read_tree(file))
 
@@ -123,12 +125,12 @@ class StagePlan:
         return settings | {"data": {key: v for key, v in data.items() if key != "split"}}
 
     def input_path(self, path: str) -> Path:
-        if not Path(path).exists():
+        if not existing_path(path).exists():
             raise ValueError(
                 f"stages.{self.name}.inputs: found {path!r}, which does not exist. To depend on "
                 "another stage's output, use `needs` instead."
             )
-        return Path(path)
+        return existing_path(path)
 
     @property
     def is_gang(self) -> bool:
@@ -172,14 +174,17 @@ class StagePlan:
     def open_run(self) -> tuple[RunConfig, RunDir]:
         """Return a training stage's config, with the campaign's resources, and its directory."""
         assert self.config.config is not None
+        source = config_path(self.config.config)
         overrides = list(self.config.args)
+        if overrides_replace(self.root):
+            overrides = with_replacements(overrides, self.root)
         shape = self.config.resources.model_dump(
             include={"nodes", "gpus_per_node"}, exclude_none=True
         )
-        if shape and follows_job(self.config.config, overrides):
+        if shape and follows_job(source, overrides):
             overrides += [f"cluster.{key}={value}" for key, value in shape.items()]
-        config, run = open_run(self.config.config, overrides)
-        site = inherit(config.cluster, self.campaign.cluster)
+        config, run = open_run(source, overrides)
+        site = inherit(config.cluster, self.campaign.cluster, str(source))
         data = config.data if run.config_file.exists() else with_split(config.data, self.split)
         changes = {"cluster": with_resources(site, self.config), "data": data}
         return config.model_copy(update=changes), run
@@ -214,7 +219,7 @@ class StagePlan:
         if not (cluster := settings.get("cluster")):
             return settings
         site = self.campaign.cluster.model_dump(mode="json", exclude_defaults=True)
-        return settings | {"cluster": site | cluster}
+        return settings | {"cluster": merge_clusters(site, cluster, str(self.config.config))}
 
 
 def without_site_settings(settings: dict[str, Any] | None) -> dict[str, Any] | None:
@@ -224,10 +229,14 @@ def without_site_settings(settings: dict[str, Any] | None) -> dict[str, Any] | N
     return settings | {"cluster": {k: v for k, v in cluster.items() if k not in UNHASHED}}
 
 
-def inherit(own: ClusterConfig, site: ClusterConfig) -> ClusterConfig:
-    """Return `own`, taking the settings that it leaves at their defaults from `site`."""
+def inherit(own: ClusterConfig, site: ClusterConfig, source: str = "config") -> ClusterConfig:
+    """Return `own`, from the file `source`, with `site`'s settings in place of its defaults."""
     explicit = own.model_dump(exclude_defaults=True)
-    return site.model_copy(update={name: getattr(own, name) for name in explicit})
+    nested = {name for name, value in explicit.items() if isinstance(value, dict)}
+    base, top = (one.model_dump(include=nested, exclude_unset=True) for one in (site, own))
+    merged = parse(ClusterConfig, merge_clusters(base, top, source), source)
+    changes = {name: getattr(merged if name in nested else own, name) for name in explicit}
+    return site.model_copy(update=changes)
 
 
 def load_file_or_directory(

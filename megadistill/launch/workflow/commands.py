@@ -1,5 +1,6 @@
 """Shards that run a `megadistill` command line, as campaign stages and `on_export` work do."""
 
+import os
 import runpy
 import sys
 from collections.abc import Mapping, Sequence
@@ -7,6 +8,7 @@ from pathlib import Path
 from typing import Any
 
 from megadistill.config.cluster import ClusterConfig, CpuJobsConfig
+from megadistill.config.variables import expand_argument
 from megadistill.config.work import WorkConfig
 from megadistill.launch.workflow.shards import Shard, ShardArguments
 
@@ -20,8 +22,9 @@ class CommandArguments(ShardArguments):
 
 
 def run_command(directory: Path, arguments: CommandArguments) -> None:
-    """Run a command line in this process."""
-    sys.argv = ["megadistill", *arguments.words]
+    """Run a command line in this process, with this node's values of its variables."""
+    words = (word if os.path.lexists(word) else expand_argument(word) for word in arguments.words)
+    sys.argv = ["megadistill", *words]
     try:
         runpy.run_module("megadistill", run_name="__main__")
     except SystemExit as error:

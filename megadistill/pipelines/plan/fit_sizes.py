@@ -1,7 +1,6 @@
 """The size of a pipeline's fit, and its estimated time, memory and scratch space."""
 
 import math
-import os
 
 from megadistill.fitting.estimate import (
     CHUNK_TOKENS,
@@ -130,7 +129,7 @@ def _activation_limit(machine: Machine, assumed: float = math.inf) -> float:
     config = machine.config
     memory = machine.host_memory or assumed
     if config.slurm:
-        return activation_limit(memory, os.environ | config.cluster.environment)
+        return activation_limit(memory, config.cluster.expected_environment())
     return activation_limit(memory) if scratch_directory() else math.inf
 
 

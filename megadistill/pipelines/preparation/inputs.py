@@ -8,9 +8,10 @@ from pathlib import Path
 from typing import Any, TypeVar
 
 from megadistill.config import parse, read_tree, resolve_path
-from megadistill.config.campaign import SiteConfig
+from megadistill.config.campaign import SiteConfig, merge_clusters
 from megadistill.config.data import FileSource
-from megadistill.config.loading import FILES, Overrides, apply_overrides
+from megadistill.config.loading import FILES, Overrides, apply_overrides, read_layer
+from megadistill.config.merging import merge
 from megadistill.config.pipelines import PipelineConfig, RecoverConfig, SpecializeConfig
 from megadistill.data.readers.paths import files_of, stem_of
 from megadistill.data.rows.document_rows import names_prompt
@@ -156,8 +157,6 @@ def _first_tree(kind: type[PipelineConfig], target: str) -> Tree:
             f"{target}: is neither a model nor the output of `{command_of(kind)}`.{advice}"
         )
     tree = {key: value for key, value in read_tree(file).items() if value is not None}
-    if isinstance(tree.get("domain"), dict):  # An override cannot add a key to a null section.
-        tree["domain"] = {key: value for key, value in tree["domain"].items() if value is not None}
     return tree if record is None else tree | {"output": str(file.parent)}
 
 
@@ -168,10 +167,7 @@ def set_key(tree: Tree, key: str, value: object) -> None:
         if not isinstance(tree.get(section), dict):
             tree[section] = {}
         tree = tree[section]
-    old = tree.get(name)
-    if isinstance(old, dict) and isinstance(value, dict) and old.get("kind") == value.get("kind"):
-        value = old | value
-    tree[name] = value
+    tree[name] = merge(tree.get(name), value, key)
 
 
 def placed(tree: Tree, request: PipelineRequest) -> Tree:
@@ -182,10 +178,11 @@ def placed(tree: Tree, request: PipelineRequest) -> Tree:
     before = _cluster_of(tree)
     was_on_slurm = tree.pop("slurm", None)
     if placement.profile is not None:
-        site = read_tree(os.fspath(placement.profile))
+        profile = os.fspath(placement.profile)
+        site = read_layer(profile)
         if "cluster" not in site:
-            raise ValueError(f"--cluster: {os.fspath(placement.profile)} has no `cluster` section")
-        set_key(tree, "cluster", site["cluster"] or {})
+            raise ValueError(f"--cluster: {profile} has no `cluster` section")
+        tree["cluster"] = merge_clusters(before, site["cluster"] or {}, profile)
     for key, value in (("nodes", placement.nodes), ("gpus_per_node", placement.gpus)):
         if value is not None:
             set_key(tree, f"cluster.{key}", value)
