@@ -103,7 +103,7 @@ def hf(
         str,
         Argument(
             metavar="SOURCE",
-            help="A run's directory, one of its checkpoints, or any other Megatron checkpoint.",
+            help="A run's directory, one of its checkpoints, or a Megatron or FSDP checkpoint.",
         ),
     ],
     target: Target,

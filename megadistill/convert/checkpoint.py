@@ -156,6 +156,11 @@ class CheckpointReader:
         }
 
     @property
+    def names(self) -> tuple[str, ...]:
+        """The keys of the stored tensors."""
+        return tuple(self._tensors)
+
+    @property
     def has_adapters(self) -> bool:
         """Whether the checkpoint holds LoRA adapters instead of all weights."""
         return any(PART in name for name in self._tensors)

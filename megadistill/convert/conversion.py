@@ -12,6 +12,7 @@ from rich.progress import DownloadColumn, Progress
 
 from megadistill.convert.checkpoint import write_checkpoint
 from megadistill.convert.families import read_spec
+from megadistill.convert.fsdp_checkpoints import fsdp_to_hf, is_fsdp_checkpoint
 from megadistill.convert.hf_files import SafetensorsReader, copy_auxiliary_files, writing_model
 from megadistill.convert.mapping import entries
 from megadistill.convert.model_card import CARD_FILE, Origin, model_card, shown
@@ -73,6 +74,10 @@ def megatron_to_hf(
     See `megadistill.megatron_to_hf` for the arguments.
     """
     source = find_source(src)
+    if source.run is None and source.checkpoint and is_fsdp_checkpoint(source.checkpoint):
+        fsdp_to_hf(source.checkpoint, Path(dst), str(model) if model else None, max_shard_bytes)
+        sys.stdout.write(terminal_text(f"{_describe(source)}\n"))
+        return Path(dst).absolute()
     while True:
         try:
             plan = _convert(source, Path(dst), str(model) if model else None, max_shard_bytes)

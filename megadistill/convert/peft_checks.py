@@ -5,10 +5,11 @@ initial values, so a damaged adapter loads as a different model.
 """
 
 import logging
+import math
 import re
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from pathlib import Path
-from typing import Any
+from typing import Any, cast
 
 from megadistill.convert.adapters import PEFT_PREFIX
 from megadistill.convert.quantization import FLOATS
@@ -83,15 +84,16 @@ def checked_settings(file: Path) -> dict[str, Any]:
     """Read an adapter's config. Raises one `ValueError` that lists every unsupported setting."""
     settings = read_settings(file)
     problems = [
-        f"{key}: found {value!r}, which is not supported"
+        f"{key}: found {value!r}, which is not supported (peft's `merge_and_unload` can merge it)"
         for key, value in settings.items()
         if value and key not in _SUPPORTED_SETTINGS | _IGNORED_SETTINGS
     ]
     for key, expected in (("peft_type", "LORA"), ("bias", "none")):
         if (actual := settings.get(key, expected)) != expected:
             problems.append(f"{key}: found {actual!r}, expected {expected!r}")
-    if not isinstance(alpha := settings.get("lora_alpha"), int | float):
-        problems.append(f"lora_alpha: found {alpha!r}, expected a number")
+    problems += _scale_problems(settings)
+    if (task := settings.get("task_type")) in ("SEQ_CLS", "TOKEN_CLS"):
+        problems.append(f"task_type: found {task!r}, which is a critic or a classifier")
     tokens = settings.get("trainable_token_indices") or []
     problems += [
         f"trainable_token_indices: found {indices!r}, expected a list of token IDs"
@@ -113,10 +115,34 @@ def checked_settings(file: Path) -> dict[str, Any]:
     return settings
 
 
+def _scale_problems(settings: Settings) -> Iterator[str]:
+    """Check the alphas and ranks, whose ratio scales the adapter."""
+    alphas = {"lora_alpha": settings.get("lora_alpha")}
+    ranks = {"r": settings.get("r", _DEFAULT_RANK)}
+    for key, values in (("alpha_pattern", alphas), ("rank_pattern", ranks)):
+        if isinstance(patterns := settings.get(key) or {}, dict):
+            values.update({f"{key}.{pattern}": value for pattern, value in patterns.items()})
+        else:
+            yield f"{key}: found {patterns!r}, expected a mapping from modules to numbers"
+    for key, alpha in alphas.items():
+        if type(alpha) not in (int, float) or not math.isfinite(cast("float", alpha)):
+            yield f"{key}: found {alpha!r}, expected a number"
+    for key, rank in ranks.items():
+        if not isinstance(rank, int | float) or not rank >= 1:
+            yield f"{key}: found {rank!r}, expected a positive integer"
+    if alphas["lora_alpha"] == 0 and not any(alphas.values()):
+        yield (
+            "lora_alpha: found 0, which turns the adapter off and leaves the base model. verl's "
+            "model merger writes 0 if it does not know the value. Set it to the one used in "
+            "training (in verl, `model.lora_alpha`)"
+        )
+
+
 def _patterns(settings: Settings) -> list[str]:
     """List the settings' regular expressions."""
     patterns = [settings.get(key) for key in ("target_modules", "exclude_modules")]
-    patterns += [*(settings.get("rank_pattern") or ()), *(settings.get("alpha_pattern") or ())]
+    for key in ("rank_pattern", "alpha_pattern"):
+        patterns += settings[key] if isinstance(settings.get(key), dict) else ()
     return [pattern for pattern in patterns if isinstance(pattern, str)]
 
 
@@ -158,21 +184,29 @@ def adapter_header(directory: Path) -> dict[str, StoredTensor]:
     """List an adapter's tensors. Raises `ValueError` if it has no safetensors file."""
     if not (directory / ADAPTER_WEIGHTS).is_file():
         raise ValueError(
-            f"{directory}: found no {ADAPTER_WEIGHTS}; only safetensors weights are read"
+            f"{directory}: found no {ADAPTER_WEIGHTS}; only safetensors weights are read. If you "
+            "trust its pickle, load it with peft and call `save_pretrained`."
+            if (directory / "adapter_model.bin").is_file()
+            else f"{directory}: found no {ADAPTER_WEIGHTS}. {_SAVE_AGAIN}"
         )
     return read_header(directory / ADAPTER_WEIGHTS)
 
 
 def check_adapter(
-    directory: Path, settings: Settings, base: Mapping[str, Shape], *, is_tied: bool = False
+    directory: Path,
+    settings: Settings,
+    tensors: Mapping[str, StoredTensor],
+    base: Mapping[str, Shape],
+    *,
+    is_tied: bool = False,
 ) -> None:
     """Raise `ValueError` unless the adapter has exactly the tensors that its settings call for.
 
-    `base` holds the shapes of the base model's tensors after any resize, under the names that the
-    adapter uses. `is_tied` says whether its LM head is tied to its embedding.
+    `tensors` holds the adapter's tensors under peft's keys. `base` holds the shapes of the base
+    model's tensors after any resize, under the names that the adapter uses. `is_tied` says whether
+    its LM head is tied to its embedding.
     """
     file = directory / ADAPTER_WEIGHTS
-    tensors = adapter_header(directory)
     if not tensors:
         raise ValueError(f"{file}: found no tensors. {_SAVE_AGAIN}")
     if empty := [key for key, tensor in tensors.items() if tensor.is_empty]:

@@ -33,12 +33,15 @@ from megadistill.convert.peft_checks import (
     adapter_header,
     check_adapter,
     checked_settings,
+    is_saved,
     module_setting,
     replacing_keys,
     trained_tokens,
 )
 from megadistill.convert.peft_embeddings import Parts, resized, tied_parts, with_trained_tokens
+from megadistill.convert.peft_variants import peft_keys, peft_settings
 from megadistill.convert.quantization import QuantizedModelError
+from megadistill.convert.same_weights import BLOCK_ENTRIES, same_values
 from megadistill.convert.shapes import EMBEDDING, HEAD, PER_TOKEN, Shape, lora_modules
 from megadistill.convert.tensor_names import (
     PLAIN,
@@ -125,7 +128,8 @@ def merge_adapter(source: str | Path, target: str | Path, base: str | Path | Non
     `base`, or a source written as `ADAPTER::BASE`, replaces the base model that the adapter names.
     Supports LoRA, rsLoRA, DoRA, fully trained modules (`modules_to_save`), trained tokens and
     resized embeddings. Tensors are read, merged and written one at a time. Raises `ValueError` if
-    the adapter uses any other feature, is incomplete, or does not fit the base model.
+    the adapter uses any other feature, is incomplete, does not fit the base model, or leaves it
+    unchanged.
     """
     source, named_base = split_adapter_name(str(source))
     base = named_base if base is None else str(base)
@@ -136,13 +140,13 @@ def merge_adapter(source: str | Path, target: str | Path, base: str | Path | Non
         )
     settings = checked_settings(directory / ADAPTER_CONFIG)
     merge = _Merge(directory, settings, _open_base(directory, base))
+    merge.check_effect()
     with writing_model(target) as writer:
         merge.write(writer)
-        bases = {"base": base or settings["base_model_name_or_path"], "adapter": source}
+        name = base or settings.get("base_model_name_or_path") or str(directory.resolve().parent)
+        bases = {"base": name, "adapter": source}
         method = "A LoRA adapter merged into its base model."
         writer.write_card(Origin(name=Path(target).name, method=method, bases=bases))
-    if not merge.has_effect:
-        log.warning("%s: every lora_B is zero, so the result equals the base model", directory)
     return Path(target).absolute()
 
 
@@ -150,12 +154,12 @@ class _Merge:
     """An adapter that has been checked against its base model."""
 
     def __init__(self, directory: Path, settings: Settings, base: SafetensorsReader) -> None:
-        self.has_effect = False
-        """Whether any tensor that was read changes the base model."""
         self._directory = directory
-        self._settings = settings
         self._base = base
-        self._header = adapter_header(directory)
+        header = adapter_header(directory)
+        self._keys = peft_keys(directory, header)
+        self._header = {key: header[stored] for key, stored in self._keys.items()}
+        self._settings = peft_settings(settings, self._keys)
         naming = read_naming(base.directory, base.names)
         self._names = _names_in_adapter(base.names, naming, self._header)
         self._embedding = naming.stored(EMBEDDING)
@@ -170,8 +174,55 @@ class _Merge:
             if (rows := self._vocabulary_size()) != base.shape(self._embedding)[0]:
                 self._rows = dict.fromkeys(map(naming.stored, PER_TOKEN), rows)
         shapes = {name: self._shape(stored) for stored, name in self._names.items()}
-        check_adapter(directory, settings, shapes, is_tied=self._is_tied)
+        check_adapter(directory, self._settings, self._header, shapes, is_tied=self._is_tied)
         self._adapter = open_weights(directory / ADAPTER_WEIGHTS, "pt")
+
+    def check_effect(self) -> None:
+        """Raise `ValueError` if the merged model would have the weights of the base model."""
+        names = dict.fromkeys((*self._base.names, *self._names))
+        ups = (key for key in self._keys if key.endswith((UP, EMBEDDING_DOWN)))
+        has_lora = any(key.endswith((DOWN, EMBEDDING_UP)) for key in self._keys)
+        # Of each LoRA pair, one matrix starts with random values and the other with zeros.
+        is_untrained = has_lora and not any(self._read(key).any() for key in ups)
+        if any(map(self._changes, names)):
+            if is_untrained:
+                log.warning(
+                    "%s: every lora_B is zero, so only its other tensors count", self._directory
+                )
+            return
+        cause = (
+            "Every lora_B is zero, as before the first step, or as DeepSpeed and FSDP save it "
+            "unless the weights are gathered first. Use another checkpoint."
+            if is_untrained
+            else f"Check lora_alpha in its {ADAPTER_CONFIG}, or use a later checkpoint."
+        )
+        raise ValueError(
+            f"{self._directory}: the adapter changes nothing, so it has the same weights as its "
+            f"base model. {cause}"
+        )
+
+    def _changes(self, stored: str) -> bool:
+        """Return whether the merge changes a tensor. Rows that were only appended do not count."""
+        if not (parts := self._own_parts(stored)):
+            return False
+        base = self._base.read(self._origin(stored))
+        result = self._merged(stored)
+        if len(result) > len(base) and (
+            TOKEN_ROWS in parts or is_saved(self._settings, self._names[stored])
+        ):
+            return True
+        size = min(base.numel(), result.numel())
+        split = (torch.split(tensor.flatten()[:size], BLOCK_ENTRIES) for tensor in (result, base))
+        blocks = ((a.double(), b.double()) for a, b in zip(*split, strict=True))
+        if MAGNITUDE in parts and not parts[UP].any():
+            # DoRA's magnitudes start as the norms of the rows, rounded to the adapter's dtype.
+            rounding = torch.finfo(parts[MAGNITUDE].dtype).eps + torch.finfo(torch.bfloat16).eps
+            return not all(torch.allclose(a, b, rtol=rounding, atol=0) for a, b in blocks)
+        return not all(same_values(a.numpy(), b.numpy()) for a, b in blocks)
+
+    def _read(self, key: str) -> Tensor:
+        tensor: Tensor = self._adapter.get_tensor(self._keys[key])
+        return tensor
 
     def write(self, writer: SafetensorsWriter) -> None:
         """Write the merged tensors, the config and the tokenizer."""
@@ -260,14 +311,12 @@ class _Merge:
     def _own_parts(self, stored: str) -> Parts:
         name = self._names.get(stored, stored)
         keys = {key: part for key, part in _adapter_keys(name).items() if key in self._header}
-        parts = {part: self._adapter.get_tensor(key) for key, part in keys.items()}
+        parts = {part: self._read(key) for key, part in keys.items()}
         if not all(tensor.isfinite().all() for tensor in parts.values()):
             raise ValueError(
                 f"{self._directory / ADAPTER_WEIGHTS}: {name}: found NaN or infinity. Use an "
                 "earlier checkpoint of the adapter."
             )
-        # Of each LoRA pair, these two start with random values and the others with zeros.
-        self.has_effect |= any(parts[part].any() for part in parts.keys() - {DOWN, EMBEDDING_UP})
         return parts
 
 
@@ -308,7 +357,7 @@ def _open_base(adapter: Path, base: str | None) -> SafetensorsReader:
             f"{adapter}: its base model is quantized ({error.evidence}), and an adapter can be "
             f"merged only into an unquantized one. {BASE_ADVICE}"
         ) from None
-    check_weights(reader.directory)
+    check_weights(reader.directory, as_base=True)
     return reader
 
 

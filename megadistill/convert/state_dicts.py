@@ -17,7 +17,8 @@ def unwrapped(name: str) -> str:
 
 def has_lora(names: Collection[str]) -> bool:
     """Return whether a state dict was taken from a model with peft's unmerged LoRA layers."""
-    return any(".lora_A." in name for name in names)
+    # Some released models, such as Phi-4-multimodal, include adapters under names of their own.
+    return any(name.endswith((".lora_A.default.weight", ".lora_A.weight")) for name in names)
 
 
 def model_names(names: Collection[str]) -> dict[str, str]:

@@ -167,8 +167,12 @@ def test_top_k_ids_that_only_a_served_teacher_has_are_left_out(trained, models):
     assert result.rows[1]["loss"] == pytest.approx(np.mean(losses), rel=1e-4)
 
 
-def test_selection_by_the_gaps_to_a_served_copy_of_the_student_is_rejected(trained, models):
+def test_selection_by_the_gaps_to_a_served_copy_of_the_student_is_rejected(
+    trained, models, monkeypatch
+):
     shutil.copytree(models / "student", models / "copy")
+    # The preflight checks accept such a copy only if another branch has something to teach.
+    monkeypatch.setattr("megadistill.preflight.unchanged_model_problems", lambda config: [])
     with pytest.raises(CheckError, match=r"main\.mass: found 0\.6.*equals the student"):
         trained("copy", METHODS["selected"], serve={})
 
