@@ -264,7 +264,7 @@ def _read_tree(path: Path, parents: tuple[Path, ...]) -> dict[str, Any]:
     for name in names:
         file = path.parent / (name if os.path.lexists(path.parent / name) else config_path(name))
         merged = _merge(merged, _read_tree(file, (*parents, real_path)), str(file))
-    return _merge(merged, tree, str(path))
+    return dict(_merge(merged, tree, str(path)))
 
 
 @cache
