@@ -2,6 +2,7 @@
 
 import json
 import math
+import pickle
 import re
 from dataclasses import replace
 from xml.etree import ElementTree
@@ -30,7 +31,7 @@ MARKUP = "<script>alert(1)</script>\x1b[2J"
 
 
 def test_the_summary_is_a_verdict_one_table_and_two_paths(tmp_path):
-    workspace = workspace_in(tmp_path, refusals=False)
+    workspace = workspace_in(tmp_path, "specialize", refusals=False, method="all", ifeval=0)
     sft = checkpoint_choice(
         "sft", candidate(workspace.root, "sft", "sft", 0.9, 0.1), workspace.root
     )
@@ -102,7 +103,7 @@ def test_refusals_elsewhere_do_not_hide_a_loss_under_a_characters_prompt(tmp_pat
 
 
 def test_the_page_the_card_and_the_results_have_the_same_figures(tmp_path):
-    workspace = workspace_in(tmp_path)
+    workspace = workspace_in(tmp_path, ifeval=0)
     caveats = (f"{tmp_path}/data/rows.csv and ~/data/more.csv are small; 3/4 of them are short.",)
     outcome = deliver(workspace, recovery(tmp_path, caveats=caveats))
     page = outcome.report.read_text()
@@ -126,6 +127,60 @@ def test_the_page_the_card_and_the_results_have_the_same_figures(tmp_path):
     assert Outcome.read(workspace.root) == outcome
     moved = workspace.root.rename(tmp_path / "moved")
     assert Outcome.read(moved).model_dir == moved / "model"
+
+
+@pytest.mark.parametrize(
+    ("command", "made", "notes"),
+    [
+        (
+            "specialize",
+            {"base": "base", "specialized": "raft"},
+            dict.fromkeys(("sft", "fit", "raft", "fit_ifeval_difference"), "--method all"),
+        ),
+        (
+            "recover",
+            {key: key for key in ("base", "specialist", "recovered")},
+            {"average": "without --minutes", "ifeval_regained": "ifeval=64"},
+        ),
+        (
+            "recover",
+            {key: key for key in ("base", "specialist")},
+            dict.fromkeys(("average", "recovered", "domain_kept", "gain_kept"), "verdict"),
+        ),
+    ],
+)
+def test_a_released_key_that_was_not_computed_has_a_note_but_no_row(
+    tmp_path, monkeypatch, command, made, notes
+):
+    monkeypatch.setattr(results_page, "_charts", lambda *_: [])
+    tested = {key: on_test_rows(tmp_path, like) for key, like in made.items()}
+    returned = next(iter(made.keys() - {"base", "specialist"}), None)
+    findings = replace(
+        specialization(tmp_path), command=command, tested=tested, returned=returned, verdict=""
+    )
+    workspace = workspace_in(tmp_path, command)
+    delivered = deliver(workspace, findings)
+    stored = json.loads((workspace.root / "results.json").read_text())
+    for outcome in (delivered, pickle.loads(pickle.dumps(Outcome.read(workspace.root)))):
+        assert outcome == delivered
+        figures = {name: one.figure for name, one in outcome.headlines.items()}
+        figures |= outcome.metrics["domain"].figures
+        for key, advice in notes.items():
+            assert figures[key].value is None
+            assert advice in figures[key].note
+        assert "ifeval=64" in outcome.metrics["ifeval"].figures["base"].note
+        assert list(outcome.models) == list(outcome.examples[-1].answers) == list(made)
+        for model, note in outcome.omitted.items():
+            assert outcome.models[model] == stored["models"][model] == ""
+            assert math.isnan(outcome.examples[-1].answers[model].score)
+            assert stored["examples"][-1]["answers"][model]["score"] is None
+            figure = stored["metrics"]["general_kl"]["figures"][model]
+            assert (figure["value"], figure["unit"], figure["note"]) == (None, "nats", note)
+        with pytest.raises(KeyError):
+            outcome.models["typo"]
+    pages = [delivered.report, *workspace.root.glob("model/README.md")]
+    for text in (delivered.summary, *(page.read_text() for page in pages)):
+        assert not re.search(r"IF-Eval|n/a|>not measured|minus SFT", text)
 
 
 def test_a_shortfall_on_the_test_rows_is_stated_before_the_table(tmp_path):

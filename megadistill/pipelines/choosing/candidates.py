@@ -11,7 +11,7 @@ from megadistill.launch.workflow.stages import ShardedStage
 from megadistill.pipelines.choosing.measurement import Measurement
 from megadistill.pipelines.choosing.metric_checks import blind_spot_warning, no_gain_warning
 from megadistill.pipelines.choosing.ranking import Parents, Ranking, Scorer
-from megadistill.pipelines.choosing.scorers import kept_interval
+from megadistill.pipelines.choosing.scorers import Agreement, kept_interval
 from megadistill.pipelines.report.findings import Candidate, CandidateKind
 from megadistill.pipelines.report.texts import validation_lines
 from megadistill.pipelines.stages.comparison import measurements
@@ -75,6 +75,18 @@ class Candidates:
         self._record(
             [_scored(n, one, results[n], self.parents, scorers) for n, one in models.items()]
         )
+
+    def reported(self, sft: Candidate | None) -> tuple[Candidate, ...]:
+        """Return the models for the results, where fits and RAFT have their agreement with SFT."""
+        if sft is None:
+            return tuple(self.measured)
+        parents = replace(self.parents, specialist=sft.rows)
+
+        def with_agreement(one: Candidate) -> Candidate:
+            score = Agreement().score(one.rows, parents) if one.kind in ("fit", "raft") else None
+            return one if score is None else replace(one, scores={"agreement": score, **one.scores})
+
+        return tuple(map(with_agreement, self.measured))
 
     def _record(self, scored: Sequence[Candidate]) -> None:
         judged = [replace(one, rejection=self.ranking.rejection(one)) for one in scored]

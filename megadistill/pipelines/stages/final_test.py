@@ -41,7 +41,7 @@ def final_test(work: Work, candidates: Candidates) -> Generator[Phase, None, Fin
         metric=metric,
         fact_questions=context.domain.fact_questions,
         metric_doubt=ranking.metric_doubt if "specialist" in decision.finalists else None,
-        candidates=tuple(candidates.measured),
+        candidates=candidates.reported(decision.finalists.get("sft")),
         candidate_split=work.plan.split,
         min_domain_score=ranking.min_domain_score,
         warnings=(*untrained, *decision.warnings),
