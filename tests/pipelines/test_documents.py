@@ -2,11 +2,13 @@
 
 import json
 import re
+import shutil
 from pathlib import Path
 from unittest import mock
 
 import pytest
 from huggingface_hub import constants
+from safetensors.numpy import load_file, save_file
 from typer.testing import CliRunner
 
 import megadistill
@@ -30,7 +32,7 @@ from megadistill.pipelines.workspace.directory import Workspace
 from megadistill.prepare.documents import checking, writing
 from tests.inference.scripted import Killed, use_engines
 from tests.launch.in_process import shards_in_process
-from tests.pipelines.findings import specialization
+from tests.pipelines.findings import recovery, specialization
 from tests.pipelines.simulation import TWO_CORES
 from tests.prepare.test_documents import PROSE, source_of
 from tests.test_cli import run_cli
@@ -174,10 +176,42 @@ def test_a_row_belongs_to_the_sentence_that_supports_it(engine, monkeypatch):
     assert [row] == rows_of("runs/found/questions.jsonl")
 
 
-def test_a_missing_checker_is_reported_before_any_work(engine, capsys):
+def test_a_missing_checker_of_the_users_choice_is_reported_before_any_work(engine, capsys):
     assert run_cli("specialize", "base", "--data", "docs", "domain.documents.checker=no/nli") == 2
     assert re.search(r"domain\.documents\.checker.*no/nli", capsys.readouterr().err)
     assert engine.answered == 0
+
+
+def test_without_the_default_checker_only_the_rules_check_the_answers(
+    engine, checker, tmp_path, caplog
+):
+    engine.mistakes = {"Firm 3 was founded in 1003.": "I do not know."}
+    cache = (tmp_path / "hub").rename(tmp_path / "elsewhere")
+    assert "19 of 20" in run("base --documents docs questions_per_sentence=1")
+    assert f"megadistill download {DEFAULT_CHECKER}" in caplog.text
+    assert run_cli("config", "check", "runs/questions/config.yaml", "--models") == 0
+    cache.rename(tmp_path / "hub")
+    assert "19 of 20" in run("runs/questions")
+    assert (engine.answered, checker.checked) == (20, 19)
+    (tmp_path / "hub").rename(cache)
+    assert run_cli("data", "questions", "runs/questions") == 2, "checked rows stay checked"
+
+
+def test_a_recovery_from_documents_starts_offline_and_says_what_was_not_checked(
+    engine, monkeypatch, tmp_path
+):
+    def program(workspace, _):
+        assert len(rows_of(workspace.config.domain.source.path)) == 20
+        yield from ()
+        return recovery(tmp_path)
+
+    monkeypatch.setattr(pipelines, "_recover_program", program)
+    monkeypatch.setattr(delivery, "results_page", lambda *_: "")
+    shutil.rmtree("hub")
+    weights = shutil.copytree("base", "tuned") + "/model.safetensors"
+    save_file({name: value + 1 for name, value in load_file(weights).items()}, weights)
+    assert run_cli("recover", "tuned", "--base", "base", "--domain", "docs", "--output", "out") == 0
+    assert f"megadistill download {DEFAULT_CHECKER}" in megadistill.Outcome.read("out").caveats[0]
 
 
 def test_a_pipeline_trains_on_every_fact_and_keeps_the_passage_from_the_student(

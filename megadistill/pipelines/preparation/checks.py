@@ -1,6 +1,5 @@
 """Checks a pipeline's models, data and machine before any work, in terms of its command line."""
 
-import filecmp
 import importlib.util
 import shutil
 from collections.abc import Iterator
@@ -10,6 +9,7 @@ from pathlib import Path
 from megadistill.config.data import FileSource, Source
 from megadistill.config.pipelines import PipelineConfig, RecoverConfig
 from megadistill.convert.lineage import template_advice
+from megadistill.convert.same_weights import have_same_weights
 from megadistill.convert.weight_checks import check_before_download, check_model_weights
 from megadistill.data.readers.files import files_of
 from megadistill.data.records import trainable_turns
@@ -43,7 +43,7 @@ from megadistill.pipelines.preparation.tokenizer_checks import (
 )
 from megadistill.preflight import check_model
 from megadistill.prepare.documents.corpus import Corpus
-from megadistill.prepare.documents.entailment import fetch_checker
+from megadistill.prepare.documents.entailment import has_checker
 from megadistill.resolve import locate, resolve
 
 IFEVAL_MODULES = ("eval_framework", "langdetect", "nltk", "punkt")
@@ -132,7 +132,7 @@ def machine_problems(config: PipelineConfig) -> Iterator[str]:
 def _checker_problems(config: PipelineConfig, *, download: bool) -> Iterator[str]:
     if (domain := documents_domain(config)) and domain.documents and domain.documents.checker:
         try:
-            fetch_checker(domain.documents.checker, f"{KEY}checker", download=download)
+            has_checker(domain.documents.checker, f"{KEY}checker", download=download)
         except ValueError as error:
             yield str(error)
 
@@ -185,18 +185,10 @@ def _check_model(key: str, directory: Path) -> None:
 
 def _pair_problems(base: Path, specialist: Path) -> Iterator[str]:
     """Check that the base can teach the specialist, and differs from it."""
-    if _have_same_weights(base, specialist):
+    if have_same_weights(base, specialist):
         yield (
             f"--base: {base} has the same weights as the specialist, so there is nothing to "
-            "recover. Name the model that the specialist was fine-tuned from."
+            "recover. Name the model that the specialist was fine-tuned from. If it was trained "
+            "with LoRA, pass the adapter's directory as the specialist."
         )
     yield from tokenizer_problems(base, specialist)
-
-
-def _have_same_weights(first: Path, second: Path) -> bool:
-    names = [sorted(file.name for file in one.glob("*.safetensors")) for one in (first, second)]
-    return names[0] == names[1] and all(
-        (first / name).samefile(second / name)
-        or filecmp.cmp(first / name, second / name, shallow=False)
-        for name in names[0]
-    )

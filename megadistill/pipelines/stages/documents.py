@@ -30,7 +30,8 @@ from megadistill.pipelines.workspace.directory import Workspace
 from megadistill.planning.estimate import Lengths
 from megadistill.prepare.documents.assembly import QUESTIONS, REJECTED, QuestionSummary, write_lines
 from megadistill.prepare.documents.corpus import Corpus
-from megadistill.prepare.documents.pipeline import QuestionWork
+from megadistill.prepare.documents.entailment import WITHOUT_CHECKER
+from megadistill.prepare.documents.pipeline import QuestionWork, lacked_checker
 
 log = logging.getLogger(__name__)
 
@@ -176,7 +177,10 @@ def write_questions(workspace: Workspace) -> Generator[Phase, None, tuple[Worksp
     say(f"{summary.describe()} They are in {rows}.")
     if 2 * summary.covered_sentences < summary.sentences:
         log.warning("%s", _coverage_warning(summary, rows.with_name(REJECTED)))
-    return replace(workspace, config=_with_rows(config, rows)), CAVEAT.format(summary.describe())
+    caveat = CAVEAT.format(summary.describe())
+    if lacked_checker(rows.parent):
+        caveat += f" {WITHOUT_CHECKER} Then start again with another --output."
+    return replace(workspace, config=_with_rows(config, rows)), caveat
 
 
 def _coverage_warning(summary: QuestionSummary, rejected: Path) -> str:
