@@ -9,9 +9,11 @@ import time
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from pathlib import Path
+from unittest import mock
 
 import pytest
 import yaml
+from huggingface_hub.errors import LocalEntryNotFoundError
 
 import megadistill
 from megadistill import ConfigError, Run, RunConfig, run_here, submit
@@ -121,6 +123,30 @@ def test_preflight_reports_what_the_cli_does_before_anything_is_written(
     assert not (tmp_path / "runs").exists()
     assert run_cli("train", str(file), *overrides) == 2
     assert capsys.readouterr().err.splitlines()[1:] == str(raised.value).splitlines()[1:]
+
+
+@pytest.mark.parametrize("start", [submit, run_here])
+def test_a_hub_model_is_downloaded_by_python_but_not_by_the_commands(
+    start, config, monkeypatch, tmp_path
+):
+    downloaded = []
+
+    def snapshot_download(repository, *, local_files_only, **_):
+        downloaded.extend([] if local_files_only else [repository])
+        if repository not in downloaded:
+            raise LocalEntryNotFoundError(repository)
+        return config.student.path
+
+    monkeypatch.setattr("huggingface_hub.snapshot_download", snapshot_download)
+    for name in ("queue_state", "run_node"):  # Their first steps after the checks.
+        monkeypatch.setattr(launching, name, mock.Mock(side_effect=InterruptedError))
+    file = tmp_path / "run.yaml"
+    file.write_text(yaml.safe_dump(config.model_dump(mode="json")))
+    command = "submit" if start is submit else "train"
+    assert (run_cli(command, str(file), "student.path=org/model"), downloaded) == (2, [])
+    with pytest.raises(InterruptedError):
+        start(file, ["student.path=org/model"])
+    assert downloaded == ["org/model"]
 
 
 def test_a_dry_run_needs_no_models_and_creates_no_run(config):

@@ -6,9 +6,10 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from megadistill.api.checks import check_run
+from megadistill.api.downloads import download_missing
 from megadistill.api.inputs import ConfigSource, load_run
 from megadistill.api.run import Run
-from megadistill.config import RunConfig
+from megadistill.config import ConfigError, RunConfig
 from megadistill.config.loading import Overrides, override_strings
 from megadistill.launch.allowed_paths import check_run_roots
 from megadistill.launch.gang import submit_gang
@@ -16,7 +17,7 @@ from megadistill.launch.layout import describe, layout
 from megadistill.launch.own_executor import Task
 from megadistill.launch.runtime.attempts import last_error, queue_state
 from megadistill.launch.runtime.node import gpus_per_node, run_node
-from megadistill.launch.runtime.node_context import local_context
+from megadistill.launch.runtime.node_context import NodeContext, local_context
 from megadistill.launch.runtime.processes import show
 from megadistill.launch.runtime.stopping import DONE, STOPPED, stop_requests
 from megadistill.launch.slurm import batch_executor, wait_for
@@ -66,7 +67,8 @@ def submit(  # noqa: PLR0913 - two of them are the keywords of earlier releases
         dry_run: Print the sbatch script and the process layout, and submit nothing. This needs
             neither Slurm nor the models and data, which are not checked.
         wait: Return only after the job has ended.
-        check: Run the preflight checks of `check_run` first.
+        check: Run the preflight checks of `check_run` first, and download any Hub models and
+            datasets that they find missing.
         verb: The command that the job runs. Only "train" is supported.
         config_path: The earlier name of `config`.
 
@@ -80,7 +82,7 @@ def submit(  # noqa: PLR0913 - two of them are the keywords of earlier releases
     source = _only_source(config=config, config_path=config_path)
     overrides = override_strings(overrides)
     if check and not dry_run:
-        check_run(source, overrides)
+        _check_and_download(source, overrides)
     config, run = load_run(source, overrides)
     check_run_roots(config, run.path)
     table = describe(layout(config, config.cluster.nodes, gpus_per_node(config)))
@@ -166,7 +168,7 @@ def run_here(
     Args:
         config: A `RunConfig`, a YAML file, or the directory of a run to resume.
         overrides: Changes to the config, as for `submit`.
-        check: Run the preflight checks of `check_run` first.
+        check: Run the preflight checks first, as for `submit`.
         source: An earlier name of `config`.
         config_path: Another name of `config`, as in `submit`.
 
@@ -182,7 +184,7 @@ def run_here(
     overrides = override_strings(overrides)
     context = local_context()
     if check:
-        check_run(config, overrides, context)
+        _check_and_download(config, overrides, context)
     resolved, run = load_run(config, overrides)
     was_done = run.has_done(resolved)
     if isinstance(config, RunConfig):
@@ -193,6 +195,21 @@ def run_here(
         for line in closing_lines(read_alarms(run)):
             show(f"{line}\n")
     return code
+
+
+def _check_and_download(
+    source: ConfigSource, overrides: Overrides, context: NodeContext | None = None
+) -> None:
+    """Run the preflight checks. Programs for release 0.2 rely on missing models being fetched."""
+    config, _ = load_run(source, overrides)
+    try:
+        check_run(source, overrides, context)
+    except ConfigError:
+        if not download_missing(config):
+            raise
+    else:
+        return
+    check_run(source, overrides, context)
 
 
 def _only_source(**arguments: ConfigSource | None) -> ConfigSource:

@@ -20,9 +20,12 @@ def train(config: RunOrSource, overrides: Overrides = None) -> int:
     Ctrl-C saves a checkpoint and stops. Run the command again to resume. The exit code is 0 if the
     run is done, 75 if it was stopped, 1 if it failed and 2 if it could not start.
     """
+    from megadistill.api.checks import check_run
     from megadistill.api.launching import run_here
+    from megadistill.launch.runtime.node_context import local_context
 
-    return run_here(config, overrides or ())
+    check_run(config, overrides or (), local_context())  # Unlike `run_here`, it downloads nothing.
+    return run_here(config, overrides or (), check=False)
 
 
 class _SubmitCommand(Command):
@@ -64,8 +67,11 @@ def submit(
     is done. Submitting an unfinished run again resumes it.
     """
     from megadistill.api import launching
+    from megadistill.api.checks import check_run
 
-    submitted = launching.submit(config, overrides or (), dry_run=dry_run)
+    if not dry_run:
+        check_run(config, overrides or ())  # Unlike `launching.submit`, it downloads nothing.
+    submitted = launching.submit(config, overrides or (), dry_run=dry_run, check=False)
     if not dry_run:
         echo(f"job {submitted.job_id}, run directory {submitted.run_dir}")
         echo(f"follow it with: megadistill status {shell_word(submitted.run_dir)} --watch")

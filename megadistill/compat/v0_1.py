@@ -10,6 +10,7 @@ Shape legend: T or W rows, D hidden size, K IDs per row, R response tokens.
 # ruff: noqa: PLC0415
 from __future__ import annotations
 
+import dataclasses
 import functools
 import importlib
 import os
@@ -44,6 +45,7 @@ def load_config(path: str | Path, overrides: Sequence[str] = ()) -> RunConfig:
     """Load a run's config. Use `config.load(RunConfig, ...)` in new code."""
     from megadistill.config import RunConfig, load
 
+    _give_configs_dataclass_fields()
     return load(RunConfig, path, overrides)
 
 
@@ -51,7 +53,28 @@ def parse_config(tree: Mapping[str, Any], source: str = "config") -> RunConfig:
     """Validate a mapping as a run's config. Use `config.parse(RunConfig, ...)` in new code."""
     from megadistill.config import RunConfig, parse
 
+    _give_configs_dataclass_fields()
     return parse(RunConfig, tree, source)
+
+
+class _DataclassFields:
+    """Describes a config's fields to `dataclasses.replace`, `asdict` and `fields`."""
+
+    def __get__(self, instance: BaseModel | None, owner: type[BaseModel]) -> dict[str, Any]:
+        # pydantic reads the attribute of the class when it builds a subclass.
+        return {} if instance is None else _fields_named(tuple(owner.model_fields))
+
+
+@functools.cache
+def _fields_named(names: tuple[str, ...]) -> dict[str, Any]:
+    return {one.name: one for one in dataclasses.fields(dataclasses.make_dataclass("_", names))}
+
+
+def _give_configs_dataclass_fields() -> None:
+    """Make configs act like the dataclasses of 0.1. Only programs that use its loaders get this."""
+    from megadistill.config.fields import Config
+
+    Config.__dataclass_fields__ = _DataclassFields()  # type: ignore[attr-defined]
 
 
 def config_schema() -> dict[str, Any]:

@@ -1,5 +1,6 @@
 """The names, signatures, module paths and command lines of every release still work."""
 
+import dataclasses
 import importlib.resources
 import importlib.util
 import inspect
@@ -7,6 +8,7 @@ import pickle
 import subprocess
 import sys
 from functools import cache
+from pathlib import Path
 
 import pytest
 import typer.main
@@ -91,6 +93,19 @@ def test_a_program_written_for_0_1_gets_the_results_that_0_1_gave(name):
     for path, value in expected.items():
         is_exact = isinstance(value, str | bool | None)
         assert actual[path] == (value if is_exact else pytest.approx(value, abs=1e-5)), path
+
+
+def test_a_config_that_was_loaded_as_in_0_1_works_with_the_dataclass_functions():
+    from megadistill.config import RunConfig, load, load_config
+
+    file = Path(__file__).parents[2] / "configs/camopd/medical.yaml"
+    config = load_config(file)
+    optimizer = dataclasses.replace(config.optimizer, lr=1e-5)
+    changed = dataclasses.replace(config, steps=40, optimizer=optimizer)
+    assert changed == load(RunConfig, file, ["steps=40", "optimizer.lr=1e-5"])
+    assert dataclasses.asdict(changed)["optimizer"]["lr"] == 1e-5
+    with pytest.raises(ValueError, match="steps"):
+        dataclasses.replace(config, steps=-1)
 
 
 def test_every_module_path_can_be_found(version):
