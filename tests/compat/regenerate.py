@@ -23,6 +23,7 @@ from pathlib import Path
 
 import yaml
 
+from tests.compat.examples import write_examples
 from tests.compat.support import FIXTURES, HERE, RELEASES, STOPPED_RUNS, ScriptedEndpoint
 
 REPOSITORY = Path(__file__).parents[2]
@@ -310,10 +311,12 @@ def write_commands(version, source, work):
 def regenerate(version, scratch):
     source, work = scratch / "source", scratch / "work"
     work.mkdir()
-    command = ["git", "archive", RELEASES[version], "megadistill", "configs", "slurm", "tests"]
+    paths = ("megadistill", "configs", "slurm", "tests", "docs", "README.md")
+    command = ["git", "archive", RELEASES[version], *paths]
     archive = subprocess.run(command, cwd=REPOSITORY, check=True, capture_output=True).stdout
     with tarfile.open(fileobj=io.BytesIO(archive)) as tar:
         tar.extractall(source)
+    write_examples(version, source)
     write_interface(version, source, work)
     write_directories(version, source, work)
     if version in STOPPED_RUNS:

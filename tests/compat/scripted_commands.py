@@ -7,6 +7,7 @@ and its directory is copied to `COMMAND/STOP` at each stop, together with the wo
 import json
 import shutil
 from collections import Counter
+from contextlib import contextmanager
 from pathlib import Path
 from unittest import mock
 
@@ -51,7 +52,14 @@ def engine_starter(module):
 
 
 def run(command, on_step=None):
-    """Run a command. Return its exit code, and count each model's answers and the fitted blocks."""
+    """Run a command, and return its exit code and its work."""
+    with scripted(on_step) as work:
+        return run_cli(COMMANDS[command]), work
+
+
+@contextmanager
+def scripted(on_step=None):
+    """Replace the engines, and count each model's answers and the fitted blocks."""
     work = Counter()
     real_fit_block = BlockFit.run
 
@@ -63,7 +71,7 @@ def run(command, on_step=None):
     def start_engine(settings, **_):
         def reply(_):
             step(settings.model.name)
-            return REPLIES[settings.model.name]
+            return REPLIES["base" if settings.model.name == "base" else "tuned"]
 
         return ScriptedEngine(load_tokenizer(settings.model), reply)
 
@@ -79,7 +87,7 @@ def run(command, on_step=None):
     ):
         run_here = ShardedStage.run_here  # The fit passes a keyword that this one does not take.
         with mock.patch.object(ShardedStage, "run_here", lambda stage, *_, **__: run_here(stage)):
-            return run_cli(COMMANDS[command]), work
+            yield work
 
 
 def write_inputs():

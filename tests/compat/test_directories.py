@@ -1,11 +1,13 @@
 """The configs and directories of every release open, and resume without redoing finished work."""
 
 import json
+import re
 import shutil
 import subprocess
 import sys
 from pathlib import Path
 
+import pandas as pd
 import pytest
 
 from megadistill.config import KINDS, ConfigError, RunConfig, kind_of, load, read_tree
@@ -15,6 +17,7 @@ from megadistill.launch.workflow.campaign import Campaign
 from megadistill.launch.workflow.staged_work import read_states
 from megadistill.metrics import read_metrics
 from megadistill.rundir import MAY_CHANGE, RunDir, changed_settings, damaged_files
+from tests.compat import examples
 from tests.compat.support import HERE, STOPPED_RUNS, ScriptedEndpoint, contents, run_cli
 from tests.tiers import in_tiers
 
@@ -48,6 +51,13 @@ def results(work):
 def losses(file):
     rows = read_metrics(file)
     return [value for row in rows if row["step"] for value in (row["loss"], row["grad_norm"])]
+
+
+def logged_names(run):
+    """List the metrics of a run's last two steps, and the columns of its last rollout log."""
+    names = {name for row in read_metrics(run.metrics_file)[-2:] for name in row}
+    rollouts = run.rollout_file(4)
+    return names | set(pd.read_parquet(rollouts) if rollouts.exists() else ())
 
 
 def test_every_shipped_config_loads(work):
@@ -99,6 +109,7 @@ def test_an_interrupted_run_continues_as_the_release_would_have(work, name):
     run = RunDir(work / "runs" / name)
     expected = losses(run.metrics_file)
     first_rows = [row for row in read_metrics(run.metrics_file) if row["step"] <= 2]
+    names = logged_names(run)
     shutil.rmtree(run.checkpoint(4))
     shutil.rmtree(run.export)
     run.write_progress({"step": 3, "steps": 4, "done": False})
@@ -107,6 +118,12 @@ def test_an_interrupted_run_continues_as_the_release_would_have(work, name):
     assert read_metrics(run.metrics_file)[: len(first_rows)] == first_rows
     assert losses(run.metrics_file) == pytest.approx(expected, rel=1e-3)
     assert (run.path / "FORMAT").exists()
+    assert names - logged_names(run) == set()
+    for code in examples.of_kind("rollout log") if name == "camopd" else ():
+        path = re.search(r'read_parquet\("(.+?)"', code)[1]
+        Path(path).parent.mkdir(parents=True)
+        shutil.copy(run.rollout_file(4), path)
+        assert set(examples.run(code)["rollouts"]["branch"]) == {"general"}
 
 
 @pytest.mark.megatron

@@ -25,7 +25,15 @@ from megadistill.pipelines.stages import comparison
 from megadistill.pipelines.workspace.directory import Workspace
 from megadistill.rundir import RunDir
 from tests.compat.simulated_pipelines import INPUTS, OUTPUT, SCENARIOS, run, simulated
-from tests.compat.support import archived, assert_includes, contents, run_cli, snapshot, unpack
+from tests.compat.support import (
+    archived,
+    assert_includes,
+    contents,
+    key_paths,
+    run_cli,
+    snapshot,
+    unpack,
+)
 from tests.pipelines.reuse import reuse_inputs, write_few_rows
 from tests.tiers import in_tiers
 
@@ -49,10 +57,9 @@ IN_CI = {
         "specialize": ("sft",),
     },
     "0.4": {
-        "recover": ("calibration", "fit-2", "distill", "test"),
+        "recover": ("calibration", "fit-2", "test"),
         "recover-short": ("fit-1",),
         "recover-refits": ("blends",),
-        "camopd": ("round-1",),
         "specialize": ("fit-1", "raft"),
     },
     "0.5": {
@@ -62,7 +69,7 @@ IN_CI = {
         "mixed": ("mixed-fixed",),
         "average": ("round-1",),
         "camopd": ("validate-1",),
-        "specialize": ("sft", "fit-2", "raft"),
+        "specialize": ("sft", "fit-2"),
     },
     "0.6": {
         "recover": ("mixture", "fit", "conversations", "measure-models", "test", "report"),
@@ -140,6 +147,19 @@ def finished_files(version, name):
     }
 
 
+def lost_keys(version, name, results):
+    """List the keys that `results` lacks, of those that its command had in any earlier release."""
+    command = SCENARIOS[version][name].command
+    kinds = {one["kind"] for one in results["candidates"]}
+    keys = set()
+    for release, other in FINISHED:
+        if release <= version and other == name and SCENARIOS[release][name].command == command:
+            old = json.loads(archived(f"{release}-pipelines")[f"{name}/finished/results.json"][0])
+            candidates = [one for one in old["candidates"] if one["kind"] in kinds]
+            keys |= key_paths(old | {"candidates": candidates})
+    return keys - key_paths(results)
+
+
 def student_of(name):
     return Path(RunDir(OUTPUT / "runs" / name).load_config().student.path)
 
@@ -192,7 +212,7 @@ def test_a_stopped_pipeline_finishes_and_keeps_its_work(version, name, stop, sce
     assert (outcome.model_dir is None) == bool(code)
     assert ((outcome.model_dir or outcome.closest_dir) / "model.safetensors").exists()
     results = json.loads((OUTPUT / "results.json").read_text())
-    assert json.loads(finished[OUTPUT / "results.json"]).keys() <= results.keys()
+    assert lost_keys(version, name, results) == set()
     assert read_format(OUTPUT) == CURRENT_FORMAT
 
     after = stored_work()
@@ -233,7 +253,9 @@ def test_a_finished_pipeline_opens_and_is_left_as_it_is(version, name, scenario,
     assert outcome.model_dir == (None if code else OUTPUT / "model")
     outcome.write(Path.cwd())
     stored = json.loads(before[OUTPUT / "results.json"])
-    assert_includes(json.loads(Path("results.json").read_text()), stored)
+    rewritten = json.loads(Path("results.json").read_text())
+    assert_includes(rewritten, stored)
+    assert lost_keys(version, name, rewritten) == set()
     assert run(scenario) == (code, [])
     assert outcome.summary in capsys.readouterr().out
     assert run_cli(f"{outcome.command} {OUTPUT}") == code
