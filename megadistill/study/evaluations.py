@@ -62,7 +62,9 @@ def _local_files(config: StudyConfig) -> list[str]:
     benchmarks = read_tree(config.evaluation.config, config.evaluation.args).get("benchmarks")
     entries = benchmarks.values() if isinstance(benchmarks, dict) else ()
     paths = [str(entry.get("path")) for entry in entries if isinstance(entry, dict)]
-    files = [resolve_path(path) for path in paths if path.startswith((".", "/", "~"))]
+    files = [
+        resolve_path(path) for path in paths if path.startswith((".", "/", "~")) or "$" in path
+    ]
     return files if all(Path(file).exists() for file in files) else []
 
 
