@@ -30,6 +30,24 @@ if [[ -f $project/slurm/site.sh ]]; then
   set -eu
 fi
 
+# If sbatch is called from another job, such as an interactive one, this job inherits the variables
+# that Slurm does not set again. srun would then limit its step to that job's GPUs, CPUs or memory,
+# and a requeue would name that job's array task. Without them, a step gets all that its job has.
+forget_parent_job() {
+  local record
+  unset SLURM_NTASKS SLURM_NPROCS SLURM_NTASKS_PER_{CORE,GPU,SOCKET} SLURM_DISTRIBUTION SLURM_GRES \
+    SLURM_GPUS SLURM_GPUS_PER_{NODE,SOCKET,TASK} SLURM_CPUS_PER_{GPU,TASK} SRUN_CPUS_PER_TASK \
+    SLURM_MEM_PER_{CPU,GPU} SLURM_TRES_{BIND,PER_TASK} SLURM_GPU_BIND SLURM_STEPID \
+    "${!SLURM_CPU_BIND@}" "${!SLURM_STEP_@}"
+  [[ ${SLURM_JOB_ID_HET_GROUP_0:-$SLURM_JOB_ID} == "$SLURM_JOB_ID" ]] || unset SLURM_HET_SIZE
+  record=$(scontrol show job "$SLURM_JOB_ID" 2>/dev/null) || true
+  [[ $record == JobId=* ]] || return 0 # The controller is down, so the rest cannot be told apart.
+  [[ $record == *MinMemoryNode=[1-9]* ]] || unset SLURM_MEM_PER_NODE
+  [[ $record == *ArrayJobId=* ]] || unset "${!SLURM_ARRAY_@}"
+  [[ $record == *Restarts=[1-9]* ]] || unset SLURM_RESTART_COUNT
+}
+[[ -z ${SLURM_JOB_ID:-} ]] || forget_parent_job
+
 # Append TEXT to `expanded`, with its variables expanded as config/variables.py does. Nothing in it
 # is evaluated. Arguments: SETTING TEXT
 append_expanded() {
@@ -262,7 +280,7 @@ run_nodes() {
   # In a heterogeneous job, the first component trains and the second hosts the engines.
   if ((${SLURM_HET_SIZE:-1} > 1)); then
     options+=(--het-group=0-$((SLURM_HET_SIZE - 1)))
-    unset SLURM_NTASKS SLURM_NPROCS SLURM_NTASKS_PER_NODE # They describe the first component.
+    unset SLURM_NTASKS_PER_NODE # It describes the first component.
   fi
   # Each node process starts its own trainers and engines, so it must not be bound to a core. If
   # one dies, Slurm must keep the others alive so that they can requeue the job. --export=ALL stops

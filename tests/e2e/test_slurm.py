@@ -284,6 +284,20 @@ def test_verify_runs_where_training_would(
     assert f"megadistill {job.directory}/verify in step {step}" in job.log
 
 
+def test_a_job_script_that_is_submitted_from_another_job_gets_all_of_its_own_resources(
+    cluster: Cluster, tmp_path: Path
+) -> None:
+    report = "$CUDA_VISIBLE_DEVICES ${SLURM_MEM_PER_NODE:-0} ${SLURM_ARRAY_JOB_ID:-no-array}"
+    make_command(tmp_path, "python", f'echo "task $SLURM_NODEID: {report}"')
+    script = f"sbatch --parsable --nodes=2 --output=child.log {ROOT}/slurm/camopd_medical.sh"
+    child = f"MEGADISTILL_PYTHON={tmp_path}/python {script} {tmp_path} >child.id"
+    small = ["--array=3", "--gpus=1", "--mem=100", "--cpus-per-task=2"]
+    cluster.call("sbatch", "--wait", *small, f"--wrap={child}", cwd=tmp_path)
+    cluster.wait_for_state((tmp_path / "child.id").read_text().strip(), "COMPLETED", "FAILED")
+    log = (tmp_path / "child.log").read_text()
+    assert all(f"task {node}: 0,1,2,3,4,5,6,7 0 no-array" in log for node in (0, 1)), log
+
+
 def test_sbatch_accepts_the_job_scripts(cluster: Cluster) -> None:
     for script in ("camopd_medical.sh", "camopd_roleplay.sh", "raft.sh", "eval.sh", "fit.sh"):
         cluster.call("sbatch", "--test-only", str(ROOT / "slurm" / script))
