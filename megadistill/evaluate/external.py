@@ -22,6 +22,7 @@ from megadistill.support.atomic import (
     remove_incomplete,
     write_atomic,
 )
+from megadistill.support.endpoint_access import proxy_exemption
 from megadistill.support.json_files import read_json_lines
 
 RELEASE = "2024-11-25"
@@ -81,6 +82,7 @@ def run(directory: Path, arguments: ExternalArguments) -> None:
         # take precedence over that.
         path = f"{Path(arguments.python).parent}{os.pathsep}{os.environ['PATH']}"
         environment = {**os.environ, "PATH": path, KEY: chat.key}
+        environment |= proxy_exemption(chat.base_url, environment)
         environment.pop("VIRTUAL_ENV", None)
         process = subprocess.run(
             command,
