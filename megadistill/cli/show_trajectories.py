@@ -10,6 +10,7 @@ from itertools import islice
 from typing import TYPE_CHECKING
 
 from megadistill.config import RunConfig
+from megadistill.data.tokens.prefills import with_prefill
 from megadistill.data.tokens.tokenizer import answer_end
 from megadistill.environments.checks import columns_of
 from megadistill.environments.pool import EnvironmentPool
@@ -68,7 +69,7 @@ def previews(
 
 def _preview(prompt: Prompt, opening: Opening, turn_format: TurnFormat) -> Prompt:
     tokenizer = turn_format.tokenizer
-    options = replace(prompt.chat, tools=opening.tools)
+    options = replace(with_prefill(prompt.chat, ""), tools=opening.tools)
     trajectory = Trajectory(turn_format, opening.messages, options, NO_LIMITS)
     reply = {"role": "user", "content": "the environment's reply"}
     if opening.tools:

@@ -16,6 +16,7 @@ from megadistill.data.shortening import without_lost_turns
 from megadistill.data.tokens.controls import UnreadableTextError
 from megadistill.data.tokens.direct_answers import DIRECT
 from megadistill.data.tokens.encoding import Encoder, Encoding, num_common
+from megadistill.data.tokens.prefills import with_prefill
 from megadistill.data.tokens.targets import Chat, Span, first_target
 from megadistill.data.tokens.template import CALLS, REASONING, ChatTemplate, Turns, parts_in
 from megadistill.data.tokens.tokenizer import chat_options
@@ -208,7 +209,7 @@ class _Conversation:
             return record
         self._outcome.ignored.add(CALLS)
         if calls[0] < len(record.messages):  # The final turn is cut off.
-            record = replace(record, teacher_prompts={})
+            record = replace(record, teacher_prompts={}, prefill="")
         return replace(record, prompt=messages[: max(calls[0], 1)], answer=None, answer_fields={})
 
     def _select_turns(self) -> list[int]:
@@ -254,13 +255,15 @@ class _Conversation:
             record = self._shortened(record, start, index)
         if rendering.is_direct:
             record = replace(record, answer_fields={**record.answer_fields, DIRECT: True})
+        prefill = self._prefill(index)
         example = TrainingExample(
             record=record,
-            options=self._options,
+            options=with_prefill(self._options, prefill) if prefill else self._options,
             prompt_ids=rendering.prompt.ids,
             given_prompts=given,
         )
-        if (limit := self._settings.max_answered) is not None and record.answer is not None:
+        limit = self._settings.max_answered
+        if limit is not None and record.answer is not None and not prefill:
             if (
                 rendering.context is None
                 or rendering.whole is None
@@ -288,6 +291,11 @@ class _Conversation:
         }
         return replace(record, prompt=self._messages[: self._first] + kept, teacher_prompts=shown)
 
+    def _prefill(self, index: int) -> str:
+        """Return the text that the turn at `index` starts with. A trained answer has none."""
+        is_sampled = index == len(self._record.messages) and not self._settings.needs_answers
+        return self._record.prefill if is_sampled else ""
+
     def _fits(self, prompt: Encoding | None) -> bool:
         return prompt is not None and len(prompt.ids) <= self._settings.data.max_prompt_tokens
 
@@ -299,9 +307,11 @@ class _Conversation:
         history: Turns = chat.turns[: self._first] + chat.turns[start:index]
         text = chat.prompt(history)
         self._inlines_reasoning = self._template.inlines_reasoning(text)
+        prefill = self._prefill(index)
+        text = self._template.with_prefill(text, prefill)
         prompt = self._submit(text, self._settings.data.max_prompt_tokens)
         limit = self._settings.max_answered
-        if prompt is None or limit is None or index == len(chat.turns):
+        if prompt is None or limit is None or prefill or index == len(chat.turns):
             return _Rendering(prompt=prompt, num_chars=len(text))
         keep_thinking = self._settings.data.keep_thinking
         direct = chat.answered_directly(history, index, text) if keep_thinking else None

@@ -22,6 +22,8 @@ FILE = " file "
 """Substring of the keys that describe files. These only help explain why a pool has changed."""
 RELEASED = " as version 0.2 read it"
 """Suffix of the key with a pool's fingerprint in version 0.2, present only if it was another."""
+CORRECTED = " has rows that version 0.6 read differently"
+"""Suffix of the key that marks a pool with another trainer's masks, prefills or ground truths."""
 
 
 def manifest(
@@ -52,6 +54,8 @@ def manifest(
         fingerprints[f"data.pools.{name}"] = fingerprint
         if pool.released_fingerprint not in (None, fingerprint):
             fingerprints[f"data.pools.{name}{RELEASED}"] = str(pool.released_fingerprint)
+        if pool.is_corrected:
+            fingerprints[f"data.pools.{name}{CORRECTED}"] = "yes"
     return fingerprints
 
 
@@ -67,6 +71,22 @@ def reread_pools(stored: Mapping[str, str], current: Mapping[str, str]) -> list[
         pool
         for pool in pools
         if stored.get(pool) == current[pool + RELEASED]
+        and _files_of_pool(stored, pool) == _files_of_pool(current, pool)
+    )
+
+
+def corrected_pools(stored: Mapping[str, str], current: Mapping[str, str]) -> list[str]:
+    """List the keys of the pools that differ because version 0.6 or earlier misread their rows.
+
+    Their files are unchanged, and the stored manifest lacks the mark that this version gives them.
+    """
+    pools = (
+        key.removesuffix(CORRECTED) for key in current.keys() - stored if key.endswith(CORRECTED)
+    )
+    return sorted(
+        pool
+        for pool in pools
+        if stored.get(pool) not in (None, current[pool])
         and _files_of_pool(stored, pool) == _files_of_pool(current, pool)
     )
 

@@ -59,6 +59,8 @@ class PromptPool:
     released_fingerprint: str | None = None
     """With `data.split: id`, the pool's fingerprint as version 0.2 read it."""
     shuffle: bool = True
+    is_corrected: bool = False
+    """Whether any row has something that version 0.6 read differently."""
 
     def draw(self, position: int, count: int) -> list[Prompt]:
         """Return `count` prompts of an infinite stream, starting at `position`."""
@@ -143,6 +145,7 @@ def make_pools(  # noqa: PLR0913 - the released arguments, and four more
             f"data.pools.{name}",
             columns=name in with_columns,
             teacher_columns=(teacher_columns or {}).get(name, ()),
+            needs_answers=name in answered,
         )
         for outcome in read_examples(records, template_of(tokenizer), settings):
             builder.add(outcome)
@@ -200,11 +203,13 @@ class _PoolBuilder:
         self._ignored: Counter[str] = Counter()
         self._num_records = 0
         self._num_shortened = 0
+        self._is_corrected = False
         self._leaving_prompt: list[str] = []
 
     def add(self, outcome: RecordExamples) -> None:
         record = outcome.record
         self._num_records += 1
+        self._is_corrected |= record.is_corrected
         self._dropped.update(outcome.dropped)
         if outcome.error and self._num_unusable > self._settings.data.unusable:
             raise UnreadableTextError(f"{describe(self._name, record.id)}: {outcome.error}")
@@ -234,6 +239,7 @@ class _PoolBuilder:
             released_fingerprint=self._released_fingerprint,
             seed=seed,
             shuffle=shuffle,
+            is_corrected=self._is_corrected,
         )
         self._warn()
         if not (pool.heldout if self._settings.data.pools[self._name].heldout else pool.train):

@@ -54,6 +54,10 @@ class Record:
     """The answer's field as text, if it was read as tool calls."""
     template_kwargs: Mapping[str, Any] = field(default_factory=dict)
     """The row's own variables for the chat template, such as `enable_thinking`."""
+    prefill: str = ""
+    """The start of a response, which a run's rollouts continue. It is not part of `answer`."""
+    is_corrected: bool = field(default=False, compare=False)
+    """Whether the row has something that version 0.6 read differently, such as a prefill."""
     masked: bool = False
     """Whether `answer` is None because all of the row's answers are masked or marked as bad."""
     split_key: str | None = None
@@ -101,6 +105,7 @@ class Record:
             options=None,
             answer=turns[index]["content"],
             answer_fields=others,
+            prefill=self.prefill if index == len(self.messages) else "",
             call_text=self.call_text if index == len(self.messages) else None,
             teacher_prompts=self.teacher_prompts if index == len(self.messages) else {},
         )

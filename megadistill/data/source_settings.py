@@ -16,7 +16,9 @@ from megadistill.data.rows.cells import Cells, as_scalar, is_blank, parsed
 from megadistill.data.rows.choices import take_options
 from megadistill.data.rows.conversion import to_record
 from megadistill.data.rows.field_names import standard_values
+from megadistill.data.rows.ground_truths import VERL
 from megadistill.data.rows.layouts import CHATS, POSITIONS, TEXTS, read_source
+from megadistill.data.rows.responses_api import REQUEST
 from megadistill.data.rows.structured_answers import is_unlabeled
 
 log = logging.getLogger(__name__)
@@ -56,10 +58,13 @@ def choose_fields(
 
     `letters_from` is the number of option A in a related file, for rows that leave it open.
     """
+    if given.answer is None and (truth := _detected_ground_truth(given, rows)):
+        given = _changed(given, answer=truth)
     source = given = with_answer_form(given, rows)
     names = (*CONTEXTS, *INPUTS, *OPTIONS, *POSITIONS)
     table = [match_fields(standard_values(row, source), names) for row in rows]
     has_chats = any(isinstance(parsed(row.get(name)), list) for row in table for name in CHATS)
+    has_chats |= _first(table, [REQUEST]) is not None
     if has_chats and _first(table, ["prompt"]):  # As in UltraChat, where it is the first turn.
         source = _changed(source, ignore=("prompt", *source.ignore))
     records = [to_record(row, source) for row in rows]
@@ -93,6 +98,19 @@ def choose_fields(
     source = _with_options(source, rows, table, answer)
     named = _changed(source, prompt=prompt, answer=answer or _first(table, POSITIONS))
     return with_positions(named, rows, letters_from) or source
+
+
+def _detected_ground_truth(source: FileSource, rows: Sequence[Row]) -> str | None:
+    """Name a top-level ground truth if it is the only answer, so that its form is chosen too."""
+    names = set()
+    for row in rows:
+        try:
+            draft = read_source(Cells(standard_values(row, source), settings=source), source)
+        except BadRowError:  # The caller reports it with its row.
+            return None
+        if any(turn["role"] == "assistant" for turn in draft.turns[-1:]):
+            names.add(draft.answer_name if draft.is_ground_truth else None)
+    return names.pop() if len(names) == 1 and VERL not in names else None
 
 
 def _input_beside(

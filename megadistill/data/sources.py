@@ -2,7 +2,7 @@
 
 import json
 from collections import Counter, deque
-from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
+from collections.abc import Callable, Collection, Generator, Iterable, Iterator, Mapping
 from dataclasses import replace
 from functools import partial
 from itertools import chain, islice
@@ -22,12 +22,11 @@ from megadistill.config.rows import RowConfig, SidecarConfig, field_names
 from megadistill.data.readers.class_labels import class_names, with_class_names
 from megadistill.data.readers.files import Row, files_of, read_all
 from megadistill.data.readers.limits import checked
-from megadistill.data.readers.raw_rows import match_fields
 from megadistill.data.records import Record
 from megadistill.data.rows.cells import Cells, json_value
 from megadistill.data.rows.conversion import extra_columns, to_record
 from megadistill.data.rows.document_rows import SAMPLE_ROWS, may_be_document, warn_of_documents
-from megadistill.data.rows.field_names import standard_values
+from megadistill.data.rows.field_names import filter_values, standard_values
 from megadistill.data.rows.teacher_columns import hidden_from_student, read_teacher_prompts
 from megadistill.data.rows.unused import UnusedFields
 from megadistill.support.extensions import ExtensionError, load_function, under_key, user_code
@@ -50,13 +49,15 @@ def read_pool(
     *,
     columns: bool = False,
     teacher_columns: Collection[str] = (),
-) -> Iterator[Record]:
+    needs_answers: bool = False,
+) -> Generator[Record, None, None]:
     """Yield all records of a pool as chats, source by source, in a deterministic order.
 
     A repeated ID gets the suffix `~2`, `~3` and so on. Raises `ValueError` with the file and row of
     a bad record. Each source warns once, under `key`, of the fields that it does not use. With
-    `columns`, the records keep those fields instead, and their options. `teacher_columns` names the
-    fields that hold their `teacher_prompts`.
+    `columns`, the records also keep those fields and their options, and a row's ground truth is its
+    answer unless the run `needs_answers` to train on. `teacher_columns` names the fields that hold
+    their `teacher_prompts`.
     """
     counts: Counter[str] = Counter()
     is_medical = config.template == "medical"
@@ -70,6 +71,7 @@ def read_pool(
                     medical=is_medical,
                     columns=columns,
                     teacher_columns=teacher_columns,
+                    for_rewards=columns and not needs_answers,
                 )
             elif isinstance(source, PackagedSource):
                 records = _read_packaged(source)
@@ -185,7 +187,7 @@ def _read_reasoning_gym(source: ReasoningGymSource, *, columns: bool) -> Iterato
             )
 
 
-def source_records(
+def source_records(  # noqa: PLR0913 - all but one are optional
     source: RowsSource,
     key: str = "",
     *,
@@ -193,15 +195,22 @@ def source_records(
     columns: bool = False,
     unused: UnusedFields | None = None,
     teacher_columns: Collection[str] = (),
+    for_rewards: bool = False,
 ) -> Iterator[Record]:
     """Yield a source's records. Given its `key`, warn of the fields that they do not use.
 
     With `columns`, the records keep all fields but the prompt and those in `ignore`. `unused`
-    replaces the default collector of that warning.
+    replaces the default collector of that warning. `for_rewards` is passed to `to_record`.
     """
-    if unused is None and key and not columns:
-        unused = UnusedFields(key, known=source.where)
-    read = partial(_to_records, medical=medical, columns=columns, teacher_columns=teacher_columns)
+    if unused is None and key:
+        unused = UnusedFields(key, known=source.where, passed_on=columns)
+    read = partial(
+        _to_records,
+        medical=medical,
+        columns=columns,
+        teacher_columns=teacher_columns,
+        for_rewards=for_rewards,
+    )
     records = read(source, unused)
     if isinstance(source, CustomSource):
         # The function is called again at every start, and must give the same rows.
@@ -227,6 +236,7 @@ def _to_records(
     medical: bool,
     columns: bool,
     teacher_columns: Collection[str],
+    for_rewards: bool,
 ) -> Iterator[Record]:
     fields: RowConfig | RowsSource = source
     named = field_names(source.answer, source.options)
@@ -238,9 +248,11 @@ def _to_records(
     student_fields = hidden_from_student(fields, teacher_columns)
     row = None
     for index, row in enumerate(source_rows(source)):
-        if index == 0 and unused is not None and may_be_document(source, row):
+        if index == 0 and unused is not None and not columns and may_be_document(source, row):
             warn_of_documents(source, list(islice(source_rows(source), SAMPLE_ROWS)))
-        record = to_record(row, student_fields, medical=medical, unused=unused)
+        record = to_record(
+            row, student_fields, medical=medical, for_rewards=for_rewards, unused=unused
+        )
         if teacher_columns:
             record = replace(record, teacher_prompts=read_teacher_prompts(row, teacher_columns))
         if unseen:
@@ -292,7 +304,7 @@ def _matching_rows(source: RowsSource, rows: Iterable[Row]) -> Iterator[Row]:
     seen: dict[str, set[str]] = {field: set() for field in where}
     has_match = False
     for row in rows:
-        found = row.values if where.keys() <= row.values.keys() else match_fields(row.values, where)
+        found = filter_values(row, where)
         values = {field: _as_text(found[field]) for field in where if field in found}
         if values == where:
             has_match = True

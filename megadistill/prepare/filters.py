@@ -6,6 +6,7 @@ import unicodedata
 from megadistill.config.prepare import RowFilterConfig
 from megadistill.data.readers.files import BadRowError, Row
 from megadistill.data.records import Record
+from megadistill.data.rows.field_names import filter_values
 
 PLACEHOLDERS = frozenset({"n/a", "nan", "none", "null", "[deleted]", "[redacted]", "[removed]"})
 """Words that mark a missing text. Text that is only punctuation, such as `-`, also counts."""
@@ -51,9 +52,10 @@ def _is_placeholder(text: str) -> bool:
 
 
 def _field_text(row: Row, field: str) -> str:
-    if field not in row.values:
+    values = filter_values(row, (field,))
+    if field not in values:
         fields = sorted(map(str, row.values))
         why = f"has no field {field!r} to filter on; its fields are {fields}"
         raise BadRowError("missing_fields", why, row.place)
-    value = row.values[field]
+    value = values[field]
     return value if isinstance(value, str) else json.dumps(value, default=str, ensure_ascii=False)

@@ -181,9 +181,16 @@ def _tagged_letter(text: str, options: Mapping[str, str]) -> str | None:
 
 def _math(response: Response) -> float | None:
     text = split_thought(response.text).answer
-    references = response.accepted_answers or [response.answer or ""]
+    references = response.accepted_answers or [_bare_result(response.answer or "")]
     values = (math_reward(text, split_thought(one).answer) for one in references)
     return max((value for value in values if value is not None), default=None)
+
+
+def _bare_result(reference: str) -> str:
+    """Unwrap a list of one quoted result, such as `["1,000"]`, which is not itself a formula."""
+    results = parsed(reference)
+    is_wrapped = isinstance(results, list) and len(results) == 1 and isinstance(results[0], str)
+    return results[0] if is_wrapped else reference
 
 
 def _ifeval(response: Response) -> float | None:

@@ -14,8 +14,10 @@ from megadistill.algorithms.peers import Replicas
 from megadistill.config import RunConfig
 from megadistill.config.rewards import CustomReward, EnvironmentReward
 from megadistill.data.records import accepted_answers
+from megadistill.data.rows.begun_turns import is_in_thought
+from megadistill.data.tokens.prefills import prefill_of
 from megadistill.inference.thought_limits import are_most
-from megadistill.inference.thoughts import response_text, split_thought
+from megadistill.inference.thoughts import THOUGHT, response_text, split_thought
 from megadistill.rewards.functions import Response, RewardResult
 from megadistill.rewards.pool import RewardPool
 from megadistill.types import Rollout
@@ -177,9 +179,12 @@ class Rewarder:
         token_ids = rollout.response_ids_R.tolist()
         start = _last_turn_start(rollout)
         context_ids = [*prompt.token_ids, *token_ids[:start]]
+        text = response_text(self._tokenizer, context_ids, token_ids[start:])
+        if is_in_thought(prefill_of(prompt.chat)) and not text.startswith(THOUGHT):
+            text = THOUGHT + text  # Otherwise, a truncated thought would be scored as an answer.
         return Response(
             messages=prompt.messages,
-            text=response_text(self._tokenizer, context_ids, token_ids[start:]),
+            text=text,
             turns=rollout.episode.messages if rollout.episode else (),
             token_ids=token_ids,
             finish_reason=rollout.finish_reason,

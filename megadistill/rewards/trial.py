@@ -10,6 +10,7 @@ from megadistill.config.data import PoolConfig
 from megadistill.config.rewards import CustomReward, RewardConfig
 from megadistill.data.readers.files import files_of
 from megadistill.data.records import Record
+from megadistill.data.rows.unused import silenced
 from megadistill.data.sources import read_pool
 from megadistill.rewards.functions import Response, load_reward
 from megadistill.rewards.pool import RewardPool
@@ -56,7 +57,8 @@ def example_record(pool: PoolConfig, name: str) -> Record:
     for source in pool.sources:
         files_of(source.location, download=False)
         alone = pool.model_copy(update={"sources": [source]})
-        records += islice(read_pool(alone, f"data.pools.{name}", columns=True), INSPECTED_ROWS)
+        with silenced(), closing(read_pool(alone, f"data.pools.{name}", columns=True)) as rows:
+            records += islice(rows, INSPECTED_ROWS)
     if not records:
         raise ValueError("it has no rows")
     return max(records, key=_num_fields)

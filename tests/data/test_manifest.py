@@ -171,3 +171,30 @@ def test_a_run_without_a_manifest_accepts_the_current_prompts(world: World) -> N
     world.write(WORDS[5:20])
     world.start()
     world.start()
+
+
+def test_a_run_whose_masks_version_0_6_ignored_resumes_with_a_warning(
+    world: World, caplog: pytest.LogCaptureFixture
+) -> None:
+    def write(mask: str) -> None:
+        good = {"role": "assistant", "content": WORDS[0]}
+        bad = {"role": "assistant", "content": WORDS[1], mask: False}
+        questions = [{"role": "user", "content": word} for word in WORDS[:39]]
+        chats = [[question, good, question, bad] for question in questions]
+        world.file.write_text("".join(json.dumps({"messages": chat}) + "\n" for chat in chats))
+
+    def current() -> dict[str, str]:
+        data = world.config().data
+        return manifest(data, world.tokenizer, make_pools(data, world.tokenizer, 0, data.pools))
+
+    write("unknown")  # Version 0.6 did not know `trainable` either.
+    stored = current()
+    write("trainable")
+    stored |= {key: value for key, value in current().items() if " file " in key}
+    world.run.data_file.write_text(json.dumps(stored))
+    world.start()
+    assert caplog.text.count("data.pools.general, data.pools.medical") == 1
+    world.run.data_file.write_text(json.dumps(stored))
+    world.file.write_text(world.file.read_text().replace("word0", "word1"))
+    with pytest.raises(ValueError, match="accept_changes"):
+        world.start()

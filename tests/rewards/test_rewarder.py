@@ -8,6 +8,7 @@ import numpy as np
 import pytest
 
 from megadistill.algorithms.peers import ALONE
+from megadistill.data.tokens.prefills import with_prefill
 from megadistill.rewards.rewarder import Rewarder
 from tests.algorithms.test_rewards import task_tree
 from tests.thinking_models import exchange, thinking_tokenizer
@@ -37,6 +38,10 @@ def test_the_answer_after_a_thought_is_rewarded_and_truncated_thoughts_are_repor
         step(rewarder, 0, whole, cut, cut)
         assert f"rollout.max_tokens: found {config.rollout.max_tokens}, but 2 of" in caplog.text
         assert step(rewarder, 5, cut, cut) == [0.0, 0.0]
+        # The prefill opened a thought, so the same word is not yet an answer.
+        plain = replace(whole, response_ids_R=np.array(tokenizer.encode("noon")))
+        begun = replace(prompt, chat=with_prefill(prompt.chat, "<think>\nIt may be"))
+        assert step(rewarder, 5, plain, replace(plain, prompt=begun)) == [1.0, 0.0]
         with pytest.raises(ValueError, match=r"rollout\.max_tokens: .* 2 of the 2 responses"):
             step(rewarder, 0, cut, cut)
 

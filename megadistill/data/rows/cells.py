@@ -25,15 +25,24 @@ _DEFAULTS = SidecarConfig()
 class Cells:
     """The fields of one row. A name such as `extra_info.answer` refers to a nested field."""
 
-    __slots__ = ("is_padded", "notes", "settings", "used", "values")
+    __slots__ = ("for_rewards", "is_corrected", "is_padded", "notes", "settings", "used", "values")
 
     def __init__(
-        self, values: Values, *, is_padded: bool = False, settings: SidecarConfig = _DEFAULTS
+        self,
+        values: Values,
+        *,
+        is_padded: bool = False,
+        settings: SidecarConfig = _DEFAULTS,
+        for_rewards: bool = False,
     ) -> None:
         self.values = values
         self.settings = settings
         self.is_padded = is_padded
         """Whether a null in an object stands for a missing key, as in Parquet and Arrow."""
+        self.for_rewards = for_rewards
+        """Whether the answer is only a reference for rewards, which prefer a ground truth."""
+        self.is_corrected = False
+        """Whether the row has something that version 0.6 read differently (see `data.manifest`)."""
         self.used: set[str] = set()
         self.notes: list[str] = []
         """Sentences that tell the user what else of the row is not used."""

@@ -1,7 +1,6 @@
 """Normalizes a list of chat turns to `Message`s, and finds the turn that is the answer."""
 
 import json
-import math
 import re
 from collections.abc import Sequence
 from typing import Any
@@ -12,13 +11,14 @@ from megadistill.data.readers.limits import check_turns
 from megadistill.data.records import ACCEPTED
 from megadistill.data.rows.cells import (
     Cells,
-    as_scalar,
     has_keys,
     is_absent,
     is_blank,
     json_value,
     parsed,
 )
+from megadistill.data.rows.masks import TURN_KEYS, note_unused_masks, turn_weight
+from megadistill.data.rows.responses_api import as_entry, is_item
 from megadistill.data.rows.structured_answers import json_text
 from megadistill.data.rows.tool_calls import read_call_turn, read_calls
 from megadistill.data.rows.unused import looks_meaningful
@@ -37,21 +37,18 @@ ROLES = {
 }
 REASONING = ("reasoning_content", "thinking", "reasoning")
 """The names of an answer's reasoning, in a turn or in a row."""
-_SWITCHES = ("loss", "train", "training")
-_WEIGHTS = ("weight", "loss_scale", "loss_weight", *_SWITCHES)
-_COMMON_KEYS = frozenset(("role", "from", "content", "value", "name"))
+_COMMON_KEYS = frozenset(("role", "from", "content", "value", "name", *TURN_KEYS))
 _KEYS = {
-    "system": _COMMON_KEYS | {*_WEIGHTS},
-    "user": _COMMON_KEYS | {*_WEIGHTS},
-    "tool": _COMMON_KEYS | {*_WEIGHTS, "tool_call_id"},
-    "assistant": _COMMON_KEYS
-    | {*_WEIGHTS, *REASONING, "tool_calls", "function_call", "refusal", ACCEPTED},
+    "system": _COMMON_KEYS,
+    "user": _COMMON_KEYS,
+    "tool": _COMMON_KEYS | {"tool_call_id"},
+    "assistant": _COMMON_KEYS | {*REASONING, "tool_calls", "function_call", "refusal", ACCEPTED},
 }
 """The keys that are read from a turn of each role."""
 _MEDIA = ("image", "audio", "video", "file", "document")
 _PART_KEYS = {
     *("text", "value", "refusal", "thinking", "thought", "thoughtSignature", "signature"),
-    *("cache_control", "annotations", "citations", "toolUse", "functionCall", *_WEIGHTS, *_MEDIA),
+    *("cache_control", "annotations", "citations", "toolUse", "functionCall", *TURN_KEYS, *_MEDIA),
 }
 """The keys of content parts that have no `type`."""
 _PART_TYPE = re.compile(r"(\w+_)?(text|thinking|reasoning|refusal|function|call|tool_\w+)")
@@ -63,7 +60,8 @@ _ASSISTANT_KEYS = ("assistant", "gpt", "bot", "output")
 def is_chat(value: Any) -> bool:
     """Return whether a parsed value is a turn, or a list of turns."""
     turns = list(map(parsed, value)) if isinstance(value, list) else [value]
-    return bool(turns) and all(has_keys(turn, "role") or has_keys(turn, "from") for turn in turns)
+    others = [turn for turn in turns if not (has_keys(turn, "role") or has_keys(turn, "from"))]
+    return len(others) < len(turns) and all(map(is_item, others))
 
 
 def is_dialogue(value: Any) -> bool:
@@ -89,6 +87,11 @@ def read_turns(value: Any, name: str, cells: Cells) -> list[Turn]:
     check_turns(value, name)
     # A JSON export of a Parquet file keeps its padding, which shows on the first turn.
     is_padded = cells.is_padded or bool(value and value[0].get("tool_calls", ()) is None)
+    # In the Responses API, the reasoning, the text and each call of one turn are separate items.
+    has_items = any(map(is_item, value))
+    if has_items:
+        entries = (as_entry(raw, name, cells) if is_item(raw) else raw for raw in value)
+        value = [entry for entry in entries if entry is not None]
     turns: list[Turn] = []
     previous: Turn = {}
     for raw in value:
@@ -98,7 +101,8 @@ def read_turns(value: Any, name: str, cells: Cells) -> list[Turn]:
             new = [{"role": role, "content": raw["content"]}]
         else:
             new = _normalize(raw, name, cells, is_padded=is_padded)
-        if turns and _continues(turns[-1], new[0], previous, raw):
+        is_adjacent = bool(turns) and turns[-1]["role"] == new[0]["role"] == "assistant"
+        if is_adjacent and (has_items or _continues(turns[-1], new[0], previous, raw)):
             turns[-1] = join_turns(turns[-1], new.pop(0), cells)
         turns += new
         previous = raw
@@ -142,15 +146,24 @@ def _normalize(raw: Turn, name: str, cells: Cells, *, is_padded: bool) -> list[T
     else:
         turn = {"role": role, "content": content}
         if isinstance(content, list):
-            results = _read_parts(turn, name, is_padded=is_padded)
+            separator = _part_separator(raw, content)
+            cells.is_corrected |= not separator
+            results = _read_parts(turn, name, is_padded=is_padded, separator=separator)
     if turn["role"] == "assistant":
-        _add_answer_fields(turn, raw, name, is_padded=is_padded)
+        _add_answer_fields(turn, raw, name, cells, is_padded=is_padded)
+    note_unused_masks(raw, turn["role"], name, cells)
     turn["content"] = _text(turn["content"], name)
     for key in ("name", "tool_call_id") if role == "tool" else ("name",):
         if not is_blank(raw.get(key)):
             turn[key] = str(raw[key])
     _note_other_keys(raw, _KEYS[turn["role"]], name, cells)
     return results if results and not turn["content"] else [*results, turn]
+
+
+def _part_separator(raw: Turn, parts: list[Any]) -> str:
+    """Return the text between content parts: a line break as in vLLM, or none as in Tinker."""
+    are_outputs = all(isinstance(p, dict) and p.get("type") == "output_text" for p in parts)
+    return "" if are_outputs or "trainable" in raw else "\n"
 
 
 def _is_data(content: Any) -> bool:
@@ -199,7 +212,7 @@ def _note_other_keys(raw: Turn, known: frozenset[str], name: str, cells: Cells) 
             cells.notes.append(f"The key {key!r} in the turns of {name!r} is not used.")
 
 
-def _add_answer_fields(turn: Turn, raw: Turn, name: str, *, is_padded: bool) -> None:
+def _add_answer_fields(turn: Turn, raw: Turn, name: str, cells: Cells, *, is_padded: bool) -> None:
     for key in REASONING:
         if not is_blank(raw.get(key)):
             turn["reasoning_content"] = _text(raw[key], name, key)
@@ -218,23 +231,11 @@ def _add_answer_fields(turn: Turn, raw: Turn, name: str, *, is_padded: bool) -> 
         turn["content"] = ""
     if isinstance(accepted := raw.get(ACCEPTED), list) and accepted:
         turn[ACCEPTED] = [_text(text, name, ACCEPTED) for text in accepted]
-    weights = {key: _weight(raw[key], key, name) for key in _WEIGHTS if key in raw}
-    if weights:
-        turn["weight"] = 0 if 0 in weights.values() else next(iter(weights.values()))
+    if (weight := turn_weight(raw, name, cells)) is not None:
+        turn["weight"] = weight
 
 
-def _weight(value: Any, key: str, name: str) -> float:
-    number = as_scalar(value)
-    if not isinstance(number, int | float) or not 0 <= number < math.inf:
-        why = (
-            f"has a turn with `{key}: {str(value)[:40]}` in {name!r}, expected true, false or a "
-            "number that is not negative"
-        )
-        raise BadRowError("bad_weight", why)
-    return int(number) if number == int(number) else number
-
-
-def _read_parts(turn: Turn, name: str, *, is_padded: bool) -> list[Turn]:
+def _read_parts(turn: Turn, name: str, *, is_padded: bool, separator: str = "\n") -> list[Turn]:
     """Replace a turn's content parts by their text. Return the tool results among them."""
     texts: list[str] = []
     results: list[Turn] = []
@@ -251,7 +252,7 @@ def _read_parts(turn: Turn, name: str, *, is_padded: bool) -> list[Turn]:
             )
             raise BadRowError("not_text", why)
         if kind in ("tool_use", "tool_call") and turn["role"] == "assistant":
-            calls = read_calls(value or part, name, is_padded=is_padded)
+            calls = read_calls(value or part.get("tool_call") or part, name, is_padded=is_padded)
             turn.setdefault("tool_calls", []).extend(calls)
         elif kind == "tool_result":
             text = _result_text(part.get("content"), name, is_padded=is_padded)
@@ -261,7 +262,7 @@ def _read_parts(turn: Turn, name: str, *, is_padded: bool) -> list[Turn]:
             turn["reasoning_content"] = turn.get("reasoning_content", "") + _text(value, name)
         else:
             texts.append(_text(value, name))
-    turn["content"] = "\n".join(texts) if parts else None
+    turn["content"] = separator.join(texts) if parts else None
     return results
 
 
@@ -275,7 +276,8 @@ def _result_text(value: Any, name: str, *, is_padded: bool) -> str:
         return value or ""
     parts = value if isinstance(value, list) else []
     if parts and all(
-        isinstance(p, dict) and (p.get("type") == "text" or _is_media(p)) for p in parts
+        isinstance(p, dict) and (p.get("type") in ("text", "input_text") or _is_media(p))
+        for p in parts
     ):
         turn: Turn = {"role": "tool", "content": parts}
         _read_parts(turn, name, is_padded=is_padded)
@@ -292,9 +294,7 @@ def _text(value: Any, name: str, key: str = "content") -> str:
 
 
 def _continues(first: Turn, second: Turn, *raws: Turn) -> bool:
-    """Return whether two entries are pieces of one assistant turn, as ms-swift writes them."""
-    if not first["role"] == second["role"] == "assistant":
-        return False
+    """Return whether two assistant entries are pieces of one turn, as ms-swift writes them."""
     has_own_loss = any(raw.get(key) is not None for raw in raws for key in ("loss", "loss_scale"))
     return "tool_calls" in second or (has_own_loss and "tool_calls" not in first)
 

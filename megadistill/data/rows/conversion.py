@@ -19,6 +19,7 @@ from megadistill.data.rows.cells import Cells, Values, is_blank, parsed, text_of
 from megadistill.data.rows.chats import REASONING, Turns, read_turns, split_turns
 from megadistill.data.rows.choices import LETTERS, normalize_option_letters, read_options
 from megadistill.data.rows.field_names import standard_values
+from megadistill.data.rows.ground_truths import GROUND_TRUTHS
 from megadistill.data.rows.layouts import ANSWERS, CHOSEN, SHAREGPT, Draft, read_format, read_source
 from megadistill.data.rows.rendered import split_around
 from megadistill.data.rows.unused import UnusedFields
@@ -54,17 +55,20 @@ def to_record(  # noqa: PLR0913 - all but two are optional keywords
     answered: bool = False,
     prompt_only: bool = False,
     medical: bool = False,
+    for_rewards: bool = False,
     unused: UnusedFields | None = None,
 ) -> Record:
     """Convert a row to a record, using the field names and format in `fields`.
 
     With `answered`, the row must have an answer. With `prompt_only`, its answer is not read. With
-    `medical`, a question gets CaMOPD's medical prompt. `unused` collects what the record omits.
+    `medical`, a question gets CaMOPD's medical prompt. With `for_rewards`, a ground truth takes
+    precedence over a written answer. `unused` collects what the record omits.
     Raises `BadRowError` with the row's location.
     """
     try:
         values = standard_values(row, fields)
-        cells = Cells(values, is_padded=pads_objects(row.source), settings=fields)
+        is_padded = pads_objects(row.source)
+        cells = Cells(values, is_padded=is_padded, settings=fields, for_rewards=for_rewards)
         name = _record_name(cells, fields) or row.name
         draft = _read(cells, fields, prompt_only=prompt_only)
         split_key = row_key(values, draft.turns)
@@ -91,9 +95,11 @@ def to_record(  # noqa: PLR0913 - all but two are optional keywords
             call_text=draft.call_text if answer else None,
             part=part,
             tools=sidecars.read_row_tools(draft, cells, fields.tools),
-            template_kwargs=sidecars.read_template_kwargs(cells),
+            template_kwargs=draft.variables | sidecars.read_template_kwargs(cells),
+            prefill=draft.prefill,
             masked=masked,
             split_key=split_key,
+            is_corrected=cells.is_corrected,
         )
     except BadRowError as error:
         raise error.at(row.place) from None
@@ -109,6 +115,7 @@ def _read(cells: Cells, fields: RowConfig | RowsSource, *, prompt_only: bool) ->
         draft = read_source(cells, fields)
     else:
         draft = read_format(cells, fields, prompt_only=prompt_only)
+    sidecars.apply_masks(draft, cells)
     for name in reversed(field_names(fields.context)):
         sidecars.add_context(draft, cells, name)
     sidecars.add_system_and_history(draft, cells)
@@ -142,6 +149,7 @@ def _report(
     cells.used.update(("id", SPLIT_KEY))
     if prompt_only and isinstance(fields, RowConfig):
         cells.used.update((fields.answer, fields.output, *ANSWERS, *CHOSEN, *REASONING))
+        cells.used.update(GROUND_TRUTHS)
     if "original" in cells.values and "rewrite" in cells.values:  # The output of `refine`.
         versions = ("answer", "original", "rewrite", "filtered")
         cells.used.update(versions, (f"{name}_fields" for name in versions))

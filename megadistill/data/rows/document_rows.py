@@ -13,6 +13,7 @@ from megadistill.data.rows import layouts
 from megadistill.data.rows.cells import is_blank
 from megadistill.data.rows.field_names import standard_values
 from megadistill.data.rows.rendered import split_rendered
+from megadistill.data.rows.responses_api import REQUEST
 
 PASSAGE = "privileged_context"
 """The column with a text that only a teacher sees. The name is TRL's."""
@@ -24,7 +25,7 @@ COLUMNS = (
 EXAMPLE_FIELDS = frozenset(
     name.casefold()
     for names in (layouts.CHATS, layouts.PROMPTS, layouts.CHOSEN, layouts.ANSWERS, layouts.LABELS)
-    for name in (*names, *layouts.REWRITES)
+    for name in (*names, *layouts.REWRITES, REQUEST)
 )
 """The fields that make a row an example of a task."""
 SAMPLE_ROWS = 200

@@ -1,12 +1,13 @@
 """Gives a row's fields the names under which they are looked up."""
 
+from collections.abc import Collection
 from functools import lru_cache
 
 from megadistill.config.data import RowsSource
 from megadistill.config.rows import RowConfig, field_names
 from megadistill.data.readers.raw_rows import Row, match_fields
 from megadistill.data.rows import layouts, sidecars
-from megadistill.data.rows.cells import Values
+from megadistill.data.rows.cells import Cells, Values
 from megadistill.data.rows.chats import REASONING
 from megadistill.data.rows.dataset_info import renaming_of
 
@@ -15,7 +16,7 @@ _DEFAULT_NAMES = tuple(getattr(RowConfig(), setting) for setting in _ROW_SETTING
 KNOWN = (
     *(*layouts.CHATS, *layouts.PROMPTS, *layouts.TEXTS, *layouts.ANSWERS, *layouts.CHOSEN),
     *(*layouts.REJECTED, *sidecars.SYSTEMS, *REASONING, "history", "label", "kto_tag"),
-    *("opa", "opb", "opc", "opd", "cop"),
+    *("opa", "opb", "opc", "opd", "cop", "expected_answer", "ground_truth", "reward_model"),
 )
 """The fields that are found in any case and with any padding. `id` is not, so that IDs stay."""
 
@@ -42,6 +43,15 @@ def standard_values(row: Row, fields: RowConfig | RowsSource) -> Values:
     headers = tuple(values)
     matched = _matched(headers, field_names(*names, fields.options, fields.context, fields.tools))
     return values if matched == headers else dict(zip(matched, values.values(), strict=True))
+
+
+def filter_values(row: Row, names: Collection[str]) -> Values:
+    """Return a row's fields, with those of `names` that are nested or are spelled differently."""
+    if all(name in row.values for name in names):
+        return row.values
+    values = match_fields(row.values, {*names, *(name.partition(".")[0] for name in names)})
+    nested = {name: Cells(values).peek(name) for name in names if name not in values}
+    return values | {name: value for name, value in nested.items() if value is not None}
 
 
 @lru_cache(maxsize=256)

@@ -1,7 +1,8 @@
 """Finds a row's prompt and answer, in the fields that the settings name or by detection.
 
-Detection follows the dataset formats of OpenAI, TRL, ShareGPT, Alpaca, LLaMA-Factory, ms-swift and
-verl. `sidecars` adds the fields that can accompany any layout.
+Detection follows the dataset formats of OpenAI, TRL, ShareGPT, Alpaca, LLaMA-Factory, ms-swift,
+verl, slime, Tinker, NeMo-RL and NeMo Gym. `sidecars` adds the fields that can accompany any
+layout.
 """
 
 import datetime
@@ -14,6 +15,16 @@ from megadistill.config.data import RowsSource
 from megadistill.config.rows import RowConfig, field_names
 from megadistill.data.readers.files import BadRowError
 from megadistill.data.records import ACCEPTED, Record
+from megadistill.data.rows import responses_api
+from megadistill.data.rows.begun_turns import (
+    breaks_off,
+    gives_answer,
+    is_in_thought,
+    note_prefill,
+    note_unknown_format,
+    opens_thought,
+    prefill_text,
+)
 from megadistill.data.rows.cells import (
     Cells,
     as_scalar,
@@ -34,6 +45,14 @@ from megadistill.data.rows.chats import (
     read_turns,
 )
 from megadistill.data.rows.choices import read_choice, read_question, take_options
+from megadistill.data.rows.ground_truths import (
+    GROUND_TRUTHS,
+    LABEL,
+    VERL,
+    find_ground_truth,
+    unwrapped,
+)
+from megadistill.data.rows.rankings import read_ranking
 from megadistill.data.rows.rendered import Rendered, split_rendered, without_end
 from megadistill.data.rows.structured_answers import (
     ALIASES,
@@ -56,7 +75,7 @@ REJECTED = ("rejected", "non_preferred_output", "rejected_response", "rejected_m
 STEPS = "completions"
 ANSWERS = (
     *("completion", STEPS, "answer", "response", "output", "solution", "target", "targets"),
-    *("answer_key", "answerKey", "answers", "reward_model.ground_truth", "extra_info.answer"),
+    *("answer_key", "answerKey", "answers", VERL, "extra_info.answer"),
 )
 """The fields that hold an answer, in order of precedence."""
 TEXTS = ("text", "content")
@@ -74,6 +93,12 @@ REWRITES = (
     *("corrected_text", "sql", "reply", "tgt"),
 )
 """Common names of the field with a text that is written from another."""
+RATINGS = {"good": True, "desirable": True, "bad": False, "undesirable": False, "rejected": False}
+"""The words in `label` that say whether an answer is good."""
+_BESIDE_POSITION = ("options", "choices", "endings", "answers")
+_CONTINUATIONS = ("completion", "response", "output")
+"""The fields that hold what a model wrote after a prompt, as opposed to a final result."""
+_TOKEN_IDS = ("input_ids", "token_ids", "tokens", "model_input")
 _AS_PROMPT = "The text in {!r} is read as a prompt, not as an answer to train on."
 _OTHER_CHAT = re.compile(r"\s*[<\[]\|.*[|>]assistant", re.DOTALL | re.IGNORECASE)
 _CORRECT = re.compile(r"(correct|right|gold)_?(answer|option|choice)?_?(id|idx|index)?s?|labels")
@@ -104,6 +129,12 @@ class Draft:
     call_text: str | None = None
     rendered: Rendered | None = None
     """The prompt's field after it was split, if it was already in a prompt format."""
+    prefill: str = ""
+    """The begun assistant turn that ends the prompt. It is not among the turns."""
+    variables: dict[str, Any] = field(default_factory=dict)
+    """The variables for the chat template that the prompt itself implies."""
+    is_ground_truth: bool = False
+    """Whether the answer came from a field with the result that responses are checked against."""
 
 
 def read_source(cells: Cells, source: RowsSource) -> Draft:
@@ -112,7 +143,9 @@ def read_source(cells: Cells, source: RowsSource) -> Draft:
     cells.used.update(field_names(source.answer, source.options, source.context))
     # A table of rows in several layouts has empty cells for the fields of the other layouts.
     has_no_prompt = is_default and is_blank(cells.peek("prompt"))
-    if has_no_prompt and (
+    if is_default and (nested := _read_nested(cells)):
+        draft = nested
+    elif has_no_prompt and (
         "prompt" not in cells.values or cells.find((*CHATS, "question", "query", "instruction"))
     ):
         draft = _detect_prompt(cells, _DEFAULTS) or _read_text(cells)
@@ -121,6 +154,8 @@ def read_source(cells: Cells, source: RowsSource) -> Draft:
     else:
         raise missing(cells.values, source.prompt)
     if source.answer is not None:
+        is_label = source.answer == LABEL and not is_blank(cells.peek(LABEL))
+        _take_prefill(draft, cells, find_ground_truth(cells) or (LABEL if is_label else None))
         _set_answer(draft, cells, source.answer)
     else:
         _detect_answer(draft, cells, ANSWERS if is_default else ())
@@ -166,11 +201,17 @@ def _read_format(cells: Cells, fields: RowConfig, *, prompt_only: bool) -> Draft
 
 def _with_split_prompt(draft: Draft, cells: Cells) -> Draft:
     """Split a prompt that is already in a prompt format, and may include its answer, into turns."""
-    if not draft.is_question or draft.options or cells.settings.text_format == "plain":
+    is_wrapped = _is_lone_message(draft)
+    is_text = (draft.is_question or is_wrapped) and not draft.options
+    if not is_text or cells.settings.text_format == "plain":
         return draft
     question, *answers = draft.turns
     text = question["content"]
     rendered = split_rendered(text, cells.settings.text_pattern)
+    if is_wrapped and not (rendered and rendered.markup == "tokens" and rendered.is_open):
+        note_unknown_format(text, draft.name, cells)
+        return draft
+    cells.is_corrected |= is_wrapped
     if rendered is None and draft.answer_name == "completion" and len(answers) == 1:
         # The completion may begin with the assistant's marker.
         whole = split_rendered(text + answers[0]["content"], cells.settings.text_pattern)
@@ -183,13 +224,86 @@ def _with_split_prompt(draft: Draft, cells: Cells) -> Draft:
         )
         raise BadRowError("unknown_format", why)
     if rendered is None or not _is_example(rendered, draft, cells):
+        note_unknown_format(text, draft.name, cells)
         return draft
+    return _with_rendered(draft, rendered, cells)
+
+
+def _with_rendered(draft: Draft, rendered: Rendered, cells: Cells) -> Draft:
+    """Replace a formatted text with its turns, its prefill and its thinking mode."""
+    question, *answers = draft.turns
+    text = question["content"]
+    if rendered.turns_thinking_off:
+        draft.variables["enable_thinking"] = False
+        cells.is_corrected = True
+    if _ends_with_prefill(rendered, draft):
+        _set_prefill(draft, cells, text[len(rendered.prompt) :])
+        rendered = replace(rendered, turns=(*rendered.turns[:-1], _assistant("")))
     if answers:
         rendered = _completed(rendered, text, answers[0]["content"], draft.answer_name)
         answers[0]["content"] = rendered.answer
-    elif rendered.answer not in ("", "<think>"):
+    elif rendered.answer:
         answers = [_assistant(rendered.answer)]
     return _with_turns(draft, rendered, answers, cells)
+
+
+def _is_lone_message(draft: Draft) -> bool:
+    """Return whether `prompt` is one user turn, in which verl's recipes wrap a formatted prompt."""
+    if draft.name != "prompt" or draft.is_question or draft.prefill:
+        return False
+    roles = [turn["role"] for turn in draft.turns]
+    return roles == ["user"] or (roles == ["user", "assistant"] and draft.answer_name is not None)
+
+
+def _ends_with_prefill(rendered: Rendered, draft: Draft) -> bool:
+    """Return whether the last turn of a formatted text is only the start of a response."""
+    begun = rendered.answer
+    if not begun or not rendered.is_open:
+        return False
+    if len(draft.turns) == 1:
+        return opens_thought(begun) or (draft.name == "prompt" and is_in_thought(begun))
+    answer = draft.turns[1]["content"]
+    if draft.answer_name in (*_CONTINUATIONS, *CHOSEN) or "</think>" in answer:
+        return False
+    if draft.answer_name == VERL or opens_thought(begun):
+        return begun != str(answer).strip()
+    return draft.name == "prompt" and not gives_answer(begun, answer)
+
+
+def _set_prefill(draft: Draft, cells: Cells, text: str) -> None:
+    draft.prefill = text
+    cells.is_corrected = True
+    if text:
+        note_prefill(draft.name, cells)
+
+
+def _take_prefill(draft: Draft, cells: Cells, reference: str | None) -> None:
+    """Move a begun assistant turn out of a chat. `reference` is the field with the row's answer."""
+    turn = draft.turns[-1] if draft.turns else {}
+    if turn.get("role") != "assistant" or "tool_calls" in turn or draft.answer_name:
+        return
+    text = prefill_text(turn)
+    if draft.name == responses_api.INPUT:
+        is_begun = True
+    elif draft.name != "prompt":
+        is_begun = reference is not None and opens_thought(text)
+    elif reference is None:
+        is_begun = opens_thought(text)
+    elif reference == VERL:
+        is_begun = text != cells.peek(VERL)
+    elif breaks_off(text) or cells.for_rewards:
+        is_begun = not gives_answer(text, cells.peek(reference))
+    else:  # slime also keeps the chats that it trains on in `prompt`.
+        is_begun = False
+        if "weight" not in turn and not gives_answer(text, cells.peek(reference)):
+            cells.notes.append(
+                "The assistant turn that ends 'prompt' is not read as a prefill. If it is one, "
+                f"move {reference!r} to {VERL!r}."
+            )
+    if is_begun:
+        del draft.turns[-1]
+        draft.is_open = True
+        _set_prefill(draft, cells, text)
 
 
 def _with_turns(draft: Draft, rendered: Rendered, answers: list[Turn], cells: Cells) -> Draft:
@@ -236,7 +350,7 @@ def _completed(rendered: Rendered, prompt: str, answer: str, name: str | None) -
     body = without_end(answer)
     gaps = dict(rendered.gaps)
     before = rendered.prompt
-    is_begun = name == "completion" and "assistant>end" not in gaps
+    is_begun = name == "completion" and rendered.is_open
     if end := answer[len(body) :].rstrip():
         gaps["assistant>end"] = end
     if not rendered.answer:
@@ -251,13 +365,14 @@ def _completed(rendered: Rendered, prompt: str, answer: str, name: str | None) -
 
 def _detect(cells: Cells, fields: RowConfig, *, prompt_only: bool) -> Draft:
     """Read a row in the format `auto`."""
-    draft = _detect_prompt(cells, fields, is_open=prompt_only)
+    draft = _read_nested(cells) or _detect_prompt(cells, fields, is_open=prompt_only)
     if draft is None:
         for name in (fields.question, fields.instruction):
             if name in cells.values:
                 cells.text(name, "empty_question")
         draft = _read_text(cells, fields.question if fields.format == "auto" else fields.messages)
     if prompt_only:
+        _take_prefill(draft, cells, find_ground_truth(cells))
         return draft
     own = {fields.question: fields.answer, fields.instruction: fields.output}.get(draft.name)
     if own and cells.find((own,)) and _is_answer(cells.peek(own), own) and draft.is_question:
@@ -266,6 +381,38 @@ def _detect(cells: Cells, fields: RowConfig, *, prompt_only: bool) -> Draft:
     _detect_answer(draft, cells, (own or fields.answer, fields.answer, *ANSWERS))
     if own and draft.is_question and len(draft.turns) == 1 and not draft.is_structured:
         _require_answer(draft, cells, own)  # These two formats have an answer.
+    return draft
+
+
+def _read_nested(cells: Cells) -> Draft | None:
+    """Read a NeMo Gym request or a ranking, whose other fields may only repeat parts of it."""
+    if responses_api.REQUEST in cells.values and cells.find((responses_api.INPUT,)):
+        return _read_request(cells)
+    ranking = read_ranking(cells)
+    if ranking is None:
+        return None
+    return Draft(
+        ranking.name,
+        ranking.prompt + ranking.best,
+        answer_name=ranking.name,
+        num_context=len(ranking.prompt),
+        is_bad=not ranking.best,
+    )
+
+
+def _read_request(cells: Cells) -> Draft:
+    name = responses_api.INPUT
+    value = cells.require(name)
+    cells.used.add(responses_api.REQUEST)
+    cells.is_corrected = True
+    is_text = isinstance(value, str) and not is_chat(parsed(value))
+    chat = [{"role": "user", "content": value}] if is_text else value
+    draft = _read_chat(cells, name, is_open=True, chat=chat)
+    responses_api.add_instructions(draft.turns, f"{responses_api.REQUEST}.instructions", cells)
+    draft.variables = responses_api.read_variables(cells)
+    asked = "\n".join(turn["content"] for turn in draft.turns)
+    texts = {key: cells.peek(key) for key in PROMPTS}
+    cells.used.update(key for key, text in texts.items() if isinstance(text, str) and text in asked)
     return draft
 
 
@@ -302,12 +449,17 @@ def _read_chat(cells: Cells, name: str, *, is_open: bool, chat: Any = None) -> D
 
 def _read_prompt(cells: Cells, name: str) -> Draft:
     """Read a field that holds text or a chat."""
+    if name in (responses_api.REQUEST, responses_api.INPUT):
+        return _read_request(cells)
     value = cells.take(name)
     chat = parsed(value)
     if has_keys(chat, "messages") and name == "input":  # OpenAI's preference format.
         return _read_chat(cells, f"{name}.messages", is_open=True)
     if isinstance(value, list) or (isinstance(chat, list) and (is_chat(chat) or name in CHATS[1:])):
-        return _read_chat(cells, name, is_open=True, chat=chat)
+        draft = _read_chat(cells, name, is_open=True, chat=chat)
+        if name == "input":  # A request of the Responses API.
+            responses_api.add_instructions(draft.turns, "instructions", cells)
+        return draft
     if not isinstance(value, str) or is_blank(value):
         raise BadRowError("empty_question", f"has no text or chat messages in {name!r}")
     if name != "messages" and is_chat(chat := parsed(cells.peek("messages"))):
@@ -371,6 +523,18 @@ def _read_text(cells: Cells, expected: str = "prompt") -> Draft:
         for empty in (expected, *PROMPTS, *TEXTS, *CHATS):
             if empty in cells.values and empty not in cells.used:
                 raise BadRowError("empty_question", f"has no text in {empty!r}")
+        if responses_api.REQUEST in cells.values:
+            why = (
+                f"has no turns in {responses_api.INPUT!r}. If its NeMo Gym agent writes the prompt "
+                "from other fields, add the prompt to the rows or name its field in the settings"
+            )
+            raise BadRowError("empty_question", why)
+        if tokenized := cells.find(_TOKEN_IDS):
+            why = (
+                f"has tokens in {tokenized!r}, but no prompt as text. Rows are tokenized with the "
+                "student's chat template, so save their turns as `messages`"
+            )
+            raise BadRowError("missing_fields", why)
         error = missing(cells.values, expected)
         known = ", ".join(name for name in (*CHATS, *PROMPTS, *CHOSEN, *TEXTS) if "." not in name)
         why = (
@@ -382,7 +546,50 @@ def _read_text(cells: Cells, expected: str = "prompt") -> Draft:
 
 
 def _detect_answer(draft: Draft, cells: Cells, names: tuple[str, ...]) -> None:
-    """Add the chosen answer, or else the first of `names`, unless the chat has its own answer."""
+    """Add the chosen answer, or else the first of `names`, unless the chat has its own answer.
+
+    A ground truth comes last, unless the answer is only a reference for rewards.
+    """
+    if draft.answer_name is not None:
+        return
+    truth = (cells.find(GROUND_TRUTHS) or _find_label(draft, cells)) if names else None
+    if not cells.find(("completion", *CHOSEN)):
+        given = (name for name in names if name not in _CONTINUATIONS and cells.find((name,)))
+        is_answered = bool(draft.turns) and draft.turns[-1]["role"] == "assistant"
+        _take_prefill(draft, cells, truth or (next(given, None) if is_answered else None))
+    if truth and truth != LABEL and cells.for_rewards:
+        has_other = draft.turns[-1]["role"] == "assistant" or cells.find(names) != truth
+        cells.is_corrected |= has_other or truth != VERL
+        _set_answer(draft, cells, truth)
+        return
+    _detect_written_answer(draft, cells, names)
+    if truth and draft.answer_name is None and draft.turns[-1]["role"] != "assistant":
+        cells.is_corrected = True
+        draft.is_ground_truth = True
+        _set_answer(draft, cells, truth)
+
+
+def _find_label(draft: Draft, cells: Cells) -> str | None:
+    """Return `label` if it is slime's ground truth, and not a rating or an option's position."""
+    if not cells.find((LABEL,)) or not draft.turns:
+        return None
+    if cells.find(name for name in (*LABELS, *_BESIDE_POSITION, *ANSWERS) if name != LABEL):
+        return None
+    is_answered = draft.turns[-1]["role"] == "assistant"
+    value = cells.peek(LABEL)
+    is_rating = isinstance(as_scalar(value), bool) or str(value).lower() in RATINGS
+    if draft.name == "prompt":
+        return None if is_rating and (is_answered or "completion" in cells.values) else LABEL
+    if draft.name == "text" and draft.is_question:  # slime's default field, as a formatted prompt.
+        rendered = split_rendered(draft.turns[0]["content"])
+        is_formatted = rendered is not None and rendered.markup == "tokens"
+        is_prompt = rendered and (not rendered.answer or opens_thought(rendered.answer))
+        return LABEL if is_formatted and is_prompt else None
+    is_open = not is_answered or opens_thought(draft.turns[-1]["content"])
+    return LABEL if draft.name == "messages" and is_open and not is_rating else None
+
+
+def _detect_written_answer(draft: Draft, cells: Cells, names: tuple[str, ...]) -> None:
     is_answered = bool(draft.turns) and draft.turns[-1]["role"] == "assistant"
     chosen = cells.find(CHOSEN)
     is_answer = chosen is not None and not isinstance(as_scalar(cells.peek(chosen)), int | float)
@@ -394,6 +601,8 @@ def _detect_answer(draft: Draft, cells: Cells, names: tuple[str, ...]) -> None:
         _set_answer(draft, cells, "completion")
         index = draft.num_context
         draft.turns[index] = join_turns(start, draft.turns[index], cells)
+    elif not is_answered and names and (output := _find_output(draft, cells)):
+        _set_answer(draft, cells, output)
     elif not is_answered and names:
         for name in (*names, *TEXTS) if draft.name == "query" else names:
             if cells.find((name,)) and _is_answer(cells.peek(name), name):
@@ -406,6 +615,18 @@ def _detect_answer(draft: Draft, cells: Cells, names: tuple[str, ...]) -> None:
             if found := next((n for n in names if _is_structured_answer(cells, n)), None):
                 _set_answer(draft, cells, found)
                 draft.is_structured = True
+
+
+def _find_output(draft: Draft, cells: Cells) -> str | None:
+    """Return the field with the Responses API items that answer a request."""
+    if draft.name == responses_api.INPUT:
+        return cells.find(responses_api.OUTPUTS)
+    is_request = draft.name == "input" and not draft.is_question
+    return "output" if is_request and _has_items(cells.peek("output")) else None
+
+
+def _has_items(value: Any) -> bool:
+    return isinstance(items := parsed(value), list) and any(map(responses_api.is_item, items))
 
 
 def _is_structured_answer(cells: Cells, name: str) -> bool:
@@ -450,12 +671,13 @@ def _set_answer(draft: Draft, cells: Cells, name: str) -> None:
             cells.notes.append(f"{name!r} replaces the last assistant turn of {draft.name!r}.")
     draft.is_open = True
     draft.answer_name = name
+    draft.is_ground_truth |= name in GROUND_TRUTHS
     answer = _read_answer(draft, cells, name)
     if answer and answer[0]["role"] in ("system", "user"):  # The field repeats the prompt.
         has_own_system = answer[0]["role"] == "system"
         turns[:] = [turn for turn in turns[:1] if turn["role"] == "system" and not has_own_system]
         draft.is_question = False
-    elif name == "completion" or name in CHOSEN:  # TRL computes no loss on the prompt.
+    elif name in ("completion", *CHOSEN, *responses_api.OUTPUTS):  # The prompt has no loss.
         draft.num_context = len(turns)
     turns += answer
 
@@ -464,6 +686,13 @@ def _read_answer(draft: Draft, cells: Cells, name: str) -> list[Turn]:
     """Read an answer field in any form. `NAME_fields` holds the turn's other keys."""
     value = cells.take(name)
     structure = parsed(value)
+    if name in responses_api.OUTPUTS and isinstance(structure, list | dict):
+        cells.used.add(name.partition(".")[0])
+        _note_failed_rollout(cells)
+        return read_turns(responses_api.output_items(structure), name, cells)
+    if name == "output" and not draft.is_question and _has_items(value):
+        cells.is_corrected = True
+        return read_turns(structure, name, cells)
     # An answer may be JSON text that happens to have a `role`, so text counts only in these fields.
     if is_dialogue(structure if name in ("completion", *CHOSEN, *REJECTED) else value):
         return read_turns(structure, name, cells)
@@ -488,6 +717,15 @@ def _read_answer(draft: Draft, cells: Cells, name: str) -> list[Turn]:
     return [] if is_blank(texts[0]) else [turn]
 
 
+def _note_failed_rollout(cells: Cells) -> None:
+    reward = as_scalar(cells.peek("reward"))
+    if isinstance(reward, int | float) and reward <= 0:
+        cells.notes.append(
+            "Rows with a 'reward' of 0 or less are used like all others. To leave them out, select "
+            "the others with `where`."
+        )
+
+
 def _read_references(draft: Draft, cells: Cells, name: str, value: Any) -> list[str]:
     """Return the correct answers as texts, of which the first is trained on. There may be none."""
     form = cells.settings.answer_form
@@ -497,11 +735,14 @@ def _read_references(draft: Draft, cells: Cells, name: str, value: Any) -> list[
     if is_unlabeled(value, cells.settings.unlabeled or ()):
         cells.notes.append(f"Rows with {value!r:.40} in {name!r} are unlabeled and have no answer.")
         return []
+    if (draft.is_ground_truth or name == LABEL) and form is None and not has_media(value):
+        value = unwrapped(value, name, cells)
     structure = None if has_media(value) else as_structure(value, form)
+    kind = VERL if draft.is_ground_truth else name  # The name decides how a list is read.
     draft.is_structured = structure is not None
     if structure is None:
         texts = [as_text(value, name)]
-    elif (references := references_in(structure, name, form)) is None:
+    elif (references := references_in(structure, kind, form)) is None:
         return [json_text(structure)]
     else:
         texts = references

@@ -89,6 +89,16 @@ class Rendered:
         return str(self.turns[-1]["content"])
 
     @property
+    def is_open(self) -> bool:
+        """Whether no token ends the last assistant turn."""
+        return "assistant>end" not in self.gaps
+
+    @property
+    def turns_thinking_off(self) -> bool:
+        """Whether the text is a prompt that ends with an empty thought."""
+        return not self.answer and self.prompt.rstrip().endswith("</think>")
+
+    @property
     def is_certain(self) -> bool:
         """Whether ordinary documents lack its markers, unlike `### Solution` or `User:`."""
         return self.markup == "tokens" or bool(_CHAT_HEADING.search(" ".join(self.gaps.values())))

@@ -11,10 +11,12 @@ from megadistill.config.rows import Tool
 from megadistill.data.readers.class_labels import ClassIndex
 from megadistill.data.readers.files import BadRowError
 from megadistill.data.readers.limits import check_turns
+from megadistill.data.rows import responses_api
 from megadistill.data.rows.cells import Cells, as_scalar, as_text, is_blank, json_value, parsed
 from megadistill.data.rows.chats import REASONING, Turn, is_chat, read_turns
-from megadistill.data.rows.layouts import CHOSEN, REJECTED, Draft, input_text
-from megadistill.data.rows.tool_calls import read_tools
+from megadistill.data.rows.layouts import CHOSEN, RATINGS, REJECTED, Draft, input_text
+from megadistill.data.rows.masks import excludes_answer, mask_turns
+from megadistill.data.rows.tool_calls import are_tools, read_tools
 from megadistill.data.rows.unused import is_switch
 
 SYSTEMS = ("system", "system_prompt")
@@ -22,7 +24,6 @@ TEMPLATE_KWARGS = "chat_template_kwargs"
 _MEDIA = ("images", "image", "videos", "video", "audios", "audio")
 _PLACEHOLDER = re.compile(r"<(image|video|audio)>")
 _OBJECTS = re.compile(r"""[\s\["']*\{""")
-_LABELS = {"good": True, "desirable": True, "bad": False, "undesirable": False, "rejected": False}
 
 
 def add_context(draft: Draft, cells: Cells, name: str) -> None:
@@ -88,6 +89,15 @@ def add_reasoning(draft: Draft, cells: Cells) -> None:
         answer["reasoning_content"] = cells.take(name)
 
 
+def apply_masks(draft: Draft, cells: Cells) -> None:
+    """Apply the loss masks beside a row's chat. Call it before any turns are added."""
+    if draft.is_ground_truth or not any(turn["role"] == "assistant" for turn in draft.turns):
+        return
+    if draft.answer_name is None:
+        mask_turns(draft.turns, cells)
+    draft.is_bad |= excludes_answer(cells, has_answer_field=draft.answer_name is not None)
+
+
 def apply_preference(draft: Draft, cells: Cells) -> None:
     """Mask the turns that must not be trained on: bad answers, and the context of a chosen one."""
     turns = draft.turns
@@ -103,7 +113,7 @@ def apply_preference(draft: Draft, cells: Cells) -> None:
     # A rated answer is everything after the last question, including its tool calls.
     asked = max((i + 1 for i, turn in enumerate(turns) if turn["role"] == "user"), default=0)
     if draft.is_bad:
-        cells.notes.append("Answers that are rejected or labeled as bad are not used.")
+        cells.notes.append("Answers that are rejected, masked or labeled as bad are not used.")
         del turns[asked:]
         draft.is_open = True
     for turn in turns[: draft.num_context or asked]:
@@ -123,7 +133,7 @@ def _is_labeled_bad(draft: Draft, cells: Cells) -> bool:
     is_rating = name == "kto_tag" or draft.answer_name == "completion" or draft.name == "query"
     is_rating |= has_own_answer and draft.turns[-1]["role"] == "assistant"
     if is_rating and isinstance(label, str):
-        label = _LABELS.get(label.lower(), label)
+        label = RATINGS.get(label.lower(), label)
     if isinstance(label, bool) or (is_rating and label in (0, 1, -1)):
         cells.used.add(name)
         if label <= 0:
@@ -144,9 +154,11 @@ def _is_labeled_bad(draft: Draft, cells: Cells) -> bool:
 
 
 def read_row_tools(draft: Draft, cells: Cells, name: str) -> tuple[Tool, ...]:
-    """Read the tool definitions in the field `name`, or in one of OpenAI's fields."""
+    """Read the tool definitions in the field `name`, or where OpenAI, slime or NeMo put them."""
     others = {"input.messages": ["input.tools"], "messages": ["functions"]}.get(draft.name, [])
-    found = cells.find((name, *others))
+    if draft.name == responses_api.INPUT:
+        others = [responses_api.TOOLS]
+    found = cells.find((name, *others)) or _find_metadata_tools(cells)
     if found is None:
         return ()
     value = cells.peek(found)
@@ -156,8 +168,23 @@ def read_row_tools(draft: Draft, cells: Cells, name: str) -> tuple[Tool, ...]:
             cells.used.add(found)
         return ()
     tools = read_tools(cells.take(found), found, is_padded=cells.is_padded)
+    if found == responses_api.TOOLS:  # NeMo Gym does not show `strict` to the model.
+        tools = tuple(map(_without_strict, tools))
     shown = draft.rendered.prompt if draft.rendered else ""
     return () if shown and all(_is_defined_in(shown, tool) for tool in tools) else tools
+
+
+def _find_metadata_tools(cells: Cells) -> str | None:
+    """Return slime's field if it has definitions. Other datasets list only names there."""
+    name = cells.find(("metadata.tools",)) if "metadata" in cells.values else None
+    if name is None or not are_tools(cells.peek(name)):
+        return None
+    cells.is_corrected = True
+    return name
+
+
+def _without_strict(tool: Tool) -> Tool:
+    return {**tool, "function": {k: v for k, v in tool["function"].items() if k != "strict"}}
 
 
 def _is_defined_in(prompt: str, tool: Tool) -> bool:
@@ -176,10 +203,11 @@ def read_template_kwargs(cells: Cells) -> dict[str, Any]:
             why = f"has {value!r} in 'enable_thinking', expected true or false"
             raise BadRowError("bad_template_kwargs", why)
         variables["enable_thinking"] = bool(value)
-    if cells.find((TEMPLATE_KWARGS,)):
-        value = parsed(cells.take(TEMPLATE_KWARGS))
+    if name := cells.find((TEMPLATE_KWARGS, f"apply_{TEMPLATE_KWARGS}")):  # The second is slime's.
+        cells.is_corrected |= name != TEMPLATE_KWARGS
+        value = parsed(cells.take(name))
         if not isinstance(value, dict):
-            why = f"has {str(value)[:60]!r} in {TEMPLATE_KWARGS!r}, expected an object"
+            why = f"has {str(value)[:60]!r} in {name!r}, expected an object"
             raise BadRowError("bad_template_kwargs", why)
         variables |= json_value(value, is_padded=True)
     return variables

@@ -21,6 +21,12 @@ def read_tools(value: Any, name: str, *, is_padded: bool = False) -> tuple[Tool,
     return tuple(_tool(_structure(item, is_padded=is_padded), name) for item in items)
 
 
+def are_tools(value: Any) -> bool:
+    """Return whether a value is a list of functions' definitions, or its JSON text."""
+    tools = parsed(value)
+    return isinstance(tools, list) and all(_function(parsed(tool)) for tool in tools)
+
+
 @lru_cache(maxsize=256)  # The rows of a dataset often share their tools.
 def _tools_in_text(text: str, name: str) -> tuple[Tool, ...]:
     value = parsed(text)
@@ -29,6 +35,12 @@ def _tools_in_text(text: str, name: str) -> tuple[Tool, ...]:
 
 def _tool(tool: Any, name: str) -> Tool:
     function = _function(tool)
+    if function is None and isinstance(tool, dict) and tool.get("type") not in (None, "function"):
+        why = (
+            f"has a tool of type {tool['type']!r} in {name!r}, which only its provider can run. "
+            "Define it as a function with a `name` and `parameters`, or list the field in `ignore`"
+        )
+        raise BadRowError("bad_tools", why)
     if function is None:
         why = (
             f"has the tool {str(tool)[:60]!r} in {name!r}, expected a JSON object with the "

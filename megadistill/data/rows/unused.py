@@ -7,7 +7,7 @@ from contextlib import contextmanager
 from functools import lru_cache
 from typing import Any
 
-from megadistill.data.rows.cells import Cells, as_scalar, is_blank
+from megadistill.data.rows.cells import Cells, as_scalar, is_blank, parsed
 
 log = logging.getLogger(__name__)
 
@@ -15,6 +15,13 @@ ADVICE = (
     "Name a field in a setting such as `answer`, `context` or `options` to use it, or list it in "
     "`ignore`."
 )
+PASSED_ON = (
+    "These fields are in neither the prompt nor the reference answer: {}. Only custom reward "
+    "functions and environments can read them. If they should be there, name them in a setting "
+    "such as `answer`, `context` or `options`."
+)
+VERL_AGENTS = ("extra_info.tools_kwargs", "extra_info.interaction_kwargs")
+"""The fields for tools and simulated users, which verl defines in its config."""
 TEACHER_CONTEXTS = {
     "privileged_context": "{kind: template}",
     "teacher_prompt": "{kind: column, name: teacher_prompt}",
@@ -53,15 +60,26 @@ class UnusedFields:
     """
 
     def __init__(
-        self, source: str, known: Iterable[str] = (), *, advice: str = ADVICE, strict: bool = False
+        self,
+        source: str,
+        known: Iterable[str] = (),
+        *,
+        advice: str = ADVICE,
+        strict: bool = False,
+        passed_on: bool = False,
     ) -> None:
         """`source` starts the warning. `known` names the fields that the caller uses itself.
 
         With `strict`, the warning names every unused field, since even an ID or a URL may matter.
+        With `passed_on`, rewards or an environment get the fields. Only those that look like part
+        of a prompt or an answer are then named.
         """
         self._source = source
         self._advice = advice
-        self._matters = _has_value if strict else looks_meaningful
+        self._passed_on = passed_on
+        self._matters = (
+            _has_value if strict else _looks_misplaced if passed_on else looks_meaningful
+        )
         self._max_fields = None if strict else MAX_NAMED
         self._known = set(known)
         self._fields: dict[str, None] = {}
@@ -72,8 +90,8 @@ class UnusedFields:
         self._notes.update(dict.fromkeys(cells.notes))
         names = [str(name) for name in cells.values if name not in _CONTAINERS]
         for name in _CONTAINERS:
-            if name not in cells.used and isinstance(cells.values.get(name), dict):
-                names += (f"{name}.{key}" for key in cells.values[name])
+            if name not in cells.used and isinstance(held := parsed(cells.values.get(name)), dict):
+                names += (f"{name}.{key}" for key in held)
         for name in names:
             if name in cells.used or name in self._known or name in self._fields:
                 continue
@@ -86,7 +104,10 @@ class UnusedFields:
         sentences = list(self._notes)[:MAX_NAMED]
         if fields := [name for name in self._fields if name not in used]:
             names = ", ".join(map(repr, fields[: self._max_fields]))
-            sentences.insert(0, f"These fields are not used: {names}. {advice or self._advice}")
+            lost = f"These fields are not used: {names}. {advice or self._advice}"
+            sentences.insert(0, PASSED_ON.format(names) if self._passed_on else lost)
+        if any(name in fields for name in VERL_AGENTS):
+            sentences.append("verl's tools and interactions need an `environment` in the branch.")
         sentences += (
             f"In a run's config, `teacher_context: {setting}` shows {name} to a branch's teacher."
             for name, setting in TEACHER_CONTEXTS.items()
@@ -118,6 +139,12 @@ def looks_meaningful(name: str, value: Any) -> bool:
     if is_content:
         return not items or not all(map(is_blank, items))
     return any(isinstance(item, dict | list) or _is_prose(item) for item in items or [value])
+
+
+def _looks_misplaced(name: str, value: Any) -> bool:
+    """Return whether a field is more likely to belong in the conversation than to a reward."""
+    is_conversation = _is_content(name) or _is_prose(value)
+    return bool(is_conversation) and name != "instruction_id_list" and looks_meaningful(name, value)
 
 
 def _has_value(name: str, value: Any) -> bool:

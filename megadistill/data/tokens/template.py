@@ -13,6 +13,7 @@ import jinja2
 
 from megadistill.config.rows import Message
 from megadistill.data.tokens.controls import Controls, UnreadableTextError, any_of
+from megadistill.data.tokens.prefills import prefill_of
 from megadistill.types import ChatOptions
 
 if TYPE_CHECKING:
@@ -35,6 +36,8 @@ _ANSWER = {"role": "assistant", "content": "!"}
 _NO_OPTIONS = ChatOptions()
 EMPTY_THOUGHT = re.compile(r"\A\s*<think>\s*</think>\s*")
 """Matches an empty thought at the start of an answer."""
+_FINAL_THOUGHT = re.compile(r"<think>\s*(?:</think>\s*)?\Z")
+"""Matches a thought that a generation prompt opens, or leaves empty."""
 
 
 def template_of(tokenizer: PreTrainedTokenizerBase) -> ChatTemplate:
@@ -64,6 +67,8 @@ def render(
         add_generation_prompt=add_generation_prompt,
         **template.arguments(options),
     )
+    if add_generation_prompt:
+        text = template.with_prefill(text, prefill_of(options))
     return template.controls.unescape(text)
 
 
@@ -123,6 +128,27 @@ class ChatTemplate:
         if reasoning and self.inlines_reasoning(prompt) and "</think>" not in turn["content"]:
             return turn | {"content": f"<think>\n{reasoning}\n</think>\n{turn['content']}"}
         return turn
+
+    def with_prefill(self, prompt: str, prefill: str) -> str:
+        """Append the start of a response to a rendered generation prompt.
+
+        `continue_final_message` would render it as a finished answer, before which templates such
+        as Qwen3's insert an empty thought.
+        """
+        if not prefill:
+            return prompt
+        if "<think>" in prefill:  # It replaces the template's own.
+            prompt = _FINAL_THOUGHT.sub("", prompt)
+        gap = "" if prefill[0].isspace() else self._answer_gap
+        return prompt + gap + str(self.controls.escape(prefill, by_model=True))
+
+    @cached_property
+    def _answer_gap(self) -> str:
+        """The whitespace between the generation prompt and an answer, such as Mistral's space."""
+        prompt = self._try([_USER], add_generation_prompt=True)
+        answered = self._try([_USER, {"role": "assistant", "content": _MARKER}])
+        gap = answered.partition(_MARKER)[0].removeprefix(prompt)
+        return gap if gap.isspace() else ""
 
     def inlines_reasoning(self, prompt: str) -> bool:
         """Return whether `answer_after` moves an answer's reasoning field into its text."""

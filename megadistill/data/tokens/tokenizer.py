@@ -16,6 +16,7 @@ from megadistill.data.records import Record
 from megadistill.data.tokens.controls import ONLY_CONTROL, special_by_id
 from megadistill.data.tokens.controls import UnreadableTextError as UnreadableTextError
 from megadistill.data.tokens.encoding import Encoder
+from megadistill.data.tokens.prefills import prefill_of
 from megadistill.data.tokens.template import template_of
 from megadistill.data.tokens.tokenizer_files import check_ids
 from megadistill.resolve import resolve
@@ -101,7 +102,7 @@ def generation_ids(
 ) -> list[int]:
     """Apply the chat template and return the token IDs up to where a new assistant turn starts.
 
-    Raises `UnreadableTextError`.
+    A prefill in `options` follows. Raises `UnreadableTextError`.
     """
     return _chat_ids(messages, tokenizer, options, add_generation_prompt=True)
 
@@ -168,5 +169,7 @@ def _chat_ids(
 ) -> list[int]:
     template = template_of(tokenizer)
     text = template.render(template.turns(messages), **template.arguments(options), **flags)
+    if flags.get("add_generation_prompt"):
+        text = template.with_prefill(text, prefill_of(options))
     ids: list[int] = Encoder(template).submit(text).ids.tolist()
     return ids

@@ -14,6 +14,7 @@ import numpy as np
 
 from megadistill.config import RunConfig
 from megadistill.config.environments import EnvironmentConfig
+from megadistill.data.tokens.prefills import with_prefill
 from megadistill.data.tokens.tokenizer import load_tokenizer
 from megadistill.environments.checks import columns_of
 from megadistill.environments.pool import EnvironmentPool, Episode
@@ -196,7 +197,7 @@ class Play:
             self._start_with(Opening(messages=self._prompt.messages))
 
     def _start_with(self, opening: Opening) -> None:
-        chat = replace(self._prompt.chat, tools=opening.tools)
+        chat = replace(with_prefill(self._prompt.chat, ""), tools=opening.tools)
         self.trajectory = Trajectory(self.turn_format, opening.messages, chat, self._limits)
         self._prompt = replace(self._prompt, messages=opening.messages, chat=chat, target=None)
 
