@@ -18,10 +18,12 @@ from megadistill.config.data import FileSource
 from megadistill.config.distillation import BranchConfig, CounteractionSchedule, VelocitySchedule
 from megadistill.config.lora import LoraConfig
 from megadistill.config.schema import AnswersConfig, HeldoutConfig, ModelConfig, TeacherConfig
+from megadistill.convert.config_checks import check_vllm_config
 from megadistill.convert.embedding_rows import resized_rows, scoring_teacher, vocabulary_size
 from megadistill.convert.families import ModelSpec, read_spec
 from megadistill.convert.lineage import pretrained_warning
 from megadistill.convert.parallel_checks import parallel_problems, precision_problems
+from megadistill.convert.run_pairs import unchanged_model_problems
 from megadistill.convert.shapes import check_lora, count_lora_parameters
 from megadistill.convert.weight_checks import check_model_weights, check_served_weights
 from megadistill.data.readers.files import files_of
@@ -110,7 +112,7 @@ def _open_models(config: RunConfig) -> tuple[dict[str, ModelSpec], list[str]]:
                 check_model_weights(directory, resuming=resuming)
                 passed.add(directory)
             if key == "student":
-                _check_student_tokenizer(directory)
+                _check_student(directory, for_vllm=config.rollout is not None and not resuming)
                 student = directory
             elif directory != student:
                 teacher = config.teachers[key.removeprefix("teachers.")]
@@ -122,7 +124,7 @@ def _open_models(config: RunConfig) -> tuple[dict[str, ModelSpec], list[str]]:
     for name, teacher in config.teachers.items():
         if teacher.is_served:
             problems += _served_problems(config, name, student)
-    return specs, problems
+    return specs, problems or unchanged_model_problems(config)
 
 
 def _served_problems(config: RunConfig, name: str, student: Path | None) -> list[str]:
@@ -163,7 +165,9 @@ def _served_problems(config: RunConfig, name: str, student: Path | None) -> list
     return problems
 
 
-def _check_student_tokenizer(directory: Path) -> None:
+def _check_student(directory: Path, *, for_vllm: bool) -> None:
+    if for_vllm:
+        check_vllm_config(directory)
     _check_tokenizer(directory, is_asked=True)
     if end_token(directory) == "":
         raise ValueError(

@@ -162,9 +162,9 @@ def make_bpe_tokenizer(controls: Sequence[str], **settings: Any) -> PreTrainedTo
 
 
 def write_model_config(directory: Path, **changes: Any) -> Path:
-    """`config.json` of a small Llama, without weights."""
+    """`config.json` of a small Llama, without weights. `architectures=None` omits that key."""
     directory.mkdir(parents=True, exist_ok=True)
-    settings = {
+    settings: dict[str, Any] = {
         "model_type": "llama",
         "num_hidden_layers": 4,
         "hidden_size": 32,
@@ -174,7 +174,12 @@ def write_model_config(directory: Path, **changes: Any) -> Path:
         "vocab_size": 100,
         "max_position_embeddings": 256,
     }
-    (directory / "config.json").write_text(json.dumps(settings | changes), encoding="utf-8")
+    settings |= changes
+    if "model_type" not in changes and not settings.setdefault(
+        "architectures", ["LlamaForCausalLM"]
+    ):
+        del settings["architectures"]
+    (directory / "config.json").write_text(json.dumps(settings), encoding="utf-8")
     return directory
 
 

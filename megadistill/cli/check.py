@@ -27,6 +27,8 @@ from megadistill.config.fields import Config
 from megadistill.config.inference import ChatModelConfig, ServedConfig
 from megadistill.config.loading import unknown_kind
 from megadistill.config.rows import Location
+from megadistill.convert.config_checks import also_comparing
+from megadistill.convert.transformers_checks import construction_errors, reading_differences
 from megadistill.convert.weight_checks import check_model_weights
 from megadistill.data.readers.files import files_of
 from megadistill.pipelines.preparation.inputs_record import read_record
@@ -35,6 +37,7 @@ from megadistill.resolve import resolve
 from megadistill.support.extensions import extension_problems
 
 
+@also_comparing(reading_differences, construction_errors)
 def problem_of(
     path: str, overrides: Sequence[str] = (), *, with_models: bool, with_endpoints: bool = False
 ) -> str | None:
@@ -177,12 +180,12 @@ def _input_checks(config: Config) -> Iterator[Check]:
         case PromptsConfig():
             yield partial(_check_prompts, config)
         case QuestionsConfig():
-            from megadistill.prepare.documents.entailment import fetch_checker
+            from megadistill.prepare.documents.entailment import has_checker
             from megadistill.prepare.documents.pipeline import preview_questions
 
             yield partial(_open_model, "model.path", config.model.path)
             if config.checker is not None:
-                yield partial(fetch_checker, config.checker, download=False)
+                yield partial(has_checker, config.checker, download=False)
             yield partial(preview_questions, config)
 
 

@@ -17,6 +17,8 @@ import numpy.typing as npt
 
 from megadistill.config import cache_dir
 from megadistill.convert.shapes import EMBEDDING, HEAD, PER_TOKEN
+from megadistill.convert.standard_config import standard_config
+from megadistill.convert.state_dicts import model_names
 from megadistill.convert.tensor_names import read_naming
 from megadistill.convert.weight_files import (
     BLOCK_BYTES,
@@ -30,8 +32,9 @@ from megadistill.data.tokens.tokenizer_files import GENERATION_FILE, turn_end, w
 from megadistill.support.atomic import atomic_directory, remove_incomplete
 from megadistill.support.hashing import content_hash
 from megadistill.support.locks import held_lock
-from megadistill.support.model_files import read_settings
+from megadistill.support.model_files import GIVEN_CONFIG, read_settings
 from megadistill.support.text_config import TIED, resized_settings, with_text_settings
+from megadistill.support.training_outputs import inner_adapters
 
 SOURCE_FILE = ".source"
 """The file in a copy that holds the name of the original."""
@@ -49,10 +52,14 @@ class Adjustment:
     """Whether the LM head becomes a tensor of its own."""
     head_as_embedding: bool = False
     """Whether the LM head, which is the only stored half of a tied pair, becomes the embedding."""
+    unwrap: bool = False
+    """Whether the tensors' names lose the prefixes of training wrappers."""
     borrowed: Mapping[str, Path] = field(default_factory=dict)
     """Files of other directories, by their name in the copy."""
     stop_id: int | None = None
     """A token to add to the generation config's EOS tokens."""
+    corrects_config: bool = False
+    """Whether `standard_config` is applied."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -81,11 +88,15 @@ def adjusted_model(
     if adjustment == Adjustment():
         return directory
     found = [*directory.glob("*"), *directory.glob("additional_chat_templates/*")]
+    # The checks must see that these adapters are not part of the weights.
+    found += [file for adapter in inner_adapters(directory) for file in adapter.glob("adapter_*")]
     files = {str(file.relative_to(directory)): file for file in sorted(found) if file.is_file()}
     files = {key: file.resolve() for key, file in (files | dict(adjustment.borrowed)).items()}
     stamps = [(key, str(f), f.stat().st_size, f.stat().st_mtime_ns) for key, f in files.items()]
     changes = [adjustment.rows, adjustment.untie, adjustment.head_as_embedding]
     changes += [] if adjustment.stop_id is None else [adjustment.stop_id]
+    changes += [True] if adjustment.corrects_config else []
+    changes += [-1] if adjustment.unwrap else []
     digest = content_hash([VERSION, name, changes, stamps])
     copy = (parent or cache_dir() / "adjusted") / f"{Path(name or directory).name}-{digest}"
     if copy.is_dir():
@@ -122,11 +133,13 @@ def _write_changes(directory: Path, adjustment: Adjustment, target: Path) -> Non
         changes |= resized_settings(config, adjustment.rows)
     if changes:
         _write_json(target / "config.json", with_text_settings(config, changes))
+    if adjustment.corrects_config:
+        _correct_config(directory, target)
     if adjustment.stop_id is not None and (
         settings := with_stop_ids(directory, [adjustment.stop_id])
     ):
         _write_json(target / GENERATION_FILE, settings)
-    if not (changes or adjustment.head_as_embedding):
+    if not (changes or adjustment.head_as_embedding or adjustment.unwrap):
         return
     stored = {name: copies[0] for name, copies in stored_tensors(directory).items()}
     tensors = _planned_tensors(directory, stored, adjustment)
@@ -145,9 +158,24 @@ def _write_changes(directory: Path, adjustment: Adjustment, target: Path) -> Non
         _write_json(target / INDEX_FILE, {"metadata": {"total_size": total}, "weight_map": files})
 
 
+def _correct_config(directory: Path, target: Path) -> None:
+    """Write the standard config, and keep the given one, by which stored runs know a model."""
+    file = target / "config.json"
+    given = target / GIVEN_CONFIG
+    given.parent.mkdir()
+    if file.exists():
+        file.rename(given)
+    else:
+        given.symlink_to(directory.absolute() / file.name)
+    _write_json(file, standard_config(read_settings(given)))
+
+
 def _planned_tensors(
     directory: Path, stored: Mapping[str, StoredTensor], adjustment: Adjustment
 ) -> dict[str, _Resized]:
+    if adjustment.unwrap:
+        names = model_names(stored)
+        stored = {names.get(name, name): tensor for name, tensor in stored.items()}
     naming = read_naming(directory, stored)
     embedding = naming.stored(EMBEDDING)
     head = naming.stored(HEAD)

@@ -115,7 +115,12 @@ FAMILIES: Mapping[str, Family] = {
         Family(name="llama"),
         Family(name="qwen2", qkv_bias=True, positions=WINDOWS, defaults=_QWEN),
         Family(name="qwen2_moe", qkv_bias=True, mixture=True, shared_expert=True, defaults=_QWEN),
-        Family(name="qwen3_moe", qk_norm=True, mixture=True, defaults=_QWEN),
+        Family(
+            name="qwen3_moe",
+            qk_norm=True,
+            mixture=True,
+            defaults={"use_sliding_window": False, "sliding_window": 4096},
+        ),
         Family(name="qwen3", qk_norm=True, positions=WINDOWS, defaults={"head_dim": 128, **_QWEN}),
         Family(name="mistral", positions=WINDOWS, defaults={"sliding_window": 4096}),
         Family(name="ministral", positions=WINDOWS, defaults={"sliding_window": 4096}),
@@ -228,6 +233,7 @@ _FIXED: Mapping[str, Any] = {
     "quantization_config": None,
     "dual_chunk_attention_config": None,
     "use_bidirectional_attention": False,
+    "is_causal": True,
     "attn_logit_softcapping": None,
     "final_logit_softcapping": None,
 }

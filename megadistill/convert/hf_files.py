@@ -13,6 +13,9 @@ import torch
 
 from megadistill.convert.model_card import CARD_FILE, Origin, model_card
 from megadistill.convert.quantization import check_unquantized
+from megadistill.convert.remote_code import settle_remote_code
+from megadistill.convert.standard_config import standard_config
+from megadistill.convert.tokenizer_export import add_vocabulary_files, keep_one_template
 from megadistill.convert.weight_files import (
     INDEX_FILE,
     SINGLE_FILE,
@@ -25,6 +28,7 @@ from megadistill.data.tokens.tokenizer_files import (
     PROCESSOR_FILES,
     TEMPLATE_FILES,
     VOCABULARY_FILES,
+    chat_templates,
     eos_ids,
     stop_ids,
     turn_end,
@@ -45,7 +49,6 @@ _COPIED = (
     *("LICENSE*", "LICENCE*", "NOTICE*", "USE_POLICY*"),
 )
 """Files copied with a model besides its config and tokenizer, including its license terms."""
-_TOKENIZER = (*VOCABULARY_FILES, *TEMPLATE_FILES)
 
 
 class SafetensorsReader:
@@ -160,8 +163,7 @@ class SafetensorsWriter:
         written elements.
         """
         source = Path(source)
-        config = with_text_settings(read_settings(source / "config.json"), changed)
-        config.pop("auto_map", None)  # It refers to Python files, which are not copied.
+        config = with_text_settings(standard_config(read_settings(source / "config.json")), changed)
         for dtype, _ in self._dtypes.most_common(1):
             set_dtype(config, dtype)
             if is_wrapper(config):
@@ -169,6 +171,10 @@ class SafetensorsWriter:
         text = json.dumps(config, indent=2, ensure_ascii=False) + "\n"
         (self._directory / "config.json").write_text(text, encoding="utf-8")
         copy_auxiliary_files(source, self._directory, tokenizer)
+
+    def add_vocabulary_files(self, models: Iterable[Path]) -> None:
+        """Apply the function `add_vocabulary_files` to this model. Call `copy_metadata` first."""
+        add_vocabulary_files(self._directory, models)
 
     def stop_like(self, models: Iterable[Path]) -> None:
         """Apply the function `stop_like` to this model. Call it after `copy_metadata`."""
@@ -277,17 +283,22 @@ def set_dtype(config: dict[str, object], dtype: torch.dtype) -> None:
 def copy_auxiliary_files(source: Path, target: Path, tokenizer: Path | None = None) -> None:
     """Copy the generation config, license files, processor, tokenizer and chat template.
 
-    The tokenizer and chat template come from the directory `tokenizer` if it has a tokenizer.
+    The tokenizer and the chat template each come from the directory `tokenizer` if it has one.
     """
     tokenizer_dir = source
     if tokenizer and (tokenizer / "tokenizer_config.json").is_file():
         tokenizer_dir = tokenizer
-    directories = dict.fromkeys(_COPIED, source) | dict.fromkeys(_TOKENIZER, tokenizer_dir)
+    template_dir = tokenizer if tokenizer and chat_templates(tokenizer) else source
+    directories = dict.fromkeys(_COPIED, source) | dict.fromkeys(VOCABULARY_FILES, tokenizer_dir)
+    directories |= dict.fromkeys(TEMPLATE_FILES, template_dir)
     for pattern, directory in directories.items():
         for file in filter(Path.is_file, directory.glob(pattern)):
             copy = target / file.relative_to(directory)
             copy.parent.mkdir(exist_ok=True)
             shutil.copyfile(file, copy)
+    add_vocabulary_files(target, [source])
+    keep_one_template(target, chat_templates(template_dir))
+    settle_remote_code(target, source)
 
 
 def stop_like(directory: Path, models: Iterable[Path], base: Path | None = None) -> None:

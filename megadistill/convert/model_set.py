@@ -95,6 +95,7 @@ class ModelSet:
         if self.rows is not None and self.rows != first.shape(EMBEDDING)[0]:
             changed |= resized_settings(read_settings(first.directory / "config.json"), self.rows)
         writer.copy_metadata(first.directory, self.readers[tokenizer].directory, changed)
+        writer.add_vocabulary_files(reader.directory for reader in self.readers)
         if tokenizer:
             writer.add_stop_ids(stop_ids(self.readers[tokenizer].directory))
         writer.stop_like([reader.directory for reader in self.readers])

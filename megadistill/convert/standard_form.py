@@ -1,7 +1,8 @@
 """Puts a model that another tool saved into the form that vLLM and transformers read alike.
 
 `resolve` calls this for every model, so the rest of megadistill sees only that form: the config
-says whether the LM head is tied, a tied model stores its embedding, and the tokenizer is present.
+names a known class and says whether the LM head is tied, a tied model stores its embedding, and the
+tokenizer is present.
 """
 
 from functools import cache
@@ -10,8 +11,10 @@ from pathlib import Path
 from megadistill.convert.adjusted import Adjustment, adjusted_model
 from megadistill.convert.families import declares_tied, is_supported
 from megadistill.convert.shapes import EMBEDDING, HEAD
+from megadistill.convert.standard_config import ARCHITECTURES, standard_config
+from megadistill.convert.state_dicts import has_lora, model_names
 from megadistill.convert.tensor_names import read_naming, text_tensors
-from megadistill.convert.weight_files import StoredTensor, stored_tensors
+from megadistill.convert.weight_files import INDEX_FILE, StoredTensor, stored_tensors
 from megadistill.data.tokens.tokenizer_files import (
     PROCESSOR_FILES,
     TEMPLATE_FILES,
@@ -37,11 +40,14 @@ def standard_form(directory: Path, base: Path | None = None) -> Path:
         )
     if not (directory / "config.json").is_file():
         return directory
+    borrowed = _borrowed_files(directory, base)
+    directory = adjusted_model(directory, Adjustment(unwrap=_has_wrappers(directory)))
     embedding, head = _tied_halves(directory)
     adjustment = Adjustment(
         untie=bool(embedding and head and _differ(embedding, head, head.file.stat().st_mtime_ns)),
         head_as_embedding=head is not None and embedding is None and is_supported(directory),
-        borrowed=_borrowed_files(directory, base),
+        borrowed=borrowed,
+        corrects_config=_needs_correction(directory),
     )
     return adjusted_model(directory, adjustment)
 
@@ -55,6 +61,29 @@ def describe_borrowing(subject: str, directory: Path) -> str | None:
         f"{subject} has no tokenizer, so it uses the tokenizer of {lender}. If it was trained with "
         "another chat template, save that tokenizer into its directory."
     )
+
+
+def _needs_correction(directory: Path) -> bool:
+    """Return whether a model that can be loaded has a config that `standard_config` changes."""
+    try:
+        config = read_settings(directory / "config.json")
+    except ValueError:  # The checks report it.
+        return False
+    if standard_config(config) == config or not any(directory.glob("*.safetensors")):
+        return False
+    # Errors about an incomplete config should name the user's own file.
+    return ARCHITECTURES in config or is_supported(directory)
+
+
+def _has_wrappers(directory: Path) -> bool:
+    """Return whether a state dict was saved under FSDP, DDP, `torch.compile` or the like."""
+    try:
+        listed = read_settings(directory / INDEX_FILE).get("weight_map")
+        names = listed if isinstance(listed, dict) else stored_tensors(directory)
+    except ValueError:  # Some callers need no weights. For the others, the checks report it.
+        return False
+    is_renamed = any(old != new for old, new in model_names(names).items())
+    return is_renamed and not has_lora(names) and is_supported(directory)
 
 
 def _tied_halves(directory: Path) -> tuple[StoredTensor | None, StoredTensor | None]:

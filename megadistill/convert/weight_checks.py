@@ -10,7 +10,9 @@ from fnmatch import fnmatch
 from functools import cache
 from pathlib import Path
 
+from megadistill.convert.config_checks import check_config, check_rope_blocks, check_vllm_config
 from megadistill.convert.families import ModelSpec, is_supported, read_spec
+from megadistill.convert.inner_adapters import inner_adapter_problem
 from megadistill.convert.quantization import (
     ADVICE,
     QuantizedModelError,
@@ -21,16 +23,26 @@ from megadistill.convert.quantization import (
 from megadistill.convert.shapes import (
     EMBEDDING,
     HEAD,
+    PER_TOKEN,
+    Shape,
     compare_names,
     describe_mismatch,
     is_buffer,
     tensor_shapes,
 )
+from megadistill.convert.state_dicts import has_lora
 from megadistill.convert.tensor_names import read_naming, text_tensors
-from megadistill.convert.weight_files import INDEX_FILE, SINGLE_FILE, StoredTensor, stored_tensors
+from megadistill.convert.weight_files import (
+    INDEX_FILE,
+    SINGLE_FILE,
+    StoredTensor,
+    resave_advice,
+    stored_tensors,
+)
 from megadistill.resolve import local, looks_quantized
-from megadistill.support.model_files import ADAPTER_WEIGHTS, read_settings
+from megadistill.support.model_files import ADAPTER_CONFIG, ADAPTER_WEIGHTS, read_settings
 from megadistill.support.text_config import text_config
+from megadistill.support.training_outputs import enclosing_problem
 
 log = logging.getLogger(__name__)
 
@@ -42,6 +54,10 @@ _HARMLESS_SAFETENSORS = ("consolidated*", "optimizer*")
 """Mistral's copy of the weights in its own layout, and optimizer states."""
 _TRAINED_PICKLES = ("non_lora_trainables.bin", "trainable_params.bin")
 """Trained weights that the scripts of LLaVA and LongLoRA save beside an adapter."""
+_GATHER = (
+    "DeepSpeed ZeRO-3 and FSDP save empty or flat tensors unless the weights are gathered first. "
+    "Convert the sharded checkpoint with its zero_to_fp32.py, or with `megadistill convert hf`."
+)
 
 Tensors = Mapping[str, list[StoredTensor]]
 
@@ -56,13 +72,18 @@ def check_before_download(name: str, key: str, *, download: bool = True) -> None
         raise QuantizedModelError(f"{key}: {name} is quantized")
 
 
-def check_weights(directory: Path) -> None:
+def check_weights(directory: Path, *, as_base: bool = False) -> None:
     """Raise `ValueError` unless a model's weight files are complete and unambiguous.
 
-    This applies to a model of any architecture, quantized or not.
+    This applies to a model of any architecture, quantized or not. With `as_base`, an adapter will
+    be merged into it, so it may have adapters in subdirectories.
     """
+    check_rope_blocks(directory)
     tensors = stored_tensors(directory)
+    _check_is_model(directory, tensors)
     _check_head(directory, _text_model(directory, tensors))
+    if not as_base:
+        _check_inner_adapters(directory)
     _check_leftovers(directory, tensors)
 
 
@@ -75,15 +96,18 @@ def check_model_weights(directory: Path, *, resuming: bool = False) -> None:
     spec = read_spec(directory)
     tensors = stored_tensors(directory)
     check_unquantized(directory, _dtypes(tensors))
+    _check_is_model(directory, tensors)
     text = _text_model(directory, tensors)
     _check_head(directory, text, spec)
     try:
         _check_tensors(directory, text, spec)
+        _check_inner_adapters(directory)
         _check_leftovers(directory, tensors)
     except UnreadWeightsError as error:
         if not resuming:
             raise
         _warn_once(f"Resuming the run, although a new one would be rejected: {error}")
+    check_config(directory, resuming=resuming)
 
 
 def check_served_weights(directory: Path) -> None:
@@ -99,6 +123,7 @@ def check_served_weights(directory: Path) -> None:
                 f"{directory}: {evidence}, but config.json has no quantization_config. {ADVICE}"
             )
         if is_supported(directory):
+            check_vllm_config(directory)
             check_model_weights(directory)
             return
     check_weights(directory)
@@ -151,6 +176,23 @@ def _text_model(directory: Path, tensors: Tensors) -> dict[str, StoredTensor]:
     return text_tensors(first, read_naming(directory, first))
 
 
+def _check_is_model(directory: Path, tensors: Tensors) -> None:
+    """Reject a state dict that was saved while it still had FSDP's or peft's own tensors."""
+    if has_lora(tensors):
+        advice = enclosing_problem(directory) or (
+            "Save it with `merge_and_unload().save_pretrained(...)`. Or rename a single weight "
+            f"file to {ADAPTER_WEIGHTS}, and add the {ADAPTER_CONFIG} that it was trained with."
+        )
+        raise ValueError(f"{directory}: its weights have unmerged LoRA layers. {advice}")
+    if flat := next((name for name in tensors if name.endswith("_flat_param")), None):
+        raise ValueError(f"{directory}: found {flat}. {_GATHER}")
+
+
+def _check_inner_adapters(directory: Path) -> None:
+    if problem := inner_adapter_problem(directory):
+        raise UnreadWeightsError(problem)
+
+
 def _check_head(
     directory: Path, tensors: Mapping[str, StoredTensor], spec: ModelSpec | None = None
 ) -> None:
@@ -167,6 +209,7 @@ def _check_head(
     if EMBEDDING not in tensors or is_tied is None:
         return
     if not is_tied and not any(name.startswith("lm_head.") for name in tensors):
+        _check_not_critic(directory, tensors)
         raise ValueError(
             f"{config}: tie_word_embeddings: found false, but the weights have no {HEAD}. Download "
             "them again, or set it to true if the LM head is tied to the embedding."
@@ -181,6 +224,7 @@ def _check_head(
 
 def _check_tensors(directory: Path, tensors: Mapping[str, StoredTensor], spec: ModelSpec) -> None:
     """Compare the tensors' names and shapes with the architecture."""
+    _check_not_critic(directory, tensors)
     missing, unexpected = compare_names(spec, tensors)
     mismatch = f"{directory}: {describe_mismatch(spec, missing, unexpected)}"
     if missing:
@@ -191,9 +235,7 @@ def _check_tensors(directory: Path, tensors: Mapping[str, StoredTensor], spec: M
     shapes = tensor_shapes(spec)
     if wrong := [name for name, shape in shapes.items() if tensors[name].shape != shape]:
         first = tensors[wrong[0]]
-        advice = "Use the config.json that belongs to these weights."
-        if any(tensors[name].is_empty for name in wrong):
-            advice = "DeepSpeed ZeRO-3 saves empty tensors unless the weights are gathered first."
+        advice = _shape_advice({name: tensors[name].shape for name in wrong}, shapes)
         raise ValueError(
             f"{first.file}: {wrong[0]}: found the shape {first.shape}, expected {shapes[wrong[0]]} "
             f"from config.json ({len(wrong)} tensors differ). {advice}"
@@ -201,11 +243,41 @@ def _check_tensors(directory: Path, tensors: Mapping[str, StoredTensor], spec: M
     if unexpected:
         raise UnreadWeightsError(
             f"{mismatch}. Correct config.json if the model needs them. If it does not, as with a "
-            "value head or multi-token prediction layers, load it with transformers' "
-            "AutoModelForCausalLM and save it with `save_pretrained`, which drops them."
+            "value head or multi-token prediction layers, drop them: "
+            f"{resave_advice(directory)}"
         )
     if buffers := [name for name in tensors if is_buffer(name)]:
         _warn_once(f"{directory}: skipping buffers that are recomputed: {_abridged(buffers)}")
+
+
+def _check_not_critic(directory: Path, tensors: Mapping[str, StoredTensor]) -> None:
+    """Reject a model whose head was trained to score texts. Dropping it leaves no usable model."""
+    heads = [HEAD] if HEAD in tensors and tensors[HEAD].shape[:1] == (1,) else []
+    if heads := heads + [
+        name for name in ("score.weight",) if name in tensors and HEAD not in tensors
+    ]:
+        raise ValueError(
+            f"{directory}: found {heads[0]} with the shape {tensors[heads[0]].shape}, so this is a "
+            "critic, a reward model or a classifier. Pass the language model of the run, such as "
+            "verl's `actor` or NeMo RL's `policy`."
+        )
+
+
+def _shape_advice(found: Mapping[str, Shape], expected: Mapping[str, Shape]) -> str:
+    """Name the likely cause of these wrong shapes."""
+    if any(len(shape) != len(expected[name]) or 0 in shape for name, shape in found.items()):
+        return _GATHER
+    if all(name in PER_TOKEN and shape > expected[name] for name, shape in found.items()):
+        rows = expected[EMBEDDING][0]
+        return (
+            "If tokens were added, correct vocab_size. If this is Megatron's padding, convert the "
+            f"checkpoint again with `megadistill convert hf`, or with `--vocab-size {rows}` for "
+            "slime's convert_torch_dist_to_hf.py."
+        )
+    return (
+        "Use the config.json that belongs to these weights. If one rank of FSDP saved only its "
+        "shards, convert the checkpoint of all ranks with `megadistill convert hf`."
+    )
 
 
 def _check_leftovers(directory: Path, tensors: Tensors) -> None:

@@ -8,6 +8,8 @@ from contextvars import ContextVar
 from pathlib import Path
 from typing import Any
 
+from megadistill.support.model_files import GIVEN_CONFIG
+
 NUM_BLOCKS = 64
 """Number of evenly spaced blocks that are sampled to hash a large file."""
 BLOCK_BYTES = 2**16
@@ -51,7 +53,8 @@ def fingerprint(path: Path) -> str:
         visible = sorted(f for f in files if not _is_hidden(f.relative_to(path).parent))
         is_model = any((path / name).is_file() for name in MODEL_CONFIGS)
         with sampled_fingerprints() if is_model else nullcontext():
-            return content_hash([[str(f.relative_to(path)), fingerprint(f)] for f in visible])
+            hashes = [[str(f.relative_to(path)), fingerprint(_as_given(f))] for f in visible]
+            return content_hash(hashes)
     is_whole = path.suffix.lower() in DATA_SUFFIXES and not _SAMPLES_DATA.get()
     if (size := path.stat().st_size) > WHOLE_BYTES and not is_whole:
         return f"{size}-{hash_of(_blocks(path))}"
@@ -75,8 +78,14 @@ def _is_hidden(relative_path: Path) -> bool:
 
 def weights_fingerprint(model: Path) -> str:
     """Hash the names, sizes and sampled blocks of a model's weight files and its config."""
-    files = [*sorted(model.glob("*.safetensors")), *model.glob("config.json")]
+    files = [*sorted(model.glob("*.safetensors")), *map(_as_given, model.glob("config.json"))]
     return hash_of(part for file in files for part in file_bytes(file))
+
+
+def _as_given(file: Path) -> Path:
+    """Return the original of a corrected config, so that a correction changes no model's hash."""
+    given = file.parent / GIVEN_CONFIG
+    return given if file.name == given.name and given.is_file() else file
 
 
 def file_bytes(file: Path) -> Iterator[bytes]:

@@ -7,6 +7,8 @@ from megadistill.support.json_files import parse_shallow
 
 ADAPTER_CONFIG, ADAPTER_WEIGHTS = "adapter_config.json", "adapter_model.safetensors"
 """The files of a PEFT adapter directory."""
+GIVEN_CONFIG = ".given/config.json"
+"""The file in which an adjusted copy keeps its config as it was before `standard_config`."""
 LFS_POINTER = b"version https://git-lfs"
 
 

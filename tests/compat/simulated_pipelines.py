@@ -320,10 +320,10 @@ def write_inputs(root, rows=LABEL_ROWS, tokenizer=None):
     """Write two tiny models that differ in one weight, and the domain's rows."""
     sizes = {"hidden_size": 8, "intermediate_size": 8, "max_position_embeddings": 2048}
     if tokenizer is None:
-        write_model(root / "base", eos_token_id=1, **sizes)
+        write_model(root / "base", eos_token_id=1, architectures=None, **sizes)
     else:
         sizes |= {"vocab_size": len(tokenizer), "max_position_embeddings": 8192}
-        write_model(root / "base", eos_token_id=tokenizer.eos_token_id, **sizes)
+        write_model(root / "base", eos_token_id=tokenizer.eos_token_id, architectures=None, **sizes)
         tokenizer.save_pretrained(root / "base")
     shutil.copytree(root / "base", root / "specialist")
     weights = bytearray((root / "base/model.safetensors").read_bytes())

@@ -99,7 +99,8 @@ def test_metadata_is_copied_with_the_right_dtype(tmp_path: Path) -> None:
     found = {file.name for file in (tmp_path / "model").iterdir()}
     assert found == {"config.json", "tokenizer.json", "chat_template.jinja", SINGLE_FILE}
     config = json.loads((tmp_path / "model" / "config.json").read_text())
-    assert config == {"torch_dtype": "bfloat16", "model_type": "llama"}
+    expected = {"torch_dtype": "bfloat16", "architectures": ["LlamaForCausalLM"]}
+    assert config == expected | {"model_type": "llama"}
 
 
 def test_an_exported_model_does_not_require_remote_code(tmp_path: Path) -> None:

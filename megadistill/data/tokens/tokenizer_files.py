@@ -20,9 +20,10 @@ DEFAULT = "default"
 GENERATION_FILE = "generation_config.json"
 GENERIC_CLASSES = ("PreTrainedTokenizerFast", "TokenizersBackend")
 """The tokenizer classes without default special tokens."""
+TOKEN_SETTINGS = ("tokenizer_config.json", "special_tokens_map.json")
 VOCABULARY_FILES = (
-    *(TOKENIZER, "tokenizer.model", "vocab.json", "merges.txt"),
-    *("tokenizer_config.json", "special_tokens_map.json", "added_tokens.json"),
+    *(TOKENIZER, "tokenizer.*.json", "tekken.json", "added_tokens.json", *TOKEN_SETTINGS),
+    *("*.model", "tokenizer.model.v*", "*.tiktoken", "vocab.json", "vocab.txt", "merges.txt"),
 )
 TEMPLATE_FILES = ("chat_template.json", "*.jinja", "additional_chat_templates/*.jinja")
 PROCESSOR_FILES = ("*processor_config.json",)
@@ -235,16 +236,21 @@ def read_vocabulary(directory: Path) -> dict[str, int]:
             f"{directory}: found no {TOKENIZER}. Add the model's tokenizer files to this "
             "directory, or write MODEL::BASE to use those of the model that it was fine-tuned from."
         )
+    vocabulary = stored_vocabulary(file)
+    if not vocabulary:
+        raise ValueError(f"{file}: found no vocabulary. Download the file again.")
+    check_ids(directory, vocabulary)
+    return vocabulary
+
+
+def stored_vocabulary(file: Path) -> dict[str, int]:
+    """Read the token-to-ID mapping of a `tokenizer.json`, without checking it."""
     contents = read_settings(file)
     pieces = contents.get("model", {}).get("vocab", {})
     if isinstance(pieces, list):  # Unigram models store (piece, score) pairs.
         pieces = {piece: token_id for token_id, (piece, _) in enumerate(pieces)}
     added = {token["content"]: token["id"] for token in contents.get("added_tokens", ())}
-    vocabulary = {**pieces, **added}
-    if not vocabulary:
-        raise ValueError(f"{file}: found no vocabulary. Download the file again.")
-    check_ids(directory, vocabulary)
-    return vocabulary
+    return {**pieces, **added}
 
 
 def check_chat_template(directory: Path) -> None:

@@ -7,6 +7,8 @@ import shutil
 from pathlib import Path
 
 from megadistill.convert.model_card import CARD_FILE
+from megadistill.convert.tokenizer_export import template_edits
+from megadistill.data.tokens.tokenizer_files import VOCABULARY_FILES
 from megadistill.pipelines.preparation.trainer_files import PATTERN_FILE, SYSTEM_FILE
 from megadistill.support.atomic import (
     atomic_directory,
@@ -26,7 +28,7 @@ PATTERNS = (
     "*.safetensors",
     "*.json",
     "*.txt",
-    "*.model",
+    *VOCABULARY_FILES,
     "*.jinja",
     "additional_chat_templates/*.jinja",
     "LICEN[CS]E*",
@@ -44,14 +46,15 @@ def place_model(
     pattern: str | None = None,
 ) -> None:
     """Make `target` a copy of the model in `source` with this card, sharing weights if possible."""
+    edits = template_edits(source)  # The returned model may be one of the user's own.
     files = {
         str(file.relative_to(source)): file.resolve()
         for glob in PATTERNS
         for file in sorted(source.glob(glob))
-        if file.is_file() and file.name not in LEFT_OUT
+        if file.is_file() and file.name not in LEFT_OUT and file.name not in edits
     }
     manifest = {name: fingerprint(file) for name, file in files.items()}
-    given = {SYSTEM_FILE: system_prompt, PATTERN_FILE: pattern}
+    given = {SYSTEM_FILE: system_prompt, PATTERN_FILE: pattern, **edits}
     texts = {name: text.encode() for name, text in given.items() if text}
     manifest |= {name: hash_of([text]) for name, text in texts.items()}
     is_complete = all((target / name).is_file() for name in manifest)
@@ -71,6 +74,7 @@ def place_model(
             else:
                 shutil.copyfile(file, staging / name)
         for name, text in texts.items():
+            (staging / name).parent.mkdir(exist_ok=True)
             (staging / name).write_bytes(text)
         (staging / CARD_FILE).write_text(card, encoding="utf-8")
         (staging / MANIFEST).write_text(json.dumps(manifest, indent=1), encoding="utf-8")
