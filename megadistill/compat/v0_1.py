@@ -74,7 +74,7 @@ def _give_configs_dataclass_fields() -> None:
     """Make configs act like the dataclasses of 0.1. Only programs that use its loaders get this."""
     from megadistill.config.fields import Config
 
-    Config.__dataclass_fields__ = _DataclassFields()  # type: ignore[attr-defined]
+    Config.__dataclass_fields__ = _DataclassFields()  # type: ignore[assignment]
 
 
 def config_schema() -> dict[str, Any]:
