@@ -223,7 +223,7 @@ def teacher_copies(job: PlannedJob) -> float:
     takes_turns = isinstance(schedule, ScheduleConfig | CycleSchedule | CounteractionSchedule)
 
     def models(names: Iterable[str | None]) -> set[str]:
-        paths = {config.teachers[name].path for name in names if name in job.teachers}
+        paths = {config.teachers[name].path for name in job.teachers.keys() & set(names)}
         # With LoRA, the initial student is already on the GPU.
         return paths - {config.student.path} if config.student.lora else paths
 

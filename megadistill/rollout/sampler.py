@@ -15,7 +15,7 @@ import threading
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass, replace
 from statistics import fmean
 
@@ -577,5 +577,8 @@ class Sampler:
         self._engines.wake()
         try:
             yield
-        finally:
-            self._engines.sleep()
+        except BaseException:
+            with suppress(EngineError):  # A failed engine cannot sleep, which would hide the cause.
+                self._engines.sleep()
+            raise
+        self._engines.sleep()

@@ -76,13 +76,17 @@ def start_engines(parts: TrainerParts, state: RunState, pools: Mapping[str, Prom
     if config.rollout is None or not config.algorithm.needs_rollouts:
         return
     is_outdated = parts.sampler is not None and parts.sampler.version != state.step
-    if parts.engine.broadcast(is_outdated) or not is_sync_due(parts, state.step + 1):
+    is_idle = are_idle(parts, state.step + 1)
+    # A CPU engine may hold fp32 weights. The trainer's bf16 ones would change its first samples.
+    is_exact = config.on_gpu or (config.student.precision or config.precision) == "fp32"
+    syncs_late = is_idle or (is_exact and not is_sync_due(parts, state.step + 1))
+    if parts.engine.broadcast(is_outdated) or syncs_late:
         advice = "Setting rollout.weight_sync=files avoids CUDA IPC and NCCL."
         if config.publishes_files:
             advice = f"The trainer writes to {parts.run.weights}, where the engines must read it."
         with _explained("The weight sync at startup failed.", advice):
             send_student(parts, state.step)
-    if are_idle(parts, state.step + 1):
+    if is_idle:
         with _explained("The engines failed in a trial at startup.", "See their logs."):
             _try_sampling(parts, pools)
 
@@ -195,8 +199,8 @@ def _trial_beside(parts: TrainerParts, key: str, target: Path) -> Iterator[Path]
         yield trial
     except (OSError, ValueError) as error:
         raise ConfigError(
-            f"{key}: a trial at startup could not write to {target.parent}, which the run will "
-            f"need later: {error}"
+            f"{key}: the run will write to {target.parent} later, but a trial at startup failed: "
+            f"{error}"
         ) from error
     finally:
         delete()

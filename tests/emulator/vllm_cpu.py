@@ -118,7 +118,9 @@ def open_gpu_buffers(mapped):
         gpu, size, *_, handle, _, _ = offer
         if gpu not in (str(devices.uuid_of(index)) for index in range(len(devices.visible()))):
             raise RuntimeError("CUDA error: invalid resource handle: its GPU is not visible")
-        owner, descriptor, _ = json.loads(base64.b64decode(handle))
+        owner, descriptor, _, is_expandable = json.loads(base64.b64decode(handle))
+        if is_expandable:  # As in `ipc.py`.
+            raise RuntimeError("pidfd_getfd: Operation not permitted")
         return mapped._mapped(f"/proc/{owner}/fd/{descriptor}", size)
 
     if devices.visible():

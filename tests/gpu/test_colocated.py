@@ -1,5 +1,7 @@
 """A run whose tensor-parallel engine shares two emulated GPUs with two data-parallel trainers."""
 
+import json
+
 import pytest
 
 from megadistill.config import RunConfig, load
@@ -7,6 +9,7 @@ from megadistill.metrics import read_metrics
 from megadistill.rundir import RunDir
 from megadistill.verify.loop import LOOSE
 from megadistill.verify.small_run import (
+    WORDS,
     finish,
     make_model,
     make_models,
@@ -28,15 +31,30 @@ pytestmark = [
 ]
 
 
-def test_the_weights_reach_one_worker_through_ipc_and_the_other_over_nccl(tmp_path):
-    """The run fails unless both workers confirm the checksum of every version."""
+def test_the_weights_reach_one_worker_through_ipc_and_the_other_over_nccl(tmp_path, monkeypatch):
+    """The run fails unless both workers confirm the checksum of every version.
+
+    Like `recover`, it starts on fixed answers, and scores with the same teacher in two branches.
+    """
+    monkeypatch.setenv("PYTORCH_CUDA_ALLOC_CONF", "expandable_segments:True")
+    answers = tmp_path / "answers.jsonl"
+    rows = ({"prompt": " ".join(WORDS[n : n + 8]), "answer": WORDS[n]} for n in range(30))
+    answers.write_text("".join(json.dumps(row) + "\n" for row in rows))
+    branch = {"pool": "all", "fixed": {"warmup": 0.75, "share": 0}}
+    teachers = {"a": "general", "b": "domain", "c": "general"}
+    branches = {name: branch | {"teacher": teacher} for name, teacher in teachers.items()}
+    pools = {"all": {"sources": [{"kind": "file", "path": str(answers)}]}}
     make_models(tmp_path, lambda: make_model(num_hidden_layers=1))
     rollout = {"placement": "colocated", "publish": "broadcast", "tp": 2, "memory_fraction": 0.3}
     rollout |= {"max_num_seqs": 4, "max_model_len": 96, "vllm_options": SMALL_ENGINE}
     file = write_run(
         tmp_path,
         "colocated",
-        steps=2,
+        steps=4,
+        algorithm={"kind": "mopd", "branches": branches, "loss": {"kind": "forward_kl"}},
+        data={"max_prompt_tokens": 64, "pools": pools},
+        batch={"size": 6, "micro_batch_tokens": 64},
+        checkpoint={"every": 100},
         device="cuda",
         precision="bf16",
         head="torch",
@@ -50,7 +68,10 @@ def test_the_weights_reach_one_worker_through_ipc_and_the_other_over_nccl(tmp_pa
         finish(start(train_command(file)))
     run = RunDir.of(load(RunConfig, file))
     rows = [row for row in read_metrics(run.metrics_file) if row["step"]]
-    assert [row["publish/gb"] > 0 for row in rows] == [True, True]
+    assert ["publish/gb" in row for row in rows] == [False, False, True, True]
+    assert [step for step, _ in run.whole_checkpoints()] == [2, 4]
+    copied = [row["switch/general/gib"] + row["switch/domain/gib"] for row in rows[1:]]
+    assert copied == [2 * rows[1]["switch/domain/gib"]] * 3  # Each teacher is copied once.
     assert run.num_attempts == 1
     assert not list(run.weights.glob("*"))
     assert {file.name for file in (tmp_path / "gpus" / LIMITS).iterdir()} == {"tokens", "cache"}

@@ -13,6 +13,7 @@ from megadistill.launch.runtime.final_errors import CheckError
 from megadistill.megatron.engine import Engine
 from megadistill.planning.estimate import teacher_copies
 from megadistill.planning.plan import make_job
+from megadistill.rollout.pool.connection import EngineError
 from megadistill.trainer import loop, rehearsal, setup, weight_sync
 from megadistill.trainer import parts as parts_module
 from tests.test_methods import HonestEngine
@@ -73,9 +74,14 @@ def test_a_new_run_saves_within_ten_steps_or_two_minutes(steps, step_s, saved, t
 def test_a_failing_weight_sync_stops_a_warmup_before_its_first_step(
     files, start, tmp_path, monkeypatch
 ):
-    monkeypatch.setattr(HonestEngine, "stream", fail(RuntimeError("pidfd_getfd")))
-    with pytest.raises(RuntimeError, match=r"(?s)pidfd_getfd.*weight sync.*weight_sync=files"):
-        start(config_of(files, tmp_path, LATE, steps=6))
+    def break_engine(engine, *_):
+        engine.sleep = fail(EngineError("/sleep: malformed response"))
+        raise EngineError("pidfd_getfd")
+
+    monkeypatch.setattr(HonestEngine, "stream", break_engine)
+    rollout = {"max_tokens": 8, "placement": "colocated"}
+    with pytest.raises(EngineError, match=r"(?s)pidfd_getfd.*weight sync.*weight_sync=files"):
+        start(config_of(files, tmp_path, LATE, steps=6, rollout=rollout))
 
 
 def test_engines_that_disagree_stop_a_warmup_before_its_first_step(

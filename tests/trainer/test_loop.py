@@ -238,7 +238,7 @@ def test_a_run_takes_all_steps_and_is_marked_done(tmp_path: Path) -> None:
 
 
 def test_a_run_is_marked_done_before_it_waits_for_wandb(tmp_path, monkeypatch):
-    stage = attempt(tmp_path, steps=1)
+    stage = attempt(tmp_path, steps=2)
     was_done = []
     monkeypatch.setattr(
         MetricWriter, "close", lambda _: was_done.append(stage.run.read_progress().done)
