@@ -1,5 +1,6 @@
 """Start a training run: as a Slurm job, in a job of the user's own, or on this machine."""
 
+import logging
 import os
 import sys
 from dataclasses import dataclass
@@ -12,6 +13,7 @@ from megadistill.api.run import Run
 from megadistill.config import ConfigError, RunConfig
 from megadistill.config.loading import Overrides, override_strings
 from megadistill.launch.allowed_paths import check_run_roots
+from megadistill.launch.foreign_launchers import local_run_warning
 from megadistill.launch.gang import submit_gang
 from megadistill.launch.layout import describe, layout
 from megadistill.launch.own_executor import Task
@@ -21,7 +23,10 @@ from megadistill.launch.runtime.node_context import NodeContext, local_context
 from megadistill.launch.runtime.processes import show
 from megadistill.launch.runtime.stopping import DONE, STOPPED, stop_requests
 from megadistill.launch.slurm import batch_executor, wait_for
+from megadistill.launch.workflow.shards import caller_shard
 from megadistill.report.alarms import closing_lines, read_alarms
+
+log = logging.getLogger(__name__)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -98,8 +103,8 @@ def submit(  # noqa: PLR0913 - two of them are the keywords of earlier releases
     job = submit_gang(config, run)
     if wait:
         wait_for(job)
-    log = Path(job.task(0).paths.stdout)
-    return Submitted(job_id=job.job_id, run_dir=run.path, log=log, script=script, layout=table)
+    output = Path(job.task(0).paths.stdout)
+    return Submitted(job_id=job.job_id, run_dir=run.path, log=output, script=script, layout=table)
 
 
 def run_task(config: ConfigSource, overrides: Overrides = (), *, check: bool = True) -> Run:
@@ -183,6 +188,8 @@ def run_here(
     config = _only_source(config=config, source=source, config_path=config_path)
     overrides = override_strings(overrides)
     context = local_context()
+    if caller_shard() is None and (warning := local_run_warning(os.environ)):
+        log.warning("Warning: %s", warning)
     if check:
         _check_and_download(config, overrides, context)
     resolved, run = load_run(config, overrides)
