@@ -188,7 +188,7 @@ def main() -> int:
         work = Path(temporary)
         directory = arguments.model or train_export(work)
         gguf = work / "model.gguf"
-        options = ["--outfile", gguf, "--outtype", "f32"]
+        options = ["--outfile", str(gguf), "--outtype", "f32"]
         subprocess.run([sys.executable, arguments.converter, directory, *options], check=True)
         with serving(arguments.server, gguf) as port:
             replies = [llama_cpp_reply(port, chat) for chat in CHATS]

@@ -135,6 +135,8 @@ def _write_changes(directory: Path, adjustment: Adjustment, target: Path) -> Non
         _write_json(target / "config.json", with_text_settings(config, changes))
     if adjustment.corrects_config:
         _correct_config(directory, target)
+    elif (directory / GIVEN_CONFIG).is_file():
+        _inherit_given_config(directory / GIVEN_CONFIG, changes, target / GIVEN_CONFIG)
     if adjustment.stop_id is not None and (
         settings := with_stop_ids(directory, [adjustment.stop_id])
     ):
@@ -168,6 +170,15 @@ def _correct_config(directory: Path, target: Path) -> None:
     else:
         given.symlink_to(directory.absolute() / file.name)
     _write_json(file, standard_config(read_settings(given)))
+
+
+def _inherit_given_config(source: Path, changes: Mapping[str, Any], given: Path) -> None:
+    """Give a copy of a corrected model the config that it would have without the correction."""
+    given.parent.mkdir()
+    if changes:
+        _write_json(given, with_text_settings(read_settings(source), changes))
+    else:
+        given.symlink_to(source.readlink() if source.is_symlink() else source.absolute())
 
 
 def _planned_tensors(

@@ -78,7 +78,8 @@ def _load_config(directory: Path) -> PreTrainedConfig:
 def _declared_settings(config: PreTrainedConfig, *, has_head: bool) -> dict[str, Any]:
     """Return the settings that transformers derived, without the keys that it merely carries."""
     text = config.get_text_config()
-    text.standardize_rope_params()  # The models do so, which folds in some top-level keys.
+    # The models call this too, which folds in some top-level keys.
+    text.standardize_rope_params()  # type: ignore[no-untyped-call]
     declared = {field.name for field in fields(text)}
     declared |= {*text.attribute_map.values(), *_UNDECLARED}
     settings = {key: value for key, value in text.to_dict().items() if key in declared}

@@ -53,7 +53,7 @@ def fingerprint(path: Path) -> str:
         visible = sorted(f for f in files if not _is_hidden(f.relative_to(path).parent))
         is_model = any((path / name).is_file() for name in MODEL_CONFIGS)
         with sampled_fingerprints() if is_model else nullcontext():
-            hashes = [[str(f.relative_to(path)), fingerprint(_as_given(f))] for f in visible]
+            hashes = [[str(f.relative_to(path)), fingerprint(as_given(f))] for f in visible]
             return content_hash(hashes)
     is_whole = path.suffix.lower() in DATA_SUFFIXES and not _SAMPLES_DATA.get()
     if (size := path.stat().st_size) > WHOLE_BYTES and not is_whole:
@@ -78,11 +78,11 @@ def _is_hidden(relative_path: Path) -> bool:
 
 def weights_fingerprint(model: Path) -> str:
     """Hash the names, sizes and sampled blocks of a model's weight files and its config."""
-    files = [*sorted(model.glob("*.safetensors")), *map(_as_given, model.glob("config.json"))]
+    files = [*sorted(model.glob("*.safetensors")), *map(as_given, model.glob("config.json"))]
     return hash_of(part for file in files for part in file_bytes(file))
 
 
-def _as_given(file: Path) -> Path:
+def as_given(file: Path) -> Path:
     """Return the original of a corrected config, so that a correction changes no model's hash."""
     given = file.parent / GIVEN_CONFIG
     return given if file.name == given.name and given.is_file() else file

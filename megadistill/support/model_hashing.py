@@ -8,7 +8,7 @@ from pathlib import Path
 
 from megadistill.config import cache_dir
 from megadistill.support.atomic import write_atomic
-from megadistill.support.hashing import WHOLE_BYTES, content_hash, fingerprint
+from megadistill.support.hashing import WHOLE_BYTES, as_given, content_hash, fingerprint
 
 log = logging.getLogger(__name__)
 
@@ -26,7 +26,7 @@ def exact_hash(model: Path) -> str:
     """Hash a model's directory. The result depends neither on its place nor on its files' times."""
     files = sorted({f for pattern in MODEL_FILES for f in model.glob(pattern) if f.is_file()})
     with ThreadPoolExecutor(THREADS) as pool:
-        hashes = zip(files, pool.map(_file_hash, files), strict=True)
+        hashes = zip(files, pool.map(_file_hash, map(as_given, files)), strict=True)
         return content_hash([[file.name, digest] for file, digest in hashes])
 
 

@@ -13,6 +13,7 @@ from transformers import AutoConfig, AutoModel
 from transformers.models.auto import modeling_auto
 
 from megadistill.cli.check import problem_of
+from megadistill.convert.adjusted import Adjustment, adjusted_model
 from megadistill.convert.config_checks import also_comparing, check_config, check_vllm_config
 from megadistill.convert.families import FAMILIES, WRAPPERS, read_spec
 from megadistill.convert.merging import merge_linear
@@ -22,6 +23,7 @@ from megadistill.convert.weight_checks import check_model_weights, check_served_
 from megadistill.resolve import resolve
 from megadistill.support.hashing import fingerprint, weights_fingerprint
 from megadistill.support.model_files import read_settings
+from megadistill.support.model_hashing import exact_hash
 from megadistill.verify.hugging_face import read_model
 from tests.convert.test_families import config
 from tests.megatron import oracle
@@ -217,6 +219,10 @@ def test_a_class_name_is_corrected_in_a_copy_that_stored_runs_still_recognize(tm
     assert read_settings(model / "config.json")["architectures"] == [f"FSDP{name}"]
     assert weights_fingerprint(standard) == weights_fingerprint(model)
     assert fingerprint(standard) == fingerprint(model)
+    assert exact_hash(standard) == exact_hash(model)
+    for adjustment in (Adjustment(stop_id=7), Adjustment(rows=120)):
+        first, second = (adjusted_model(one, adjustment) for one in (standard, model))
+        assert exact_hash(first) == exact_hash(second)
 
 
 def test_a_wrapper_that_is_tied_only_in_its_text_config_keeps_its_lm_head(tmp_path):
