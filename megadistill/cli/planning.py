@@ -103,8 +103,8 @@ def new(  # noqa: PLR0913 - each is an option
         str | None,
         Option(
             metavar="MODEL",
-            help="The model whose general ability to preserve. Defaults to the student. Not used "
-            "by sft.",
+            help="The model whose general ability to preserve: the student's base model for camopd "
+            "and mopd. Defaults to the student, which suits raft. Not used by sft.",
         ),
     ] = None,
     general_prompts: Annotated[

@@ -1,5 +1,6 @@
 """`megadistill new`: generate a commented config with a parallel layout that fits in memory."""
 
+import logging
 import re
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
@@ -25,6 +26,8 @@ from megadistill.planning.suggest import problems, quickest
 from megadistill.resolve import resolve
 from megadistill.support.escaping import yaml_value
 from megadistill.support.hashing import content_hash
+
+log = logging.getLogger(__name__)
 
 Kind = Literal["camopd", "mopd", "raft", "sft"]
 TEMPLATE = Path(__file__).with_name("templates") / "run.yaml"
@@ -119,6 +122,12 @@ def _template_values(wishes: NewRunOptions) -> dict[str, Any]:
     heldout = {name: pool.held_out(fraction) for name, pool in pools.items()}
     response_tokens = min(8192 if has_gpus else 128, spec.max_positions // 2)
     general = wishes.general or wishes.student
+    if wishes.general is None and not is_supervised:
+        log.warning(
+            "--general is not set, so both teachers are the student and %s has nothing to learn. "
+            "Set teachers.general.path to the model that it was fine-tuned from.",
+            wishes.kind,
+        )
     teacher_spec = read_spec(resolve("model", general, key="--general", files=["config.json"]))
     if wishes.kind != "sft" and not _may_share_ids(spec, teacher_spec):
         raise ValueError(

@@ -310,7 +310,7 @@ def test_a_generated_config_is_runnable_without_edits(
 
 
 def test_a_file_with_a_non_ascii_name_and_partial_answers_gives_a_valid_config(
-    files: Path, capsys: pytest.CaptureFixture[str]
+    files: Path, capsys: pytest.CaptureFixture[str], caplog: pytest.LogCaptureFixture
 ) -> None:
     """Runs have names of ASCII; what is measured on answers needs all of them."""
     rows = [{"question": f"a b {n}", "answer": "c" if n == 0 else None} for n in range(200)]
@@ -320,6 +320,7 @@ def test_a_file_with_a_non_ascii_name_and_partial_answers_gives_a_valid_config(
     tree = yaml.safe_load(capsys.readouterr().out)
     assert tree["name"] == "camopd_m_decine"
     assert "answers" not in tree["evaluate"]
+    assert "teachers.general.path" in caplog.text  # Without --general, there is nothing to learn.
 
 
 def test_a_file_without_prompts_is_reported(
