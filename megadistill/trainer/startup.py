@@ -11,8 +11,10 @@ from megadistill.config import ConfigError, RunConfig
 from megadistill.config.distillation import BranchConfig
 from megadistill.config.rollout import RolloutConfig
 from megadistill.config.schema import ChecksConfig
+from megadistill.convert.config_checks import also_comparing
 from megadistill.convert.embedding_rows import num_shared_ids, vocabulary_size
-from megadistill.data.manifest import FILE, RELEASED, reread_pools
+from megadistill.convert.transformers_checks import reading_differences
+from megadistill.data.manifest import CORRECTED, FILE, RELEASED, corrected_pools, reread_pools
 from megadistill.data.pools import PromptPool, token_counts
 from megadistill.data.tokens.teacher_view import teacher_tokenizer
 from megadistill.data.tokens.tokenizer import answer_end, load_tokenizer
@@ -49,7 +51,9 @@ def check_models(config: RunConfig) -> None:
 
     Raises `ConfigError`.
     """
-    if problems := model_problems(config):
+    with also_comparing(reading_differences):
+        problems = model_problems(config)
+    if problems:
         raise ConfigError("\n".join(problems))
 
 
@@ -284,8 +288,13 @@ def check_data(run: RunDir, config: RunConfig, marks: Mapping[str, str], *, writ
     """
     stored: dict[str, str] = read_json(run.data_file) or {}
     reread = reread_pools(stored, marks)
+    corrected = [key for key in corrected_pools(stored, marks) if key not in reread]
     differences = changed_values(stored, marks) if stored else {}
-    changed = {k: v for k, v in differences.items() if k not in reread and RELEASED not in k}
+    changed = {
+        key: change
+        for key, change in differences.items()
+        if key not in (*reread, *corrected) and not key.endswith((RELEASED, CORRECTED))
+    }
     if all(FILE in key for key in changed):  # Changed files are fine if the prompts are the same.
         changed = {}
     if changed and not config.data.accept_changes:
@@ -293,7 +302,7 @@ def check_data(run: RunDir, config: RunConfig, marks: Mapping[str, str], *, writ
         problem = "The prompts have changed since the run began:"
         advice = "Restore them, or set data.accept_changes=true to continue with the new ones."
         raise CheckError("\n  ".join([problem, *lines, advice]))
-    if writes and (changed or reread or not stored):
+    if writes and (changed or reread or corrected or not stored):
         write_atomic(run.data_file, json.dumps(marks, indent=1))
     if writes and reread:
         log.warning(
@@ -303,6 +312,14 @@ def check_data(run: RunDir, config: RunConfig, marks: Mapping[str, str], *, writ
             ", ".join(reread),
         )
         run.note_event("data reread", {key: differences[key] for key in reread})
+    if writes and corrected:
+        log.warning(
+            "%s: the files are unchanged, but the version that began this run misread their masks, "
+            "prefills, ground truths or requests. The run continues with the corrected prompts. A "
+            "row whose user or system turns have changed may move into or out of the held-out set.",
+            ", ".join(corrected),
+        )
+        run.note_event("data reread", {key: differences[key] for key in corrected})
     if writes and changed:
         log.warning("data.accept_changes: continuing with changed prompts: %s", changed)
         run.note_event("data changed", changed)
