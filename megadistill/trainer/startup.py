@@ -264,6 +264,12 @@ def check_first_batch(
     problem = first_batch_problem(metrics, limits)
     if problem is None:
         return
+    if rollout is not None and (settings := rollout.off_policy_settings):
+        raise CheckError(
+            f"{problem}. With {settings}, the engines do not sample from the distribution that is "
+            "trained. Sample with the defaults, or raise checks.max_mean_log_ratio and "
+            "checks.max_masked_fraction to train on such rollouts."
+        )
     if rollout is not None and rollout.kv_cache_dtype == "fp8":
         raise CheckError(
             f"{problem}. The engines' FP8 KV cache changes their log-probs. Set "
