@@ -40,7 +40,7 @@ def test_the_help_the_package_and_its_metadata_have_one_description(capsys) -> N
 
 NEVER = re.compile(
     r"\b(pickle\.loads?|torch\.load|yaml\.(unsafe_|full_)?load\(text\)|os\.system|eval|exec)\(|"
-    r"trust_remote_code|shell=True|verify=False"
+    r"trust_remote_code(?!=False)|shell=True|verify=False"
 )
 INSIDE_THE_SANDBOX = {"evaluate/benchmarks/livecodebench_driver.py"}
 BETWEEN_TRAINER_RANKS = {"megatron/transport.py", "algorithms/peers.py"}

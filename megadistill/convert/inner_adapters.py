@@ -31,7 +31,7 @@ def inner_adapter_problem(directory: Path) -> str | None:
             return (
                 f"{adapter.parent}: the adapter in {adapter.name}/ would be ignored, and the "
                 f"weights beside it {'are' if base else 'may be'} only its base model's. {advice} "
-                f"To use these weights alone, move {adapter.name}/ elsewhere."
+                f"For the base model, pass the original, or move {adapter.name}/ elsewhere."
             )
         _warn_once(
             f"{adapter.parent}: using these weights as they are. If they lack the adapter in "

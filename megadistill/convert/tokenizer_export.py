@@ -10,6 +10,7 @@ import shutil
 from collections.abc import Iterable, Mapping
 from pathlib import Path
 
+from megadistill.convert.families import FAMILIES, text_family
 from megadistill.data.tokens.tokenizer_files import (
     DEFAULT,
     TOKEN_SETTINGS,
@@ -42,6 +43,8 @@ def template_edits(
         if _KEY in (settings := read_settings(directory / name))
     }
     others = [settings[_KEY] for name, settings in holders.items() if name != _TOKENIZER_CONFIG]
+    if text_family(read_settings(directory / "config.json")) not in (None, *FAMILIES):
+        others = []  # In families such as LLaVA, only the processor's template handles images.
     is_consistent = own == templates and all(other == templates[DEFAULT] for other in others)
     if is_consistent and not (directory / _template_file(DEFAULT)).is_file():
         return {}  # This older layout also suits tools that know no template files.

@@ -252,12 +252,10 @@ def _check_tensors(directory: Path, tensors: Mapping[str, StoredTensor], spec: M
 
 def _check_not_critic(directory: Path, tensors: Mapping[str, StoredTensor]) -> None:
     """Reject a model whose head was trained to score texts. Dropping it leaves no usable model."""
-    heads = [HEAD] if HEAD in tensors and tensors[HEAD].shape[:1] == (1,) else []
-    if heads := heads + [
-        name for name in ("score.weight",) if name in tensors and HEAD not in tensors
-    ]:
+    head = HEAD if HEAD in tensors else "score.weight"
+    if head in tensors and (head != HEAD or tensors[head].shape[:1] == (1,)):
         raise ValueError(
-            f"{directory}: found {heads[0]} with the shape {tensors[heads[0]].shape}, so this is a "
+            f"{directory}: found {head} with the shape {tensors[head].shape}, so this is a "
             "critic, a reward model or a classifier. Pass the language model of the run, such as "
             "verl's `actor` or NeMo RL's `policy`."
         )

@@ -52,3 +52,12 @@ def read_settings(file: Path) -> dict[str, Any]:
         excerpt = str(settings)[:40]
         raise ValueError(f"{file}: found {excerpt!r}, expected a JSON object of settings")
     return settings
+
+
+def optional_settings(file: Path) -> dict[str, Any]:
+    """Read a JSON object that only improves a message, or return {} if it is unreadable."""
+    try:
+        settings = parse_shallow(file.read_text(encoding="utf-8-sig"))
+    except (OSError, ValueError):
+        return {}
+    return settings if isinstance(settings, dict) else {}

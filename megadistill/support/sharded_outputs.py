@@ -5,7 +5,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from megadistill.support.escaping import shell_word
-from megadistill.support.model_files import read_settings
+from megadistill.support.model_files import optional_settings
 
 _THEN_PASS = "and pass `merged` instead"
 _WITH_BASE = "BASE is the model that it was trained from."
@@ -41,7 +41,8 @@ def _verl_fsdp(directory: Path) -> str | None:
 def _verl_megatron(directory: Path) -> str | None:
     root = directory / "model" if (directory / "model" / "dist_ckpt").is_dir() else directory
     adapter = directory / "adapter_checkpoint"
-    if not adapter.is_dir() and _settings(directory / "ckpt_contents.json", "backend").get("peft"):
+    backend = optional_settings(directory / "ckpt_contents.json").get("backend")
+    if not adapter.is_dir() and isinstance(backend, dict) and backend.get("peft"):
         adapter = root / "dist_ckpt"
     if adapter.is_dir():
         return (
@@ -52,11 +53,17 @@ def _verl_megatron(directory: Path) -> str | None:
         )
     if not (root / "dist_ckpt").is_dir() or directory.name in ("model", "optimizer", "extra"):
         return None
-    is_tied = _settings(root / "huggingface" / "config.json").get("tie_word_embeddings")
-    return (
+    is_tied = optional_settings(root / "huggingface" / "config.json").get("tie_word_embeddings")
+    problem = (
         "holds verl's unmerged Megatron shards. Merge them with `python -m verl.model_merger merge "
         f"--backend megatron{' --tie-word-embedding' if is_tied else ''} --local_dir "
         f"{shell_word(directory)} --target_dir merged`, {_THEN_PASS}."
+    )
+    if root != directory:
+        return problem
+    return (
+        f"{problem} With a newer verl than the one that saved them, first run its `python "
+        f"scripts/migrate_megatron_checkpoint_layout.py --checkpoint {shell_word(directory)}`."
     )
 
 
@@ -120,12 +127,3 @@ def _has_peft_section(file: Path) -> bool:
     with suppress(OSError, ValueError):
         return re.search(r"^peft:\s*\n\s+\w", file.read_text(encoding="utf-8"), re.M) is not None
     return False
-
-
-def _settings(file: Path, section: str | None = None) -> dict[str, object]:
-    """Read a JSON object. It only improves a message, so an unreadable file counts as empty."""
-    with suppress(OSError, ValueError):
-        settings = read_settings(file)
-        if isinstance(found := settings.get(section) if section else settings, dict):
-            return found
-    return {}

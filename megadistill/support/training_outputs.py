@@ -2,13 +2,10 @@
 
 import re
 from collections.abc import Iterable
-from contextlib import suppress
 from pathlib import Path, PureWindowsPath
-from typing import Any
 
 from megadistill.support.escaping import shell_word
-from megadistill.support.json_files import parse_shallow
-from megadistill.support.model_files import ADAPTER_CONFIG, ADAPTER_WEIGHTS
+from megadistill.support.model_files import ADAPTER_CONFIG, ADAPTER_WEIGHTS, optional_settings
 from megadistill.support.sharded_outputs import shard_problem
 
 VERL_ADAPTER = "lora_adapter"
@@ -110,7 +107,7 @@ def _with_inner(directory: Path, depth: int = 0) -> list[Path]:
 
 
 def _mlx_problem(directory: Path) -> str | None:
-    settings = _settings(directory / "adapter_config.json")
+    settings = optional_settings(directory / "adapter_config.json")
     has_file = any((directory / f"adapters.{end}").exists() for end in ("safetensors", "npz"))
     if "peft_type" in settings or not (has_file or settings.keys() & _MLX_KEYS):
         return None
@@ -134,7 +131,7 @@ def _checkpoints_problem(directory: Path) -> str | None:
     if not _has_weights(latest) and (inside := _step_problem(latest)):
         return f"holds a trainer's checkpoints, but no final model. The latest, {latest}, {inside}"
     problem = f"holds a trainer's checkpoints, but no final model. Pass the latest one, {latest}"
-    recorded = _settings(latest / "trainer_state.json").get("best_model_checkpoint")
+    recorded = optional_settings(latest / "trainer_state.json").get("best_model_checkpoint")
     best = latest.parent / PureWindowsPath(str(recorded)).name  # It splits at both slashes.
     if best in steps and best != latest:
         return f"{problem}, or the best in the trainer's evaluation, {best}"
@@ -147,11 +144,3 @@ def _steps(paths: Iterable[Path]) -> dict[Path, int]:
         for path in paths
         if (match := _CHECKPOINT.fullmatch(path.name)) and path.is_dir()
     }
-
-
-def _settings(file: Path) -> dict[str, Any]:
-    """Read a JSON object. It only improves a message, so an unreadable file counts as empty."""
-    with suppress(OSError, ValueError):
-        if isinstance(settings := parse_shallow(file.read_text(encoding="utf-8-sig")), dict):
-            return settings
-    return {}

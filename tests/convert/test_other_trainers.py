@@ -315,6 +315,10 @@ LAYOUTS = {
         },
         f"--backend megatron --tie-word-embedding --local_dir ROOT/{VERL} ",
     ),
+    "older verl Megatron": (
+        {f"{VERL}/dist_ckpt/__0_0.distcp": ""},
+        f"migrate_megatron_checkpoint_layout.py --checkpoint ROOT/{VERL}`",
+    ),
     "verl Megatron LoRA": (
         {
             f"{VERL}/dist_ckpt/__0_0.distcp": "",

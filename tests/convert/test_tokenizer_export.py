@@ -10,6 +10,7 @@ from transformers import AutoTokenizer, ProcessorMixin
 from megadistill.convert.conversion import hf_to_megatron, megatron_to_hf
 from megadistill.convert.hf_files import copy_auxiliary_files, writing_model
 from megadistill.convert.merging import merge_linear
+from megadistill.data.tokens.tokenizer import load_tokenizer
 from megadistill.pipelines.report.model_directory import place_model
 from megadistill.support.model_files import read_settings
 from tests.tiny import write_model
@@ -77,6 +78,24 @@ def test_the_older_layout_is_kept_unless_the_processor_has_another_template(mode
     named = [{"name": "default", "template": NEW}]
     add_settings(model / "tokenizer_config.json", chat_template=named)
     assert_only_the_new_template(write(model, tmp_path / "edited"))
+
+
+def test_a_merge_of_an_unsupported_family_keeps_its_processors_own_template(model, tmp_path):
+    (model / "chat_template.jinja").unlink()
+    (model / "processor_config.json").unlink()
+    add_settings(model / "config.json", model_type="llava")
+    add_settings(model / "chat_template.json", chat_template="{{ '<image>' }}")
+    merged = merge_linear([model, model], tmp_path / "merged")
+    assert ProcessorMixin.get_processor_dict(merged)[0]["chat_template"] == "{{ '<image>' }}"
+
+
+def test_mistrals_own_tokenizer_file_is_kept_but_does_not_replace_the_template(model, tmp_path):
+    package = Path(pytest.importorskip("mistral_common").__file__).parent
+    add_settings(model / "config.json", model_type="mistral")
+    (model / "tekken.json").symlink_to(max(package.glob("data/tekken*.json")))
+    merged = merge_linear([model, model], tmp_path / "merged")
+    assert (merged / "tekken.json").is_file()
+    assert load_tokenizer(merged).chat_template == NEW
 
 
 def test_an_adapter_may_bring_only_a_template_or_only_a_tokenizer(model, tmp_path):

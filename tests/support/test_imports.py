@@ -92,7 +92,9 @@ def test_a_broken_library_is_not_reported_as_an_unreadable_tokenizer(
     (packages / "lazy_library/llama.py").write_text("import native_library")
     file = str(packages / "lazy_library/__init__.py")
     lazy = _LazyModule("lazy_library", file, {"llama": ["LlamaConfig"]})
-    monkeypatch.setattr(transformers.AutoTokenizer, "from_pretrained", lambda _: lazy.LlamaConfig)
+    monkeypatch.setattr(
+        transformers.AutoTokenizer, "from_pretrained", lambda *_, **__: lazy.LlamaConfig
+    )
     make_tokenizer(["word"]).save_pretrained(packages / "model")
     with pytest.raises(
         ImportError, match=f"native_library.*{kind}: undefined symbol: nms"

@@ -44,7 +44,10 @@ def read_tokenizer(directory: Path) -> PreTrainedTokenizerBase:
 
     try:
         with explained_imports():  # transformers imports the model's classes only now
-            tokenizer: PreTrainedTokenizerBase = AutoTokenizer.from_pretrained(directory)
+            # A tekken.json would select mistral-common, which ignores the chat template.
+            tokenizer: PreTrainedTokenizerBase = AutoTokenizer.from_pretrained(
+                directory, mistral_format=False
+            )
     except ImportError:
         raise
     except Exception as error:  # the Rust tokenizers library raises nothing narrower
