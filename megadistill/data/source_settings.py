@@ -52,13 +52,15 @@ def choose_source(key: str, path: str) -> FileSource:
 
 
 def choose_fields(
-    given: FileSource, rows: Sequence[Row], letters_from: int | None = None
+    given: FileSource, rows: Sequence[Row], letters_from: int | None = None, *, answers: bool = True
 ) -> FileSource:
     """Complete the settings of a source from its first rows. Raises `BadRowError`.
 
-    `letters_from` is the number of option A in a related file, for rows that leave it open.
+    `letters_from` is the number of option A in a related file, for rows that leave it open. Without
+    `answers`, a ground truth is not named.
     """
-    if given.answer is None and (truth := _detected_ground_truth(given, rows)):
+    truth = _detected_ground_truth(given, rows) if given.answer is None else None
+    if truth and answers:
         given = _changed(given, answer=truth)
     source = given = with_answer_form(given, rows)
     names = (*CONTEXTS, *INPUTS, *OPTIONS, *POSITIONS)
@@ -73,6 +75,7 @@ def choose_fields(
     used = {name.strip().casefold() for cells in all_cells for name in cells.used}
     prompt = drafts[0].name
     answer = next((draft.answer_name for draft in drafts if draft.answer_name), None)
+    answer = None if truth and not answers else answer
     # Name the fields if that reads every row the same, so that the config shows what is used.
     named = _changed(given, prompt=prompt, answer=answer)
     if (len(rows) < INSPECTED_ROWS or given.answer) and _records(rows, named) == records:

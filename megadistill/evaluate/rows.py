@@ -12,8 +12,8 @@ from megadistill.data.rows import sidecars
 from megadistill.data.rows.cells import Cells, is_blank
 from megadistill.data.rows.chats import read_turns
 from megadistill.data.rows.conversion import to_record
+from megadistill.data.rows.drafts import Draft
 from megadistill.data.rows.field_names import standard_values
-from megadistill.data.rows.layouts import Draft
 from megadistill.data.rows.unused import UnusedFields
 
 AUTO = RowConfig(format="auto")

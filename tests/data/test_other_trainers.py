@@ -13,6 +13,7 @@ from megadistill.data.readers.files import BadRowError, Row
 from megadistill.data.records import trainable_turns
 from megadistill.data.source_settings import choose_source
 from megadistill.data.sources import read_pool
+from megadistill.pipelines.preparation.domain_sources import with_fields
 from megadistill.prepare.filters import exclusion_of
 from tests.data.test_layouts import ASK, HELLO, HI, HIGH, LOW, read, record_of, turn, write
 
@@ -154,6 +155,9 @@ def test_verls_ground_truth_is_read_in_every_shape(truth, references):
         (gym([ASK], verifier_metadata={"expected_answer": "34"}), "34"),
         ({"prompt": "Tide?", "choices": ["low", "high"], "label": 1}, None),
         ({"text": "Tide?", "label": "sea"}, None),
+        ({"prompt": "Tide?", "reference": "High.", "label": "sea"}, None),
+        ({"prompt": "Tide?", "ground_truth": [HI]}, None),
+        ({"prompt": "Tide?", "label": [{"type": "image", "image": "a.png"}]}, None),
     ],
 )
 def test_a_ground_truth_is_the_answer_of_a_row_without_another(row, answer):
@@ -174,6 +178,19 @@ def test_rewards_check_the_ground_truth_and_training_uses_the_written_answer(tmp
     assert rewarded(path)[0].conversation == (ASK, turn("assistant", "4"))
     assert rewarded(path, needs_answers=True)[0].conversation == (ASK, HIGH)
     assert read(path)[0].conversation == (ASK, HIGH)
+
+
+def test_rewards_also_check_the_ground_truth_in_the_format_auto(tmp_path):
+    path = write(tmp_path / "a.jsonl", {"question": "Tide?", "answer": "Hm.", "ground_truth": "4"})
+    pool = PoolConfig(sources=[FileSource(path=path, row=RowConfig(format="auto"))])
+    assert [record.answer for record in read_pool(pool, columns=True)] == ["4"]
+    assert [record.answer for record in read_pool(pool)] == ["Hm."]
+
+
+def test_the_label_of_a_conversation_with_answers_is_only_a_reference_for_rewards(tmp_path):
+    row = {"messages": [HI, HELLO, ASK], "label": "sea"}
+    assert record_of(row, RowConfig(format="auto")).conversation == (HI, HELLO)
+    assert rewarded(write(tmp_path / "rows.jsonl", row))[0].answer == "sea"
 
 
 @pytest.mark.parametrize("begun", ["I will check.\n<think>", "<think>\n", "Step 4: ", "\\boxed{"])
@@ -312,6 +329,7 @@ def test_only_the_preferred_answer_of_a_ranking_is_trained():
         (gym([ASK, {"type": "web_search_call", "id": "w"}]), "web_search_call"),
         (gym([ASK], {"tools": [{"type": "web_search"}]}), "type 'web_search'"),
         (gym([turn("user", [{"type": "input_image", "image_url": "x"}])]), "input_image"),
+        (gym([HIGH], expected_answer="4"), "no user turn"),
         (gym([], seed=3), "responses_create_params.input"),
         ({"input_ids": [1, 2], "loss_mask": [0, 1]}, "tokens in 'input_ids'"),
         ({"messages": [ASK, HIGH | {"trainable": "maybe"}]}, "trainable: maybe"),
@@ -380,3 +398,11 @@ def test_a_filter_may_name_a_nested_field(tmp_path):
 def test_the_settings_chosen_for_a_file_read_it_as_detection_does(tmp_path, row):
     path = write(tmp_path / "rows.jsonl", row)
     assert list(read_pool(PoolConfig(sources=[choose_source("data", path)]))) == read(path)
+
+
+def test_a_pipeline_names_the_fields_beside_a_label_as_version_0_6_did(tmp_path):
+    row = {"prompt": "Tide?", "label": "sea"}
+    general = FileSource(path=write(tmp_path / "a.jsonl", row))
+    assert with_fields(general, "general", answers=False) == general
+    domain = FileSource(path=write(tmp_path / "b.jsonl", row | {"reference": "High."}))
+    assert with_fields(domain, "domain").answer == "reference"

@@ -18,9 +18,10 @@ from megadistill.data.rows import sidecars
 from megadistill.data.rows.cells import Cells, Values, is_blank, parsed, text_of
 from megadistill.data.rows.chats import REASONING, Turns, read_turns, split_turns
 from megadistill.data.rows.choices import LETTERS, normalize_option_letters, read_options
+from megadistill.data.rows.drafts import Draft
 from megadistill.data.rows.field_names import standard_values
 from megadistill.data.rows.ground_truths import GROUND_TRUTHS
-from megadistill.data.rows.layouts import ANSWERS, CHOSEN, SHAREGPT, Draft, read_format, read_source
+from megadistill.data.rows.layouts import ANSWERS, CHOSEN, SHAREGPT, read_format, read_source
 from megadistill.data.rows.rendered import split_around
 from megadistill.data.rows.unused import UnusedFields
 from megadistill.data.split import SPLIT_KEY, row_key

@@ -7,7 +7,7 @@ layout.
 
 import datetime
 import re
-from dataclasses import dataclass, field, replace
+from dataclasses import replace
 from os.path import commonprefix
 from typing import Any
 
@@ -16,15 +16,7 @@ from megadistill.config.rows import RowConfig, field_names
 from megadistill.data.readers.files import BadRowError
 from megadistill.data.records import ACCEPTED, Record
 from megadistill.data.rows import responses_api
-from megadistill.data.rows.begun_turns import (
-    breaks_off,
-    gives_answer,
-    is_in_thought,
-    note_prefill,
-    note_unknown_format,
-    opens_thought,
-    prefill_text,
-)
+from megadistill.data.rows.begun_turns import opens_thought, take_prefill, take_rendered_prefill
 from megadistill.data.rows.cells import (
     Cells,
     as_scalar,
@@ -45,6 +37,7 @@ from megadistill.data.rows.chats import (
     read_turns,
 )
 from megadistill.data.rows.choices import read_choice, read_question, take_options
+from megadistill.data.rows.drafts import Draft
 from megadistill.data.rows.ground_truths import (
     GROUND_TRUTHS,
     LABEL,
@@ -78,6 +71,11 @@ ANSWERS = (
     *("answer_key", "answerKey", "answers", VERL, "extra_info.answer"),
 )
 """The fields that hold an answer, in order of precedence."""
+REFERENCES = (
+    *("golden_answers", "gold_answers", "correct_answers", "answers_spans", "references"),
+    *("ground_truths", "reference", "ground_truth", "correct_answer", "final_answer"),
+)
+"""Other names of an answer. A pool detects only `ground_truth`, and pipelines detect them all."""
 TEXTS = ("text", "content")
 """The fields that are the answer next to ms-swift's `query`, and otherwise plain text."""
 POSITIONS = ("answer_idx", "answer_index", "label")
@@ -101,40 +99,15 @@ _CONTINUATIONS = ("completion", "response", "output")
 _TOKEN_IDS = ("input_ids", "token_ids", "tokens", "model_input")
 _AS_PROMPT = "The text in {!r} is read as a prompt, not as an answer to train on."
 _OTHER_CHAT = re.compile(r"\s*[<\[]\|.*[|>]assistant", re.DOTALL | re.IGNORECASE)
+_GENERATION_PROMPT = re.compile(
+    r"(?:[>|\uff5c]assistant(?:<?[|\uff5c][\w|]*>)*|\nassistant:|(?:\n|>|: )<think>)\s*\Z",
+    re.IGNORECASE,
+)
+"""The end of a text that asks for an assistant turn in some prompt format."""
 _CORRECT = re.compile(r"(correct|right|gold)_?(answer|option|choice)?_?(id|idx|index)?s?|labels")
 """Other names of the field that says which options are correct."""
 _DEFAULTS = RowConfig(format="auto")
 _SPEAKER = re.compile(r"\n\n(Human|Assistant): ?")
-
-
-@dataclass(slots=True)
-class Draft:
-    """A row's conversation while it is being read."""
-
-    name: str
-    """The field that the prompt came from."""
-    turns: list[Turn]
-    is_question: bool = False
-    """Whether the prompt is plain text, which is then the first turn."""
-    options: dict[str, str] = field(default_factory=dict)
-    is_open: bool = True
-    """Whether turns after the last assistant turn are a prompt, rather than left over."""
-    answer_name: str | None = None
-    """The field that the answer came from, if it has its own."""
-    num_context: int = 0
-    """Number of leading turns that the format defines as context, which is not trained on."""
-    is_bad: bool = False
-    is_structured: bool = False
-    """Whether the answer came from a list or an object."""
-    call_text: str | None = None
-    rendered: Rendered | None = None
-    """The prompt's field after it was split, if it was already in a prompt format."""
-    prefill: str = ""
-    """The begun assistant turn that ends the prompt. It is not among the turns."""
-    variables: dict[str, Any] = field(default_factory=dict)
-    """The variables for the chat template that the prompt itself implies."""
-    is_ground_truth: bool = False
-    """Whether the answer came from a field with the result that responses are checked against."""
 
 
 def read_source(cells: Cells, source: RowsSource) -> Draft:
@@ -155,7 +128,7 @@ def read_source(cells: Cells, source: RowsSource) -> Draft:
         raise missing(cells.values, source.prompt)
     if source.answer is not None:
         is_label = source.answer == LABEL and not is_blank(cells.peek(LABEL))
-        _take_prefill(draft, cells, find_ground_truth(cells) or (LABEL if is_label else None))
+        take_prefill(draft, cells, find_ground_truth(cells) or (LABEL if is_label else None))
         _set_answer(draft, cells, source.answer)
     else:
         _detect_answer(draft, cells, ANSWERS if is_default else ())
@@ -209,7 +182,7 @@ def _with_split_prompt(draft: Draft, cells: Cells) -> Draft:
     text = question["content"]
     rendered = split_rendered(text, cells.settings.text_pattern)
     if is_wrapped and not (rendered and rendered.markup == "tokens" and rendered.is_open):
-        note_unknown_format(text, draft.name, cells)
+        _note_unknown_format(text, draft.name, cells)
         return draft
     cells.is_corrected |= is_wrapped
     if rendered is None and draft.answer_name == "completion" and len(answers) == 1:
@@ -224,7 +197,7 @@ def _with_split_prompt(draft: Draft, cells: Cells) -> Draft:
         )
         raise BadRowError("unknown_format", why)
     if rendered is None or not _is_example(rendered, draft, cells):
-        note_unknown_format(text, draft.name, cells)
+        _note_unknown_format(text, draft.name, cells)
         return draft
     return _with_rendered(draft, rendered, cells)
 
@@ -236,8 +209,8 @@ def _with_rendered(draft: Draft, rendered: Rendered, cells: Cells) -> Draft:
     if rendered.turns_thinking_off:
         draft.variables["enable_thinking"] = False
         cells.is_corrected = True
-    if _ends_with_prefill(rendered, draft):
-        _set_prefill(draft, cells, text[len(rendered.prompt) :])
+    is_continued = bool(answers) and draft.answer_name in (*_CONTINUATIONS, *CHOSEN)
+    if not is_continued and take_rendered_prefill(draft, cells, rendered):
         rendered = replace(rendered, turns=(*rendered.turns[:-1], _assistant("")))
     if answers:
         rendered = _completed(rendered, text, answers[0]["content"], draft.answer_name)
@@ -255,55 +228,14 @@ def _is_lone_message(draft: Draft) -> bool:
     return roles == ["user"] or (roles == ["user", "assistant"] and draft.answer_name is not None)
 
 
-def _ends_with_prefill(rendered: Rendered, draft: Draft) -> bool:
-    """Return whether the last turn of a formatted text is only the start of a response."""
-    begun = rendered.answer
-    if not begun or not rendered.is_open:
-        return False
-    if len(draft.turns) == 1:
-        return opens_thought(begun) or (draft.name == "prompt" and is_in_thought(begun))
-    answer = draft.turns[1]["content"]
-    if draft.answer_name in (*_CONTINUATIONS, *CHOSEN) or "</think>" in answer:
-        return False
-    if draft.answer_name == VERL or opens_thought(begun):
-        return begun != str(answer).strip()
-    return draft.name == "prompt" and not gives_answer(begun, answer)
-
-
-def _set_prefill(draft: Draft, cells: Cells, text: str) -> None:
-    draft.prefill = text
-    cells.is_corrected = True
-    if text:
-        note_prefill(draft.name, cells)
-
-
-def _take_prefill(draft: Draft, cells: Cells, reference: str | None) -> None:
-    """Move a begun assistant turn out of a chat. `reference` is the field with the row's answer."""
-    turn = draft.turns[-1] if draft.turns else {}
-    if turn.get("role") != "assistant" or "tool_calls" in turn or draft.answer_name:
-        return
-    text = prefill_text(turn)
-    if draft.name == responses_api.INPUT:
-        is_begun = True
-    elif draft.name != "prompt":
-        is_begun = reference is not None and opens_thought(text)
-    elif reference is None:
-        is_begun = opens_thought(text)
-    elif reference == VERL:
-        is_begun = text != cells.peek(VERL)
-    elif breaks_off(text) or cells.for_rewards:
-        is_begun = not gives_answer(text, cells.peek(reference))
-    else:  # slime also keeps the chats that it trains on in `prompt`.
-        is_begun = False
-        if "weight" not in turn and not gives_answer(text, cells.peek(reference)):
-            cells.notes.append(
-                "The assistant turn that ends 'prompt' is not read as a prefill. If it is one, "
-                f"move {reference!r} to {VERL!r}."
-            )
-    if is_begun:
-        del draft.turns[-1]
-        draft.is_open = True
-        _set_prefill(draft, cells, text)
+def _note_unknown_format(text: str, name: str, cells: Cells) -> None:
+    """Note a user's turn that seems to be in a prompt format, although it could not be split."""
+    if _GENERATION_PROMPT.search(text[-80:]):
+        cells.notes.append(
+            f"Some prompts in {name!r} seem to be formatted already, and the chat template is "
+            "applied to them again. Give their turns as a chat, or describe the format in "
+            "`text_format`. If that is intended, set `text_format: plain`."
+        )
 
 
 def _with_turns(draft: Draft, rendered: Rendered, answers: list[Turn], cells: Cells) -> Draft:
@@ -372,10 +304,11 @@ def _detect(cells: Cells, fields: RowConfig, *, prompt_only: bool) -> Draft:
                 cells.text(name, "empty_question")
         draft = _read_text(cells, fields.question if fields.format == "auto" else fields.messages)
     if prompt_only:
-        _take_prefill(draft, cells, find_ground_truth(cells))
+        take_prefill(draft, cells, find_ground_truth(cells))
         return draft
     own = {fields.question: fields.answer, fields.instruction: fields.output}.get(draft.name)
-    if own and cells.find((own,)) and _is_answer(cells.peek(own), own) and draft.is_question:
+    takes_own = draft.is_question and not (cells.for_rewards and cells.find(GROUND_TRUTHS))
+    if own and takes_own and cells.find((own,)) and _is_answer(cells.peek(own), own):
         _set_answer(draft, cells, own)
         return draft
     _detect_answer(draft, cells, (own or fields.answer, fields.answer, *ANSWERS))
@@ -552,11 +485,11 @@ def _detect_answer(draft: Draft, cells: Cells, names: tuple[str, ...]) -> None:
     """
     if draft.answer_name is not None:
         return
-    truth = (cells.find(GROUND_TRUTHS) or _find_label(draft, cells)) if names else None
+    truth = _find_truth(draft, cells) if names else None
     if not cells.find(("completion", *CHOSEN)):
         given = (name for name in names if name not in _CONTINUATIONS and cells.find((name,)))
         is_answered = bool(draft.turns) and draft.turns[-1]["role"] == "assistant"
-        _take_prefill(draft, cells, truth or (next(given, None) if is_answered else None))
+        take_prefill(draft, cells, truth or (next(given, None) if is_answered else None))
     if truth and truth != LABEL and cells.for_rewards:
         has_other = draft.turns[-1]["role"] == "assistant" or cells.find(names) != truth
         cells.is_corrected |= has_other or truth != VERL
@@ -569,11 +502,22 @@ def _detect_answer(draft: Draft, cells: Cells, names: tuple[str, ...]) -> None:
         _set_answer(draft, cells, truth)
 
 
+def _find_truth(draft: Draft, cells: Cells) -> str | None:
+    """Return the field with the ground truth, unless it holds what only a custom reward can use."""
+    name = cells.find(GROUND_TRUTHS) or _find_label(draft, cells)
+    if name is None:
+        return None
+    value = cells.peek(name)
+    is_other = has_media(value) or (is_dialogue(value) and not _is_answer(value, name))
+    return None if is_other else name
+
+
 def _find_label(draft: Draft, cells: Cells) -> str | None:
     """Return `label` if it is slime's ground truth, and not a rating or an option's position."""
     if not cells.find((LABEL,)) or not draft.turns:
         return None
-    if cells.find(name for name in (*LABELS, *_BESIDE_POSITION, *ANSWERS) if name != LABEL):
+    others = (*LABELS, *_BESIDE_POSITION, *ANSWERS, *REFERENCES)
+    if cells.find(name for name in others if name != LABEL):
         return None
     is_answered = draft.turns[-1]["role"] == "assistant"
     value = cells.peek(LABEL)
@@ -585,7 +529,10 @@ def _find_label(draft: Draft, cells: Cells) -> str | None:
         is_formatted = rendered is not None and rendered.markup == "tokens"
         is_prompt = rendered and (not rendered.answer or opens_thought(rendered.answer))
         return LABEL if is_formatted and is_prompt else None
-    is_open = not is_answered or opens_thought(draft.turns[-1]["content"])
+    if is_answered:
+        is_open = opens_thought(draft.turns[-1]["content"])
+    else:  # A label may also classify a conversation whose earlier answers are to be trained on.
+        is_open = cells.for_rewards or all(turn["role"] != "assistant" for turn in draft.turns)
     return LABEL if draft.name == "messages" and is_open and not is_rating else None
 
 

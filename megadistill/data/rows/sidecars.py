@@ -14,7 +14,8 @@ from megadistill.data.readers.limits import check_turns
 from megadistill.data.rows import responses_api
 from megadistill.data.rows.cells import Cells, as_scalar, as_text, is_blank, json_value, parsed
 from megadistill.data.rows.chats import REASONING, Turn, is_chat, read_turns
-from megadistill.data.rows.layouts import CHOSEN, RATINGS, REJECTED, Draft, input_text
+from megadistill.data.rows.drafts import Draft
+from megadistill.data.rows.layouts import CHOSEN, RATINGS, REJECTED, input_text
 from megadistill.data.rows.masks import excludes_answer, mask_turns
 from megadistill.data.rows.tool_calls import are_tools, read_tools
 from megadistill.data.rows.unused import is_switch

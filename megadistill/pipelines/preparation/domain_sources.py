@@ -17,7 +17,14 @@ from megadistill.data.rows.cells import Cells, as_scalar
 from megadistill.data.rows.conversion import to_record
 from megadistill.data.rows.document_rows import PASSAGE, filled_fields
 from megadistill.data.rows.field_names import standard_values
-from megadistill.data.rows.layouts import ANSWERS, LABELS, REWRITES, read_format, read_source
+from megadistill.data.rows.layouts import (
+    ANSWERS,
+    LABELS,
+    REFERENCES,
+    REWRITES,
+    read_format,
+    read_source,
+)
 from megadistill.data.rows.structured_answers import MIN_ROWS_PER_LABEL, is_unlabeled
 from megadistill.data.rows.unused import UnusedFields
 from megadistill.data.source_settings import INPUTS, INSPECTED_ROWS, choose_fields, with_positions
@@ -33,11 +40,6 @@ DOCUMENTS = (
     *("input_text", "src"),
 )
 """Common names of the field with a text to summarize or rewrite."""
-REFERENCES = (
-    *("golden_answers", "gold_answers", "correct_answers", "answers_spans", "references"),
-    *("ground_truths", "reference", "ground_truth", "correct_answer", "final_answer"),
-)
-"""Names of an answer that a pool reads only if its settings name them."""
 TOPICS = ("category", "topic", "categories", "topics", "tags", "entities")
 """Names of an answer next to one of `INPUTS`. Next to a prompt, they only describe it."""
 SELECTION = ("path", "where", "limit")
@@ -62,7 +64,7 @@ def with_fields(
     if source.prompt != "prompt":
         return with_positions(source, rows, letters_from) or with_answer_form(source, rows)
     try:
-        chosen = choose_fields(_with_prompt(source, rows), rows, letters_from)
+        chosen = choose_fields(_with_prompt(source, rows), rows, letters_from, answers=answers)
         if answers and source.answer is None and (label := _label_of(chosen, rows)):
             labeled = source.model_copy(update={"answer": label})
             return choose_fields(_with_prompt(labeled, rows), rows, letters_from)
