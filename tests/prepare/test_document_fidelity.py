@@ -330,6 +330,14 @@ def test_text_that_is_missing_from_a_table_is_reported_instead_of_misplaced():
     assert [one.text for one in restored.unplaced] == ["12"]
 
 
+def test_a_missing_number_is_not_confused_with_the_same_one_elsewhere():
+    texts = [("Parts", 700), ("Boxes", 680), ("Screws in the small box:", 600), ("4", 600)]
+    texts += [("4", 500), ("bolts are in the large box.", 500)]
+    items = [SimpleNamespace(text=text, page=1, y=y) for text, y in texts]
+    markdown = "Parts Boxes Screws in the small box:\n\n# Bolts\n\n4 bolts are in the large box."
+    assert restore_lines(markdown, items).markdown == markdown.replace("box:", "box: 4")
+
+
 @pytest.mark.parametrize(
     ("middle", "expected"),
     [
@@ -362,6 +370,8 @@ def test_a_line_of_its_own_in_a_pdf_is_kept(tmp_path, caplog, middle, expected):
         ("<p><input type=checkbox checked> Pets <input type=checkbox> Cars", "☑ Pets ☐ Cars"),
         ("2<sup>n</sup>, 101<sub>2</sub>, H<sub>2</sub>O, 1<sup>st</sup>", "2^n, 101_2, H2O, 1st"),
         ("<math><mfrac><mn>1</mn><mn>2</mn></mfrac></math> cup", "1/2 cup"),
+        ("It is x<sup>a</sup>, says Corvo<sup>TM</sup>.", "It is x^a, says CorvoTM."),
+        ("<p>1. Mai<p>1. Juni", "1. Mai 1. Juni"),
         ("Type ~~a~~.", "Type ~~a~~."),
     ],
 )
@@ -389,11 +399,28 @@ def test_the_hidden_sentences_of_a_site_get_one_warning(tmp_path, caplog):
         ("It is insured.[^1]\n\n[^1]: Optional", "It is insured.[^1] [^1]: Optional"),
         ("| Key | Use |\n|-|-|\n| A | on | off |", r"| Key | Use | | - | - | | A | on \| off |"),
         ("It is 101<sub>2</sub> or 2<sup>n</sup>.", "It is 101_2 or 2^n."),
+        ("10<sup>&minus;3</sup>, 10<SUP>3</SUP>, 2<sup><i>n</i></sup>", "10^\u22123, 10^3, 2^n"),
+        ("Ask <supplier>Corvo</supplier>.", "Ask <supplier>Corvo</supplier>."),
+        (
+            "- | Key | Use |\n  |-|-|\n  | A | on | <!-- off -->",
+            "| Key | Use | | - | - | | A | on |",
+        ),
     ],
 )
 def test_markdown_keeps_its_meaning(markdown, expected):
     (passage,) = split_document(Document(name="a", text=markdown, is_markdown=True), 1200)
     assert " ".join(passage.body.split()) == expected
+
+
+def test_the_numbers_of_a_plain_text_are_not_counted_again():
+    (passage,) = split_document(Document(name="a", text="1. Mai\n1. Juni"), 1200)
+    assert passage.body.split() == ["1.", "Mai", "1.", "Juni"]
+
+
+def test_a_sentence_that_the_html_of_a_markdown_file_hides_is_named(tmp_path, caplog):
+    (tmp_path / "a.md").write_text("Is it free?\n\n<div hidden>It costs ten euros a year.</div>")
+    assert [passage.body for passage in passages(tmp_path)] == ["Is it free?"]
+    assert "ten euros" in caplog.text
 
 
 @pytest.mark.parametrize(

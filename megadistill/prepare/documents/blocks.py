@@ -52,10 +52,14 @@ class Block:
     """A table's cells. The first row is the header."""
 
 
-def parse_blocks(text: str, *, is_markdown: bool) -> list[Block]:
-    """List a text's blocks, without images, comments, struck text and HTML tags."""
-    tokens = _parser(is_markdown).parse(text)
-    _keep_extra_cells(tokens, text.split("\n"))
+def parse_blocks(text: str, *, is_markdown: bool, renumber: bool = False) -> list[Block]:
+    """List a text's blocks, without images, comments, struck text and HTML tags.
+
+    With `renumber`, a list whose items all have the same number is counted up, as a renderer does.
+    """
+    parser = _parser(is_markdown)
+    tokens = parser.parse(text)
+    _keep_extra_cells(tokens, text.split("\n"), parser)
     for token in tokens:
         if token.type == "inline":
             children = token.children or []
@@ -64,7 +68,10 @@ def parse_blocks(text: str, *, is_markdown: bool) -> list[Block]:
                 token.meta["html"] = token.content
             token.content = _inline_text(_without_struck(children) if is_markdown else children)
             token.children = None
-    return list(_blocks(SyntaxTreeNode(tokens)))
+    tree = SyntaxTreeNode(tokens)
+    if renumber:
+        _renumber(tree)
+    return list(_blocks(tree))
 
 
 @cache
@@ -84,7 +91,7 @@ def _link_definition(state: StateBlock, start: int, end: int, silent: bool) -> b
     return not is_footnote and reference(state, start, end, silent)
 
 
-def _keep_extra_cells(tokens: Sequence[Token], lines: Sequence[str]) -> None:
+def _keep_extra_cells(tokens: Sequence[Token], lines: Sequence[str], parser: MarkdownIt) -> None:
     """Add the cells that a row has beyond its header to its last cell. Markdown drops them."""
     cells: list[Token] = []
     line = ""
@@ -92,12 +99,24 @@ def _keep_extra_cells(tokens: Sequence[Token], lines: Sequence[str]) -> None:
         if token.type == "tr_open" and token.map:
             cells = []
             line = lines[token.map[0]].lstrip("> \t").removeprefix("|")
+        elif token.type == "th_open":  # The header's line may start with a list's marker.
+            line = ""
         elif token.type == "inline":
             cells.append(token)
         elif token.type == "tr_close":
-            extra = filter(str.strip, re.split(r"(?<!\\)\|", line)[len(cells) :])
-            added = [Token("text", "", 0, content=f" | {text.strip()}") for text in extra]
-            cells[-1].children = [*(cells[-1].children or []), *added]
+            for text in re.split(r"(?<!\\)\|", line)[len(cells) :]:
+                extra = parser.parseInline(text.strip())[0].children or []
+                if _inline_text(_without_struck(extra)):
+                    bar = Token("text", "", 0, content=" | ")
+                    cells[-1].children = [*(cells[-1].children or []), bar, *extra]
+
+
+def _renumber(tree: SyntaxTreeNode) -> None:
+    for node in tree.walk():
+        if node.type == "ordered_list" and len({item.info for item in node.children}) == 1:
+            for number, item in enumerate(node.children, start=int(node[0].info)):
+                assert item.nester_tokens is not None
+                item.nester_tokens.opening.info = str(number)
 
 
 def _html_table(state: StateBlock, start: int, end: int, silent: bool) -> bool:
@@ -134,23 +153,19 @@ def _blocks(node: SyntaxTreeNode) -> Iterator[Block]:
             yield Block(kind="table", rows=cells)
         case "hr":
             yield Block(kind="break")
-        case "ordered_list" if len({item.info for item in node.children}) == 1:
-            # Authors give every item the same number, and leave the counting to the renderer.
-            for number, item in enumerate(node.children, start=int(node[0].info)):
-                yield from _item_blocks(item, str(number))
         case "list_item":
-            yield from _item_blocks(node, node.info)
+            yield from _item_blocks(node)
         case _:
             for child in node.children:
                 yield from _blocks(child)
 
 
-def _item_blocks(item: SyntaxTreeNode, number: str) -> Iterator[Block]:
-    marker = f"{number}{item.markup} "
+def _item_blocks(item: SyntaxTreeNode) -> Iterator[Block]:
+    marker = f"{item.info}{item.markup} "
     blocks = [block for child in item.children for block in _blocks(child)]
     if not blocks and item.info:  # A number such as "1998." on its own line.
         yield Block(kind="prose", text=marker.strip())
-    if blocks and blocks[0].marker and not number and item[0].type == "paragraph":
+    if blocks and blocks[0].marker and not item.info and item[0].type == "paragraph":
         yield blocks.pop(0)  # A label such as "(a)" takes the place of the bullet.
         marker = ""
     for block in blocks:
@@ -209,12 +224,8 @@ def _inline_text(tokens: Sequence[Token]) -> str:
     parts: list[str] = []
     start = 0
     for token, following in zip_longest(tokens, tokens[1:]):
-        if (
-            token.type == "html_inline"
-            and following
-            and (tag := re.match("<(su[bp])", token.content))
-        ):
-            parts.append(script_sign(tag[1], "".join(parts[-1:]), following.content))
+        if token.type == "html_inline" and token.content.lower() == "<sub>" and following:
+            parts.append(script_sign("sub", "".join(parts[-1:]), following.content))
         if token.type == "link_open":
             start = len(parts)
         parts.append(_token_text(token))
@@ -236,7 +247,7 @@ def _token_text(token: Token) -> str:
         case "code_inline":
             return f"{token.markup}{token.content}{token.markup}"
         case "html_inline" if tag := _HTML.match(token.content):
-            replacements = {"<br": "\n", "<li": "\n", "<p": "\n"}
+            replacements = {"<br": "\n", "<li": "\n", "<p": "\n", "<sup": "^"}
             return token.content if "svg" in tag[0] else replacements.get(tag[0].lower(), "")
         case "text_special" if token.info == "escape" and token.content in "\\(){}[],;":
             return token.markup  # It is more often LaTeX or a path.

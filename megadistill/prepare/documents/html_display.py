@@ -5,10 +5,13 @@ from collections import defaultdict
 
 from bs4 import BeautifulSoup, Tag
 
+from megadistill.evaluate.answers.text import tokenize
 from megadistill.prepare.documents.list_labels import format_number
 
 LABEL = "data-number"
 """The attribute in which a numbered list item gets its label."""
+MIN_HIDDEN_WORDS = 5
+"""A shorter hidden text is probably the label of a button, and is not reported."""
 _HIDDEN = re.compile(r"(?:\A|[;\s])(?:display\s*:\s*none|visibility\s*:\s*hidden)", re.IGNORECASE)
 _STRUCK = re.compile(r"text-decoration[\w-]*\s*:[^;]*line-through", re.IGNORECASE)
 _SHOWN = re.compile(r"display\s*:(?!\s*none)|visibility\s*:\s*visible", re.IGNORECASE)
@@ -18,7 +21,7 @@ _MATH_SIGNS = {"msup": "^", "msub": "_", "mfrac": "/"}
 
 
 def remove_hidden(soup: BeautifulSoup, content: Tag) -> list[str]:
-    """Remove hidden and struck text, except for panels that open. Return the hidden texts."""
+    """Remove hidden and struck text, except for panels that open. Return the hidden sentences."""
     styles = _class_styles(soup)
     targets = {
         name.lstrip("#")
@@ -40,7 +43,8 @@ def remove_hidden(soup: BeautifulSoup, content: Tag) -> list[str]:
                 hidden.append(element)
     for element in struck:
         element.extract()
-    return [" ".join(element.extract().get_text(" ").split()) for element in hidden]
+    texts = [" ".join(element.extract().get_text(" ").split()) for element in hidden]
+    return [text for text in texts if len(tokenize(text)) >= MIN_HIDDEN_WORDS]
 
 
 def spell_out(root: Tag) -> None:

@@ -9,6 +9,7 @@ from bs4 import BeautifulSoup, Tag, UnusualUsageWarning
 from bs4.element import PreformattedString
 from markdownify import MarkdownConverter
 
+from megadistill.data.readers.notices import warn_once
 from megadistill.prepare.documents.html_display import LABEL, remove_hidden, spell_out
 
 MAX_COLUMN_SPAN = 100
@@ -16,8 +17,8 @@ _INVISIBLE = (
     "head, script, style, template, noscript, svg, img, video, iframe, select, del, s, strike, "
     "rt, rp, .katex-html"
 )
-_RAISED_SUFFIX = re.compile(r"st|nd|rd|th|[eè]me|er?|re|[oa]s?|TM|SM")
-"""The superscripts that are part of their word, unlike exponents and the marks of footnotes."""
+_RAISED_SUFFIX = re.compile(r"\d(?:st|nd|rd|th|[eè]me|er?|re|[oa]s?)|.?(?:TM|SM)")
+"""An ordinal's ending or a trademark sign, with the character before it. Neither is an exponent."""
 _NAVIGATION = (
     "nav, [role=navigation], [role=search], [role=contentinfo], a.headerlink, .mw-editsection, "
     "footer:not(main footer, article footer, section footer, blockquote footer)"
@@ -34,7 +35,7 @@ class Page:
     text: str
     """Its content as Markdown."""
     hidden: list[str]
-    """The texts that are left out because it does not show them."""
+    """The sentences that are left out because it does not show them."""
 
 
 def read_page(html: str) -> Page:
@@ -58,14 +59,18 @@ def script_sign(tag: str, before: str, text: str) -> str:
     """Return the sign that keeps a `sup` or `sub` element's text apart from the text before it."""
     if tag == "sub":
         return "_" if before[-1:].isdigit() and text[:1].isdigit() else ""
-    is_exponent = re.match(r"[-+\u2212(]?\w", text) and not _RAISED_SUFFIX.fullmatch(text.strip())
-    return "^" if is_exponent else ""
+    is_suffix = _RAISED_SUFFIX.fullmatch(before[-1:] + text.strip())
+    return "^" if re.match(r"[-+\u2212(]?\w", text) and not is_suffix else ""
 
 
 def to_markdown(html: str) -> str:
     """Convert the HTML that is embedded in a Markdown file."""
     soup = _parse(html)
-    remove_hidden(soup, soup)
+    if hidden := remove_hidden(soup, soup):
+        warn_once(
+            f"A document's HTML hides {hidden[0][:80]!r}, which is left out. To keep it, make it "
+            "visible."
+        )
     return _convert(soup)
 
 

@@ -36,9 +36,8 @@ def format_number(number: int, style: str) -> str:
             return chr(ord("①") + number - 1)
         case _ if style.startswith(("chineseC", "japaneseC", "taiwaneseC")) and 0 < number < 100:
             tens, ones = divmod(number, 10)
-            return (f"{_CHINESE_DIGITS[tens]}十".lstrip("一") if tens else "") + _CHINESE_DIGITS[
-                ones
-            ]
+            prefix = f"{_CHINESE_DIGITS[tens]}十".lstrip("一") if tens else ""
+            return prefix + _CHINESE_DIGITS[ones]
     return str(number)
 
 

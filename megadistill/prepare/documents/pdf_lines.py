@@ -110,11 +110,15 @@ class _Matcher:
         for index in longest_first:
             if len(texts[index]) >= LONG_CHARACTERS:
                 ends[index] = self._take(texts[index], expected[index], REACH_CHARACTERS)
-        # An item that directly follows the last one is certain, however short it is.
+        # An item that directly follows or precedes a found one is certain, however short it is.
         cursor = 0
         for index, text in enumerate(texts):
             ends[index] = ends[index] or self._take(text, cursor, 0)
             cursor = ends[index] or cursor
+        for index in reversed(range(len(texts) - 1)):
+            if not ends[index] and (end := ends[index + 1]):
+                start = end - len(texts[index + 1]) - len(texts[index])
+                ends[index] = self._take(texts[index], max(0, start), 0)
         for index in longest_first:
             ends[index] = ends[index] or self._take_words(items[index].text, expected[index])
         return [end and self._offsets[end - 1] for end in ends]

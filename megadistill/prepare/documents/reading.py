@@ -20,7 +20,6 @@ from megadistill.data.readers.text import open_text
 from megadistill.data.rows.cells import Cells, is_blank
 from megadistill.data.rows.document_rows import SAMPLE_ROWS, text_column
 from megadistill.data.sources import source_rows
-from megadistill.evaluate.answers.text import tokenize
 from megadistill.prepare.documents.conversion import convert
 from megadistill.prepare.documents.folders import list_files
 from megadistill.prepare.documents.html_pages import read_page
@@ -34,8 +33,6 @@ GENERIC_NAME = re.compile(
 )
 """A name, or a word of one, that says nothing about a document's subject."""
 TITLES = ("title", "metadata.title", "heading", "headline")
-MIN_HIDDEN_WORDS = 5
-"""A shorter hidden text is probably the label of a button, and causes no warning."""
 _UNDECODED = re.compile("[\ud800-\udfff]")
 
 
@@ -53,6 +50,8 @@ class Document:
     hidden: tuple[str, ...] = ()
     """The sentences that a web page has but does not show."""
     is_markdown: bool = False
+    is_converted: bool = False
+    """Whether its Markdown comes from another format, and so has the numbers that were shown."""
     is_pdf: bool = False
 
 
@@ -124,7 +123,7 @@ def _read_document(
             raise ValueError(f"{file}: is nested too deeply. Convert it to Markdown.") from None
         title = page.title
         text = page.text
-        hidden = [one for one in page.hidden if len(tokenize(one)) >= MIN_HIDDEN_WORDS]
+        hidden = page.hidden
     else:
         text = convert(file)
     parts = tuple(map(_spaced, [*shared, *path.parts[:-1], stem_of(path)]))
@@ -136,6 +135,7 @@ def _read_document(
         path=parts,
         hidden=tuple(hidden),
         is_markdown=suffix in MARKDOWN or suffix not in TEXTS,
+        is_converted=suffix not in TEXTS,
         is_pdf=suffix == ".pdf",
     )
 

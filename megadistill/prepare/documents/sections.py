@@ -45,7 +45,10 @@ def sections_of(document: Document) -> Iterator[Section]:
     if front := _FRONT_MATTER.match(text):
         text = text[front.end() :]
         name = title[1] if (title := _TITLE.search(front[0])) else name
-    blocks = parse_blocks(without_margins(text), is_markdown=document.is_markdown)
+    renumber = document.is_markdown and not document.is_converted
+    blocks = parse_blocks(
+        without_margins(text), is_markdown=document.is_markdown, renumber=renumber
+    )
     blocks = rejoined(blocks, is_pdf=document.is_pdf)
     if _opens_with_title(blocks, name):
         blocks[0] = replace(blocks[0], level=0)
