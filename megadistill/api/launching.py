@@ -22,6 +22,7 @@ from megadistill.launch.runtime.node import gpus_per_node, run_node
 from megadistill.launch.runtime.node_context import NodeContext, local_context
 from megadistill.launch.runtime.processes import show
 from megadistill.launch.runtime.stopping import DONE, STOPPED, stop_requests
+from megadistill.launch.sbatch_options import warn_of_unapplied_settings
 from megadistill.launch.slurm import batch_executor, wait_for
 from megadistill.launch.workflow.shards import caller_shard
 from megadistill.report.alarms import closing_lines, read_alarms
@@ -142,6 +143,8 @@ def run_task(config: ConfigSource, overrides: Overrides = (), *, check: bool = T
         if task.context.job_id is not None and resolved.cluster.nodes != task.context.num_nodes:
             overrides = [*overrides, f"cluster.nodes={task.context.num_nodes}"]
             resolved, run = load_run(config, overrides)
+        if task.context.job_id is not None and task.context.node == 0:
+            warn_of_unapplied_settings(resolved.cluster)
         if check and task.context.restarts == 0:
             check_run(config, overrides, task.context)
         if isinstance(config, RunConfig) or not Path(config).is_dir():

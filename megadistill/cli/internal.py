@@ -17,12 +17,16 @@ def node(config: RunOrSource, overrides: Overrides = None) -> int:
     Call it from an sbatch script through srun, with one task per node.
     """
     from megadistill.api.checks import check_run
+    from megadistill.api.inputs import load_run
     from megadistill.launch.job_shape import with_job_shape
     from megadistill.launch.runtime.node import run_under_slurm
     from megadistill.launch.runtime.node_context import slurm_context
+    from megadistill.launch.sbatch_options import warn_of_unapplied_settings
 
     context = slurm_context()
     changes = with_job_shape(config, overrides or (), context.num_nodes, context.second_component)
+    if context.node == 0:
+        warn_of_unapplied_settings(load_run(config, changes)[0].cluster)
     check_run(config, changes, context)
     return run_under_slurm(config, changes)
 

@@ -26,7 +26,7 @@ from megadistill.launch.shell_words import (
 SCRATCH = "megadistill-"
 """Prefix of a job's directory in `cluster.scratch`; the job ID follows it."""
 FIRST_VALUE = "MEGADISTILL_EXPORTED_"
-"""Prefix of a copy of each value, by which a task sees whether `cluster.setup` has changed it."""
+"""Prefix of a copy of each value that the tasks export again."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -49,19 +49,37 @@ def script_exports(cluster: ClusterConfig) -> list[str]:
     lines = []
     for export in _exports(cluster):
         lines += [*export.warnings, f"export {export.name}={export.word}"]
-        if cluster.nodes > 1 and export.may_differ_by_node:
-            lines.append(f'export {FIRST_VALUE}{export.name}="${export.name}"')
-    return lines
+    return [*lines, *(f'export {FIRST_VALUE}{name}="${name}"' for name in _task_words(cluster))]
+
+
+def keep_changed_values(cluster: ClusterConfig) -> list[str]:
+    """Build the job script's lines that keep the tasks from undoing a change by `cluster.setup`."""
+    return [
+        f'[[ ${{{name}-}} == "${FIRST_VALUE}{name}" ]] || unset {FIRST_VALUE}{name}'
+        for name in _task_words(cluster)
+    ]
 
 
 def task_exports(cluster: ClusterConfig) -> list[str]:
     """Build the commands with which each task gives the variables its own node's values."""
-    last = {export.name: export for export in _exports(cluster)}
-    return [
-        f'[[ ${{{name}-}} != "${{{FIRST_VALUE}{name}-}}" ]] || export {name}={export.word}'
-        for name, export in last.items()
-        if cluster.nodes > 1 and export.may_differ_by_node
-    ]
+    commands = []
+    for name, word in _task_words(cluster).items():
+        command = f"export {name}={word}"
+        if name == "TMPDIR":  # If it cannot be created, keep the /tmp that Slurm falls back to.
+            command = f"! mkdir -p -m 700 {word} || {command}"
+        commands.append(f"[[ -z ${{{FIRST_VALUE}{name}+set}} ]] || {command}")
+    return commands
+
+
+def _task_words(cluster: ClusterConfig) -> dict[str, str]:
+    """Return name -> quoted value for the variables that each task exports again."""
+    words = {}
+    for name, export in {export.name: export for export in _exports(cluster)}.items():
+        if cluster.nodes > 1 and export.may_differ_by_node:
+            words[name] = export.word
+        elif name == "TMPDIR":  # Slurm replaces it with /tmp if its parent does not exist yet.
+            words[name] = f'"${FIRST_VALUE}{name}"'
+    return words
 
 
 def _exports(cluster: ClusterConfig) -> Iterator[_Export]:

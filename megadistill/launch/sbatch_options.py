@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import Any
 
 from megadistill.config.cluster import ClusterConfig
+from megadistill.config.notices import warn_once
 from megadistill.config.variables import expand_argument, split_with_home
 from megadistill.launch import job_script
 from megadistill.launch.container import (
@@ -23,7 +24,7 @@ from megadistill.launch.container import (
     with_cache_mounts,
 )
 from megadistill.launch.job_exports import SCRATCH as SCRATCH
-from megadistill.launch.job_exports import script_exports, task_exports
+from megadistill.launch.job_exports import keep_changed_values, script_exports, task_exports
 from megadistill.launch.placement import SBATCH_CHOICES, placement_of
 from megadistill.launch.shell_words import path_word, shell_word
 
@@ -179,7 +180,21 @@ def setup_lines(cluster: ClusterConfig, folder: Path) -> list[str]:
     if cluster.container is not None:
         lines += container_setup(cluster)
         lines.append(job_script.INTERRUPTIBLE_SRUN)
+    lines += keep_changed_values(cluster)
     return [*lines, *requeuing, *JOB_SETUP]
+
+
+def warn_of_unapplied_settings(cluster: ClusterConfig) -> None:
+    """Name the settings of `setup_lines` that a job with a script of its own goes without."""
+    keys = [key for key in ("modules", "scratch", "setup", "container") if getattr(cluster, key)]
+    environment = cluster.environment.items()
+    keys += [f"environment.{name}" for name, text in environment if os.environ.get(name) != text]
+    if keys:
+        warn_once(
+            f"this job ignores {', '.join(f'cluster.{key}' for key in keys)}, because megadistill "
+            "did not submit it. Use `megadistill submit`, or move these settings to your job "
+            "script or slurm/site.sh."
+        )
 
 
 def _requeue_lines(cluster: ClusterConfig) -> list[str]:

@@ -1,5 +1,6 @@
 """Whole jobs on a real Slurm of four nodes that this module starts; the roles are fakes."""
 
+import json
 import os
 import re
 import shlex
@@ -245,13 +246,21 @@ def test_a_heterogeneous_job_trains_on_its_first_component(
 
 
 @pytest.mark.extended
-def test_a_submitit_job_requeues_and_returns(job: Job, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_submitit_job_expands_each_nodes_variables_requeues_and_returns(
+    job: Job, monkeypatch: pytest.MonkeyPatch
+) -> None:
     for name, value in job.cluster.environment.items():
         monkeypatch.setenv(name, value)
     monkeypatch.setenv("PATH", os.environ["PATH"])  # submission may put a stand-in on it
     monkeypatch.chdir(ROOT)
     monkeypatch.setattr(slurm, "WAIT_POLL_S", 0.2)
-    config, run = open_run(job.configure(cluster={"nodes": 2, "signal_seconds": 60}), ())
+    cluster = {
+        "nodes": 2,
+        "signal_seconds": 60,
+        "scratch": f"{job.directory}/$SLURMD_NODENAME",
+        "environment": {"TRITON_CACHE_DIR": "$TMPDIR/triton"},
+    }
+    config, run = open_run(job.configure(cluster=cluster), ())
     run.create(config)
     job.play("trainer-0", "work 1000")
     executor = slurm.batch_executor(config.name, config.cluster, run.path)
@@ -264,6 +273,11 @@ def test_a_submitit_job_requeues_and_returns(job: Job, monkeypatch: pytest.Monke
     slurm.wait_for(submitted)
     assert submitted.results() == [0, 0]
     job.check_steps()
+    seen = [json.loads(file.read_text()) for file in (run.path / "logs").glob("seen-*.json")]
+    assert len({role["SLURMD_NODENAME"] for role in seen}) > 1
+    for role in seen:
+        scratch = job.directory / role["SLURMD_NODENAME"] / f"megadistill-{job.id}"
+        assert role["TRITON_CACHE_DIR"] == str(scratch / "triton")
 
 
 @pytest.mark.parametrize("in_container", [False, True])

@@ -25,6 +25,7 @@ SRUN = f"""{RECORD}
 while [[ $1 != bash ]]; do shift; done
 command=("${{@:1:4}}")
 for node in 0 1; do
+  [[ -d ${{TMPDIR-/}} ]] || mkdir "$TMPDIR" 2>/dev/null || TMPDIR=/tmp # As slurmstepd does.
   SLURM_TMPDIR=${{SLURM_TMPDIR/node0/node$node}} "${{command[@]}}" env -0 >"$RECORDS/task$node"
 done"""
 """Starts each of two nodes' tasks with `env` in place of Python."""
@@ -117,6 +118,11 @@ def test_each_node_uses_its_own_values_unless_setup_has_replaced_them(run_job, t
         assert task["INNER"] == f"{tmp_path}/node{node}/megadistill-7/triton/inner"
         assert Path(task["TMPDIR"]).is_dir()
         assert task["OWN"] == "/mine"
+
+
+def test_a_scratch_directory_that_cannot_be_created_leaves_slurms_fallback(run_job):
+    _, _, tasks = run_job({"nodes": 2, "scratch": "/dev/null/$SLURM_JOB_ID"})
+    assert [task["TMPDIR"] for task in tasks] == ["/tmp", "/tmp"]
 
 
 def test_text_that_a_released_config_meant_literally_stays_or_gets_a_warning(run_job, caplog):
