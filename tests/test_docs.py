@@ -59,6 +59,7 @@ def has_key(schema, definitions, path):
     children = [
         schema.get("properties", {}).get(path[0], schema.get("additionalProperties")),
         *schema.get("patternProperties", {}).values(),
+        schema.get("items") if path[0].isdigit() else None,
     ]
     return any(
         isinstance(child, dict) and has_key(child, definitions, path[1:]) for child in children
@@ -90,6 +91,7 @@ def test_the_settings_that_a_page_names_exist(page, schemas):
         name.split(".")
         for name in names
         if name.partition(".")[0] in sections
+        and name != "tokenizer.model"
         and not re.search(r"\.(py|sh|yaml|jsonl?|md|txt|conf|safetensors)$", name)
     ]
     unknown = [

@@ -17,6 +17,7 @@ from megadistill import cli  # noqa: F401 - registers the commands
 from megadistill.cli.application import app
 from megadistill.cli.help_pages import SECTIONS
 from megadistill.config import KINDS, json_schema
+from megadistill.config.merging import REPLACE
 
 Schema = Mapping[str, Any]
 TITLES = {
@@ -80,7 +81,7 @@ def config_page(title: str, schema: Schema) -> Iterator[str]:
     yield from key_table(schema)
     for name, definition in sorted(schema.get("$defs", {}).items()):
         yield f"\n## {name}\n\n{definition.get('description', '')}\n"
-        if "properties" in definition:
+        if definition.get("properties", {}).keys() - {REPLACE}:
             yield from key_table(definition)
         else:
             yield f"Type: {describe_type(definition)}"
@@ -91,6 +92,8 @@ def key_table(schema: Schema) -> Iterator[str]:
     yield "| Key | Type | Default | Meaning |\n| --- | --- | --- | --- |"
     required = schema.get("required", [])
     for key, value in schema.get("properties", {}).items():
+        if key == REPLACE:  # The page on configuration explains it once.
+            continue
         if key in required:
             default = "required"
         else:

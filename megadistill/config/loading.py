@@ -19,7 +19,14 @@ from megadistill.compat.formats import ACCEPTED_BY_0_1, check_stored_config, is_
 from megadistill.config.aliases import ALIASES, add_to_schema, alias_at, resolve_aliases
 from megadistill.config.core_yaml import read_yaml, write_yaml
 from megadistill.config.fields import Config, existing_path
-from megadistill.config.merging import REPLACE, inherited_keys, list_index, merge, without_markers
+from megadistill.config.merging import (
+    REPLACE,
+    allow_marker,
+    inherited_keys,
+    list_index,
+    merge,
+    without_markers,
+)
 from megadistill.config.notices import warn_once
 from megadistill.config.stored_overrides import older_work
 
@@ -112,6 +119,7 @@ def json_schema(kind: type[Config]) -> dict[str, Any]:
     """
     schema: dict[str, Any] = _without_required_keys(kind.model_json_schema())
     add_to_schema(schema)
+    allow_marker(schema)
     files = {"anyOf": [{"type": "string"}, {"type": "array", "items": {"type": "string"}}]}
     include = files | {"description": "Files to merge first, with paths relative to this file."}
     return schema | {"properties": {"include": include} | schema["properties"]}
@@ -146,7 +154,7 @@ def apply_overrides(tree: Mapping[str, Any], overrides: Overrides) -> dict[str, 
     words = override_strings(overrides)
     result, inherited = _apply_overrides(tree, words)
     if inherited and (directory := older_work(result)):
-        return _apply_overrides(tree, with_replacements(words, directory))[0]
+        return _apply_overrides(tree, with_replacements(tree, words, directory))[0]
     for override, keys in inherited.items():
         more = f" and {len(keys) - 5} more" if len(keys) > 5 else ""
         warn_once(
@@ -157,13 +165,15 @@ def apply_overrides(tree: Mapping[str, Any], overrides: Overrides) -> dict[str, 
     return result
 
 
-def with_replacements(overrides: Sequence[str], directory: Path) -> list[str]:
-    """Make each `key={...}` replace its section, for the older work in `directory`."""
+def with_replacements(
+    tree: Mapping[str, Any], overrides: Sequence[str], directory: Path
+) -> list[str]:
+    """Make each `key={...}` replace its section of `tree`, for the older work in `directory`."""
+    _, inherited = _apply_overrides(tree, overrides)
     words = []
     for override in overrides:
-        key, _, text = override.partition("=")
-        value = None if _is_file(override) else _read_value(override, text)
-        if isinstance(value, dict) and value and REPLACE not in value:
+        if override in inherited:
+            key = override.partition("=")[0]
             warn_once(
                 f"override {override!r} drops the other settings of {key}, as it did in the "
                 f"release that began {directory}. To keep them, use dotted keys."
@@ -280,10 +290,6 @@ def _merge(old: Any, new: Any, source: str, key: str = "") -> Any:
         raise ConfigError(f"{source}: {error}") from None
 
 
-def _is_file(override: str) -> bool:
-    return override.endswith(FILES) and ("=" not in override or Path(override).exists())
-
-
 def _read_value(override: str, text: str) -> Any:
     try:
         return read_yaml(text)
@@ -298,7 +304,7 @@ def _apply_overrides(
     result: dict[str, Any] = _resolve(tree, "config")
     inherited = {}
     for override in overrides:
-        if _is_file(override):
+        if override.endswith(FILES) and ("=" not in override or Path(override).exists()):
             result = _merge(result, _read_tree(config_path(override), parents=()), override)
         elif keys := _apply_override(result, override):
             inherited[override] = keys

@@ -42,6 +42,21 @@ def without_markers(tree: Any) -> Any:
     return [without_markers(item) for item in tree] if isinstance(tree, list) else tree
 
 
+def allow_marker(schema: Any) -> None:
+    """Let every mapping in a JSON schema have `REPLACE`, so that editors accept it."""
+    if isinstance(schema, dict | list):
+        for part in schema.values() if isinstance(schema, dict) else schema:
+            allow_marker(part)
+    if not isinstance(schema, dict) or schema.get("type") != "object":
+        return
+    schema.setdefault("properties", {})[REPLACE] = {"type": "boolean"}
+    patterns = schema.get("patternProperties", {})
+    for pattern in [one for one in patterns if re.search(one, REPLACE)]:
+        patterns[f"^(?!{REPLACE}$){pattern.removeprefix('^')}"] = patterns.pop(pattern)
+    if "const" in schema.get("propertyNames", {}):
+        schema["propertyNames"] = {"enum": [schema["propertyNames"]["const"], REPLACE]}
+
+
 def list_index(items: list[Any], name: object, key: str) -> int:
     """Return the index that a part of a dotted key stands for. Raises `ValueError`."""
     if _is_index(name) and -len(items) <= int(str(name)) < len(items):

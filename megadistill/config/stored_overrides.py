@@ -26,6 +26,7 @@ def _own_directory(tree: Mapping[str, Any]) -> list[Path]:
         parent = Path(resolve_path(str(tree.get("runs_dir", "runs"))))
     except ValueError:  # Validation reports it.
         return []
-    if (parent.parent / "study.yaml").exists():  # All runs of a study must be read alike.
+    # All runs of a study must be read alike. Without `stages`, the file is a user's own config.
+    if all((parent.parent / name).exists() for name in ("study.yaml", "stages")):
         return [parent.parent]
     return [parent / str(tree["name"])] if "name" in tree else []

@@ -145,7 +145,7 @@ def test_a_run_that_a_release_began_resumes_with_the_same_command(caplog):
     assert "runs/tiny" in caplog.text
 
 
-def test_all_stages_of_a_campaign_that_a_release_began_keep_their_meaning(monkeypatch):
+def test_all_stages_of_a_campaign_that_a_release_began_keep_their_meaning(monkeypatch, caplog):
     file = write("run.yaml", sft_tree(optimizer=SCHEDULE))
 
     def campaign(override):
@@ -160,14 +160,24 @@ def test_all_stages_of_a_campaign_that_a_release_began_keep_their_meaning(monkey
     (released.root / "FORMAT").write_text("6\n")
     campaign(FASTER).begin()
     assert campaign(FASTER).plans["train"].digest == digest
+    caplog.clear()
+    campaign(f"optimizer={json.dumps(SCHEDULE)}").plans["train"].open_run()
+    assert not caplog.messages  # This override drops nothing.
     # A queued shard has only its command line and its own directory.
     monkeypatch.setenv(SHARD_OUTPUT, str(released.root / "stages/sweep/shards/key/output"))
     assert read_tree(file, [FASTER])["optimizer"] == {"lr": 2e-5}
 
 
+def test_a_study_config_in_the_working_directory_is_not_older_work():
+    write("study.yaml", {})
+    file = write("run.yaml", sft_tree(optimizer=SCHEDULE))
+    assert load(RunConfig, file, [FASTER]).optimizer.warmup_steps == 2
+
+
 @pytest.mark.parametrize("study_format", [6, CURRENT_FORMAT])
 def test_a_study_decides_for_its_runs_which_have_no_format_if_they_were_restored(study_format):
-    Path("study/runs/one").mkdir(parents=True)
+    for name in ("study/runs/one", "study/stages"):
+        Path(name).mkdir(parents=True)
     for name in ("study/study.yaml", "study/runs/one/config.yaml"):
         write(name, {})
     write("study/FORMAT", study_format)

@@ -80,6 +80,18 @@ def test_every_shipped_config_declares_and_satisfies_its_schema(file: Path) -> N
     assert errors(file, text) == []
 
 
+@pytest.mark.parametrize(
+    "key", ["optimizer", "algorithm", "teachers", "data.pools.task", "cluster.environment"]
+)
+def test_the_json_schema_accepts_the_marker_that_replaces_a_section(key: str) -> None:
+    head = "# yaml-language-server: $schema=../schemas/run.json\n"
+    for value, is_valid in (("true", True), ("7", False)):
+        text = f"_replace_: {value}"
+        for name in reversed(key.split(".")):
+            text = f"{name}: {{{text}}}"
+        assert (not errors(CONFIGS / "camopd/mine.yaml", head + text)) == is_valid
+
+
 def test_the_json_schema_flags_invalid_keys_and_values() -> None:
     file = CONFIGS / "camopd/mine.yaml"
     head = "# yaml-language-server: $schema=../schemas/run.json\ninclude: medical.yaml\n"

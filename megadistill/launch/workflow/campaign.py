@@ -177,7 +177,8 @@ class StagePlan:
         source = config_path(self.config.config)
         overrides = list(self.config.args)
         if overrides_replace(self.root):
-            overrides = with_replacements(overrides, self.root)
+            file = RunDir(source).config_file if source.is_dir() else source
+            overrides = with_replacements(read_tree(file), overrides, self.root)
         shape = self.config.resources.model_dump(
             include={"nodes", "gpus_per_node"}, exclude_none=True
         )
