@@ -163,7 +163,9 @@ def sampling_warnings(config: RunConfig) -> Iterator[str]:
 
 
 def _off_policy_warnings(config: RunConfig) -> Iterator[str]:
-    settings = config.rollout.off_policy_settings if config.rollout else ""
+    if config.rollout is None or not config.algorithm.needs_rollouts:
+        return
+    settings = config.rollout.off_policy_settings
     if settings and config.checks.max_mean_log_ratio < OFF_POLICY_LOG_RATIO:
         yield (
             f"{settings}: the engines do not sample from the distribution that is trained, so the "
