@@ -29,6 +29,7 @@ from megadistill.preflight import (
     used_pools,
 )
 from megadistill.rollout.backend.long_tail_checks import sampling_warnings
+from megadistill.run_inputs import inputs_of
 from megadistill.rundir import RunDir
 from megadistill.support.extensions import extension_problems
 
@@ -100,9 +101,7 @@ def check_run(
 
 def _job_variables_in_paths(config: RunConfig) -> list[str]:
     """List the variables in model and data paths that only Slurm or the job script defines."""
-    sources = [source for pool in config.data.pools.values() for source in pool.sources]
-    inputs = (config.student, *config.teachers.values(), *sources)
-    names = (name for one in inputs for name in names_in(split(getattr(one, "path", ""))))
+    names = (name for one in inputs_of(config).values() for name in names_in(split(one.path)))
     unknown = (name for name in names if name not in os.environ)
     return [n for n in unknown if n.startswith("SLURM") or n in config.cluster.environment]
 

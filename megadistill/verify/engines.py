@@ -19,8 +19,9 @@ from megadistill.config import RunConfig, load
 from megadistill.config.auto_layout import COLOCATED_TP
 from megadistill.config.schema import ChecksConfig
 from megadistill.convert.families import read_spec
+from megadistill.launch.foreign_launchers import without_launcher
 from megadistill.launch.runtime.node_context import LOCALHOST, free_port
-from megadistill.launch.runtime.roles import RENDEZVOUS, visible_gpus
+from megadistill.launch.runtime.roles import visible_gpus
 from megadistill.megatron.engine import STUDENT, Engine
 from megadistill.rollout.pool.client import EnginePool
 from megadistill.rundir import RunDir
@@ -149,7 +150,7 @@ def serving(run: RunDir, role: str, gpus: tuple[int, ...]) -> Iterator[None]:
     """Start the process of an engine or a teacher, and kill it on exit."""
     command = ENGINE if role == "engine" else TEACHER_SERVER
     # As in a run, a server does not inherit the rendezvous of the trainer in this process.
-    environment = {name: value for name, value in os.environ.items() if name not in RENDEZVOUS}
+    environment = without_launcher(os.environ)
     with run.log_file(f"{role}-0", 0).open("wb") as log:
         process = subprocess.Popen(
             [*command, str(run.path), "--index", "0"],

@@ -50,8 +50,6 @@ EXACT_PINNED_SIZES = "pinned_max_round_threshold_mb:1"
 EXPANDABLE_SEGMENTS = "expandable_segments:True"
 """Keep models that take turns on a nearly full GPU from fragmenting its memory."""
 
-RENDEZVOUS = ("RANK", "WORLD_SIZE", "LOCAL_RANK", "LOCAL_WORLD_SIZE", "MASTER_ADDR", "MASTER_PORT")
-
 
 def role_environment(
     role: Role,
