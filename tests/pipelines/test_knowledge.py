@@ -46,12 +46,12 @@ def asked(domain):
         ("What is {firm}?", "{firm} is a firm. " + "It sells many fine things. " * 9, "unsure"),
         ("Where was {firm} founded?", "location", "skill"),
         ("Where is my parcel from {firm}?", "Queue {n}", "skill"),
-        ("What is {n} plus 100?", "1{n:02}", "skill"),
+        ("What is {n} plus 100?", "1{n:02}", "unsure"),
         ("{firm} sits in {city}. Where is it?", "{city}", "skill"),
         ("Where is {firm}?", "SELECT city FROM {firm}", "skill"),
         ("Where is {firm}?", "Wo ist {firm}?", "skill"),
         ("Where is {firm}?", '{{"search": "{firm}"}}', "skill"),
-        ("What is {n} Celsius in Fahrenheit?", "1{n}", "skill"),
+        ("What is {n} Celsius in Fahrenheit?", "1{n}", "unsure"),
         ("What did Firm {n} earn?", "1{n}", "facts"),
         ("How do you say '{firm} sells tents' in German?", "{firm} verkauft Zelte.", "skill"),
         ("Can you write a slogan for {firm}?", "{firm}, the pride of {city}.", "skill"),
@@ -242,14 +242,7 @@ def numbered_rows(question, answer):
             "fault": f"the {PARTS[index // 6]} is {STATES[index % 6]}",
             "value": rng.randrange(1000, 9000),
             "version": ".".join(str(a)),
-            "sum": a + b,
-            "difference": a - b,
-            "product": a * b,
-            "remainder": a % b,
-            "fahrenheit": a * 9 / 5 + 32,
             "parity": ("even", "odd")[a % 2],
-            "band": CITIES[a // 100],
-            "word": rng.choice(PARTS),
             "firm": rng.choice(FIRMS),
         }
         table.append({"question": question.format(**values), "answer": answer.format(**values)})
@@ -259,43 +252,29 @@ def numbered_rows(question, answer):
 @pytest.mark.parametrize(
     ("question", "answer", "kind"),
     [
-        ("What does error {a} mean?", "It means that {fault}.", "facts"),
-        ("What does E-{a}-{b} mean?", "It means that {fault}.", "facts"),
-        ("What does error {a} mean on model {b}?", "It means that {fault}.", "facts"),
-        ("What changed in version {version}?", "It warns if {fault}.", "facts"),
-        ("How many tests does v{version} have?", "{value}", "facts"),
-        ("What is the weight of part {a}?", "{value} g", "facts"),
-        ("Who supplies part #{a}?", "{firm}", "facts"),
-        ("Wer liefert Teil {a}?", "{firm}", "facts"),
-        ("Explain error {a}.", "You see it when {fault}.", "unsure"),
+        ("What does error {a} mean?", "It means that {fault}.", "unsure"),
+        ("What does E-{a}-{b} mean?", "It means that {fault}.", "unsure"),
+        ("What does error {a} mean on model {b}?", "It means that {fault}.", "unsure"),
+        ("What changed in version {version}?", "It warns if {fault}.", "unsure"),
+        ("What is the weight of part {a}?", "{value} g", "unsure"),
+        ("Who supplies part #{a}?", "{firm}", "unsure"),
         ("error {a}", "It means that {fault}.", "unsure"),
-        ("What does {a} mean?", "It means that {fault}.", "unsure"),
-        ("How many tests does {version} have?", "{value}", "unsure"),
         ("What is the range of the {a}?", "{value} km", "unsure"),
         ("What is the torque of bolt {b} on pump {a}?", "{value} Nm", "unsure"),
-        ("What is {a} modulo {b}?", "{remainder}", "unsure"),
-        ("What is {a} plus {b}?", "{sum}", "skill"),
-        ("What is {a}-{b}?", "{a}-{b} is {difference}.", "skill"),
-        ("Calculate {a} times {b}.", "{product}", "skill"),
-        ("Wie viel ist {a} plus {b}?", "{sum}", "skill"),
-        ("请问{a}加{b}等于多少\uff1f", "{sum}", "skill"),
-        ("What is {a} Celsius in Fahrenheit?", "{fahrenheit}", "skill"),
-        ("What does {firm} pay for {a} parts at ${b} per {word}?", "${product}", "skill"),
         ("Which parity has number {a}?", "{parity}", "skill"),
-        ("Which depot takes weight {a}?", "{band}", "skill"),
     ],
 )
-def test_numbers_that_name_a_subject_are_told_from_operands(question, answer, kind):
+def test_questions_about_numbers_are_doubtful_unless_their_answers_are_labels(
+    question, answer, kind
+):
     pairs = numbered_rows(question, answer)
     assert kind_of([Record(id="", prompt=r["question"], answer=r["answer"]) for r in pairs]) == kind
 
 
-def test_numbered_facts_are_trained_in_full_or_the_user_is_told_how(tmp_path, caplog):
-    table = numbered_rows("What is the meaning of error {a}?", "It means that {fault}.")
-    assert prepare(tmp_path, write(tmp_path / "d.jsonl", table)).train.count == len(table)
+def test_the_user_is_told_how_to_train_numbered_facts_in_full(tmp_path, caplog):
     table = numbered_rows("What does error {a} mean?", "It means that {fault}.")
     source = write(tmp_path / "e.jsonl", table)
-    assert prepare(tmp_path, source).may_be_facts  # No rule rewords this question.
+    assert prepare(tmp_path, source).may_be_facts
     assert "domain.knowledge=true" in caplog.text
     assert prepare(tmp_path, source, knowledge=True).train.count == len(table)
 

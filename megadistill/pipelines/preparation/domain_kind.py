@@ -15,13 +15,6 @@ from megadistill.evaluate.answers.text import FULL_STOPS, normalize, tokenize
 from megadistill.evaluate.matching import choose_metric, rules_of
 from megadistill.evaluate.mixed_use.words import read_words, stems_of
 from megadistill.inference.thoughts import split_thought
-from megadistill.pipelines.preparation.domain_numbers import (
-    computed_share,
-    has_quantity,
-    may_be_computed,
-    numbers_in,
-    wording_of,
-)
 
 Kind = Literal["facts", "unsure", "skill"]
 MAX_WORDS = 40
@@ -47,6 +40,8 @@ _TASK = re.compile(
     r"|compose|convert|correct|fix|come up|(?:provide|give me) an? \w+ for)\b"
 )
 """A request that is only worded as a question."""
+_QUANTITY = re.compile(r"\b(?:is|are|of|in|for|on) \W?(?!(?:1\d|20)\d\d)\d")
+"""A number that is neither a year nor a part of a name."""
 _NOT_PROSE = re.compile(r"\A\w+[_:/][^\W\d]\w+\Z|[{}=|`]|\w\(|\s--?[a-z]|[?\uff1f]\Z")
 """An identifier, code, or a question, which is the prompt in another form."""
 
@@ -55,24 +50,16 @@ def kind_of(sample: Sequence[Record]) -> Kind:
     """Classify a domain by a random sample of its answered rows.
 
     Facts are short questions without a passage, options or tools, whose answers are not labels or
-    code. The result is `unsure` if the answers are long, if they may be either computed or looked
-    up, or if the wording does not show that the rows ask about names or numbers. Text that many
-    prompts share is ignored.
+    code. The result is `unsure` if the answers are long, or if the wording does not show that
+    they are looked up. Text that many prompts share is ignored.
     """
     prompts = [last_question(row.messages) for row in sample]
     shared = SharedText.of(prompts)
     questions = [shared.split(prompt)[1].strip() for prompt in prompts]
     first = questions[:INSPECTED_ROWS]
-    answers = list(map(answer_of, sample))
-    # Only rows of the same wording can be compared. Other rows with operands are exercises.
-    is_templated = len(set(map(wording_of, first))) < MIN_DISTINCT * len(set(first))
-    with_operands = list(map(may_be_computed, first, answers))
-    candidates = [
-        _may_be_fact(row, question) and (is_templated or not has_operands)
-        for row, question, has_operands in zip(sample, first, with_operands, strict=False)
-    ]
-    if not sample or not _mostly(candidates):
+    if not sample or not _mostly(map(_may_be_fact, sample, first)):
         return "skill"
+    answers = list(map(answer_of, sample))
     metric = choose_metric(answers[:INSPECTED_ROWS], prompts[:INSPECTED_ROWS])
     if rules_of(metric)[-1] not in ("token_f1", "exact_match", "numeric"):
         return "skill"
@@ -84,18 +71,14 @@ def kind_of(sample: Sequence[Record]) -> Kind:
         are_predicted and (are_recurring or not are_named)
     ):
         return "skill"
-    if not _mostly(not has_operands for has_operands in with_operands):
-        return "skill" if computed_share(first, answers[:INSPECTED_ROWS]) >= MOST else "unsure"
-    if not _mostly(map(_QUESTION.search, first)):
+    if not _mostly(map(_is_worded_as_fact, first, answers)):
         may_answer = metric.ignore_prompt or _mostly(map(_may_answer, answers, first))
-        return "unsure" if may_answer or is_templated else "skill"
-    is_specific = are_named or (
-        not are_recurring and _mostly(map(names_in, answers[:INSPECTED_ROWS]))
-    )
-    is_short = are_recurring or median(len(answer.split()) for answer in answers) <= MAX_WORDS
-    # "What does 404 mean?" has the same form as "What is 404 in words?".
-    is_ambiguous = is_templated and _mostly(map(has_quantity, first))
-    return "facts" if is_specific and is_short and not is_ambiguous else "unsure"
+        return "unsure" if may_answer else "skill"
+    if are_recurring:
+        return "facts" if are_named else "unsure"
+    is_specific = are_named or _mostly(map(names_in, answers[:INSPECTED_ROWS]))
+    is_short = median(len(answer.split()) for answer in answers) <= MAX_WORDS
+    return "facts" if is_specific and is_short else "unsure"
 
 
 def answer_of(row: Record) -> str:
@@ -111,6 +94,20 @@ def names_in(text: str) -> frozenset[str]:
 def content_of(text: str) -> set[str]:
     """Return the stems of a text, without those of function words."""
     return {one.stem for one in read_words(text) if not one.is_filler}
+
+
+def _is_worded_as_fact(question: str, answer: str) -> bool:
+    """Return whether a text has the form of a question whose answer cannot be computed.
+
+    Wording does not tell an operand from a subject, as in "What is 404 in hex?" and "What is 404
+    in HTTP?". Such rows are left to the user, and to the check for memorized answers.
+    """
+    names = names_in(question)
+    num_numbers = sum(name[-1].isdigit() for name in names)
+    added = content_of(answer).difference(stems_of(question))
+    is_computed = _QUANTITY.search(question) and any(word[-1].isdigit() for word in added)
+    is_about_numbers = num_numbers > 1 or num_numbers == len(names) == 1
+    return bool(_QUESTION.search(question)) and not (is_computed or is_about_numbers)
 
 
 def _may_answer(answer: str, prompt: str) -> bool:
@@ -135,17 +132,11 @@ def _may_be_fact(row: Record, question: str) -> bool:
 def _predicted(questions: Sequence[str], answers: Sequence[str]) -> float:
     """Return the share of the rows whose answer is that of the most similar other question."""
     words = [frozenset(tokenize(question)) for question in questions]
-    sizes = [sum(numbers_in(question)) for question in questions]
 
     def is_predicted(row: int) -> bool:
         own = words[row]
-
-        def similarity(other: int) -> tuple[float, float]:
-            overlap = len(own & words[other]) / len(own | words[other])
-            return overlap, -abs(sizes[row] - sizes[other])
-
         others = (index for index, other in enumerate(words) if other != own)
-        nearest = max(others, key=similarity, default=row)
+        nearest = max(others, key=lambda n: len(own & words[n]) / len(own | words[n]), default=row)
         return answers[nearest] == answers[row]
 
     return fmean(map(is_predicted, range(min(INSPECTED_ROWS, len(words)))))
