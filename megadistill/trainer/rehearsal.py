@@ -3,6 +3,7 @@
 A fault of the site then costs minutes instead of the whole run. None of this changes a result.
 """
 
+import logging
 import os
 import re
 import shutil
@@ -26,8 +27,11 @@ from megadistill.trainer.first_rank import from_first_rank
 from megadistill.trainer.fp8_check import bf16_scores
 from megadistill.trainer.pace import Pace
 from megadistill.trainer.parts import TrainerParts, make_room
+from megadistill.trainer.startup import disagreement_advice
 from megadistill.trainer.state import RunState
 from megadistill.trainer.weight_sync import are_idle, is_last_idle_step, is_sync_due, send_student
+
+log = logging.getLogger(__name__)
 
 FIRST_CHECKPOINT_STEPS = 10
 FIRST_CHECKPOINT_S = 120.0
@@ -76,7 +80,8 @@ def start_engines(parts: TrainerParts, state: RunState, pools: Mapping[str, Prom
     if config.rollout is None or not config.algorithm.needs_rollouts:
         return
     is_outdated = parts.sampler is not None and parts.sampler.version != state.step
-    is_idle = are_idle(parts, state.step + 1)
+    # Whether a resumed run with `minutes` is still warming up is known only once it has its pace.
+    is_idle = state.step == 0 and are_idle(parts, 1)
     # A CPU engine may hold fp32 weights. The trainer's bf16 ones would change its first samples.
     is_exact = config.on_gpu or (config.student.precision or config.precision) == "fp32"
     syncs_late = is_idle or (is_exact and not is_sync_due(parts, state.step + 1))
@@ -110,13 +115,18 @@ def _try_sampling(parts: TrainerParts, pools: Mapping[str, PromptPool]) -> None:
     sampled = [rollout.sampled_logprobs_R for rollout in rollouts]
     errors = np.abs(np.concatenate(scores) - np.concatenate(sampled))
     margin = STANDARD_ERRORS * errors.std() / np.sqrt(len(errors))
-    if not errors.mean() - margin <= config.checks.max_mean_log_ratio:  # NaN also fails.
-        raise CheckError(
-            f"In a trial at startup, the engines' log-probs differ from the trainer's by "
-            f"{errors.mean():.4f} on average, but checks.max_mean_log_ratio allows "
-            f"{config.checks.max_mean_log_ratio}. The run would stop at its first sampled step. "
-            "Check the engines' precision and rollout.kv_cache_dtype, or raise the limit."
-        )
+    if errors.mean() - margin <= config.checks.max_mean_log_ratio:  # NaN fails.
+        return
+    message = (
+        f"In a trial at startup, the engines' log-probs differ from the trainer's by "
+        f"{errors.mean():.4f} on average, but checks.max_mean_log_ratio allows "
+        f"{config.checks.max_mean_log_ratio}. {disagreement_advice(config.rollout)}"
+    )
+    # Stale responses are never checked, so an asynchronous run would not stop later either.
+    if not config.rollout.max_staleness:
+        raise CheckError(message)
+    if parts.engine.is_writer:
+        log.warning("%s", message)
 
 
 @contextmanager

@@ -261,23 +261,26 @@ def check_first_batch(
     metrics: Mapping[str, float], limits: ChecksConfig, rollout: RolloutConfig | None = None
 ) -> None:
     """Raise `CheckError` if the rollout and training engines disagree on the student's policy."""
-    problem = first_batch_problem(metrics, limits)
-    if problem is None:
-        return
+    if problem := first_batch_problem(metrics, limits):
+        raise CheckError(f"{problem}. {disagreement_advice(rollout)}")
+
+
+def disagreement_advice(rollout: RolloutConfig | None) -> str:
+    """Name the likely reason that the engines' log-probs differ from the trainer's, and its fix."""
     if rollout is not None and (settings := rollout.off_policy_settings):
-        raise CheckError(
-            f"{problem}. With {settings}, the engines do not sample from the distribution that is "
-            "trained. Sample with the defaults, or raise checks.max_mean_log_ratio and "
+        return (
+            f"With {settings}, the engines do not sample from the distribution that is trained. "
+            "Sample with the defaults, or raise checks.max_mean_log_ratio and "
             "checks.max_masked_fraction to train on such rollouts."
         )
     if rollout is not None and rollout.kv_cache_dtype == "fp8":
-        raise CheckError(
-            f"{problem}. The engines' FP8 KV cache changes their log-probs. Set "
-            "rollout.kv_cache_dtype=auto, or raise the limit if the difference is acceptable."
+        return (
+            "The engines' FP8 KV cache changes their log-probs. Set rollout.kv_cache_dtype=auto, "
+            "or raise the limit if the difference is acceptable."
         )
-    raise CheckError(
-        f"{problem}. The rollout engine is not sampling from the student being trained; check its "
-        "weights, tokenizer and precision."
+    return (
+        "The rollout engine is not sampling from the student being trained; check its weights, "
+        "tokenizer and precision."
     )
 
 

@@ -6,6 +6,7 @@ Only the sampled tokens are made up. Shape suffixes: R response tokens, V vocabu
 import json
 from contextlib import closing
 from dataclasses import replace
+from unittest.mock import Mock
 
 import numpy as np
 import pyarrow.parquet as pq
@@ -24,7 +25,7 @@ from megadistill.rollout.pool.fetcher import Fetcher
 from megadistill.rollout.sampler import Sampler
 from megadistill.rollout.store import read_rollouts
 from megadistill.rundir import RunDir
-from megadistill.trainer import setup
+from megadistill.trainer import rehearsal, setup
 from megadistill.trainer.loop import train
 from megadistill.trainer.pools import read_pools
 from megadistill.trainer.timing import Clock
@@ -382,7 +383,7 @@ def test_the_engines_are_checked_at_the_first_step_that_samples(files, start, tm
     ],
 )
 def test_a_run_turns_on_policy_after_its_warmup(
-    limits, max_staleness, versions, synced, files, start, tmp_path
+    limits, max_staleness, versions, synced, files, start, tmp_path, monkeypatch
 ):
     """Each step takes a minute, and the run is interrupted just before it first trains on-policy."""
     branch = GENERAL | {"fixed": {"warmup": 0.3, "share": 0}}
@@ -396,6 +397,8 @@ def test_a_run_turns_on_policy_after_its_warmup(
         **limits,
     )
     run = RunDir.of(config)
+    trial = Mock(wraps=rehearsal._try_sampling)
+    monkeypatch.setattr(rehearsal, "_try_sampling", trial)
 
     def attempt():
         parts, state = start(config)
@@ -416,6 +419,7 @@ def test_a_run_turns_on_policy_after_its_warmup(
         return state.step
 
     assert [attempt(), attempt()] == [0, versions.count(-1)]
+    assert trial.call_count == 1  # The resumed run is past its warmup.
     found = [{one.policy_version for one in read_rollouts(file)} for file in run.rollout_files()]
     assert found == [{version} for version in versions]
     assert [row["step"] for row in read_metrics(run.metrics_file) if "publish/gb" in row] == synced

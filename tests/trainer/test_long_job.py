@@ -88,8 +88,21 @@ def test_engines_that_disagree_stop_a_warmup_before_its_first_step(
     files, start, tmp_path, monkeypatch
 ):
     monkeypatch.delattr(HonestEngine, "generate")  # Its base class makes up the log-probs.
-    with pytest.raises(CheckError, match=r"checks\.max_mean_log_ratio"):
-        start(config_of(files, tmp_path, LATE, steps=6))
+    rollout = {"max_tokens": 8, "temperature": 0.5}
+    with pytest.raises(CheckError, match=r"trial.*max_mean_log_ratio.*rollout\.temperature=0\.5"):
+        start(config_of(files, tmp_path, LATE, steps=6, rollout=rollout))
+
+
+def test_engines_that_disagree_get_a_warning_if_no_batch_will_be_checked(
+    files, start, tmp_path, monkeypatch, caplog
+):
+    monkeypatch.delattr(HonestEngine, "generate")
+    rollout = {"max_tokens": 8, "max_staleness": 1}
+    run = train(
+        start, config_of(files, tmp_path, LATE, steps=6, rollout=rollout, batch={"size": 2})
+    )
+    assert run.read_progress().done
+    assert "checks.max_mean_log_ratio" in caplog.text
 
 
 def test_a_failure_at_the_end_of_a_warmup_loses_one_step(files, start, tmp_path, monkeypatch):
