@@ -118,7 +118,8 @@ def save_seconds(run: RunDir, config: RunConfig, rows: Sequence[Row]) -> float |
     """Estimate how long training was blocked by checkpoints.
 
     This is the mean over the checkpoints still on disk times the number written, plus the time to
-    finish the last one, which no step overlaps.
+    finish the last one, which no step overlaps. Those beyond `checkpoint.every` count only while
+    they are on disk.
     """
     seconds = []
     end_s = 0.0
@@ -131,7 +132,8 @@ def save_seconds(run: RunDir, config: RunConfig, rows: Sequence[Row]) -> float |
         seconds += [unblocked - started] if unblocked >= started else []
         end_s = max(ended - unblocked, 0.0) if step == steps else end_s
     last = max((row["step"] for row in rows), default=0)
-    saves = last // config.checkpoint.every + (last == steps and last % config.checkpoint.every > 0)
+    every = config.checkpoint.every
+    saves = len({*range(every, last + 1, every), *map(step_of, run.checkpoints())})
     return saves * sum(seconds) / len(seconds) + end_s if seconds else None
 
 

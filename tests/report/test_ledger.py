@@ -1,5 +1,6 @@
 """Costs by phase, curves, and several runs side by side."""
 
+import os
 from pathlib import Path
 
 import pytest
@@ -66,12 +67,16 @@ def test_allocated_gpus_are_counted_across_nodes() -> None:
 
 def test_save_time_is_derived_from_the_files_of_retained_checkpoints(run: RunDir) -> None:
     write_rows(run, [step_row(step, "general", **COSTS) for step in (1, 2, 3, 4)])
-    write_rollouts(run, 4)
-    (run.new_checkpoint(4) / "metadata.json").write_text("x")
-    run.complete_checkpoint(4, {})
-    total = cost_ledger(run, run.load_config()).loc["all"]
-    assert (run.checkpoint(4) / WHOLE).exists()
-    assert 0 <= total["save s"] < 60
+    for step in (3, 4):  # The first is an early checkpoint, outside `checkpoint.every`.
+        write_rollouts(run, step)
+        metadata = run.new_checkpoint(step) / "metadata.json"
+        metadata.write_text("x")
+        run.complete_checkpoint(step, {})
+        os.utime(run.rollout_file(step), (100, 100))
+        os.utime(metadata, (105, 105))
+        os.utime(run.checkpoint(step) / WHOLE, (107, 107))
+    config = make_config(camopd_tree(steps=4, checkpoint={"every": 100}))
+    assert cost_ledger(run, config).loc["all", "save s"] == 5 + 5 + 2
 
 
 def seeds(tmp_path: Path) -> list[RunDir]:
