@@ -7,6 +7,7 @@ from typing import Annotated, Literal
 from pydantic import Field
 
 from megadistill.config.custom import CustomConfig, Kwargs
+from megadistill.config.field_values import FieldValues
 from megadistill.config.fields import Config, NaturalInt, PositiveInt, added_setting
 from megadistill.config.rows import FieldNames, Location, RowConfig, SidecarConfig
 
@@ -62,7 +63,7 @@ class RowsSource(SourceConfig, SidecarConfig):
     """
     row: RowConfig | None = None
     """A row format as in `megadistill prepare`. It replaces `prompt`, `answer` and `options`."""
-    where: dict[str, str] = Field(default_factory=dict)
+    where: FieldValues = Field(default_factory=dict)
     """Read only the rows whose fields have these values. For example, one file with a `teacher`
     field can feed one pool per teacher.
     """

@@ -5,6 +5,7 @@ from typing import Annotated, Literal
 
 from pydantic import Field
 
+from megadistill.config.field_values import FieldValues
 from megadistill.config.fields import (
     Config,
     Fraction,
@@ -44,7 +45,7 @@ class DataFilesConfig(Config):
 class RowFilterConfig(Config):
     """Conditions on a source's rows. The data card counts the rows that each one removes."""
 
-    where: dict[str, str] = Field(default_factory=dict)
+    where: FieldValues = Field(default_factory=dict)
     """Field -> value. Only rows that have all of these values are used."""
     exclude: dict[str, list[Annotated[str, Field(min_length=1)]]] = Field(default_factory=dict)
     """Field -> strings. Skip rows whose field contains one of the strings, ignoring case."""

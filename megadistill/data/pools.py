@@ -37,6 +37,13 @@ if TYPE_CHECKING:
 
 log = logging.getLogger(__name__)
 
+_REMEDIES = {
+    examples.MASKED: "Add rows whose answers can be trained on.",
+    examples.CALL_OMITTED: "Use a chat template that renders tool calls.",
+    examples.UNUSABLE: "Set data.unusable=0 to see why a record is rejected.",
+    examples.NO_ANSWER: "Add answers, or name their field in the source's `answer`.",
+}
+
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class PromptPool:
@@ -305,6 +312,15 @@ class _PoolBuilder:
         )
         return (
             f"data.pools.{self._name}: no prompt is left to train on ({pool.num_dropped} were "
-            f"longer than {limit}, {others}and {len(pool.heldout)} are held out). Add data, raise "
-            "the length limit, or lower data.heldout_fraction."
+            f"longer than {limit}, {others}and {len(pool.heldout)} are held out). "
+            f"{self._advice(pool)}"
         )
+
+    def _advice(self, pool: PromptPool) -> str:
+        """Name a remedy for each cause that emptied the pool."""
+        remedies = [text for reason, text in _REMEDIES.items() if self._dropped[reason]]
+        if pool.num_dropped:
+            remedies.append("Raise the length limit.")
+        if pool.heldout:
+            remedies.append("Add data, or lower data.heldout_fraction.")
+        return " ".join(remedies) or "Add data."

@@ -1,6 +1,5 @@
 """Read a pool's records from packaged sets, generated tasks, files, datasets or user code."""
 
-import json
 from collections import Counter, deque
 from collections.abc import Callable, Collection, Generator, Iterable, Iterator, Mapping
 from dataclasses import replace
@@ -23,10 +22,11 @@ from megadistill.data.readers.class_labels import class_names, with_class_names
 from megadistill.data.readers.files import Row, files_of, read_all
 from megadistill.data.readers.limits import checked
 from megadistill.data.records import Record
+from megadistill.data.row_filters import matching_rows
 from megadistill.data.rows.cells import Cells, json_value
 from megadistill.data.rows.conversion import extra_columns, to_record
 from megadistill.data.rows.document_rows import SAMPLE_ROWS, may_be_document, warn_of_documents
-from megadistill.data.rows.field_names import filter_values, standard_values
+from megadistill.data.rows.field_names import standard_values
 from megadistill.data.rows.teacher_columns import hidden_from_student, read_teacher_prompts
 from megadistill.data.rows.unused import UnusedFields
 from megadistill.support.extensions import ExtensionError, load_function, under_key, user_code
@@ -99,13 +99,19 @@ def unique_id(name: str, counts: Counter[str]) -> str:
 
 def source_rows(source: RowsSource) -> Iterator[Row]:
     """Yield the raw rows of a file, dataset or custom source, after `where` and `limit`."""
+    rows = _all_rows(source)
+    if source.where:
+        origin = getattr(source, "path", None) or getattr(source, "import_path", "")
+        rows = matching_rows(rows, partial(_all_rows, source), source.where, str(origin))
+    return islice(rows, source.limit)
+
+
+def _all_rows(source: RowsSource) -> Iterable[Row]:
     if isinstance(source, CustomSource):
-        rows = _custom_rows(source)
-    elif isinstance(source, DatasetSource):
-        rows = _dataset_rows(source)
-    else:
-        rows = read_all(files_of(source.location))
-    return islice(_matching_rows(source, rows) if source.where else rows, source.limit)
+        return _custom_rows(source)
+    if isinstance(source, DatasetSource):
+        return _dataset_rows(source)
+    return read_all(files_of(source.location))
 
 
 def check_pool(
@@ -296,33 +302,6 @@ def _custom_rows(source: CustomSource) -> Iterator[Row]:
         for number, values in enumerate(rows, start=1):
             content = dict(values) if isinstance(values, Mapping) else values
             yield Row(source=source.import_path, stem=stem, number=number, content=checked(content))
-
-
-def _matching_rows(source: RowsSource, rows: Iterable[Row]) -> Iterator[Row]:
-    """Yield the rows that match `where`. If none does, raise `ValueError` with the values seen."""
-    where = source.where
-    seen: dict[str, set[str]] = {field: set() for field in where}
-    has_match = False
-    for row in rows:
-        found = filter_values(row, where)
-        values = {field: _as_text(found[field]) for field in where if field in found}
-        if values == where:
-            has_match = True
-            yield row
-        elif not has_match:
-            for field, value in values.items():
-                seen[field].add(value)
-    if not has_match:
-        origin = getattr(source, "path", None) or getattr(source, "import_path", "")
-        examples = "; ".join(
-            f"{name}: {sorted(values)[:10] or 'none'}" for name, values in seen.items()
-        )
-        raise ValueError(f"{origin}: where: no row has {dict(where)}; found {examples}")
-
-
-def _as_text(value: Any) -> str:
-    """Format a field's value as it is written in `where`: true, 3, or the string itself."""
-    return value if isinstance(value, str) else json.dumps(value, default=str)
 
 
 def _load_dataset(source: DatasetSource) -> Any:  # `datasets` has no type annotations

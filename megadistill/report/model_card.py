@@ -1,9 +1,11 @@
 """Collects a run's method, data and results for the model card of its export."""
 
+from collections.abc import Mapping
+
 from megadistill.config import RunConfig
 from megadistill.config.data import DatasetSource
 from megadistill.convert.model_card import Origin, shown
-from megadistill.data.manifest import FILE
+from megadistill.data.manifest import CORRECTED, FILE, RELEASED
 from megadistill.metrics import recent_metrics
 from megadistill.rundir import RunDir, leaves
 from megadistill.support.json_files import read_json
@@ -34,13 +36,16 @@ def origin_of(run: RunDir, config: RunConfig) -> Origin:
         datasets=[source.path for source in sources if isinstance(source, DatasetSource)],
         tables={
             "Held out": [tuple(held_out), *held_out.itertuples(index=False)],
-            "Data": [
-                ("input", "hash"),
-                *map(_format_entry, (read_json(run.data_file) or {}).items()),
-            ],
+            "Data": data_table(read_json(run.data_file) or {}),
             "Settings": [("key", "value"), *settings.items()],
         },
     )
+
+
+def data_table(manifest: Mapping[str, str]) -> list[tuple[str, str]]:
+    """List the hashes in a data manifest, without the entries that only resuming a run needs."""
+    entries = (entry for entry in manifest.items() if not entry[0].endswith((CORRECTED, RELEASED)))
+    return [("input", "hash"), *map(_format_entry, entries)]
 
 
 def _format_entry(entry: tuple[str, str]) -> tuple[str, str]:

@@ -9,8 +9,9 @@ from pathlib import Path
 import pytest
 
 from megadistill.config import RunConfig
-from megadistill.data.manifest import manifest
+from megadistill.data.manifest import CORRECTED, RELEASED, manifest
 from megadistill.data.pools import make_pools
+from megadistill.report.model_card import data_table
 from megadistill.rundir import RunDir
 from megadistill.trainer.startup import check_data
 from tests.tiny import CHAT_TEMPLATE, camopd_tree, make_config, make_tokenizer
@@ -198,3 +199,9 @@ def test_a_run_whose_masks_version_0_6_ignored_resumes_with_a_warning(
     world.file.write_text(world.file.read_text().replace("word0", "word1"))
     with pytest.raises(ValueError, match="accept_changes"):
         world.start()
+
+
+def test_a_model_card_lists_the_hashes_without_the_entries_for_resuming() -> None:
+    entries = {"data.pools.task": "abc", f"data.pools.task{CORRECTED}": "yes"}
+    entries[f"data.pools.task{RELEASED}"] = "def"
+    assert data_table(entries) == [("input", "hash"), ("data.pools.task", "abc")]

@@ -13,6 +13,7 @@ from megadistill.data.readers.files import BadRowError, Row
 from megadistill.data.records import trainable_turns
 from megadistill.data.source_settings import choose_source
 from megadistill.data.sources import read_pool
+from megadistill.data.split import SPLIT_KEY
 from megadistill.pipelines.preparation.domain_sources import with_fields
 from megadistill.prepare.filters import exclusion_of
 from tests.data.test_layouts import ASK, HELLO, HI, HIGH, LOW, read, record_of, turn, write
@@ -103,6 +104,81 @@ def test_a_mask_beside_the_chat_may_have_a_flag_for_each_turn(mask):
 def test_a_sample_with_masked_tokens_is_not_trained(mask, is_masked):
     record = record_of({"prompt": "Tide?", "response": "High.", **mask})
     assert (record.masked, record.answer) == (is_masked, None if is_masked else "High.")
+
+
+@pytest.mark.parametrize(
+    ("mask", "trained"),
+    [
+        ({"metadata": {"loss_mask": [0, 1, 1]}}, [3, 5]),
+        ({"extra_info": '{"loss_mask": [1, 0, 1]}'}, [1, 5]),
+        ({"train_on_what": "last_assistant_message"}, [5]),
+        ({"train_on_what": "last_assistant_turn"}, [3, 5]),
+        ({"metadata": {"train_on_what": "all_assistant_messages"}}, [1, 3, 5]),
+    ],
+)
+def test_a_nested_mask_or_train_on_what_selects_the_trained_turns(mask, trained):
+    record = record_of({"messages": [HI, HELLO, ASK, LOW, turn("tool", "3 m"), HIGH], **mask})
+    assert [i for i, one in enumerate(record.conversation) if one.get("weight")] == trained
+
+
+CUT = {"prompt": "Tide?", "response": "Hi"}
+INCOMPLETE = {"status": "incomplete"}
+
+
+@pytest.mark.parametrize(
+    ("row", "cause"),
+    [
+        (CUT | {"status": "truncated"}, "'truncated' in 'status'"),
+        (CUT | {"status": "aborted"}, "'aborted' in 'status'"),
+        (CUT | {"status": "failed", "response_length": 1}, "'failed' in 'status'"),
+        (CUT | {"meta_info": {"finish_reason": {"type": "length"}}}, "meta_info.finish_reason"),
+        (CUT | {"is_truncated": True}, "is_truncated"),
+        ({"question": "Tide?", "answer": "Hi", "stop_reason": "max_tokens"}, "stop_reason"),
+        ({"messages": [ASK, HIGH], "finish_reason": "length"}, "'length' in 'finish_reason'"),
+        ({"messages": [ASK, HIGH | {"finish_reason": "length"}]}, "finish_reason: length"),
+        (gym([ASK], response={"output": [text_item("Hi")]} | INCOMPLETE), "response.status"),
+        (gym([ASK], response={"output": [text_item("Hi") | INCOMPLETE]}), "status: incomplete"),
+        (gym([ASK], response={"output": [thought_item("H") | INCOMPLETE]}), "status: incomplete"),
+    ],
+)
+def test_an_unfinished_answer_is_masked_with_a_warning(tmp_path, caplog, row, cause):
+    (record,) = read(write(tmp_path / "rows.jsonl", row))
+    assert (record.conversation, record.masked, record.is_corrected) == ((ASK,), True, True)
+    assert cause in caplog.text
+
+
+@pytest.mark.parametrize(
+    "row",
+    [
+        CUT | {"status": "completed", "finish_reason": "stop", "is_truncated": False},
+        CUT | {"status": "failed"},
+        CUT | INCOMPLETE,
+        {"question": "Tide?", "answer": "Hi", "status": "aborted"},
+        {"messages": [ASK, turn("assistant", "Hi", status="failed")], "status": "aborted"},
+        {"question": "Tide?", "answer": "Hi", "response": "Lo", "finish_reason": "length"},
+    ],
+)
+def test_an_ordinary_status_or_a_reference_beside_a_cut_response_masks_nothing(row):
+    assert record_of(row).answer == "Hi"
+
+
+def test_an_unfinished_answer_can_be_kept_and_leaves_the_ground_truth_to_rewards():
+    row = CUT | {"status": "truncated", "ground_truth": "4"}
+    assert record_of(row, RowsSource(ignore=["status"])).answer == "Hi"
+    assert record_of(row, for_rewards=True).answer == "4"
+    row = gym([ASK], response={"output": [text_item("Hi") | INCOMPLETE]} | INCOMPLETE)
+    assert record_of(row, RowsSource(ignore=["response.status"])).answer == "Hi"
+
+
+@pytest.mark.parametrize("label", [False, True, "bad"])
+def test_rewards_check_a_label_that_has_no_answer_to_rate(tmp_path, caplog, label):
+    (record,) = rewarded(write(tmp_path / "rows.jsonl", {"messages": [ASK], "label": label}))
+    assert (record.answer, record.masked, caplog.messages) == (str(label), False, [])
+
+
+def test_the_label_of_a_removed_answer_is_no_ground_truth():
+    for others in ({"answer": None}, {SPLIT_KEY: "a"}):
+        assert record_of({"messages": [ASK], "label": False, **others}, for_rewards=True).masked
 
 
 def test_tinkers_content_parts_are_joined_without_a_separator():
@@ -353,6 +429,8 @@ def test_what_cannot_be_read_is_refused_with_its_cause(row, cause):
         ({"prompt": "<|start|>user<|message|>Tide?<|end|><|start|>assistant"}, "text_format"),
         ({"messages": [ASK | {"trainable": True}, HIGH]}, "user turns with `trainable"),
         ({"messages": [ASK, HIGH], "loss_mask": [0, 0, 0, 1, 1]}, "mask in 'loss_mask'"),
+        ({"messages": [ASK, HIGH], "metadata": {"loss_mask": [0.5]}}, "metadata.loss_mask"),
+        ({"messages": [ASK, HIGH], "train_on_what": "all_tokens"}, "'all_tokens' in"),
         (gym([ASK], {"temperature": 0.2}), "temperature"),
         (gym([ASK], {"previous_response_id": "r1"}), "previous_response_id"),
         (gym([HI, {"type": "reasoning", "encrypted_content": "x"}, HELLO, ASK]), "encrypted"),
@@ -379,6 +457,9 @@ def test_a_filter_may_name_a_nested_field(tmp_path):
     path = write(tmp_path / "rows.jsonl", *rows)
     where = {"extra_info.split": "train"}
     assert [record.answer for record in read(path, where=where)] == ["0", "2"]
+    nested = {"extra_info": {"split": "train", "index": 1}}
+    for config in (FileSource(path=path, where=nested), RowFilterConfig(where=nested)):
+        assert config.where == where | {"extra_info.index": "1"}
     with pytest.raises(ValueError, match=r"extra_info\.split: \['test', 'train'\]"):
         read(path, where={"extra_info.split": "dev"})
     row = Row(source="", stem="", number=1, content=rows[1])

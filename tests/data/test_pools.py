@@ -326,3 +326,15 @@ def test_a_pool_uses_the_run_seed(tmp_path: Path) -> None:
     other = replace(pool, seed=1)
     assert pool.seed == 0
     assert ids(pool.draw(0, 9)) != ids(other.draw(0, 9))
+
+
+def test_an_empty_pool_gets_only_the_advice_that_fits_its_cause(tmp_path: Path) -> None:
+    call = {"type": "function_call", "name": "tide", "arguments": "{}", "call_id": "c"}
+    file = tmp_path / "rows.jsonl"
+    file.write_text(json.dumps({"messages": [{"role": "user", "content": "Tide?"}, call]}))
+    pools = {"task": PoolConfig(sources=[FileSource(path=str(file))])}
+    config = DataConfig(pools=pools, heldout_fraction=0)
+    with pytest.raises(ValueError, match="Use a chat template") as error:
+        make_pools(config, make_tokenizer(["Tide?"]), 0, pools, answered=pools, max_answered=99)
+    assert "length limit" not in str(error.value)
+    assert "heldout_fraction" not in str(error.value)

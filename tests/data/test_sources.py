@@ -242,6 +242,21 @@ def test_a_where_filter_matches_booleans_and_numbers_in_json_notation(tmp_path: 
         assert [record.messages[0]["content"] for record in read(source)] == expected
 
 
+def test_a_where_filter_compares_numbers_by_value_only_if_no_text_matches(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    def selected(*rewards: object) -> list[str]:
+        rows = [{"prompt": str(n), "reward": reward} for n, reward in enumerate(rewards)]
+        path = write_rows(tmp_path / f"{len(rows)}.jsonl", *rows)
+        source = FileSource.model_validate({"path": path, "where": {"reward": 1}})
+        return [record.messages[0]["content"] for record in read(source)]
+
+    assert selected(1.0, 0.0, "1.00", True, "01") == ["0", "2"]
+    assert caplog.messages == []
+    assert selected(1.0, 1) == ["1"]
+    assert "{'reward': '1.0'}" in caplog.text
+
+
 def test_a_pool_of_files_without_rows_is_an_error(tmp_path: Path) -> None:
     (tmp_path / "empty.jsonl").touch()
     pool = PoolConfig(sources=[FileSource(path=str(tmp_path / "empty.jsonl"))])

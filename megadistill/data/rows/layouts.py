@@ -57,6 +57,7 @@ from megadistill.data.rows.structured_answers import (
     references_in,
 )
 from megadistill.data.rows.tool_calls import is_call_list, read_calls
+from megadistill.data.split import SPLIT_KEY
 
 SHAREGPT = "conversations"
 CHATS = ("messages", SHAREGPT, "conversation")
@@ -533,6 +534,8 @@ def _find_label(draft: Draft, cells: Cells) -> str | None:
         is_open = opens_thought(draft.turns[-1]["content"])
     else:  # A label may also classify a conversation whose earlier answers are to be trained on.
         is_open = cells.for_rewards or all(turn["role"] != "assistant" for turn in draft.turns)
+        # There is no answer to rate, unless `prepare` or `refine` has removed a bad one.
+        is_rating &= not cells.for_rewards or SPLIT_KEY in cells.values or "answer" in cells.values
     return LABEL if draft.name == "messages" and is_open and not is_rating else None
 
 

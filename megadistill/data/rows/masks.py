@@ -11,6 +11,7 @@ from typing import Any
 
 from megadistill.data.readers.files import BadRowError
 from megadistill.data.rows.cells import Cells, as_scalar, is_blank, parsed
+from megadistill.data.rows.unfinished import is_unfinished_turn
 
 _WEIGHTS = ("weight", "loss_scale", "loss_weight", "loss", "train", "training")
 _MASKS = ("trainable", "step_loss_mask", "loss_mask", "token_loss_mask")
@@ -20,6 +21,10 @@ _EXCLUDES = "masked"
 TURN_KEYS = (*_WEIGHTS, *_MASKS, _EXCLUDES)
 """The keys of a turn that set its weight."""
 _ROW_MASKS = (*_MASKS, "response_mask", "sample_loss_mask", "loss_multiplier")
+_HOLDERS = ("metadata", "extra_info")
+"""The fields in which slime and verl keep a row's other values."""
+_TRAIN_ON = "train_on_what"
+"""Tinker's field that names the trained turns."""
 _WHOLE_TURNS = "Put the masked text in turns of its own, with `loss: false` or the role `tool`"
 
 
@@ -29,6 +34,8 @@ def turn_weight(raw: Mapping[str, Any], name: str, cells: Cells) -> float | None
     masks = [_turn_mask(raw[key], key, name, cells) for key in _MASKS if not is_blank(raw.get(key))]
     if isinstance(is_excluded := as_scalar(raw.get(_EXCLUDES)), bool):
         masks.append(int(not is_excluded))
+    if is_unfinished_turn(raw, name, cells):
+        masks.append(0)
     cells.is_corrected |= bool(masks)
     weights += masks
     return 0 if 0 in weights else next(iter(weights), None)
@@ -49,7 +56,7 @@ def note_unused_masks(raw: Mapping[str, Any], role: str, name: str, cells: Cells
 
 def mask_turns(turns: Sequence[dict[str, Any]], cells: Cells) -> None:
     """Apply a field beside a chat that has one flag for each turn, or for each assistant turn."""
-    name = cells.find(_ROW_MASKS)
+    name = cells.find(_with_nested(_ROW_MASKS, cells))
     value = parsed(cells.peek(name)) if name else None
     if name is None or not isinstance(value, list) or (flags := _flags(value)) is None:
         return
@@ -64,14 +71,44 @@ def mask_turns(turns: Sequence[dict[str, Any]], cells: Cells) -> None:
             turn["weight"] = turn.get("weight", 1) * int(flag)
 
 
+def select_turns(turns: Sequence[dict[str, Any]], cells: Cells) -> None:
+    """Apply Tinker's `train_on_what`, or note that it cannot be followed."""
+    name = cells.find(_with_nested((_TRAIN_ON,), cells))
+    if name is None:
+        return
+    choice = str(cells.take(name)).strip().lower()
+    answers = [index for index, turn in enumerate(turns) if turn["role"] == "assistant"]
+    if choice == "last_assistant_message":
+        start = answers[-1]
+    elif choice == "last_assistant_turn":
+        start = max((i for i in range(answers[-1]) if turns[i]["role"] == "user"), default=0)
+    elif choice == "all_assistant_messages":
+        start = 0
+    else:
+        if choice != "customized":  # That leaves it to each turn's `trainable`.
+            cells.notes.append(
+                f"{choice!r:.40} in {name!r} is not followed. Only assistant turns are trained on, "
+                "as the pool's `turns` selects them."
+            )
+        return
+    if len(answers) > 1:
+        cells.is_corrected = True
+        for index in answers:
+            turns[index]["weight"] = turns[index].get("weight", 1) * int(index >= start)
+
+
 def excludes_answer(cells: Cells, *, has_answer_field: bool) -> bool:
     """Return whether a mask for the whole row, or for its tokens, rules out its answer.
 
     With `has_answer_field`, the answer is one text beside the prompt, as in slime's samples.
     """
     is_excluded = "remove_sample" in cells.values and as_scalar(cells.take("remove_sample")) == 1
-    for name in _ROW_MASKS:
-        if not cells.find((name,)) or (flags := _flags(parsed(cells.peek(name)))) is None:
+    for name in _with_nested(_ROW_MASKS, cells):
+        if not cells.find((name,)):
+            continue
+        if (flags := _flags(parsed(cells.peek(name)))) is None:
+            if name.startswith("metadata."):  # `UnusedFields` names the others.
+                cells.notes.append(f"{name!r} is not used, because it has values besides 0 and 1.")
             continue
         cells.used.add(name)
         if "1" not in flags:
@@ -89,6 +126,12 @@ def excludes_answer(cells: Cells, *, has_answer_field: bool) -> bool:
             )
     cells.is_corrected |= is_excluded
     return is_excluded
+
+
+def _with_nested(names: tuple[str, ...], cells: Cells) -> tuple[str, ...]:
+    """Add the names that these fields would have inside the row's metadata."""
+    holders = (holder for holder in _HOLDERS if holder in cells.values)
+    return (*names, *(f"{holder}.{name}" for holder in holders for name in names))
 
 
 def _turn_mask(value: Any, key: str, name: str, cells: Cells) -> int:

@@ -6,6 +6,7 @@ from typing import Any
 from megadistill.data.readers.files import BadRowError
 from megadistill.data.rows.cells import Cells, is_absent, is_blank, json_value, parsed
 from megadistill.data.rows.masks import TURN_KEYS
+from megadistill.data.rows.unfinished import is_unfinished_turn
 
 REQUEST = "responses_create_params"
 """NeMo Gym's field with the request."""
@@ -38,6 +39,8 @@ def output_items(value: Any) -> Any:
 def as_entry(item: dict[str, Any], name: str, cells: Cells) -> dict[str, Any] | None:
     """Convert an item to an entry of a chat, or to None if it has no text. Raises `BadRowError`."""
     masks = {key: item[key] for key in TURN_KEYS if not is_absent(item.get(key))}
+    if item["type"] != "function_call_output" and is_unfinished_turn(item, name, cells):
+        masks["weight"] = 0
     entry: dict[str, Any] = {"role": "assistant", "content": "", **masks}
     match item["type"]:
         case "message" if name in OUTPUTS:

@@ -16,8 +16,9 @@ from megadistill.data.rows.cells import Cells, as_scalar, as_text, is_blank, jso
 from megadistill.data.rows.chats import REASONING, Turn, is_chat, read_turns
 from megadistill.data.rows.drafts import Draft
 from megadistill.data.rows.layouts import CHOSEN, RATINGS, REJECTED, input_text
-from megadistill.data.rows.masks import excludes_answer, mask_turns
+from megadistill.data.rows.masks import excludes_answer, mask_turns, select_turns
 from megadistill.data.rows.tool_calls import are_tools, read_tools
+from megadistill.data.rows.unfinished import is_unfinished
 from megadistill.data.rows.unused import is_switch
 
 SYSTEMS = ("system", "system_prompt")
@@ -91,11 +92,13 @@ def add_reasoning(draft: Draft, cells: Cells) -> None:
 
 
 def apply_masks(draft: Draft, cells: Cells) -> None:
-    """Apply the loss masks beside a row's chat. Call it before any turns are added."""
+    """Apply a row's loss masks, and mask a cut-off answer. Call it before any turns are added."""
     if draft.is_ground_truth or not any(turn["role"] == "assistant" for turn in draft.turns):
         return
     if draft.answer_name is None:
         mask_turns(draft.turns, cells)
+    select_turns(draft.turns, cells)
+    draft.is_bad |= is_unfinished(cells, draft.name, draft.answer_name)
     draft.is_bad |= excludes_answer(cells, has_answer_field=draft.answer_name is not None)
 
 
