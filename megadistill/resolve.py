@@ -318,7 +318,7 @@ def locate(
     where = f"{key or kind}: found {name!r}"
     if not name:
         raise ValueError(f"{where}, expected a path or a name")
-    if (local_path := local(kind, name)) is not None:
+    if (local_path := _local_setting(kind, name, key)) is not None:
         if revision is not None:
             raise ValueError(
                 f"{where}, which is a local directory and has no revision {revision!r}. Remove the "
@@ -346,6 +346,14 @@ def locate(
     snapshot = _snapshot(kind, repository, revision, files, download=download, where=where)
     remember_snapshot(full_name, snapshot)
     return snapshot if is_preview else _checked(kind, snapshot, files, where)
+
+
+def _local_setting(kind: Kind, name: str, key: str | None) -> Path | None:
+    """Call `local`, and name the setting if its variables cannot be expanded."""
+    try:
+        return local(kind, name)
+    except ValueError as error:
+        raise ValueError(f"{key or kind}: {error}") from None
 
 
 def _checked(kind: Kind, path: Path, files: list[str] | None, where: str) -> Path:

@@ -168,3 +168,10 @@ def _tensor_ends(file: Path) -> Iterator[bytes]:
         for end in ends[:: len(ends) // MAX_TENSORS + 1]:
             stream.seek(max(end - TENSOR_BYTES, 0))
             yield stream.read(TENSOR_BYTES)
+
+
+def move_advice(key: str) -> str:
+    """Say how a run that has begun finds an input again, as a clause without its period."""
+    what = "data" if key.startswith("data.") else "model"
+    setting = key.replace("[", ".").replace("]", "")  # A shell would interpret the brackets.
+    return f"pass the original {what}'s new path as {setting}=PATH"

@@ -34,7 +34,7 @@ from megadistill.config.algorithm import DistillationConfig
 from megadistill.config.loading import with_released_split
 from megadistill.config.stored_reading import keep_reading
 from megadistill.config.stored_split import stored_split, with_split
-from megadistill.run_inputs import KnownInput, content_of, inputs_of, name_of, renamed
+from megadistill.run_inputs import KnownInput, content_of, inputs_of, move_advice, name_of, renamed
 from megadistill.run_result import RunResult
 from megadistill.support.atomic import move_directory, sync_directory, sync_tree, write_atomic
 from megadistill.support.json_files import read_as
@@ -98,6 +98,8 @@ MODEL_FILE = re.compile(
 """Matches the files that an export may have. Version 0.3 did not record which ones it wrote."""
 
 READ_BYTES = 16 << 20
+_UNREADABLE = "which cannot be read"
+_OTHER_FILES = "which has other files"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -151,7 +153,7 @@ class RunDir:
             if forbidden and self.metrics_file.exists():
                 raise ValueError(
                     f"{self.path} holds a run with other settings ({', '.join(forbidden[:5])}). "
-                    "Change `name` to start a new run, or delete that directory."
+                    f"{_conflict_advice(forbidden)}"
                 )
             if forbidden:  # The prompts and held-out texts depend on the old settings.
                 self.data_file.unlink(missing_ok=True)
@@ -244,6 +246,18 @@ class RunDir:
         }
         return renamed(config, moved)
 
+    def with_move_advice(self, config: RunConfig, problems: Iterable[str]) -> list[str]:
+        """Add how to resume to each problem about an input that a started run no longer finds."""
+        inputs = inputs_of(config) if self.metrics_file.exists() else {}
+
+        def advised(problem: str) -> str:
+            key = problem.partition(": ")[0].removesuffix(".path") + ".path"
+            if key not in inputs or content_of(inputs[key]) is not None:
+                return problem
+            return f"{problem.rstrip('.')}. If it has moved, {move_advice(key)}."
+
+        return [advised(problem) for problem in problems]
+
     def _known_inputs(self) -> dict[str, KnownInput]:
         return read_as(dict[str, KnownInput], self._inputs_file) or {}
 
@@ -280,11 +294,11 @@ class RunDir:
             found = content_of(section)
             change = f"{key}: {before[key].path} -> {section.path}"
             if found is None:
-                yield f"{change}, which cannot be read"
+                yield f"{change}, {_UNREADABLE}"
             elif expected is None and not self._trainer_checks_inputs(config):
                 yield f"{change}, which cannot be compared with the files that are gone"
             elif expected not in (None, found):
-                yield f"{change}, which has other files"
+                yield f"{change}, {_OTHER_FILES}"
 
     def _trainer_checks_inputs(self, config: RunConfig) -> bool:
         """Return whether a trainer will compare the inputs with the hashes in a checkpoint.
@@ -594,6 +608,15 @@ class RunDir:
         for directory in self.checkpoints():
             if step_of(directory) > step:
                 discard(directory, checkpoint_files(directory))
+
+
+def _conflict_advice(changes: Iterable[str]) -> str:
+    """Say what to do about the changes that a started run cannot accept."""
+    for change in changes:
+        if change.endswith((_UNREADABLE, _OTHER_FILES)):
+            advice = move_advice(change.partition(": ")[0])
+            return f"To resume it, {advice}. To start a new run, change `name`."
+    return "Change `name` to start a new run, or delete that directory."
 
 
 def drop_checkpoint(directory: Path) -> None:

@@ -9,7 +9,8 @@ import pytest
 from safetensors.numpy import save_file
 
 from megadistill import run_inputs
-from megadistill.config import dump, parse
+from megadistill.api.checks import check_run
+from megadistill.config import ConfigError, dump, parse
 from megadistill.config.campaign import CampaignConfig
 from megadistill.config.schema import ModelConfig
 from megadistill.launch.workflow.campaign import StagePlan
@@ -115,6 +116,24 @@ def test_other_files_at_a_new_path_are_rejected(teacher, file, key):
     assert not run.has_done(config_in("./new", teacher))
     with pytest.raises(ValueError, match=rf"{key}\.path: \./old\S* -> \./new\S*, which has other"):
         run.create(config_in("./new", teacher))
+
+
+def test_a_run_that_has_begun_asks_for_the_new_path_of_its_inputs():
+    run = begun(config_in("./old"))
+    Path("old").rename("new")
+    with pytest.raises(ConfigError) as missing:
+        check_run(run.path)
+    for key in ("student", "teachers.general", "data.pools.general.sources.0"):
+        assert f"{key}.path=PATH" in str(missing.value)
+    with pytest.raises(ValueError, match=r"original model.*student\.path=PATH") as replaced:
+        run.create(
+            config_in("./new").model_copy(update={"student": ModelConfig(path="./new/expert")})
+        )
+    assert "delete" not in str(replaced.value)
+    run.metrics_file.unlink()
+    with pytest.raises(ConfigError) as new:
+        check_run(run.path)
+    assert "=PATH" not in str(new.value)
 
 
 def test_an_older_run_leaves_the_comparison_to_its_checkpoint():

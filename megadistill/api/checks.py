@@ -96,7 +96,7 @@ def check_run(
             problems = problems or collect_problems([partial(_check_tokenizers, config)])
         problems = problems or collect_problems(_pool_checks(config, rendered=prompts))
     if problems:
-        raise ConfigError.listing(source_name(source), problems)
+        raise ConfigError.listing(source_name(source), run.with_move_advice(config, problems))
 
 
 def _job_variables_in_paths(config: RunConfig) -> list[str]:

@@ -12,6 +12,7 @@ from megadistill.cli.arguments import Overrides, RunOrSource, Source, Wait
 from megadistill.config import PrepareConfig, RefineConfig, load, parse, read_tree, resolve_path
 from megadistill.config.documents import QuestionsConfig
 from megadistill.config.loading import FILES, apply_overrides
+from megadistill.config.notices import label_warnings
 from megadistill.config.prompts import PromptsConfig
 
 data = command_group(
@@ -39,7 +40,7 @@ def show(
     from megadistill.cli.show_data import show_data
 
     settings, run = load_run(config, overrides or ())
-    logging.basicConfig(format="warning: %(message)s")
+    label_warnings()
     show_data(
         run.as_begun(settings), pool, count, full=full, run=run if Path(config).is_dir() else None
     )
@@ -185,7 +186,7 @@ def questions(
     if "source" not in tree:
         raise ValueError("--documents: missing, expected a folder or a file")
     config = parse(QuestionsConfig, tree, source)
-    logging.basicConfig(format="warning: %(message)s")
+    label_warnings()
     echo(preview_questions(config) if dry_run else run_questions(config, wait=wait))
 
 

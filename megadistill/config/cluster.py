@@ -8,7 +8,13 @@ from typing import Annotated, Literal, Self
 from pydantic import Field
 
 from megadistill.config.fields import Config, NaturalInt, PositiveInt
-from megadistill.config.variables import expand, in_dependency_order, split_assignment
+from megadistill.config.variables import (
+    expand,
+    expand_name,
+    in_dependency_order,
+    split,
+    split_assignment,
+)
 
 SBATCH_OPTION = re.compile(r"--([a-z][a-z0-9-]*)(?:=(.+))?")
 SET_BY = {
@@ -193,6 +199,11 @@ class ClusterConfig(Config):
     """Shell commands to run, verbatim, on the first node before the job starts."""
 
     @property
+    def expanded_gpu_type(self) -> str | None:
+        """`gpu_type`, with the values that its variables have here."""
+        return expand_name(self.gpu_type)
+
+    @property
     def warning_s(self) -> int:
         """`signal_seconds`, or its default."""
         return self.signal_seconds or min(900, 15 * self.time_minutes)
@@ -232,7 +243,7 @@ class ClusterConfig(Config):
 
     def contradictions(self) -> Iterator[str]:
         yield from check_sbatch_options(self.sbatch_options)
-        if ":" in (self.gpu_type or ""):
+        if ":" in expand(split(self.gpu_type or ""), os.environ):
             yield f"gpu_type: found {self.gpu_type!r}, expected only the type, such as h100"
         if self.warning_s >= 60 * self.time_minutes:
             yield (

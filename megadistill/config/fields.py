@@ -10,6 +10,7 @@ from pydantic import AfterValidator, BaseModel, ConfigDict, Field, ValidationInf
 from pydantic.fields import FieldInfo
 from pydantic_core import PydanticCustomError
 
+from megadistill.config.hydra_syntax import INTERPOLATION, interpolation_advice
 from megadistill.config.notices import warn_once
 from megadistill.config.variables import Variable, expand, split
 
@@ -64,6 +65,8 @@ def _expanded(path: str) -> str:
         what = "$HOME" if home == "~" else home
         raise PydanticCustomError("home", _UNKNOWN, {"path": path, "what": what}) from None
     expanded = expand(parts, os.environ)
+    if advice := interpolation_advice(path):
+        _check_is_literal(expanded, advice)
 
     def undefined(variable: Variable) -> str:
         if os.path.lexists(expanded):
@@ -71,6 +74,14 @@ def _expanded(path: str) -> str:
         raise PydanticCustomError("variable", _UNKNOWN, {"path": path, "what": f"${variable.name}"})
 
     return expand(parts, os.environ, undefined)
+
+
+def _check_is_literal(path: str, advice: str) -> None:
+    """Reject Hydra's `${...}` in a path, unless a directory already has that name."""
+    match = INTERPOLATION.search(path)
+    if match and not os.path.lexists(path[: match.end()] + path[match.end() :].partition("/")[0]):
+        context = {"path": path, "advice": advice}
+        raise PydanticCustomError("interpolation", "cannot expand {path}. {advice}", context)
 
 
 PositiveInt = Annotated[int, Field(ge=1)]

@@ -19,6 +19,7 @@ from megadistill.compat.formats import ACCEPTED_BY_0_1, check_stored_config, is_
 from megadistill.config.aliases import ALIASES, add_to_schema, alias_at, resolve_aliases
 from megadistill.config.core_yaml import read_yaml, write_yaml
 from megadistill.config.fields import Config, existing_path
+from megadistill.config.hydra_syntax import INTERPOLATION, override_advice
 from megadistill.config.merging import (
     REPLACE,
     allow_marker,
@@ -142,7 +143,9 @@ def config_path(path: str | Path) -> Path:
     try:
         return existing_path(path)
     except ValueError as error:
-        raise ConfigError(str(error)) from None
+        # `config check` takes every word without `=` for a file.
+        advice = None if str(path).endswith(FILES) else override_advice(str(path))
+        raise ConfigError(advice or str(error)) from None
 
 
 def apply_overrides(tree: Mapping[str, Any], overrides: Overrides) -> dict[str, Any]:
@@ -315,6 +318,8 @@ def _apply_override(tree: dict[str, Any], override: str) -> list[str]:
     """Merge one `key.path=value` into `tree`, and list the keys that replacing would drop."""
     key, separator, text = override.partition("=")
     source = f"override {override!r}"
+    if advice := override_advice(override):
+        raise ConfigError(f"{source}: {advice}")
     key = re.sub(r"\[(-?[0-9]+)\]", r".\1", key)
     if not separator or not all(key.split(".")):
         raise ConfigError(f"{source}: expected key.path=value, or a .yaml file")
@@ -385,6 +390,8 @@ def _describe(problem: Any, tree: Any, root: type[Config]) -> list[str]:
         message = "expected a whole list. An index can only change an item that a file has set."
     if kind == "string_type" and isinstance(found, int | float):
         message = "expected text; put it in quotes"
+    if kind != "interpolation" and isinstance(found, str) and INTERPOLATION.search(found):
+        message += ". Only paths and `cluster` settings have variables, such as ${NAME}."
     if isinstance(found, dict | list) or kind == "missing":
         return [f"{key}: {message.removeprefix('but ')}"]
     return [f"{key}: found {json.dumps(found, default=str)}, {message}"]

@@ -10,3 +10,17 @@ log = logging.getLogger(__name__)
 def warn_once(message: str) -> None:
     """Log a warning, unless this process has already done so."""
     log.warning("Warning: %s", message)
+
+
+class _WarningFormatter(logging.Formatter):
+    """Starts each message with one label, whether or not it has its own."""
+
+    def format(self, record: logging.LogRecord) -> str:
+        return f"warning: {super().format(record).removeprefix('Warning: ')}"
+
+
+def label_warnings() -> None:
+    """Log to stderr, in a command that logs nothing but warnings."""
+    handler = logging.StreamHandler()
+    handler.setFormatter(_WarningFormatter())
+    logging.basicConfig(handlers=[handler])

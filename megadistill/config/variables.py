@@ -146,9 +146,19 @@ def expand_argument(word: str) -> str:
     """
     if not _PLAIN_ARGUMENT.fullmatch(word) or '"' in word:
         return word
+    return _expand_here(split_with_home(word), word)
 
+
+def expand_name(name: str | None) -> str | None:
+    """Expand a name that sbatch reads, such as a partition. An empty result counts as unset."""
+    if name is None:
+        return None
+    return _expand_here(split(name), name) or None
+
+
+def _expand_here(parts: list[Part], text: str) -> str:
     def undefined(variable: Variable) -> str:
-        warn_once(f"${variable.name} is not defined here, so it stays as written in {word!r}.")
+        warn_once(f"${variable.name} is not defined here, so it stays as written in {text!r}.")
         return variable.written
 
-    return expand(split_with_home(word), os.environ, undefined)
+    return expand(parts, os.environ, undefined)

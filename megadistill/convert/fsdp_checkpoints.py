@@ -15,7 +15,7 @@ from megadistill.convert.model_card import Origin
 from megadistill.convert.shapes import EMBEDDING, HEAD
 from megadistill.convert.state_dicts import has_lora, model_names
 from megadistill.convert.tensor_names import plain_name
-from megadistill.convert.weight_checks import check_served_weights
+from megadistill.convert.weight_checks import MismatchError, check_served_weights
 from megadistill.resolve import resolve
 from megadistill.support.escaping import shell_word
 from megadistill.support.model_files import ADAPTER_CONFIG, ADAPTER_WEIGHTS
@@ -75,4 +75,12 @@ def fsdp_to_hf(checkpoint: Path, target: Path, model: str | None, max_shard_byte
         check_served_weights(target)
     except ValueError as error:
         shutil.rmtree(target)
-        raise ValueError(f"{checkpoint}: does not fit --model {model}: {error}") from None
+        problem = _misfit(error, target)
+        raise ValueError(f"{checkpoint}: does not fit --model {model}: {problem}") from None
+
+
+def _misfit(error: ValueError, target: Path) -> str:
+    """Describe a problem of the converted model without referring to `target`, which is gone."""
+    if isinstance(error, MismatchError):
+        return f"{error.problem}. Pass the model that the checkpoint was trained from."
+    return str(error).removeprefix(f"{target}: ").removeprefix(f"{target}/")

@@ -2,6 +2,7 @@
 
 import json
 import os
+import re
 from collections.abc import Iterable
 from dataclasses import dataclass
 from pathlib import Path
@@ -21,6 +22,10 @@ from megadistill.support.training_outputs import output_problem
 METADATA = ".metadata"
 """The index of a distributed checkpoint's tensors."""
 MAX_SUGGESTIONS = 5
+_MODEL_PARTS = ("model", "pytorch_model_fsdp_0")
+"""The folders of an FSDP step that hold the weights, in slime and in accelerate."""
+_STATE_PARTS = re.compile(r"(optim|optimizer|(lr_)?scheduler)(_\d+)?")
+"""The folders beside them, which are distributed checkpoints too."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -40,7 +45,7 @@ def find_source(name: str | Path) -> Source:
     """Return the weights of a checkpoint, a run, a run's `checkpoints` folder or an export of it.
 
     A finished run stands for its result, and any other run or folder for its latest complete
-    checkpoint. Raises `ValueError` for every other path.
+    checkpoint. An FSDP step stands for its model. Raises `ValueError` for every other path.
     """
     given = Path(resolve_path(os.fspath(name)))
     # Either the path or a part of the run, such as `checkpoints`, may be a link.
@@ -48,10 +53,9 @@ def find_source(name: str | Path) -> Source:
     paths = paths if paths[0].resolve() == paths[1] else paths[1:]
     check_checkpoint(given)
     if (given / METADATA).is_file():
-        for path in reversed(paths):
-            if path.parent.name == "checkpoints" and is_run(path.parents[1]):
-                return Source(checkpoint=path, run=RunDir(path.parents[1]))
-        return Source(checkpoint=paths[0])
+        return _checkpoint_at(paths)
+    if parts := [part for part in _MODEL_PARTS if (given / part / METADATA).is_file()]:
+        return Source(checkpoint=paths[0] / parts[0])
     if is_run(given):
         return _result_of(RunDir(paths[0]))
     enclosing = (folder for path in paths for folder in path.parents[:2] if is_run(folder))
@@ -124,6 +128,14 @@ def alternatives(run: RunDir, besides: Path | None = None) -> str:
     return "The run has no checkpoint or export left."
 
 
+def _checkpoint_at(paths: list[Path]) -> Source:
+    """Return the checkpoint that has all these paths, with its run if one of them is inside one."""
+    for path in reversed(paths):
+        if path.parent.name == "checkpoints" and is_run(path.parents[1]):
+            return Source(checkpoint=path, run=RunDir(path.parents[1]))
+    return Source(checkpoint=paths[0])
+
+
 def _result_of(run: RunDir) -> Source:
     progress = run.read_progress()
     if not progress.done:
@@ -180,6 +192,7 @@ def _nearby(path: Path) -> str:
         return f"Its model is already in Hugging Face format, in {path / 'model'}."
     folder = path if path.is_dir() else path.parent
     inside = sorted([*folder.glob("*"), *folder.glob("runs/*")], reverse=True)
+    inside = [one for one in inside if not _STATE_PARTS.fullmatch(one.name)]
     readable = [one for one in (folder, *inside) if os.access(one, os.R_OK | os.X_OK)]
     if found := [one for one in readable if (one / METADATA).is_file() or is_run(one)]:
         return _pass_one_of(found)

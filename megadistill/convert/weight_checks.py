@@ -9,6 +9,7 @@ from collections.abc import Collection, Mapping
 from fnmatch import fnmatch
 from functools import cache
 from pathlib import Path
+from typing import Self
 
 from megadistill.convert.config_checks import check_config, check_rope_blocks, check_vllm_config
 from megadistill.convert.families import ModelSpec, is_supported, read_spec
@@ -64,6 +65,24 @@ Tensors = Mapping[str, list[StoredTensor]]
 
 class UnreadWeightsError(ValueError):
     """A complete model with additional tensors or weight files, which would be ignored."""
+
+
+class MismatchError(ValueError):
+    """Tensors whose names or shapes differ from those that `config.json` describes."""
+
+    problem = ""
+    """The difference alone, for a caller that has its own location and advice."""
+
+    @classmethod
+    def at(cls, path: Path, problem: str, advice: str) -> Self:
+        """Create the error for the tensors in a file or directory."""
+        error = cls(f"{path}: {problem}. {advice}")
+        error.problem = problem
+        return error
+
+
+class ExtraTensorsError(MismatchError, UnreadWeightsError):
+    """A complete model with tensors that `config.json` does not describe."""
 
 
 def check_before_download(name: str, key: str, *, download: bool = True) -> None:
@@ -226,25 +245,30 @@ def _check_tensors(directory: Path, tensors: Mapping[str, StoredTensor], spec: M
     """Compare the tensors' names and shapes with the architecture."""
     _check_not_critic(directory, tensors)
     missing, unexpected = compare_names(spec, tensors)
-    mismatch = f"{directory}: {describe_mismatch(spec, missing, unexpected)}"
+    mismatch = describe_mismatch(spec, missing, unexpected)
     if missing:
-        raise ValueError(
-            f"{mismatch}. Check that config.json belongs to these weights and that the index lists "
-            "every shard, or save the model again with `save_pretrained`."
+        raise MismatchError.at(
+            directory,
+            mismatch,
+            "Check that config.json belongs to these weights and that the index lists every shard, "
+            "or save the model again with `save_pretrained`.",
         )
     shapes = tensor_shapes(spec)
     if wrong := [name for name, shape in shapes.items() if tensors[name].shape != shape]:
         first = tensors[wrong[0]]
         advice = _shape_advice({name: tensors[name].shape for name in wrong}, shapes)
-        raise ValueError(
-            f"{first.file}: {wrong[0]}: found the shape {first.shape}, expected {shapes[wrong[0]]} "
-            f"from config.json ({len(wrong)} tensors differ). {advice}"
+        raise MismatchError.at(
+            first.file,
+            f"{wrong[0]}: found the shape {first.shape}, expected {shapes[wrong[0]]} from "
+            f"config.json ({len(wrong)} tensors differ)",
+            advice,
         )
     if unexpected:
-        raise UnreadWeightsError(
-            f"{mismatch}. Correct config.json if the model needs them. If it does not, as with a "
-            "value head or multi-token prediction layers, drop them: "
-            f"{resave_advice(directory)}"
+        raise ExtraTensorsError.at(
+            directory,
+            mismatch,
+            "Correct config.json if the model needs them. If it does not, as with a value head or "
+            f"multi-token prediction layers, drop them: {resave_advice(directory)}",
         )
     if buffers := [name for name in tensors if is_buffer(name)]:
         _warn_once(f"{directory}: skipping buffers that are recomputed: {_abridged(buffers)}")

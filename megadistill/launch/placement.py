@@ -4,6 +4,8 @@ import os
 from dataclasses import dataclass
 
 from megadistill.config.cluster import ClusterConfig, CpuJobsConfig
+from megadistill.config.variables import expand_name
+from megadistill.launch.shell_words import warn_of_shell_syntax
 
 SBATCH_CHOICES = (
     "SBATCH_ACCOUNT",
@@ -39,29 +41,35 @@ def placement_of(cluster: ClusterConfig) -> Placement:
 
     SBATCH_* variables override `cluster`. For a job without GPUs, `cluster.cpu_jobs` overrides
     both, and MEGADISTILL_CPU_PARTITION, MEGADISTILL_CPU_ACCOUNT and MEGADISTILL_CPU_QOS override
-    that.
+    that. Variables in the settings are expanded here, because sbatch expands none.
     """
-    partition = os.environ.get("SBATCH_PARTITION") or cluster.partition
-    account = os.environ.get("SBATCH_ACCOUNT") or cluster.account
+    partition = os.environ.get("SBATCH_PARTITION") or _expanded(cluster.partition, "partition")
+    account = os.environ.get("SBATCH_ACCOUNT") or _expanded(cluster.account, "account")
     cpu_jobs = None if cluster.gpus_per_node else _cpu_jobs(cluster)
     if cpu_jobs is None:
         return Placement(
             partition=partition,
             account=account,
-            qos=os.environ.get("SBATCH_QOS") or cluster.qos,
-            constraint=os.environ.get("SBATCH_CONSTRAINT") or cluster.constraint,
+            qos=os.environ.get("SBATCH_QOS") or _expanded(cluster.qos, "qos"),
+            constraint=os.environ.get("SBATCH_CONSTRAINT")
+            or _expanded(cluster.constraint, "constraint"),
             reservation=os.environ.get("SBATCH_RESERVATION") or None,
             gres=os.environ.get("SBATCH_GRES") or None,
             sbatch_options=tuple(cluster.sbatch_options),
         )
     options = cluster.sbatch_options if cpu_jobs.sbatch_options is None else cpu_jobs.sbatch_options
     return Placement(
-        partition=cpu_jobs.partition or partition,
-        account=cpu_jobs.account or account,
-        qos=cpu_jobs.qos,
-        constraint=cpu_jobs.constraint,
+        partition=_expanded(cpu_jobs.partition, "cpu_jobs.partition") or partition,
+        account=_expanded(cpu_jobs.account, "cpu_jobs.account") or account,
+        qos=_expanded(cpu_jobs.qos, "cpu_jobs.qos"),
+        constraint=_expanded(cpu_jobs.constraint, "cpu_jobs.constraint"),
         sbatch_options=tuple(options),
     )
+
+
+def _expanded(name: str | None, key: str) -> str | None:
+    warn_of_shell_syntax(name or "", f"cluster.{key}")
+    return expand_name(name)
 
 
 def _cpu_jobs(cluster: ClusterConfig) -> CpuJobsConfig | None:

@@ -64,7 +64,7 @@ def sbatch_parameters(
         "qos": placement.qos,
         "constraint": placement.constraint,
     }
-    for key, text in {**texts, "gpu_type": cluster.gpu_type}.items():
+    for key, text in {**texts, "gpu_type": cluster.expanded_gpu_type}.items():
         if text is not None and not text.isprintable():
             raise ValueError(f"cluster.{key}: found {text!r}, expected one line of printable text")
     signal = "USR1" if cluster.container is None else "B:USR1"  # See `job_script.RELAY_WARNING`.
@@ -111,7 +111,7 @@ def gres_parameters(
     because the jobs of one command need different numbers of GPUs.
     """
     use_gres = cluster.gpu_option == "gres"
-    gpu_type = cluster.gpu_type
+    gpu_type = cluster.expanded_gpu_type
     entries = list(other_gres)
     for entry in (sbatch_gres or "").split(","):
         name, *details = entry.split(":")

@@ -4,6 +4,7 @@ import re
 import shlex
 from collections.abc import Sequence
 
+from megadistill.config.hydra_syntax import interpolation_advice
 from megadistill.config.notices import warn_once
 from megadistill.config.variables import Part, Variable, split_with_home
 
@@ -39,7 +40,9 @@ def undefined_warnings(parts: Sequence[Part], key: str) -> list[str]:
 def warn_of_shell_syntax(text: str, key: str) -> None:
     """Warn if a setting has a command or a kind of expansion that only a shell would evaluate."""
     unescaped = split_with_home(text.replace("\\$", ""))
-    if any(isinstance(part, str) and re.search(r"\$[({]|`", part) for part in unescaped):
+    if advice := interpolation_advice(text):
+        warn_once(f"{key}: {text} stays as written. {advice}")
+    elif any(isinstance(part, str) and re.search(r"\$[({]|`", part) for part in unescaped):
         warn_once(
             f"{key}: only $NAME, ${{NAME}}, ${{NAME:-TEXT}} and ${{NAME:+TEXT}} are expanded, and "
             "other shell syntax stays as written. Put commands in cluster.setup."

@@ -48,7 +48,7 @@ class Gpu:
 
 def requested_gpu(cluster: ClusterConfig) -> Gpu:
     """Return the GPU that a Slurm job gets."""
-    return _gpu(cluster.gpu_type, cluster.gpu_memory_gb and 1e9 * cluster.gpu_memory_gb)
+    return _gpu(cluster.expanded_gpu_type, cluster.gpu_memory_gb and 1e9 * cluster.gpu_memory_gb)
 
 
 def local_gpu(cluster: ClusterConfig) -> Gpu:

@@ -95,7 +95,7 @@ def measured_gpu(path: Path, cluster: ClusterConfig) -> Hardware:
 
 def _is_requested(gpu: Gpu, cluster: ClusterConfig) -> bool:
     """Check the GPU's type and size, as far as `cluster.gpu_type` tells them."""
-    card = card_of(cluster.gpu_type)
+    card = card_of(cluster.expanded_gpu_type)
     requested = requested_gpu(cluster)
     has_size = requested.assumption is not None or requested.hardware.name == gpu.hardware.name
     return card is None or (card == card_of(gpu.name) and has_size)

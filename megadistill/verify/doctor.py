@@ -197,7 +197,8 @@ def check_partition(cluster: ClusterConfig) -> Iterator[Finding]:
     names = ", ".join(sorted({row[0] for row in rows})) or "none"
     yield judge("partition", bool(up), names, "set cluster.partition to one that is up in `sinfo`")
     if cluster.gpus_per_node:
-        kind = f"{cluster.gpu_type}:" if cluster.gpu_type else r"(?:[^:,()]+:)?"
+        gpu_type = cluster.expanded_gpu_type
+        kind = f"{re.escape(gpu_type)}:" if gpu_type else r"(?:[^:,()]+:)?"
         counts = [
             int(count)
             for row in rows

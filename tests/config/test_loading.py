@@ -426,6 +426,11 @@ def test_the_last_of_two_overrides_wins(tmp_path: Path) -> None:
         ),
         ("runs_dir=~nobody_here/runs", "runs_dir: found .* ~nobody_here"),
         ("nosuch.key=3", "nosuch"),
+        ("~optimizer.lr", "optimizer.lr=null"),
+        ("~optimizer.lr=1e-5", "optimizer.lr=null"),
+        ("++optimizer.lr=1e-5", "Write optimizer.lr=1e-5"),
+        ("runs_dir=${oc.env:SCRATCH,/tmp}/runs", r"runs_dir: .*\$\{SCRATCH:-/tmp\}"),
+        ("steps=${batch.size}", "steps: .*Only paths"),
     ],
 )
 def test_a_bad_override_is_an_error(tmp_path: Path, override: str, message: str) -> None:

@@ -1,6 +1,8 @@
 """One rule for variables: which settings have them, and how paths and arguments expand."""
 
+import logging
 import os
+import re
 import sys
 from pathlib import Path
 
@@ -16,13 +18,13 @@ from megadistill.config import (
     resolve_path,
 )
 from megadistill.config.data import FileSource
-from megadistill.config.notices import warn_once
+from megadistill.config.notices import label_warnings, warn_once
 from megadistill.config.variables import expand_argument
 from megadistill.data.readers.paths import files_of
 from megadistill.evaluate.requirements import place_of
 from megadistill.launch.workflow import commands
 from megadistill.launch.workflow.campaign import Campaign
-from megadistill.resolve import local
+from megadistill.resolve import local, locate
 from tests.config.text_settings import IN_JOB_SCRIPT, settings, text_settings
 from tests.tiny import sft_tree
 
@@ -48,12 +50,17 @@ ARGUMENTS = settings("""
     WorkConfig args
 """)
 """Passed through `expand_argument`, or overrides of other settings."""
+SLURM_NAMES = settings("""
+    ClusterConfig account constraint gpu_type partition qos;
+    CpuJobsConfig account constraint partition qos; ResourcesConfig account constraint partition qos
+""")
+"""Passed through `expand_name` when a job is submitted."""
 NOT_EXPANDED = settings("""
     AdvantageConfig reference; AnswersConfig pool teacher; BenchmarkConfig judge kind kwargs pool;
     BestConfig keep_by; BranchConfig pool teacher;
-    ClusterConfig account constraint gpu_type partition qos setup; ColumnContext name;
+    ClusterConfig setup; ColumnContext name;
     ContaminationConfig unchecked; ConversationsConfig id messages;
-    CpuJobsConfig account constraint partition qos; CustomConfig kwargs; CycleSchedule order;
+    CustomConfig kwargs; CycleSchedule order;
     DataFilesConfig hub licence revision; DatasetSource revision split subset;
     DiagnosisConfig system_prompt; DocumentSettings column encoding; DomainConfig paraphrase;
     EndpointConfig api_key_env base_url extra_body model; EnvironmentConfig kwargs;
@@ -62,7 +69,7 @@ NOT_EXPANDED = settings("""
     LongTailConfig vllm_options; MatchConfig kwargs; MatchOptions fields ignore_words pattern;
     PipelineConfig system_prompt wandb_project; PrepareConfig departures mirror;
     ProbesConfig abilities; RaftConfig pool teacher; ReasoningGymSource kwargs tasks;
-    ResourcesConfig account constraint partition qos; RewriteConfig reject_openings reject_phrases;
+    RewriteConfig reject_openings reject_phrases;
     RowConfig answer id instruction instruction_input messages options output question;
     RowFilterConfig exclude where; RowsSource answer options prompt where; RunConfig auto_layout;
     SelectiveBranchConfig pool teacher; ServedConfig extra_body; SftConfig pool;
@@ -108,7 +115,9 @@ def store(tmp_path, monkeypatch):
 
 def test_every_text_setting_has_a_rule_for_variables():
     """A new setting fails here until it is listed. A path must also go through `resolve_path`."""
-    assert sorted(text_settings()) == sorted([*PATHS, *ARGUMENTS, *IN_JOB_SCRIPT, *NOT_EXPANDED])
+    assert sorted(text_settings()) == sorted(
+        [*PATHS, *ARGUMENTS, *SLURM_NAMES, *IN_JOB_SCRIPT, *NOT_EXPANDED]
+    )
 
 
 @pytest.mark.parametrize("reader", READERS)
@@ -179,3 +188,27 @@ def test_a_path_that_only_the_job_can_expand_is_left_to_it(caplog):
     assert "$SLURM_TMPDIR" in caplog.text
     with pytest.raises(ConfigError, match=r"\$NO_SUCH"):
         check_run(parse(RunConfig, sft_tree(student={"path": "$NO_SUCH/model"})))
+
+
+@pytest.mark.parametrize(
+    ("path", "advice"),
+    [("${oc.env:HOME}/base", "${HOME}"), ("runs/${student.name}/export", "YAML anchor")],
+)
+def test_hydras_interpolation_names_the_form_that_works_unless_the_path_exists(path, advice):
+    with pytest.raises(ValueError, match=rf"student\.path: .*{re.escape(advice)}"):
+        locate("model", path, key="student.path")
+    Path(path).parent.mkdir(parents=True)
+    assert resolve_path(path) == path
+
+
+def test_hydras_deletion_is_recognized_in_the_place_of_a_file():
+    with pytest.raises(ConfigError, match=r"optimizer\.lr=null"):
+        read_tree("~optimizer.lr")
+
+
+def test_a_notice_is_labeled_once(monkeypatch, capsys):
+    monkeypatch.setattr(logging.root, "handlers", [])
+    label_warnings()
+    warn_once("first")
+    logging.getLogger("megadistill").warning("second")
+    assert capsys.readouterr().err == "warning: first\nwarning: second\n"

@@ -290,6 +290,29 @@ def test_a_pickled_state_dict_is_converted_unless_it_does_not_fit(originals, tun
     assert not (tmp_path / "wrong").exists()
 
 
+@pytest.mark.parametrize(
+    ("model", "optimizer"), [("model", "optimizer"), ("pytorch_model_fsdp_0", "optimizer_0")]
+)
+def test_an_fsdp_step_stands_for_its_model(base, tuned, tmp_path, model, optimizer):
+    step = tmp_path / "iter_0000010"
+    dcp.save({"model_state": {"model": read_all(tuned)}}, checkpoint_id=step / model, no_dist=True)
+    dcp.save({"step": torch.ones(1)}, checkpoint_id=step / optimizer, no_dist=True)
+    assert_same(read_all(megatron_to_hf(step, tmp_path / "out", model=base)), read_all(tuned))
+    with pytest.raises(ValueError, match=f"Pass {step / model} instead"):
+        megatron_to_hf(step / "misspelled", tmp_path / "other", model=base)
+
+
+@pytest.mark.parametrize(
+    ("name", "problem"),
+    [("model.layers.9.mlp.up_proj.weight", "1 unexpected"), ("model.norm.weight", "shape")],
+)
+def test_a_checkpoint_that_does_not_fit_asks_for_its_own_base(base, tmp_path, name, problem):
+    dcp.save(read_all(base) | {name: torch.ones(3)}, checkpoint_id=tmp_path / "dcp", no_dist=True)
+    with pytest.raises(ValueError, match=f"--model.*{problem}.*trained from") as caught:
+        megatron_to_hf(tmp_path / "dcp", tmp_path / "unwritten", model=base)
+    assert not re.search("unwritten|python -c", str(caught.value))
+
+
 VERL = "global_step_10/actor"
 FSDP = {f"{VERL}/model_world_size_2_rank_0.pt": "", f"{VERL}/huggingface/config.json": "{}"}
 NEMO = "step_10/policy/weights"

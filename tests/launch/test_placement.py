@@ -174,3 +174,18 @@ def test_sbatch_and_squeue_reach_the_controller_that_the_user_has_chosen(
     monkeypatch.setenv("SLURM_CLUSTERS", "east,west")
     with pytest.raises(slurm.SubmissionError, match=r"SLURM_CLUSTERS.*east,west"):
         slurm.submit_task(executor, os.getpid)
+
+
+def test_variables_in_the_names_that_sbatch_reads_are_expanded(
+    monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    monkeypatch.setenv("SITE", "a")
+    site = {key: f"$SITE-{key}" for key in PLACE}
+    expected = [f"a-{key}" for key in PLACE]
+    found = options(**site, gpus_per_node=2, gpu_type="${NO_TYPE:-h100}")
+    assert [*place(found), found["gpus-per-node"]] == [*expected, "h100:2"]
+    assert place(options(cpu_jobs=site)) == expected
+    assert "qos" not in options(qos="${NO_QOS:-}")
+    assert not caplog.text
+    assert "$NO_PARTITION" in options(partition="$NO_PARTITION")["partition"]
+    assert "$NO_PARTITION" in caplog.text
