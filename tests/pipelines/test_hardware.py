@@ -116,11 +116,11 @@ def test_layouts_fit_in_the_requested_host_memory_and_follow_a_change_of_it(
         return node_memory(make_job(run, prompt_tokens=50, response_tokens=300)) / 2**30
 
     stages = []
-    shared = with_memory(on(2, 8), exclusive=False, memory_per_gpu_gib=22)
+    shared = with_memory(on(2, 8), exclusive=False, memory_per_gpu_gib=18)
     interrupt(simulate_recover, large | shared, RUN, on_stage=stages.append)
     simulation, _ = simulate_recover(large | on(2, 8))
     assert simulation.started[0] == RUN
-    assert host_gib(stages[-1].config) <= 176 < host_gib(simulation.runs[RUN])
+    assert host_gib(stages[-1].config) <= 8 * 18 < host_gib(simulation.runs[RUN])
 
 
 def test_a_local_run_stays_on_fixed_answers_if_the_host_has_no_memory_for_engines(
