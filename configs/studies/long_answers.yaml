@@ -28,6 +28,7 @@ methods:
   weighted-mopd: [configs/long_answers/weighted_mopd.yaml]
   sft: [configs/long_answers/sft.yaml]
   raft: [configs/long_answers/raft.yaml]
+seeds: [1, 0, 2]  # Only the first is also scored at earlier steps.
 single_seed: [weighted-mopd, sft, raft]
 trade: [general/forward_kl, domain/nll]
 evaluation:
