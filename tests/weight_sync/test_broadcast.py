@@ -210,11 +210,11 @@ def test_cuda_ipc_handle_fields_match_the_torch_argument_order() -> None:
 
 def test_only_expandable_segments_are_turned_off_for_shared_buffers() -> None:
     read = torch._C._accelerator_getAllocatorSettings
-    before = read()
     users = "max_split_size_mb:64, expandable_segments: True"
     torch._C._accelerator_setAllocatorSettings(users)
     with mapped.without_expandable_segments():
         inside = read()
     after = read()
-    torch._C._accelerator_setAllocatorSettings(before or "expandable_segments:False")
+    # The earlier settings cannot be restored: PyTorch also remembers a string that it rejected.
+    torch._C._accelerator_setAllocatorSettings("expandable_segments:False")
     assert (inside, after) == ("max_split_size_mb:64, expandable_segments:False", users)
