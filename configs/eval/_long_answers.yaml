@@ -4,4 +4,4 @@ device: cpu
 benchmarks:
   ifeval: {max_tokens: 256}
   key_terms: {path: ./data/medquad_facts/test.jsonl, max_tokens: 128}
-shards: {count: 1, block: 320}
+shards: {count: 2, concurrency: 2, block: 320}

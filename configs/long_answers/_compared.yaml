@@ -8,7 +8,7 @@ data:
     heldout_medical:
       sources: [{kind: file, path: ./data/medquad_facts/validation.jsonl, limit: 12, ignore: [terms]}]
       heldout: true
-rollout: {max_tokens: 64, engines: 1, threads: 1, max_num_seqs: 16, timeout_s: 3600}
+rollout: {max_tokens: 64, engines: 2, threads: 1, max_num_seqs: 16, timeout_s: 3600}
 evaluate:
   every: 20
   heldout:
@@ -16,4 +16,3 @@ evaluate:
   answers:
     domain: {pool: heldout_medical, prompts: 12}
 checkpoint: {every: 10}
-parallel: {dp: 1}  # Two runs with one core each finish sooner than one after the other with two.
