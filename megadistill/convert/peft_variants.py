@@ -12,7 +12,7 @@ from megadistill.support.escaping import shell_word
 from megadistill.support.model_files import ADAPTER_WEIGHTS
 
 _ADAPTER_NAME = re.compile(r"(\.lora_(?:embedding_)?[AB]|\.lora_magnitude_vector)\.default\b")
-"""What peft's `save_pretrained` removes from the names in a model's state dict."""
+"""The adapter name `.default` in a state dict's keys, which peft's `save_pretrained` removes."""
 _TINKER_HEAD = re.compile(r"model\.(language_model\.)?(un)?embed_tokens(?=\.lora_[AB]\.weight$)")
 """Tinker's name for the LM head, and the one that its export to peft uses for a tied head. peft
 itself stores an adapter of the embedding under other suffixes.

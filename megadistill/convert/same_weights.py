@@ -44,9 +44,9 @@ def have_same_weights(first: Path, second: Path, *, sampled: bool = False) -> bo
 
 
 def is_unchanged(specialist: Path, base: Path, *, sampled: bool = False) -> bool:
-    """Return whether fine-tuning left no trace in a model.
+    """Return whether a specialist has the same weights as its base model.
 
-    Models of zeros are exempt. They stand in for real ones to try a config, and are all alike.
+    All-zero models are exempt, because they are placeholders for testing a config.
     """
     return have_same_weights(specialist, base, sampled=sampled) and any(
         tensor.dtype not in NUMPY_DTYPES or tensor.first_values(SAMPLE_ENTRIES).any()

@@ -43,7 +43,7 @@ CLASS_NAMES: Mapping[str, tuple[str, ...]] = {
 """The class of each `model_type` in transformers, then others that vLLM runs as the same model."""
 
 _FSDP_PREFIX = re.compile(r"^(FSDP)+(?=[A-Z])")
-"""What FSDP2's `fully_shard` puts before the name of a module's class."""
+"""The class name prefix that FSDP2's `fully_shard` adds."""
 _TRAINING_WRAPPER = re.compile(
     r"(Distributed|FullySharded)?DataParallel|OptimizedModule|DeepSpeedEngine"
     r"|PeftModel(ForCausalLM)?|AutoModelForCausalLM(WithValueHead)?"

@@ -1,4 +1,4 @@
-"""What other launchers, such as torchrun and srun, leave in a process's environment."""
+"""Environment variables inherited from other launchers, such as torchrun and srun."""
 
 import re
 from collections.abc import Mapping

@@ -1,4 +1,4 @@
-"""What verl, slime, NeMo RL, Tinker and FSDP save is read as the fine-tuned model, or refused.
+"""Checkpoints of verl, slime, NeMo RL, Tinker and FSDP load as the fine-tune, or are rejected.
 
 The layouts follow those projects' own saving code. peft and transformers are the references.
 """

@@ -1,4 +1,4 @@
-"""What a long job needs from its site: early trials, early checkpoints, and few teacher copies."""
+"""Startup trials, early checkpoints and teacher offloading in long jobs."""
 
 import shutil
 from contextlib import closing
