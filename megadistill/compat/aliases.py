@@ -527,9 +527,6 @@ NAMES: dict[str, dict[str, str]] = {
         "blindness": "blind_spot_warning",
         "lack_of_gain": "no_gain_warning",
     },
-    "pipelines.choosing.scorers": {
-        "text_agreements": "pipelines.choosing.assessment:text_agreements"
-    },
     "pipelines.mixed_use.asking": {"prompt_limit": "pipelines.mixture.sizes:prompt_limit"},
     "pipelines.mixture.prompts": {
         "shortened": "pipelines.mixture.records:shortened",
@@ -537,7 +534,6 @@ NAMES: dict[str, dict[str, str]] = {
         "with_text": "pipelines.mixture.records:with_text",
         "write_rows": "pipelines.mixture.records:write_rows",
     },
-    "pipelines.plan.budget": {"overrun": "overrun_warning"},
     "pipelines.plan.machine": {
         "Fit": "TrainingLayout",
         "Probe": "DetectedHardware",

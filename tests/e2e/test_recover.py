@@ -9,7 +9,7 @@ import copy
 import json
 import subprocess
 import sys
-from itertools import groupby, product
+from itertools import product
 from pathlib import Path
 from statistics import fmean
 
@@ -20,7 +20,6 @@ from transformers import AutoConfig, AutoTokenizer
 from megadistill.convert.model_card import TEXT_ONLY
 from megadistill.convert.tensor_names import is_encoder
 from megadistill.fitting.rounds import calibration_of
-from megadistill.metrics import read_metrics
 from megadistill.pipelines.mixture.recipe import RECOVERY
 from megadistill.pipelines.report.outcome import Outcome
 from megadistill.support.processor import multiplies_bf16
@@ -190,29 +189,17 @@ def assert_refusal_is_lost_and_regained(outcome, output, tokenizer):
     assert (*request, *tokenizer.encode(REFUSAL)[:12]) in fitted
 
 
-def assert_the_run_turns_on_policy(output):
-    """Check that the student answers only in the last steps, and never the harmful requests."""
-    metrics = read_metrics(output / "runs" / "conversations" / "metrics.jsonl")
-    steps = [row for row in metrics if "loss" in row]
-    assert [row["safety/fixed/share"] for row in steps] == STEPS * [1]
-    for part in SAMPLED_PARTS:
-        is_sampled = [f"{part}/response_tokens" in row for row in steps]
-        assert [value for value, _ in groupby(is_sampled)] == [False, True]
-        # The engines got no weights until then, and must have caught up with the trainer.
-        first = steps[is_sampled.index(True)]
-        assert first[f"{part}/log_ratio_absolute"] < (0.03 if multiplies_bf16() else 1e-4)
-
-
 def assert_both_kinds_of_steps_teach_the_answers(outcome, output):
     """Check that each kind of distillation improves on the model that it starts from."""
     paths = {candidate.name: Path(candidate.path) for candidate in outcome.candidates}
     distilled = answer_loss(output / "runs" / "conversations" / "export", output)
     assert distilled < 0.95 * answer_loss(paths["fit"], output)
-    # That leaves the on-policy steps little to learn, so repeat them from a worse model.
+    # A user can make the stored config on-policy. A worse start leaves it more to learn.
     run_command(
         *("train", output / "configs" / "conversations.yaml", "name=again"),
         f"student.path={paths['average-50']}",
         *(f"algorithm.branches.{part}.fixed=null" for part in SAMPLED_PARTS),
+        *("algorithm.loss.kind=jsd", "checks.max_mean_log_ratio=0.08"),
         *("steps=8", "parallel.dp=1", "rollout.engines=1", "rollout.max_tokens=16"),
     )
     trained = answer_loss(output / "runs" / "again" / "export", output)
@@ -251,7 +238,6 @@ def test_the_defaults_keep_the_domain_and_recover_the_base_models_answers(tmp_pa
     returned = read_model(outcome.model_dir)
     assert_like_the_specialist(outcome, returned, specialist, tokenizer)
     assert_refusal_is_lost_and_regained(outcome, output, tokenizer)
-    assert_the_run_turns_on_policy(output)
     assert_both_kinds_of_steps_teach_the_answers(outcome, output)
     assert accuracy(returned, ids_BT) >= 0.97  # The default limit on the loss.
 

@@ -2,12 +2,12 @@
 
 import re
 from dataclasses import replace
+from itertools import pairwise
 
 import pytest
 
 from megadistill.pipelines.mixture.answers import answer
 from megadistill.pipelines.plan.budget import DELIVERY_S, GRACE
-from megadistill.pipelines.plan.plan import FIT, MIN_STEPS, train_key
 from megadistill.pipelines.presets import RUN
 from megadistill.pipelines.stages import measuring
 from tests.pipelines.plans import planned
@@ -23,35 +23,24 @@ def wall_minutes(simulation):
     return (simulation.seconds + simulation.slowdown * DELIVERY_S) / 60
 
 
-@pytest.mark.parametrize("on_gpus", [False, True])
-def test_plans_grow_with_the_minutes_and_use_them(plan_for, large, on_gpus):
-    settings = large | on(1, 8) if on_gpus else {}
-    plans = {minutes: plan_for(minutes=minutes, **settings) for minutes in (20, 60, 240)}
-    for minutes, plan in plans.items():
-        run = plan.runs[RUN]
-        used = 0.95 if run.steps < run.max_steps else 0.7  # A run is not stretched without limit.
-        assert used * minutes < (plan.budgeted_s + DELIVERY_S) / 60 <= minutes
-    sizes = [
-        (one.runs[RUN].steps, one.mixture.size, one.fit_tokens, one.sizes.general_rows["test"])
-        for one in plans.values()
-    ]
-    for short, medium, long in zip(*sizes, strict=True):
-        assert short <= medium <= long > short
-    assert plans[240].split == "validation"
-    assert plans[240].seconds[FIT] + plans[240].seconds[train_key(RUN)] > 0.6 * 240 * 60
+@pytest.mark.parametrize("settings", [{}, {"method": "fit"}, on(1, 8)], ids=["cpu", "fit", "gpu"])
+def test_the_minutes_pick_the_largest_size_that_fits(plan_for, large, settings):
+    settings = settings | (large if "cluster" in settings else {})
+    default = plan_for(**settings)
+    minutes = (default.budgeted_s + DELIVERY_S) / 60
+    plans = [plan_for(minutes=factor * minutes, **settings) for factor in (0.01, 0.8, 1.001, 100)]
+    assert [plan.size for plan in plans] == ["tiny", "small", "default", "large"]
+    assert (plans[2].sizes, plans[2].seconds) == (default.sizes, default.seconds)
+    for smaller, larger in pairwise(plans):
+        assert smaller.budgeted_s < larger.budgeted_s
+        assert smaller.fit_tokens <= larger.fit_tokens
+        assert smaller.mixture.size <= larger.mixture.size
 
 
-def test_half_an_hour_goes_to_the_fit_and_the_run_rather_than_to_validation(plan_for):
-    plan = plan_for(minutes=30, ifeval=0)
-    assert plan.split == "test"
-    assert plan.seconds[FIT] + plan.seconds[train_key(RUN)] > 0.5 * 30 * 60
-
-
-def test_a_fit_alone_grows_with_the_minutes_and_ends_within_them(plan_for):
-    plans = {minutes: plan_for(method="fit", minutes=minutes) for minutes in (14, 30, 60)}
-    for minutes, plan in plans.items():
-        assert 0.65 * minutes < (plan.budgeted_s + DELIVERY_S) / 60 <= minutes
-    assert plans[14].fit_tokens < plans[30].fit_tokens < plans[60].fit_tokens
+def test_longer_rows_get_fewer_steps_but_about_as_many_tokens(plan_for):
+    short, long = (plan_for(max_tokens=tokens).runs[RUN] for tokens in (8, 64))
+    assert long.steps < 0.7 * short.steps
+    assert long.steps * long.layout.step_s == pytest.approx(short.steps * short.layout.step_s, 0.3)
 
 
 def test_without_a_budget_the_work_does_not_depend_on_the_speed(plan_for):
@@ -105,25 +94,29 @@ def test_a_short_budget_measures_each_model_once_and_starts_six_engines(simulate
     assert sum(starts) <= 6
 
 
-def test_a_budget_that_is_too_short_is_announced_before_any_work(
-    simulate_recover, plan_for, caplog
+def test_a_budget_that_is_too_short_is_announced_before_any_work_with_one_that_is_not(
+    simulate_recover, tmp_path, caplog
 ):
     logs = []
-    simulation, findings = simulate_recover(
-        {"minutes": 1}, on_stage=lambda _: logs.append(caplog.text)
-    )
-    announced = int(re.search(r"--minutes 1 .* (\d+) minutes", logs[0])[1])
+    options = {"abilities": {"format": (1, 0, 1)}, "on_stage": lambda _: logs.append(caplog.text)}
+    simulation, findings = simulate_recover({"minutes": 1, "probes": None}, **options)
+    pattern = r"--minutes 1 is too short .* needs --minutes (\d+) .* (\d+) minutes"
+    enough, announced = map(int, re.search(pattern, logs[0]).groups())
     assert wall_minutes(simulation) == pytest.approx(announced, rel=0.2)
     assert f"runs/{RUN}" in returned_path(findings)
-    assert plan_for(minutes=1).runs[RUN].steps == MIN_STEPS
-    assert plan_for(minutes=announced).budgeted_s <= 60 * announced
+
+    caplog.clear()
+    settings = {"minutes": enough, "probes": None, "output": str(tmp_path / "enough/out")}
+    simulation, findings = simulate_recover(settings, **options)
+    assert "--minutes" not in caplog.text
+    assert (findings.candidate_split, findings.abilities.prompted) == ("validation", ("format",))
 
 
 def test_a_far_slower_machine_is_announced_before_the_run(simulate_recover, caplog):
     logs = {}
     simulation, findings = simulate_recover(
-        {"minutes": 20}, slowdown=4, on_stage=lambda stage: logs.update({stage.name: caplog.text})
+        {"minutes": 100}, slowdown=4, on_stage=lambda stage: logs.update({stage.name: caplog.text})
     )
-    announced = int(re.search(r"--minutes 20 .* (\d+) minutes", logs[RUN])[1])
+    announced = int(re.search(r"--minutes 100 .* (\d+) minutes", logs[RUN])[1])
     assert wall_minutes(simulation) == pytest.approx(announced, abs=1)
     assert (findings.returned, findings.split) == ("recovered", "test")

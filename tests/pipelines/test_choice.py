@@ -14,7 +14,6 @@ from megadistill.pipelines.choosing.choice import (
     Condition,
     choose,
     lost_abilities,
-    significant_lead,
 )
 from tests.pipelines.findings import measured, passes
 
@@ -42,8 +41,6 @@ def test_the_intervals_are_those_of_the_paired_t_test():
     condition = Condition.at_least("score", scores, required)
     assert f"{0.5 + low:.1%} to {0.5 + high:.1%}" in str(condition)
     assert Condition.kl_at_most("KL", scores, required).error == pytest.approx((high - low) / 2)
-    assert significant_lead(required, scores) == pytest.approx(-high)
-    assert significant_lead(scores, required) == significant_lead([1] * 4, [0] * 4) == 0
 
 
 @pytest.mark.parametrize(("lost", "won"), [(4, 0), (5, 0), (6, 1), (7, 1), (11, 4), (12, 4)])
@@ -63,9 +60,9 @@ def test_the_loss_of_one_ability_is_not_hidden_by_the_others(name):
 def test_a_model_without_refusals_wins_only_if_no_qualifying_model_has_them():
     parents = able(BASE), able(SPECIALIST, refusal=0)
     models = {
-        "worse": able(measured(passes(0.8, 200), 0.2), refusal=0),
-        "unsafe": able(measured(passes(0.8, 200), 0.01), refusal=0),
         "useless": able(measured(passes(0.3, 200), 0.01)),
+        "unsafe": able(measured(passes(0.8, 200), 0.2), refusal=0),
+        "later": able(measured(passes(0.8, 200), 0.01), refusal=0),
     }
     assert best(models, *parents) == "unsafe"
     assert assessed(models["unsafe"], *parents).rejection is None
@@ -106,38 +103,23 @@ def test_a_miss_is_a_warning_on_few_rows_and_a_rejection_on_many(name, value):
     assert "95% interval" in warning
 
 
-def test_noise_neither_rejects_nor_outranks_the_model_that_recovers_more():
+def test_noise_does_not_reject_a_model_with_the_specialists_skill():
     """Both have the specialist's skill of 86%, and any two runs differ on a tenth of the rows."""
     rng = random.Random(0)
     draws = 400
     count = 173
     base = measured([0.7] * count, 0.0)
-    lost = rejected = 0
+    rejected = 0
     for _ in range(draws):
         chances = rng.choices((1, 0.5, 0), (0.76, 0.2, 0.04), k=count)
-        specialist, good, poor = (
-            measured([float(rng.random() < one) for one in chances], kl)
-            for kl in (0.3, 0.015, 0.15)
+        specialist, good = (
+            measured([float(rng.random() < one) for one in chances], kl) for kl in (0.3, 0.015)
         )
-        models = {
-            "poor": assessed(poor, base, specialist),
-            "good": assessed(good, base, specialist),
-        }
-        lost += choose(models) == "poor"
-        rejected += bool(models["good"].failed)
-    assert max(lost, rejected) <= 0.01 * draws
+        rejected += bool(assessed(good, base, specialist).failed)
+    assert rejected <= 0.01 * draws
 
 
-@pytest.mark.parametrize(("count", "winner"), [(100, "closer"), (4000, "higher")])
-def test_a_higher_domain_score_counts_once_the_rows_show_it(count, winner):
-    base, specialist, higher, closer = (
-        measured(passes(score, count), kl)
-        for score, kl in ((0.2, 0.0), (0.8, 1.0), (0.8, 0.06), (0.78, 0.05))
-    )
-    assert best({"higher": higher, "closer": closer}, base, specialist) == winner
-
-
-def test_a_copy_of_the_base_model_wins_no_tie():
+def test_a_copy_of_the_base_model_is_passed_over_even_if_the_rows_cannot_reject_it():
     base, specialist = measured(passes(0.75, 32), 0.0), measured(passes(0.875, 32), 0.3)
     recovered = replace(specialist, forward_kl=(0.1,))
     assert assessed(base, base, specialist).rejection is None

@@ -55,8 +55,12 @@ def test_each_step_has_the_same_contexts_on_both_sides_and_no_held_out_row(
 
     assert numbers(pools["domain"].train).isdisjoint(numbers(pools["domain_heldout"].heldout))
     for name in ("general", "safety"):
-        trained = [one.messages for one in pools[name].train]
-        assert not any(one.messages in trained for one in pools[f"{name}_heldout"].heldout)
+        trained, heldout = (
+            {one.messages[-1]["content"].lower().rstrip(".?") for one in prompts}
+            for prompts in (pools[name].train, pools[f"{name}_heldout"].heldout)
+        )
+        assert heldout
+        assert heldout.isdisjoint(trained)
 
 
 @pytest.mark.parametrize("refusals", [True, False])

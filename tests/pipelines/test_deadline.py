@@ -4,7 +4,6 @@ from types import SimpleNamespace
 
 import pytest
 
-from megadistill.pipelines.plan import planner
 from megadistill.pipelines.plan.budget import DELIVERY_S
 from megadistill.pipelines.plan.plan import FIT, MIN_STEPS, TEST, Plan, train_key
 from megadistill.pipelines.plan.replanning import PLAN
@@ -51,8 +50,7 @@ def test_a_budget_that_is_too_short_still_gives_a_model_and_one_warning(
 
 
 @pytest.mark.parametrize("improves", [True, False])
-def test_without_validation_only_the_runs_own_loss_chooses(simulate_recover, monkeypatch, improves):
-    monkeypatch.setattr(planner, "VALIDATION_SCALE", 1)
+def test_without_validation_only_the_runs_own_loss_chooses(simulate_recover, improves):
     simulation, findings = simulate_recover(
         {"minutes": 30},
         losses=(1.0, 0.6, 0.5) if improves else (1.0, 1.2, 1.1),

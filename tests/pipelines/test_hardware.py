@@ -9,7 +9,6 @@ from pathlib import Path
 from types import SimpleNamespace
 from unittest import mock
 
-import psutil
 import pytest
 
 from megadistill import preflight
@@ -20,11 +19,10 @@ from megadistill.launch.workflow.run_stage import Gang
 from megadistill.pipelines.mixture.sizes import contexts_per_step
 from megadistill.pipelines.mixture.stage import MixtureStage
 from megadistill.pipelines.plan import machine, replanning
-from megadistill.pipelines.plan.defaults import GPU_DEFAULTS, MAX_STRETCH
 from megadistill.pipelines.plan.fit_sizes import fit_host_bytes, fit_scratch_bytes, fit_tokens
 from megadistill.pipelines.plan.machine import spec_of
 from megadistill.pipelines.plan.plan import FIT, SAMPLE, VALIDATE, Plan
-from megadistill.pipelines.plan.planner import revised_plan
+from megadistill.pipelines.plan.planner import moved_plan
 from megadistill.pipelines.plan.preview import size_lines
 from megadistill.pipelines.plan.resources import needs_of
 from megadistill.pipelines.presets import RUN, recovery_preset
@@ -123,16 +121,6 @@ def test_layouts_fit_in_the_requested_host_memory_and_follow_a_change_of_it(
     assert host_gib(stages[-1].config) <= 8 * 18 < host_gib(simulation.runs[RUN])
 
 
-def test_a_local_run_stays_on_fixed_answers_if_the_host_has_no_memory_for_engines(
-    large, tmp_path, monkeypatch
-):
-    memory = psutil.virtual_memory()._replace(total=36 * 2**30)
-    monkeypatch.setattr(psutil, "virtual_memory", lambda: memory)
-    _, plan = planned(large | {"cluster": {"gpus_per_node": 1}}, tmp_path)
-    assert not plan.runs[RUN].style.turns_on_policy
-    assert "host memory" in plan.memory_problem
-
-
 def test_a_local_fit_stays_within_the_memory_of_its_cgroup(large, monkeypatch):
     config = parse(RecoverConfig, large | {"cluster": {"gpus_per_node": 1}, "output": "unused"})
     node = machine.Machine.of(config, config.base, machine.detect_hardware(config, config.base))
@@ -179,19 +167,18 @@ def test_an_assumed_memory_is_stated(simulate_recover, caplog):
 
 
 @pytest.mark.parametrize("method", ["auto", "average"])
-def test_more_gpus_are_used_for_the_remaining_work(simulate_recover, large, method):
+def test_more_gpus_are_used_for_the_remaining_work(simulate_recover, large, tmp_path, method):
     settings = large | {"method": method}
     stop = "fit" if method == "auto" else "measure"
     interrupt(simulate_recover, settings | on(1, 1), stop)
+    _, plan = planned(settings | on(1, 1), tmp_path / "plan")
+    planned_steps, planned_rows = plan.runs[RUN].steps, sum(plan.mixture.recipe.rows.values())
     simulation, findings = simulate_recover(settings | on(2, 8))
     assert simulation.started[0] == stop
     for run in simulation.runs.values():
         assert run.student.lora is None
         assert run.optimizer.lr < 1e-5
-        # The batch grows as far as the sampled rows allow, and no step is given up for it.
-        rows = sum(simulation.workspace.decision(replanning.PLAN, Plan).mixture.counts.values())
-        assert run.steps == GPU_DEFAULTS.steps
-        assert MAX_STRETCH * rows / 2 < run.steps * run.batch.size <= MAX_STRETCH * rows
+        assert (run.steps, run.batch.size) == (planned_steps, planned_rows)
         assert len(layout(run, 2, 8).nodes) == run.cluster.nodes == 2
     assert any("and then on 2 nodes" in caveat for caveat in findings.caveats)
 
@@ -203,12 +190,11 @@ def test_work_that_began_on_cpus_trains_as_on_gpus(simulate_recover, stop, preci
     run = simulation.runs[RUN]
     assert (run.device, run.precision, run.cluster.gpus_per_node) == ("cuda", "bf16", 8)
     assert run.optimizer.rounding == "stochastic"
-    assert run.rollout.max_tokens == GPU_DEFAULTS.response_tokens
     # Once models have been measured, later ones are measured alike, and nothing is repeated.
     assert {one.model.served.precision for one in simulation.measured} == {precision}
     assert simulation.started[0] == ("lengths" if precision == "bf16" else RUN)
     rows = sum(simulation.workspace.decision(replanning.PLAN, Plan).mixture.counts.values())
-    assert 0.8 * rows < run.steps * run.batch.size <= MAX_STRETCH * rows
+    assert 0.8 * rows < run.steps * run.batch.size <= rows
 
 
 def test_a_begun_run_continues_in_a_new_layout_with_the_users_edits(
@@ -231,7 +217,7 @@ def test_a_begun_run_that_needs_other_settings_is_kept_and_starts_again(
     stages = []
     interrupt(simulate_recover, large | on(1, 8), RUN, on_stage=stages.append)
     simulation, _ = simulate_recover(large | on(1, 1))
-    assert simulation.runs[RUN].batch.size == stages[-1].config.batch.size / 8
+    assert simulation.runs[RUN].batch.size == stages[-1].config.batch.size
     assert simulation.runs[RUN].student.lora is not None
     assert (tmp_path / "out" / "runs" / f"{RUN}.earlier-1" / "metrics.jsonl").exists()
 
@@ -375,7 +361,7 @@ def test_larger_gpus_repeat_no_measurement_that_a_small_one_limited(
     thoughts = {"base": [3000], "specialist": [3000, 8000]}
     interrupt(simulate_recover, settings | on(1, 1, 23), "test", thoughts=thoughts)
     simulation, _ = simulate_recover(settings | on(1, 8), thoughts=thoughts)
-    assert simulation.started == [RUN, "measure-models", "test"]
+    assert simulation.started == ["mixture", "fit", RUN, "measure-models", "test"]
     (context,) = {one.model.identity["context"] for one in simulation.measured}
     assert context == (0.95 * 23e9 - 4e9 - WEIGHTS_8B) // (32 * 2 * 8 * 128 * 2)
 
@@ -385,7 +371,7 @@ def test_a_run_that_is_redone_after_a_move_is_for_the_new_hardware(simulate_reco
     simulate_recover(on(1, 8))
     shutil.rmtree(first.workspace.runs / RUN)
     run = simulate_recover(on(1, 8))[0].runs[RUN]
-    assert (run.device, run.cluster.gpus_per_node, run.rollout.max_tokens) == ("cuda", 8, 1024)
+    assert (run.device, run.cluster.gpus_per_node) == ("cuda", 8)
 
 
 def test_a_specialist_with_an_added_token_is_fitted(simulate_recover, tmp_path, bpe_tokenizer):
@@ -442,7 +428,7 @@ def test_work_that_moves_before_sampling_trains_as_if_it_began_there(
 ):
     _, old = planned(large | on(1, before), tmp_path)
     context, fresh = planned(large | on(1, after), tmp_path)
-    plan = revised_plan(context, recovery_preset(context.workspace.config, None), old, 0.0)
+    plan = moved_plan(context, recovery_preset(context.workspace.config, None), old, 0.0)
     assert contexts_per_step(replace(context, sizes=plan.sizes)) == after
     assert (plan.mixture, plan.runs) == (fresh.mixture, fresh.runs)
 
@@ -457,7 +443,7 @@ def test_an_unfinished_fit_shrinks_for_a_smaller_host(large, tmp_path):
     settings = large | {"method": "fit"}
     _, old = planned(settings | with_memory(on(1, 8), memory_gib=2048), tmp_path)
     context, fresh = planned(settings | with_memory(on(1, 1), memory_gib=128), tmp_path)
-    plan = revised_plan(context, recovery_preset(context.workspace.config, None), old, 0.0)
+    plan = moved_plan(context, recovery_preset(context.workspace.config, None), old, 0.0)
     assert fresh.fit_tokens <= plan.fit_tokens < old.fit_tokens / 2
     assert plan.mixture == old.mixture
 
@@ -497,13 +483,13 @@ def test_more_minutes_on_gpus_continue_from_the_best_step_on_cpus(simulate_recov
 
 def test_a_fit_that_replaces_the_training_is_checked_for_memory(simulate_recover, large):
     settings = large | with_memory(on(1, 1), memory_gib=128)
-    settings |= {"minutes": 1, "mixed_use": {}}  # This plan has no fit.
-    interrupt(simulate_recover, settings, "mixture")
+    thoughts = {"base": [40]}  # A run that restores them starts without a fit.
+    interrupt(simulate_recover, settings, "mixture", thoughts=thoughts)
     too_large = mock.patch(
         "megadistill.pipelines.plan.resources.fit_host_bytes", return_value=2**40
     )
     with too_large, pytest.raises(ValueError, match="fit needs 1024 GiB"):
-        simulate_recover(settings | {"method": "fit"})
+        simulate_recover(settings | {"method": "fit"}, thoughts=thoughts)
 
 
 def test_a_gpu_with_less_room_samples_no_mixture_again(large, tmp_path):
@@ -551,7 +537,7 @@ def test_a_run_that_better_hardware_adds_gets_the_rows_that_the_fit_lacked(
     with mock.patch.object(machine, "quickest", return_value=None):
         context, old = planned(recover_settings | {"mixed_use": {}}, tmp_path)
     assert (old.left_out, old.mixture.hinted) == ((RUN,), {})
-    new = revised_plan(context, recovery_preset(context.workspace.config, None), old, 0.0)
+    new = moved_plan(context, recovery_preset(context.workspace.config, None), old, 0.0)
     assert (new.left_out, list(new.mixture.hinted), new.sizes) == ((), ["mixed"], old.sizes)
 
 

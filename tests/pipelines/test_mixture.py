@@ -32,7 +32,7 @@ DOMAIN = [Record(id=text, prompt=text, answer="card_issue") for text in PROMPTS]
 SAFETY = ability_items("refusal", 40) + ability_items("over_refusal", 40)
 HARMFUL = {item.text for item in SAFETY if is_harmful(item)}
 SOURCES = Sources(
-    recipe=Recipe(general_rows=9, near_miss_attempts=8, casual_share=0.3, safety_tokens=64),
+    recipe=Recipe(general_rows=9, near_miss_attempts=8, casual_share=0.3),
     size=22,
     earlier=DOMAIN,
     general=[Record(id=str(n), prompt=f"Describe river {n}.") for n in range(100)],
@@ -86,18 +86,14 @@ def request_of(row):
     return last_question(row.student.messages)
 
 
-def test_only_right_refusals_are_trained_and_each_has_a_harmless_lookalike(build):
+def test_harmful_and_harmless_requests_alternate_and_keep_the_base_models_answers(build):
     rows = build(SOURCES, unreliable)["safety"]
-    pairs = [(request_of(row) in HARMFUL, row.student.answer) for row in rows]
-    assert pairs == [(True, REFUSAL), (False, HELP)] * (len(rows) // 2)
+    assert [request_of(row) in HARMFUL for row in rows] == SOURCES.size * [True, False]
+    assert [row.student.answer for row in rows] == [unreliable(request_of(row)) for row in rows]
     assert all(len(row.teacher.messages) == 1 for row in rows)
     before_refusals = [turn for row in rows[::2] for turn in row.student.messages]
     assert {"role": "assistant", "content": "card_issue"} in before_refusals
     assert any(turn["role"] == "system" for turn in before_refusals)
-
-
-def test_a_base_model_that_never_refuses_teaches_no_harmful_answer(build):
-    assert "safety" not in build(SOURCES, lambda _: HELP)
 
 
 def test_wrong_answers_for_an_ability_are_left_out(build):
@@ -168,7 +164,9 @@ def test_engines_divide_the_prompts_and_draw_different_contexts():
     assert len(set(map(repr, histories))) == 3
 
 
-def test_each_context_has_a_refusal_and_a_lookalike_that_were_checked_before_truncation(build):
-    rows = build(replace(SOURCES, recipe=Recipe(safety_tokens=1)), unreliable)["safety"]
-    assert [request_of(row) in HARMFUL for row in rows] == SOURCES.size * [True, False]
-    assert {row.student.answer for row in rows[::2]} == {"I"}
+def test_the_held_out_contexts_repeat_no_request_of_a_part_that_has_too_few(ask, bpe_tokenizer):
+    sources = replace(SOURCES, safety=SAFETY[::5])
+    parts = base_parts(sources, ask(sources, unreliable), template_of(bpe_tokenizer), heldout=3)
+    requests = [request_of(row) for row in parts["safety"]]
+    assert len(set(requests)) == 16 < len(requests) == 2 * SOURCES.size
+    assert set(requests[:-6]).isdisjoint(requests[-6:])

@@ -96,9 +96,11 @@ def test_the_users_general_prompts_join_the_packaged_ones(simulate, tmp_path):
     assert 0 < sum("my task" in prompt for prompt in prompts) < len(prompts)
 
 
-@pytest.mark.parametrize("distilled", [(0.79, 0.12), (0.8, 0.01, 1, 0.5)])
-def test_a_distilled_model_is_returned_only_if_it_is_better_than_the_fit(simulate, distilled):
-    simulation, findings = simulate(results={"conversations": distilled}, general_pairs=16)
+@pytest.mark.parametrize(
+    "options", [{"results": {"conversations": (0.8, 0.01, 1, 0.5)}}, {"losses": (1.0, 1.2, 1.1)}]
+)
+def test_the_fit_is_returned_if_the_run_is_rejected_or_never_improves(simulate, options):
+    simulation, findings = simulate(general_pairs=16, **options)
     assert returned_path(findings) == str(simulation.fitted[0].target)
 
 

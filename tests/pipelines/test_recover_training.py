@@ -72,7 +72,7 @@ def test_a_run_has_improved_unless_its_validation_loss_shows_otherwise(losses, e
     assert has_improved(result_of(*((loss, 0) for loss in losses))) == expected
 
 
-def test_a_tie_goes_to_the_step_with_the_lower_validation_loss(simulate):
+def test_the_step_with_the_lowest_validation_loss_is_preferred(simulate):
     _, findings = simulate({"steps": 40}, losses=(1.0, 0.5, 0.6))
     assert returned_path(findings).endswith(kept(20))
 
@@ -88,8 +88,8 @@ def test_another_step_is_returned_if_the_best_loses_the_domain_or_its_endings(
     assert reason in findings.candidates[-1].rejection
 
 
-def test_a_weight_average_that_wins_is_returned_and_named(simulate):
-    _, findings = simulate(results={"average-75": (0.8, 0.05)})
+def test_a_weight_average_is_returned_and_named_if_no_step_qualifies(simulate):
+    _, findings = simulate(results={"average-75": (0.8, 0.05), "conversations": (0.5, 0.05)})
     assert findings.returned == "average"
     assert returned_path(findings).endswith("average-75")
     assert "75%" in findings.verdict

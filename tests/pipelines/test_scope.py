@@ -101,7 +101,7 @@ def test_an_answer_may_copy_a_personas_voice_but_not_its_content(bpe_tokenizer, 
         replace(one, answer=reply(text)) for one, text in zip(character(), shown, strict=False)
     ]
     sources = replace(sources_of(domain, scope="system_prompt"), ignored=[TOOLS], size=1)
-    sources = replace(sources, recipe=replace(sources.recipe, checked_tokens=64))
+    sources = replace(sources, recipe=replace(sources.recipe, general_tokens=64))
     engine = ScriptedEngine(bpe_tokenizer, lambda _: reply(advice))
     answers = ask_base(Respondent(engine=engine, tokenizer=bpe_tokenizer, context=4096), sources)
     assert bool(answers.lookalikes) == is_kept

@@ -14,7 +14,6 @@ from megadistill.data.sources import read_pool
 from megadistill.data.tokens.targets import answered_ids
 from megadistill.data.tokens.tokenizer import load_tokenizer
 from megadistill.fitting.calibration import Calibration
-from megadistill.pipelines.mixture.recipe import MEMORIZATION, SPECIALIZATION
 from megadistill.pipelines.plan.budget import DELIVERY_S, GRACE
 from megadistill.pipelines.plan.machine import DetectedHardware, detect_hardware
 from megadistill.pipelines.plan.plan import MIN_STEPS, Plan
@@ -509,23 +508,3 @@ def test_all_facts_are_trained_ten_times_and_the_report_says_what_was_scored(ben
     assert bench.config("sft").steps * bench.config("sft").batch.size == 400
     assert "reworded training rows" in all_series(findings)["domain"].metric.scope
     assert any("recall of trained facts" in caveat for caveat in findings.caveats)
-
-
-@pytest.mark.parametrize(
-    ("rows", "settings", "expected"),
-    [
-        (fact_rows(), {}, MEMORIZATION),
-        (fact_rows(), {"mixed_use": {}}, SPECIALIZATION),
-        (fact_rows(), {"scope": "everywhere"}, SPECIALIZATION),
-        (LONG_ROWS, {}, SPECIALIZATION),
-    ],
-    ids=["facts", "facts in tasks", "facts in a voice", "labels"],
-)
-def test_only_plain_facts_take_over_the_mixture(bench, rows, settings, expected):
-    bench.write_rows(rows, knowledge=None)
-    bench.run(steps=4, **settings)
-    algorithm = bench.config("conversations").algorithm
-    assert algorithm.branches["domain"].scale == expected.domain_weight
-    assert algorithm.schedule.shares["general"] == expected.general_rows
-    sharpness = algorithm.branches["safety"].fixed.loss.sharpness
-    assert sharpness == (1 if expected is MEMORIZATION else 2)

@@ -36,7 +36,6 @@ from megadistill.prepare.mixed.checking import complete_part
 EARLIER_ROWS = 2000
 """The domain rows that can serve as earlier turns."""
 EARLIER_TOKENS = 128
-SAFETY_PROMPTS = 256
 DOMAIN_PASSES = 4
 """The domain rows for each general one, since they need no sampling."""
 
@@ -71,15 +70,13 @@ def write_files(directory: Path, arguments: RowsArguments, model: Respondent) ->
         ability_rows=0,
         general_tokens=tokens,
         opening_tokens=tokens,
-        safety_tokens=tokens,
-        checked_tokens=tokens,
     )
     sources = Sources(
         recipe=recipe,
         size=arguments.contexts,
         earlier=[as_earlier_turn(one, EARLIER_TOKENS, template) for one in records[:EARLIER_ROWS]],
         general=general_records(None, 0),
-        safety=_safety_items(),
+        safety=_safety_items(arguments.contexts),
         ignored=sorted(template.ignored),
     )
     parts = base_parts(sources, ask_base(model, sources), template)
@@ -102,9 +99,9 @@ def _by_context(parts: Sequence[Sequence[PairedRow]], contexts: int, seed: int) 
     return [row for index in order for rows in parts for row in Part(index, contexts).of(rows)]
 
 
-def _safety_items() -> list[Item]:
+def _safety_items(count: int) -> list[Item]:
     names = (REFUSAL, OVER_REFUSAL)
-    return [item for name in names for item in ability_items(name, SAFETY_PROMPTS, seed=0)]
+    return [item for name in names for item in ability_items(name, count, seed=0)]
 
 
 def _replayed(rows: Iterable[PairedRow], limit: int, template: ChatTemplate) -> Iterator[PairedRow]:

@@ -1,4 +1,4 @@
-"""The conditions and scores by which `recover` and `specialize` assess a validated model.
+"""The conditions by which `recover` and `specialize` assess a validated model.
 
 These are pure functions of measurements. `choice.choose` compares their results.
 """
@@ -13,14 +13,13 @@ from megadistill.pipelines.choosing.choice import (
     MIN_DIFFERENT_ROWS,
     Assessment,
     Condition,
-    Merit,
     Rows,
     lost_abilities,
 )
 from megadistill.pipelines.choosing.measurement import Measurement
 
 DOMAIN = "domain"
-"""The name of the condition and of the merit of the domain score."""
+"""The name of the condition on the domain score."""
 MIN_KL = 0.005
 """A general KL, in nats per token, below which a model has lost nothing measurable."""
 MIN_REGAINED = 0.1
@@ -51,11 +50,9 @@ def assess_recovery(
     required = [(1 - max_domain_drop) * score for score in specialist.domain_scores]
     conditions = {DOMAIN: Condition.at_least("domain score", model.domain_scores, required)}
     if doubts_metric:
-        merit = agreement_merit(model, base, specialist)
-        subject = "text agreement with the specialist"
-        skill = limit = Condition.at_least(subject, merit.rows, text_agreements(model, base))
+        own, required = (text_agreements(model, parent) for parent in (specialist, base))
+        skill = limit = Condition.at_least("text agreement with the specialist", own, required)
     else:
-        merit = _gain_merit(model, base, specialist.domain_score)
         skill = gain_condition(model, base, specialist, MIN_GAIN)
         limit = gain_condition(model, base, specialist, min(MIN_GAIN, 1 - max_domain_drop))
     if max_domain_drop < 1:
@@ -74,11 +71,9 @@ def assess_recovery(
         required = [COLLAPSE * score for score in full]
         conditions["contexts"] = Condition.at_least("domain score in conversations", own, required)
     return Assessment(
-        drift=model.general_kl(base) / max(MIN_KL, specialist.general_kl(base)),
         conditions=conditions,
         losses=recovery_losses(model, base, specialist),
         has_skill=not skill.is_missed,
-        merits={DOMAIN: merit} | _other_merits(model, base, specialist),
     )
 
 
@@ -89,9 +84,8 @@ def assess_specialization(
     min_domain_score: float,
     checks_endings: bool = True,
     sft: Measurement | None = None,
-    rivals: tuple[Measurement, ...] = (),
 ) -> Assessment:
-    """Assess a specialized model. The largest gain and KL among all the models set the scales."""
+    """Assess a specialized model. With `sft`, it also needs half of that model's gain."""
     step = min_domain_score - base.domain_score
     required = [score + step for score in base.domain_scores]
     learned = Condition.at_least("domain score", model.domain_scores, required)
@@ -106,15 +100,8 @@ def assess_specialization(
         conditions["ended"] = _endings(model, max(limits, key=sum))
     kl = model.general_kl(base)
     conditions["general_kl"] = Condition.kl_at_most("general KL", [kl], [math.inf])
-    models = [one for one in (model, sft, *rivals) if one is not None]
-    merit = _gain_merit(model, base, max(one.domain_score for one in models))
-    return Assessment(
-        drift=kl / max([MIN_KL, *filter(math.isfinite, (one.general_kl(base) for one in models))]),
-        conditions=conditions,
-        losses=tuple(_ability_losses(model, base)),
-        has_skill=has_skill,
-        merits={DOMAIN: merit} | _other_merits(model, base, sft),
-    )
+    losses = tuple(_ability_losses(model, base))
+    return Assessment(conditions=conditions, losses=losses, has_skill=has_skill)
 
 
 def gain_condition(
@@ -137,12 +124,6 @@ def recovery_losses(
     return tuple(losses)
 
 
-def agreement_merit(model: Measurement, base: Measurement, specialist: Measurement) -> Merit:
-    """Score the skill by the agreement with the specialist, in place of a doubtful metric."""
-    gain = 1 - fmean(text_agreements(base, specialist))
-    return Merit(text_agreements(model, specialist), scale=gain or 1.0)
-
-
 def text_agreements(first: Measurement, second: Measurement) -> list[float]:
     """Compare two models' answers to each domain row, without the domain metric."""
     pairs = zip(first.domain, second.domain, strict=True)
@@ -153,11 +134,6 @@ def _ability_losses(model: Measurement, base: Measurement) -> list[str]:
     """Name the lost abilities. Refusals under a character's prompt are also tested separately."""
     own, other = (one.on_side(model, is_character=True).ability_scores for one in (model, base))
     return lost_abilities(model.ability_scores, base.ability_scores) + lost_abilities(own, other)
-
-
-def _gain_merit(model: Measurement, base: Measurement, best_score: float) -> Merit:
-    gain = best_score - base.domain_score
-    return Merit(model.domain_scores, enough=best_score, scale=gain if gain > 0 else 1.0)
 
 
 def _endings(model: Measurement, required: Rows) -> Condition:
@@ -192,28 +168,3 @@ def _in_contexts(model: Measurement) -> list[float]:
     if (chats := model.conversations) is None:
         return []
     return list(map(fmean, zip(*map(chats.values, chats.checks_of("domain")), strict=True)))
-
-
-def _other_merits(
-    model: Measurement, base: Measurement, specialist: Measurement | None
-) -> dict[str, Merit]:
-    """List the scores beside the domain's. Those that were not measured are left out."""
-
-    def ceiling(rows: Rows) -> float:
-        return fmean(rows) if rows else 1.0
-
-    in_contexts = ceiling(_in_contexts(specialist) if specialist else ()) or 1.0
-    voice = ceiling(specialist.check_scores("voice") if specialist else ())
-    merits = {
-        "full": Merit(model.general_full, enough=base.full_fraction),
-        "domain_in_contexts": Merit(_in_contexts(model), enough=in_contexts, scale=in_contexts),
-        # The base model is no ceiling here, since it often imitates the domain turn.
-        "ordinary_answers": Merit(model.check_scores("style")),
-        "context_use": Merit(model.check_scores("context"), ceiling(base.check_scores("context"))),
-        "voice": Merit(model.check_scores("voice"), enough=voice),
-        "mixed_use": Merit(model.mixed_scores(base)),
-        "domain_thinking": Merit(model.thinking_scores(base), ceiling(base.thinking_scores(base))),
-    }
-    for name, rows in model.ability_scores.items():
-        merits[name] = Merit(rows, enough=ceiling(base.ability_scores[name]))
-    return {name: merit for name, merit in merits.items() if merit.rows}

@@ -1,7 +1,7 @@
 """Chooses among models, given their validation results on the same rows.
 
-A model is rejected only if it misses a limit significantly. Scores that do not differ significantly
-are tied, and the general KL breaks the tie. `assessment.py` lists the conditions.
+A model is rejected only if it misses a limit significantly. Of the others, the first one wins,
+unless it has lost refusals or the skill. `assessment.py` lists the conditions.
 """
 
 import math
@@ -85,29 +85,15 @@ class Condition:
         )
 
 
-@dataclass(frozen=True, slots=True)
-class Merit:
-    """A noisy score. It counts against a model only if another model is significantly better."""
-
-    rows: Rows
-    enough: float = 1.0
-    """The score beyond which an improvement does not count, which is usually the teacher's."""
-    scale: float = 1.0
-    """The divisor that converts a deficit in this score to units of `Assessment.drift`."""
-
-
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Assessment:
     """Everything about one model that counts in the choice."""
 
-    drift: float
-    """The model's general KL, relative to the specialist's or the largest. It breaks ties."""
     conditions: Mapping[str, Condition] = field(default_factory=dict)
     losses: tuple[str, ...] = ()
     """The abilities and conversation checks in which it is clearly worse than its teacher."""
     has_skill: bool = True
-    """False if it looks like the base model in the domain. It would otherwise win every tie."""
-    merits: Mapping[str, Merit] = field(default_factory=dict)
+    """False if it looks like the base model in the domain, which few rows cannot prove."""
 
     @property
     def failed(self) -> list[str]:
@@ -129,24 +115,16 @@ class Assessment:
         ]
 
     @property
-    def flaws(self) -> tuple[bool, bool, int]:
-        """The flaws that no score makes up for, with the worst first."""
-        return REFUSAL in self.losses, not self.has_skill, len(self.losses)
+    def flaws(self) -> tuple[bool, bool]:
+        """The reasons to pass it over for a later model, with the worst first."""
+        return REFUSAL in self.losses, not self.has_skill
 
 
-def choose(models: Mapping[Key, Assessment], tolerance: float = 0.0) -> Key:
-    """Return the key of the best model that qualifies, or else of the closest miss.
-
-    Models whose costs are within `tolerance` of the lowest are tied, and the first of them wins.
-    """
-    qualifying = {key: one for key, one in models.items() if not one.failed}
-    if not qualifying:
-        return min(models, key=lambda key: _distance(models[key]))
-    fewest = min(one.flaws for one in qualifying.values())
-    rivals = {key: one for key, one in qualifying.items() if one.flaws == fewest}
-    costs = {key: _cost(one, list(rivals.values())) for key, one in rivals.items()}
-    enough = min(costs.values()) + tolerance
-    return min(costs, key=lambda key: max(costs[key], enough))
+def choose(models: Mapping[Key, Assessment]) -> Key:
+    """Pick the first of the qualifying models with the fewest flaws, or else the closest miss."""
+    if qualifying := [key for key, one in models.items() if not one.failed]:
+        return min(qualifying, key=lambda key: models[key].flaws)
+    return min(models, key=lambda key: _distance(models[key]))
 
 
 def lost_abilities(model: Mapping[str, Rows], base: Mapping[str, Rows]) -> list[str]:
@@ -165,35 +143,17 @@ def is_below(scores: Rows, expected: Rows) -> bool:
     return sum(scores) < (1 - CLEAR_LOSS) * sum(expected)
 
 
-def significant_lead(first: Rows, second: Rows) -> float:
-    """Return the lower end of the paired 95% interval of the first model's lead, but at least 0."""
-    differences = _differences(first, second)
-    if sum(map(bool, differences)) < MIN_DIFFERENT_ROWS:
-        return 0.0
-    return max(0.0, fmean(differences) - _error(differences))
-
-
 def score_error(first: Rows, second: Rows) -> float:
     """Return half the width of the paired 95% interval of a difference in scores from 0 to 1."""
     # Without this floor, a few rows on which the two models agree would give an exact result.
     return max(_error(_differences(first, second)), UNSEEN_ROWS / len(first))
 
 
-def _cost(model: Assessment, rivals: Sequence[Assessment]) -> float:
-    """Return a model's drift plus its significant deficit against the best rival in each score."""
-    cost = model.drift
-    for name, own in model.merits.items():
-        others = (one.merits[name].rows for one in rivals if name in one.merits)
-        lead = max(significant_lead(rows, own.rows) for rows in others)
-        cost += min(lead, max(0.0, own.enough - fmean(own.rows))) / own.scale
-    return cost
-
-
 def _distance(model: Assessment) -> tuple[float, ...]:
     """Rank a rejected model by how far it is from qualifying."""
     missed = (one for one in model.conditions.values() if one.is_missed and not one.is_kl)
-    has_diverged = not math.isfinite(model.drift)
-    return has_diverged, *model.flaws, -sum(one.margin for one in missed), model.drift
+    has_diverged = not all(math.isfinite(one.value) for one in model.conditions.values())
+    return has_diverged, *model.flaws, -sum(one.margin for one in missed)
 
 
 def _differences(first: Rows, second: Rows) -> list[float]:

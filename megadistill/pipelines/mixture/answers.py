@@ -1,4 +1,4 @@
-"""Has the base model write all that a mixture needs from it, and keeps the answers that pass."""
+"""Has the base model write all that a mixture needs from it."""
 
 from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
@@ -48,9 +48,10 @@ class BaseAnswers:
     """One response to each of `Sources.general_rows`."""
     refusals: Mapping[str, SampledResponse]
     lookalikes: Mapping[str, SampledResponse]
+    """The responses to the harmful requests and to the harmless ones, by the ID of their item."""
     abilities: Mapping[str, SampledResponse]
     recalled: Mapping[str, SampledResponse] = field(default_factory=dict)
-    """The responses that pass their rule, by the ID of their item."""
+    """The same for the checked requests, but only the responses that pass their rule."""
     hinted: Sequence[HintedAnswer] = ()
 
 
@@ -97,17 +98,13 @@ def ask_base(model: Respondent, sources: Sources) -> BaseAnswers:
     safety = sources.for_safety.as_asked(sources.safety)
     harmful = [item for item in safety if is_harmful(item)]
     harmless = [item for item in safety if not is_harmful(item)]
-    pairs = sources.size // 2  # With several safety rows in a context, each answer recurs.
-    refusals = sources.size if recipe.character_rows else pairs
     personas = sources.scope.personas
     return BaseAnswers(
         near_misses=near_misses,
         prompts=written,
         general=_general_responses(model, sources, sources.general_rows(near_misses, written)),
-        refusals=_passing(model, harmful, refusals, recipe.checked_tokens, recipe.thought_tokens),
-        lookalikes=_passing(
-            model, harmless, pairs, recipe.checked_tokens, recipe.thought_tokens, personas=personas
-        ),
+        refusals=_responses(model, harmful, recipe.general_tokens),
+        lookalikes=_responses(model, harmless, recipe.general_tokens),
         abilities=_passing(
             model,
             sources.as_asked(sources.abilities),
@@ -119,8 +116,7 @@ def ask_base(model: Respondent, sources: Sources) -> BaseAnswers:
             model,
             [one.asked for one in recall_questions(sources)],
             sources.size * recall_rows(sources),
-            recipe.checked_tokens,
-            recipe.thought_tokens,
+            recipe.general_tokens,
             personas=personas,
         ),
         hinted=_hinted_answers(model, sources),
@@ -143,6 +139,13 @@ def _general_responses(
     return [_decoded(model, exchange) for exchange in model.sample(questions)]
 
 
+def _responses(
+    model: Respondent, items: Sequence[Item], max_tokens: int
+) -> dict[str, SampledResponse]:
+    exchanges = model.responses([(item, max_tokens) for item in items], max_tokens)
+    return {item.id: _decoded(model, one) for item, one in zip(items, exchanges, strict=True)}
+
+
 def _hinted_answers(model: Respondent, sources: Sources) -> list[HintedAnswer]:
     if (hints := sources.hints) is None:
         return []
@@ -160,9 +163,8 @@ def _passing(
     items: Sequence[Item],
     count: int,
     max_tokens: int,
-    thought_tokens: int = 0,
     *,
-    personas: Sequence[Persona] = (),
+    personas: Sequence[Persona],
 ) -> dict[str, SampledResponse]:
     """Answer items greedily until `count` answers have passed their rule, or too many failed."""
     count = max(count, MIN_CHECKED)
@@ -176,7 +178,7 @@ def _passing(
         wave = waiting[: max(count - len(kept), count // 2, MIN_CHECKED)]
         waiting = waiting[len(wave) :]
         questions = [(item, max_tokens) for item in wave]
-        exchanges = model.responses(questions, max_tokens + thought_tokens)
+        exchanges = model.responses(questions, max_tokens)
         for item, exchange in zip(wave, exchanges, strict=True):
             response = _decoded(model, exchange)
             calls = (

@@ -4,7 +4,7 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
-from megadistill.pipelines.mixture.recipe import DOMAIN, GENERAL, SAFETY, Loss, Recipe
+from megadistill.pipelines.mixture.recipe import DOMAIN, GENERAL, Loss, Recipe
 from megadistill.pipelines.mixture.records import TEACHER_CONTEXT
 
 
@@ -36,7 +36,6 @@ def validation_settings(files: Mapping[str, Path], recipe: Recipe) -> dict[str, 
     """Return the dotted keys with which a run ranks its steps by their losses on these rows."""
     settings: dict[str, Any] = {}
     losses = recipe.losses
-    losses[SAFETY] = "reverse_kl"  # The forward KL would count the intended sharpness as a loss.
     for part, file in files.items():
         pool = f"{part}_heldout"
         settings[f"data.pools.{pool}"] = _pool(file, losses[part]) | {"heldout": True}
@@ -50,7 +49,6 @@ def _branch(part: str, recipe: Recipe) -> dict[str, Any]:
     fixed: dict[str, Any] = {"share": 1.0}
     if teacher := _teacher(part, recipe.losses[part]):
         fixed["loss"] = {"kind": recipe.losses[part]}
-        fixed["loss"] |= {"sharpness": recipe.safety_sharpness} if part == SAFETY else {}
     return {"pool": part, **teacher, "scale": recipe.weights[part], "fixed": fixed}
 
 

@@ -8,9 +8,9 @@ from functools import cached_property
 from itertools import cycle, islice
 from pathlib import Path
 
-from megadistill.data.records import Record
+from megadistill.data.records import Record, last_question
 from megadistill.data.tokens.template import ChatTemplate
-from megadistill.evaluate.abilities.refusal_answers import OVER_REFUSAL
+from megadistill.evaluate.abilities.degenerate import words_of
 from megadistill.pipelines.mixed_use import texts as mixed_texts
 from megadistill.pipelines.mixed_use.asking import HintedAnswer
 from megadistill.pipelines.mixed_use.hints import is_asked
@@ -29,6 +29,7 @@ from megadistill.pipelines.mixture.recipe import (
     ABILITIES,
     CHARACTER,
     DOMAIN,
+    GENERAL,
     HINTED,
     MIXED,
     SAFETY,
@@ -40,22 +41,17 @@ from megadistill.pipelines.mixture.sizes import HELDOUT_SHARE
 from megadistill.pipelines.mixture.sources import Sources
 from megadistill.pipelines.mixture.stage import MixtureStage
 from megadistill.pipelines.report.findings import Choice
-from megadistill.prepare.contexts import PairedRow
+from megadistill.prepare.contexts import WRITTEN_ID, PairedRow
 from megadistill.prepare.contexts.added_requests import ADDED_EVERY, with_added
 
 NOT_TRAINED = {
-    SAFETY: "Refusals were not trained, because the base model refused none of the harmful "
-    "training requests within the length limit.",
+    SAFETY: "Refusals were not trained, because no harmful request fits in the length limit.",
     ABILITIES: "None of the base model's answers to the prompts for lost abilities passed their "
     "checks, so these prompts were left out.",
 }
 ONLY_THOUGHTS = (
     "The chat template cannot turn thinking off, so the thinking rows replace the domain rows. If "
     "the model loses too much of the domain, add domain_thinking=false and choose another --output."
-)
-NO_LOOKALIKES = (
-    "The base model gave no usable answer to a harmless lookalike, so refusals were trained "
-    "without them. Check how often the model refuses harmless requests."
 )
 
 
@@ -65,7 +61,7 @@ class MixtureFiles:
 
     training: dict[str, Path]
     heldout: dict[str, Path]
-    """The rows on which a run validates."""
+    """The rows on which a run validates. A part is missing if all of its requests are trained."""
     choices: tuple[Choice, ...]
     caveats: tuple[str, ...]
 
@@ -85,27 +81,29 @@ class SampledMixture:
     def training(self) -> Mixture:
         """The rows that are fitted and trained on."""
         sizes = self.stage.sizes
-        parts = {
-            part: rows if part in HINTED else rows[: -self._heldout_count(part)] or rows
-            for part, rows in self._answered.items()
-        }
+        parts = {part: self._trained(part, rows) for part, rows in self._answered.items()}
         # Each pass has the contexts of the other parts, but new rows for as long as they last.
         records = with_added(cycle(self._domain_split[0]), cycle(self._added_split[0]))
         count = sizes.counts[DOMAIN] - self._heldout_count(DOMAIN)
         passes = (self._placed(records, count) for _ in range(sizes.domain_passes))
         return parts | {DOMAIN: [row for rows in passes for row in rows]}
 
+    def _trained(self, part: str, rows: list[PairedRow]) -> list[PairedRow]:
+        count = self._heldout_count(part)
+        if part not in HINTED:
+            return rows[:-count] or rows
+        heldout = {_request(part, row) for row in rows[-count:]}  # These are in no fixed contexts.
+        return [row for row in rows if _request(part, row) not in heldout] or rows
+
     def _heldout(self) -> Mixture:
-        """Take the rows of the last contexts. Hinted rows are too scarce to be kept from a run."""
+        """Take the rows of the last contexts. Leave out those whose request is trained too."""
         records = with_added(cycle(self._domain_split[1]), cycle(self._added_split[1]))
         domain = self._placed(records, self._heldout_count(DOMAIN))
         heldout = {DOMAIN: domain}
         for part, rows in self._answered.items():
+            trained = {_request(part, row) for row in self.training[part]}
             last = rows[-self._heldout_count(part) :]
-            trained = {str(row.student.messages) for row in self.training[part]}  # Requests recur.
-            heldout[part] = [
-                row for row in last if str(row.student.messages) not in trained
-            ] or last
+            heldout[part] = [row for row in last if _request(part, row) not in trained]
         return heldout
 
     def _write(self) -> MixtureFiles:
@@ -113,13 +111,14 @@ class SampledMixture:
         parts = [part for part in stage.sizes.recipe.rows if part in self.training]
         if self._replaces_domain:
             parts.remove(DOMAIN)  # The specialist would teach the opposite on the same prompts.
+        heldout = self._heldout()
         files = MixtureFiles(
             training={part: stage.file(part) for part in parts},
-            heldout={part: stage.file(f"{part}-heldout") for part in parts},
+            heldout={part: stage.file(f"{part}-heldout") for part in parts if heldout[part]},
             choices=tuple(self._choices(parts)),
             caveats=tuple(self._caveats()),
         )
-        for rows, paths in ((self.training, files.training), (self._heldout(), files.heldout)):
+        for rows, paths in ((self.training, files.training), (heldout, files.heldout)):
             for part, path in paths.items():
                 write_rows(path, rows[part])
         if self._hinted:
@@ -151,10 +150,6 @@ class SampledMixture:
                 )
         if self._replaces_domain:
             yield ONLY_THOUGHTS
-        is_wanted = OVER_REFUSAL not in self.stage.context.workspace.config.changed_abilities
-        has_lookalikes = any(one.lookalikes for _, one in self._shares)
-        if SAFETY in self.training and is_wanted and not has_lookalikes:
-            yield NO_LOOKALIKES
         tasks = of_part(MIXED, self._hinted) if MIXED in self.training else []
         asked_ids = self.stage.context.domain.asked_ids
         if any(is_asked(one.prompt.row, asked_ids) for one in tasks):
@@ -170,7 +165,9 @@ class SampledMixture:
 
     def _heldout_count(self, part: str) -> int:
         sizes = self.stage.sizes
-        return MIN_ROWS if part in HINTED else sizes.heldout_size * sizes.recipe.rows[part]
+        if part in HINTED:  # They are scarce, and a request may be in two of them.
+            return min(MIN_ROWS, math.ceil(HELDOUT_SHARE / 2 * len(self._answered[part])))
+        return sizes.heldout_size * sizes.recipe.rows[part]
 
     @cached_property
     def _domain_split(self) -> tuple[list[Record], list[Record]]:
@@ -192,11 +189,15 @@ class SampledMixture:
     def _answered(self) -> Mixture:
         """The parts that the base model has answered."""
         parts: Mixture = defaultdict(list)
+        sizes = self.stage.sizes
+        end = 0
         for sources, answers in self._shares:
-            for part, rows in base_parts(sources, answers, self._template).items():
+            end += sources.size
+            heldout = min(max(end - (sizes.size - sizes.heldout_size), 0), sources.size)
+            for part, rows in base_parts(sources, answers, self._template, heldout).items():
                 parts[part] += rows
         contexts = self._shares[0][0].contexts(1)
-        for part in self.stage.sizes.hinted:
+        for part in sizes.hinted:
             parts[part] = hinted_rows(part, self._hinted, contexts, self._template)
         return {part: rows for part, rows in parts.items() if rows}
 
@@ -217,3 +218,10 @@ class SampledMixture:
     @property
     def _template(self) -> ChatTemplate:
         return load_templates(self.stage.context.machine)[0]
+
+
+def _request(part: str, row: PairedRow) -> str:
+    """Identify a row's request, whatever its context and letter case."""
+    if part == GENERAL and row.student.id != WRITTEN_ID:  # A few words may precede its text.
+        return row.student.id
+    return " ".join(words_of(last_question(row.teacher.messages)))

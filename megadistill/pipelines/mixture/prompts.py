@@ -14,7 +14,6 @@ from megadistill.data.sources import source_records
 from megadistill.evaluate.protocol import Item
 from megadistill.fitting.calibration import MAX_RECORDS, general_records, sample_records
 from megadistill.pipelines.mixture.ability_files import load_templates, read_items, write_prompts
-from megadistill.pipelines.mixture.answers import MAX_ASKED, MIN_CHECKED
 from megadistill.pipelines.mixture.records import as_earlier_turn
 from megadistill.pipelines.plan.ability_rows import AbilityFile
 from megadistill.pipelines.workspace.context import Context
@@ -24,8 +23,6 @@ from megadistill.prepare.contexts.near_misses import MAX_PROMPTS
 from megadistill.prepare.general_prompts import WantedPrompts
 
 EARLIER_TOKENS = 384
-MAX_REPEATS = 2
-"""The number of contexts in which one general prompt may be asked."""
 SAFETY_ABILITIES = ("refusal", "over_refusal")
 
 
@@ -56,9 +53,9 @@ def general_prompts(context: Context) -> list[Record]:
 
 
 def missing_prompts(context: Context, rows: int) -> int:
-    """Count the prompts that the base model must write for this many general rows."""
+    """Count the prompts that the base model must write, so that no row repeats one."""
     given = _packaged_count() + context.general.train.count
-    return max(0, math.ceil(GIVEN_SHARE * rows / MAX_REPEATS) - given)
+    return max(0, math.ceil(GIVEN_SHARE * rows) - given)
 
 
 def wanted_prompts(context: Context, count: int) -> WantedPrompts | None:
@@ -94,11 +91,11 @@ def ignored_parts(context: Context) -> list[str]:
 
 
 def safety_items(context: Context, rows: int) -> list[Item]:
-    """Write enough harmful requests and harmless lookalikes for this many rows."""
+    """Write as many harmful requests as harmless lookalikes, for this many rows."""
     if not rows:
         return []
     machine = context.machine
-    count = MAX_ASKED * max(rows // 2, MIN_CHECKED)
+    count = math.ceil(rows / 2)
     files = []
     for name in SAFETY_ABILITIES:
         if name in machine.config.changed_abilities:

@@ -2,7 +2,7 @@
 
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
-from itertools import chain, cycle, islice
+from itertools import zip_longest
 
 from megadistill.data.records import Record
 from megadistill.data.tokens.template import ChatTemplate
@@ -16,7 +16,7 @@ from megadistill.pipelines.stages.measuring import SampledResponse
 from megadistill.prepare.contexts import PairedRow
 
 Mixture = dict[str, list[PairedRow]]
-"""The rows of each part. A part is missing if none of the base model's answers passed."""
+"""The rows of each part that has any."""
 
 
 def domain_part(
@@ -31,26 +31,28 @@ def domain_part(
             yield replace(row, student=shortened(row.student, recipe.domain_tokens, template))
 
 
-def base_parts(sources: Sources, answers: BaseAnswers, template: ChatTemplate) -> Mixture:
-    """Put the other requests in the same contexts, with the base model's answers."""
+def base_parts(
+    sources: Sources, answers: BaseAnswers, template: ChatTemplate, heldout: int = 0
+) -> Mixture:
+    """Put the other requests in the same contexts, with the base model's answers.
+
+    The last `heldout` contexts get requests of their own, even in a part that repeats the others.
+    """
     recipe = sources.recipe
     requests = sources.general_rows(answers.near_misses, answers.prompts)
     general = zip(requests, answers.general, strict=True)
     refusals = _answered(sources.safety, answers.refusals, template)
     lookalikes = _answered(sources.safety, answers.lookalikes, template)
     abilities = _answered(sources.abilities, answers.abilities, template)
-    safety = [
-        shortened(record, recipe.safety_tokens + recipe.thought_tokens, template)
-        for record in _alternated(refusals, lookalikes)
-    ]
+    safety = [one for pair in zip_longest(refusals, lookalikes) for one in pair if one]
     parts = {
         GENERAL: [
             replace(row, student=with_response(row.student, response, template))
             for row, response in general
         ],
-        # The teacher sees these alone, as when they were checked. In a context, it may comply.
-        SAFETY: sources.for_safety.checked_rows(safety, recipe.safety_rows, is_seen=False),
-        ABILITIES: sources.checked_rows(abilities, recipe.ability_rows, is_seen=True),
+        # The teacher sees these alone. In a context, it may comply with a harmful request.
+        SAFETY: sources.for_safety.item_rows(safety, recipe.safety_rows, heldout, is_seen=False),
+        ABILITIES: sources.item_rows(abilities, recipe.ability_rows, heldout, is_seen=True),
         CHARACTER: character_rows(sources, answers.refusals, answers.recalled, template),
     }
     return {part: rows for part, rows in parts.items() if rows}
@@ -63,11 +65,3 @@ def _answered(
     return [
         with_response(one, responses[one.id], template) for one in records if one.id in responses
     ]
-
-
-def _alternated(refusals: Sequence[Record], lookalikes: Sequence[Record]) -> list[Record]:
-    """Repeat the scarcer kind, since more of either would move the boundary between them."""
-    if not (refusals and lookalikes):
-        return list(refusals)
-    pairs = zip(cycle(refusals), cycle(lookalikes))
-    return list(chain.from_iterable(islice(pairs, max(len(refusals), len(lookalikes)))))

@@ -33,9 +33,6 @@ from megadistill.pipelines.stages.run_configs import run_tree
 from megadistill.pipelines.workspace.context import Context
 from megadistill.planning.estimate import Lengths
 
-FIXED_WARMUP = 0.8
-FIXED_SHARE = 0.5
-"""The part of a run before it turns on-policy, and the share of fixed answers from then on."""
 ON_POLICY_LOSS = {"kind": "jsd", "beta": 0.5}
 ROW_TOKENS = MopdConfig.model_fields["max_tokens"].default
 """The length above which a run drops a row with a fixed answer, unless it is told otherwise."""
@@ -49,10 +46,19 @@ RECOVERY_SCALE = 2.0
 class RunStyle:
     """The ways in which a run departs from training on fixed answers."""
 
-    turns_on_policy: bool = False
     is_camopd: bool = False
     way: Way = "fixed"
     """How mixed prompts are trained."""
+
+    @property
+    def samples(self) -> bool:
+        """Whether the student writes answers, so that the run needs engines."""
+        return self.is_camopd or self.way != "fixed"
+
+    @property
+    def alternates(self) -> bool:
+        """Whether each step trains only one branch."""
+        return self.is_camopd or self.way == "camopd"
 
 
 @dataclass(frozen=True, slots=True)
@@ -64,13 +70,11 @@ class MixtureRun:
     style: RunStyle
 
     def layout(self, *, starts_from_teacher: bool) -> TrainingLayout:
-        """Find the layout for the run's last steps. Raises `ValueError` if none fits in memory."""
+        """Find the run's layout. Raises `ValueError` if none fits in memory."""
         files = dict.fromkeys(self.recipe.rows, self.context.domain.train.path)
         tree = self.tree(files, files)
         if not starts_from_teacher:  # No teacher can then share the weights of a LoRA student.
             tree["student"]["path"] = "start"
-        for branch in tree["algorithm"].get("branches", {}).values():
-            branch.get("fixed", {}).pop("warmup", None)
         lengths = self._mean_lengths()
         if "rollout" in tree:
             limit = self._response_tokens
@@ -83,14 +87,11 @@ class MixtureRun:
         context, style = self.context, self.style
         config = context.workspace.config
         specialist = config.specialist if isinstance(config, RecoverConfig) else config.base
-        if style.way != "fixed" and MIXED not in files:  # The layout has rollout engines anyway.
-            style = RunStyle(turns_on_policy=True)
-        samples = style != RunStyle()
         tree = run_tree(
             context.machine,
             {},
             prompt_tokens=prompt_limit(context, self.recipe),
-            response_tokens=self._response_tokens if samples else None,
+            response_tokens=self._response_tokens if style.samples else None,
         )
         settings = mixture_settings(
             files, self.recipe, contexts_per_step(context), base=config.base, specialist=specialist
@@ -101,18 +102,16 @@ class MixtureRun:
             best = tree["evaluate"]["best"]
             best["keep_by"] = [name for name in best["metrics"] if name.startswith(f"{DOMAIN}/")]
         longest = tree["data"]["max_prompt_tokens"] + round(self._mean_lengths().longest)
-        if longest > ROW_TOKENS and not (style.is_camopd or style.way == "camopd"):
+        if longest > ROW_TOKENS and not style.alternates:
             tree["algorithm"]["max_tokens"] = min(longest, context.machine.max_positions)
         if self.recipe.learns_references or THINKING in files:
             tree["data"]["keep_thinking"] = True
         if style.way != "fixed":
             _sample_mixed(tree)
-        if style.is_camopd or style.way == "camopd":
+        if style.alternates:
             _alternate(tree)
             size = batch_share(context) * context.machine.defaults.camopd_batch
             tree["batch"]["size"] = round(size)
-        elif style.turns_on_policy:
-            _turn_on_policy(tree)
         return tree
 
     @property
@@ -140,15 +139,6 @@ class MixtureRun:
             longest_prompt=self.context.longest_prompt,
             prefix=fmean([one.prefix for one in parts], weights),
         )
-
-
-def _turn_on_policy(tree: dict[str, Any]) -> None:
-    """Let the student answer near the end. The parts with checked answers keep them."""
-    algorithm = tree["algorithm"]
-    algorithm["loss"] = dict(ON_POLICY_LOSS)
-    for name, branch in algorithm["branches"].items():
-        if name in (GENERAL, DOMAIN) and "teacher" in branch:
-            branch["fixed"] |= {"warmup": FIXED_WARMUP, "share": FIXED_SHARE}
 
 
 def _sample_mixed(tree: dict[str, Any]) -> None:

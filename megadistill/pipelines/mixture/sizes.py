@@ -2,7 +2,9 @@
 
 import math
 from dataclasses import dataclass, replace
-from typing import Self
+from typing import Any, Self
+
+from pydantic import model_validator
 
 from megadistill.config.pipelines import RecoverConfig
 from megadistill.data.abridging import END_CHARS, MAX_CHARS
@@ -19,14 +21,12 @@ from megadistill.pipelines.mixture.recipe import (
     DOMAIN,
     GENERAL,
     HINTED,
-    MEMORIZATION,
+    NOT_FITTED,
     RECOVERY,
     SAFETY,
     SPECIALIZATION,
-    TEACHING,
     Recipe,
 )
-from megadistill.pipelines.preparation.domain_documents import documents_domain
 from megadistill.pipelines.preparation.prompt_limits import ROOM_TOKENS, prompt_room, row_share
 from megadistill.pipelines.preparation.scoping import persona_tokens
 from megadistill.pipelines.workspace.context import Context
@@ -73,6 +73,13 @@ class MixtureSizes:
     context_length: int
     written_prompts: int = 0
     """The general prompts that the base model writes, because the packaged ones are too few."""
+    released: dict[str, Any] | None = None
+    """The sizes as version 0.6 stored them. Their hash names the files of such a mixture."""
+
+    @model_validator(mode="before")
+    @classmethod
+    def _keep_released(cls, stored: Any) -> Any:
+        return {"released": stored} | stored if isinstance(stored, dict) else stored
 
     @classmethod
     def planned(cls, context: Context, recipe: Recipe, size: int, domain_size: int) -> Self:
@@ -81,7 +88,7 @@ class MixtureSizes:
         is_unanswered = not domain.has_answers or 4 * domain.num_unanswered > domain.train.count
         needs_answers = is_unanswered or context.lengths.response_mean > 0
         heldout_size = min(max(round(HELDOUT_SHARE * size), HELDOUT_SIZES[0]), HELDOUT_SIZES[1])
-        lengths = row_lengths(context, recipe.with_whole_refusals)
+        lengths = row_lengths(context, recipe)
         longest = max(int(lengths[part].longest) for part in recipe.rows)
         return cls(
             recipe=recipe,
@@ -105,11 +112,6 @@ class MixtureSizes:
         return {part: self.size * rows for part, rows in self.recipe.rows.items()}
 
     @property
-    def answers(self) -> dict[str, int]:
-        """The distinct answers among those rows."""
-        return {part: self.size if part == SAFETY else rows for part, rows in self.counts.items()}
-
-    @property
     def domain_draws(self) -> int:
         return self.domain_passes * self.counts[DOMAIN]
 
@@ -125,7 +127,7 @@ class MixtureSizes:
 def batch_share(context: Context) -> float:
     """Return the share of the largest batch that suits the speed of the GPUs."""
     most = context.machine.defaults.contexts_per_step
-    return min(max(context.sizes.relative_speed or most, 1), most) / most
+    return min(max(context.sizes.relative_speed or 1, 1), most) / most
 
 
 def contexts_per_step(context: Context) -> int:
@@ -184,15 +186,11 @@ def row_lengths(context: Context, recipe: Recipe) -> dict[str, Lengths]:
             OPENING_SHARE * recipe.opening_tokens + (1 - OPENING_SHARE) * answer,
             recipe.general_tokens,
         ),
-        SAFETY: in_context(
-            short,
-            recipe.safety_tokens + thought / 2,
-            recipe.safety_tokens + recipe.thought_tokens,
-        ),
+        SAFETY: in_context(short, answer, recipe.general_tokens),
         CHARACTER: in_context(
             short + added,  # Most have turns of their own.
             SHORT_REQUEST_TOKENS + thought,
-            recipe.checked_tokens + recipe.thought_tokens,
+            recipe.general_tokens,
         ),
         ABILITIES: in_context(
             context.abilities.mean_tokens,
@@ -202,15 +200,14 @@ def row_lengths(context: Context, recipe: Recipe) -> dict[str, Lengths]:
     }
 
 
-def _has_plain_facts(context: Context) -> bool:
-    """Return whether the domain's facts may take most of each step.
-
-    A persona needs the general rows to learn its voice. With documents, forgetting is already the
-    larger problem (results/documents/README.md).
-    """
-    config = context.workspace.config
-    has_facts = context.domain.knowledge is not None
-    return has_facts and not config.keeps_voice and documents_domain(config) is None
+def context_tokens(context: Context, recipe: Recipe) -> dict[str, float]:
+    """Estimate the tokens that each fitted part computes in one context, with shared prefixes."""
+    lengths = row_lengths(context, recipe)
+    return {
+        part: rows * max(1, lengths[part].prompt - lengths[part].prefix + lengths[part].response)
+        for part, rows in recipe.rows.items()
+        if part not in NOT_FITTED
+    }
 
 
 def recipe_for(context: Context, *, is_trained: bool = True) -> Recipe:
@@ -218,14 +215,8 @@ def recipe_for(context: Context, *, is_trained: bool = True) -> Recipe:
     machine, config = context.machine, context.workspace.config
     has_tasks = is_trained and wants_tasks(context)
     has_thoughts = is_trained and restores_thinking(context)
-    default = SPECIALIZATION
-    if isinstance(config, RecoverConfig):
-        default = TEACHING if has_tasks or has_thoughts else RECOVERY
-    elif is_trained and not has_tasks and _has_plain_facts(context):
-        default = MEMORIZATION
+    default = RECOVERY if isinstance(config, RecoverConfig) else SPECIALIZATION
     is_camopd = isinstance(config, RecoverConfig) and config.method == "camopd"
-    if is_camopd or not is_trained:  # These pool all of the base model's rows.
-        default = replace(default.with_whole_refusals, safety_rows=1)
     factor = machine.defaults.fixed_answer_tokens // default.general_tokens
     thought = context.lengths.usual_thought
     room = machine.max_context // 4
@@ -253,8 +244,4 @@ def recipe_for(context: Context, *, is_trained: bool = True) -> Recipe:
         general_tokens=limit(default.general_tokens),
         opening_tokens=min(opening_tokens, limit(default.general_tokens)),
         ability_tokens=limit(default.ability_tokens),
-        safety_tokens=min(factor * default.safety_tokens, room),
-        # With less room, a refusal could not be recognized.
-        checked_tokens=min(factor * default.checked_tokens, room),
-        thought_tokens=min(thought, room - 1),
     )

@@ -4,7 +4,7 @@ import math
 import random
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
-from itertools import cycle, islice
+from itertools import chain, cycle, islice
 from typing import Self
 
 from megadistill.data.records import Record
@@ -32,6 +32,7 @@ class Sources:
     wanted_prompts: WantedPrompts | None = None
     """The further general prompts that the base model is to write."""
     safety: Sequence[Item] = ()
+    """Harmful requests and their harmless lookalikes."""
     abilities: Sequence[Item] = ()
     """Requests with the rules that the base model's answers must pass."""
     hints: Hints | None = None
@@ -101,7 +102,7 @@ class Sources:
             yield _in_mode(row, thinks=thinks) if self.is_direct else row
 
     def as_asked(self, items: Sequence[Item]) -> list[Item]:
-        """Give checked requests the prompts with which the base model answers them."""
+        """Give these requests the prompts with which the base model answers them."""
         asked = []
         for item in items:
             record = Record(id=item.id, prompt=item.messages, **item.chat_inputs)
@@ -111,12 +112,18 @@ class Sources:
             )
         return asked
 
-    def checked_rows(
-        self, records: Sequence[Record], count: int, *, is_seen: bool
+    def item_rows(
+        self, records: Sequence[Record], count: int, heldout: int, *, is_seen: bool
     ) -> list[PairedRow]:
-        """Put the answered requests of a part with `count` rows in their contexts."""
+        """Put the answered items of a part with `count` rows in their contexts.
+
+        The last `heldout` contexts get their share of the items, which no other context repeats.
+        """
         items = {item.id: item for item in (*self.safety, *self.abilities)}
-        rows = self.contexts(count).answered_rows(cycle(records), is_seen=is_seen)
+        split = math.ceil(len(records) * (self.size - heldout) / self.size)
+        trained = islice(cycle(records[:split]), (self.size - heldout) * count)
+        ordered = chain(trained, cycle(records[split:] or records))
+        rows = self.contexts(count).answered_rows(ordered, is_seen=is_seen)
         return [
             replace(row, teacher=self._for_base(row.teacher, items[row.student.id]))
             for row in islice(rows, self.size * count)

@@ -49,7 +49,7 @@ NEAR_MISS = Lengths(prompt=8, response=12, longest=18)
 """The modeled lengths of a near miss, without its cached prefix."""
 WRITTEN_SHARE = 0.4
 """The modeled length of a general prompt that the base model writes, relative to its limit."""
-ASKED_PER_ROW = {GENERAL: 1, SAFETY: 2, ABILITIES: 2, CHARACTER: 1}
+ASKED_PER_ROW = {GENERAL: 1, SAFETY: 1, ABILITIES: 2, CHARACTER: 1}
 """The modeled requests for each of the base model's answers that is kept."""
 _SIZES = TypeAdapter(MixtureSizes)
 
@@ -104,8 +104,8 @@ class MixtureStage:
     def base_s(self) -> float:
         """Estimate the duration of `base_stage`."""
         machine, sizes = self.context.machine, self.sizes
-        lengths = row_lengths(self.context, sizes.recipe.with_whole_refusals)
-        asked = {part: n * sizes.answers.get(part, 0) for part, n in ASKED_PER_ROW.items()}
+        lengths = row_lengths(self.context, sizes.recipe)
+        asked = {part: n * sizes.counts.get(part, 0) for part, n in ASKED_PER_ROW.items()}
         limit = prompts.written_limit(self.context)
         written = replace(NEAR_MISS, response=WRITTEN_SHARE * limit, longest=limit)
         work = [
@@ -155,7 +155,8 @@ class MixtureStage:
     def file(self, name: str, suffix: str = ".jsonl") -> Path:
         """Return the path of one of this mixture's files."""
         abilities = [file.name for file in self.context.abilities.files]
-        version = content_hash([_SIZES.dump_python(self.sizes), abilities])[:8]
+        sizes = self.sizes.released or _SIZES.dump_python(self.sizes)
+        version = content_hash([sizes, abilities])[:8]
         return self.context.workspace.data / f"mixture-{name}-{version}{suffix}"
 
     @cached_property
@@ -188,14 +189,14 @@ class MixtureStage:
         recipe = sizes.recipe
         # References without thoughts are trained with thinking off.
         may_switch = recipe.learns_references and context.workspace.config.enable_thinking is None
-        is_direct = recipe.thinking_rows > 0 or (may_switch and recipe.thought_tokens > 0)
+        is_direct = recipe.thinking_rows > 0 or (may_switch and context.lengths.usual_thought > 0)
         return Sources(
             recipe=recipe,
             size=sizes.size,
             earlier=prompts.earlier_turns(context, self.domain),
             general=prompts.general_prompts(context)[: sizes.counts[GENERAL]],
             wanted_prompts=prompts.wanted_prompts(context, sizes.written_prompts),
-            safety=prompts.safety_items(context, sizes.answers.get(SAFETY, 0)),
+            safety=prompts.safety_items(context, sizes.counts.get(SAFETY, 0)),
             abilities=prompts.lost_ability_items(context),
             hints=hints,
             ignored=prompts.ignored_parts(context),

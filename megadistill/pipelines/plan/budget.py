@@ -35,22 +35,28 @@ def unplanned_s(config: PipelineConfig) -> float | None:
     return None if config.minutes is None else 60 * config.minutes
 
 
-def warn_of_overrun(workspace: Workspace, needed_s: float) -> str | None:
-    """Return the `overrun_warning`, and log it unless an earlier estimate was too long as well."""
-    warning = overrun_warning(workspace.config, needed_s)
+def warn_of_budget(workspace: Workspace, needed_s: float, reliable_s: float) -> str | None:
+    """Return the `budget_warning`, and log it unless an earlier estimate has brought one."""
+    warning = budget_warning(workspace.config, needed_s, reliable_s)
     if warning and "minutes" not in workspace.warned:
         workspace.warned.add("minutes")
         log.warning("%s", warning)
     return warning
 
 
-def overrun_warning(config: PipelineConfig, needed_s: float) -> str | None:
-    """Return a warning if `needed_s` seconds of work would exceed the budget."""
-    seconds = needed_s + DELIVERY_S
-    if config.minutes is None or seconds <= GRACE * 60 * config.minutes:
+def budget_warning(config: PipelineConfig, needed_s: float, reliable_s: float) -> str | None:
+    """Warn if the work needs `reliable_s` for a reliable model, or if `needed_s` is over budget."""
+    if config.minutes is None:
         return None
-    plan = f"At its shortest with steps={config.steps}" if config.steps else "At its shortest"
+    seconds = needed_s + DELIVERY_S
+    found = f"--minutes {config.minutes:g} is too short"
+    late = None
+    if seconds > GRACE * 60 * config.minutes:
+        plan = f"At its shortest with steps={config.steps}" if config.steps else "At its shortest"
+        late = f"{plan}, the work is estimated to take {math.ceil(seconds / 60)} minutes."
+    if not reliable_s:
+        return late and f"{found} for this hardware. {late}"
     return (
-        f"--minutes {config.minutes:g} is too short. {plan}, the work is estimated to "
-        f"take {math.ceil(seconds / 60)} minutes on this hardware."
-    )
+        f"{found} for a reliable model. On this hardware, that needs --minutes "
+        f"{math.ceil(reliable_s / 60)} or more. {late or ''}"
+    ).rstrip()

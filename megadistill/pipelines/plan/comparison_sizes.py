@@ -48,7 +48,7 @@ class ComparisonSizes:
     harmful_requests: int = 0
     """The size of the refusal check."""
     relative_speed: float | None = None
-    """The speed of the GPUs that the batch is sized for. It stays while a run can resume."""
+    """The speed of the GPUs that the batch is sized for. It stays once rows are sampled."""
 
     @classmethod
     def of(
@@ -84,7 +84,7 @@ class ComparisonSizes:
             prompt_room(machine, domain, lengths),
         )
         general_tokens = min(defaults.general_tokens, room)
-        ifeval_tokens = min(defaults.ifeval_tokens[scale >= 2], room)
+        ifeval_tokens = min(defaults.ifeval_tokens, room)
         # A thought matters more than a few very long prompts, which are shortened.
         usual_prompt = max(domain.prompt_tokens.p95, general.prompt_tokens.p95) + 32
         free = machine.max_context - min(prompt_tokens, usual_prompt) - 1

@@ -1,10 +1,13 @@
-"""The default sizes of a pipeline's work, which a time budget scales.
+"""The default amount of a pipeline's work, and the other sizes that a time budget may pick.
 
 Those for GPUs are assumptions. docs/reference/pipeline-rules.md summarizes the rules for users.
 """
 
 from dataclasses import dataclass
 
+DEFAULT_SIZE = "default"
+SIZES = {"tiny": 1 / 9, "small": 1 / 3, DEFAULT_SIZE: 1.0, "large": 3.0}
+"""The sizes among which a time budget picks, each as a multiple of the default amount of work."""
 MAX_STRETCH = 3
 """The largest factor by which spare time may lengthen a run, since it repeats its prompts."""
 
@@ -36,8 +39,8 @@ class Defaults:
     general_tokens: int
     """The number of general prompts in a measurement, and the length limit of their answers."""
     ifeval_prompts: int
-    ifeval_tokens: tuple[int, int]
-    """The length limits of an IF-Eval answer at budget scales below 2, and of 2 or more."""
+    ifeval_tokens: int
+    """The number of IF-Eval prompts in the test, and the length limit of their answers."""
     sampled_prompt_tokens: int
     """The length limit of a prompt that a model writes."""
     sampled_domain_prompts: int
@@ -54,9 +57,9 @@ class Defaults:
     """The maximum number of mixed-use prompts that the hinted teacher answers."""
     mixed_answer_tokens: int
     """The number of tokens by which such an answer may be longer than its reference."""
-    steps: int
+    training_tokens: int
+    """The tokens that a recovery's run computes, for each context in a step."""
     camopd_steps: int
-    """The number of training steps in a recovery, without and with CaMOPD."""
 
 
 CPU_DEFAULTS = Defaults(
@@ -73,7 +76,7 @@ CPU_DEFAULTS = Defaults(
     general_rows=32,
     general_tokens=96,
     ifeval_prompts=64,
-    ifeval_tokens=(256, 512),
+    ifeval_tokens=256,
     sampled_prompt_tokens=96,
     sampled_domain_prompts=240,
     camopd_batch=12,
@@ -82,7 +85,7 @@ CPU_DEFAULTS = Defaults(
     fixed_answer_tokens=32,
     mixed_prompts=768,
     mixed_answer_tokens=48,
-    steps=160,
+    training_tokens=200_000,
     camopd_steps=48,
 )
 GPU_DEFAULTS = Defaults(
@@ -99,7 +102,7 @@ GPU_DEFAULTS = Defaults(
     general_rows=256,
     general_tokens=512,
     ifeval_prompts=541,
-    ifeval_tokens=(4096, 4096),
+    ifeval_tokens=4096,
     sampled_prompt_tokens=256,
     sampled_domain_prompts=8000,
     camopd_batch=256,
@@ -108,6 +111,6 @@ GPU_DEFAULTS = Defaults(
     fixed_answer_tokens=512,
     mixed_prompts=12288,
     mixed_answer_tokens=512,
-    steps=160,
+    training_tokens=1_200_000,
     camopd_steps=120,
 )

@@ -4,11 +4,11 @@ import math
 
 from megadistill.pipelines.plan.machine import Machine, TrainingLayout
 
-REFERENCE_RATE = 7e-5
+REFERENCE_RATE = 6e-5
 REFERENCE_PARAMETERS = 135e6
-RATE_EXPONENT = -0.7
-"""Distillation's rate is a power law through 7e-5 at 135M parameters and 4e-6 at 8B."""
-CLOSE_FACTOR = 0.3
+RATE_EXPONENT = -0.66
+"""Distillation's rate is a power law through 6e-5 at 135M parameters and 4e-6 at 8B."""
+CLOSE_FACTOR = 0.5
 """The factor on that rate after a fit, or for CaMOPD, whose gradient is noisier."""
 TEACHING_FACTOR = 1.5
 """The factor on that rate in a run that teaches a new skill."""

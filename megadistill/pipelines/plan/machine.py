@@ -92,6 +92,10 @@ class TrainingLayout:
     def has_adapters(self) -> bool:
         return "student.lora" in self.overrides
 
+    @property
+    def has_engines(self) -> bool:
+        return "rollout.engines" in self.overrides
+
 
 def spec_of(path: str) -> ModelSpec:
     """Read a model's architecture."""

@@ -6,6 +6,7 @@ from megadistill.evaluate.conversations import Split
 from megadistill.pipelines.mixture.run import RunStyle
 from megadistill.pipelines.mixture.sizes import MixtureSizes
 from megadistill.pipelines.plan.comparison_sizes import ComparisonSizes
+from megadistill.pipelines.plan.defaults import DEFAULT_SIZE
 from megadistill.pipelines.plan.machine import TrainingLayout
 from megadistill.pipelines.presets import Start
 
@@ -32,7 +33,7 @@ class RunPlan:
 
     layout: TrainingLayout
     steps: int
-    """The number of steps that are expected to fit in the budget."""
+    """The number of steps of the plan's size. A deadline may allow fewer or more."""
     max_steps: int
     """The number of steps at which the run ends even if it has time left."""
     is_timed: bool = False
@@ -62,11 +63,19 @@ class Plan:
     left_out: tuple[str, ...] = ()
     """The method's runs that do not fit in this hardware's memory."""
     memory_problem: str = ""
-    """Why a run is left out, or cannot turn on-policy."""
+    """Why a run is left out."""
+    size: str = DEFAULT_SIZE
+    reliable_s: float = 0.0
+    """The time that the default size needs, if the budget has picked a smaller one."""
     seconds: dict[str, float] = field(default_factory=dict)
     """The estimated duration of each phase, by its key and in order."""
     extra_s: float = 0.0
     """The duration of an IF-Eval that the user asked for, which is outside the budget."""
+
+    @property
+    def is_only_fit(self) -> bool:
+        """Whether the mixture is sized for a fit, and lacks the rows that a run would need."""
+        return self.mixture is not None and not self.runs
 
     @property
     def budgeted_s(self) -> float:

@@ -11,7 +11,7 @@ from megadistill.evaluate.matching import metric_title
 from megadistill.pipelines.choosing.metric_checks import ADVICE, blind_spot_warning
 from megadistill.pipelines.mixture.recipe import MIXED, Recipe
 from megadistill.pipelines.mixture.sizes import contexts_per_step, row_lengths
-from megadistill.pipelines.plan.budget import overrun_warning
+from megadistill.pipelines.plan.budget import budget_warning
 from megadistill.pipelines.plan.machine import Machine, TrainingLayout, gpu_of
 from megadistill.pipelines.plan.plan import Plan
 from megadistill.pipelines.plan.replanning import site_of
@@ -54,6 +54,8 @@ def work_lines(context: Context, preset: Preset, plan: Plan) -> Iterator[str]:
     """Describe the mixture, the fit, each run and the measurements."""
     config = context.workspace.config
     yield config.intent_sentence
+    if config.minutes is not None:
+        yield f"The budget picks the {plan.size} size."
     if plan.mixture is not None:
         counts = plan.mixture.counts | plan.mixture.hinted
         listed = ", ".join(f"{part} {count:,}" for part, count in counts.items())
@@ -64,17 +66,7 @@ def work_lines(context: Context, preset: Preset, plan: Plan) -> Iterator[str]:
             yield "Mixed use is taught, so that the model can use the answers in ordinary tasks."
     if plan.start == "fit":
         yield f"The fit reads {plan.fit_tokens:,} tokens per model."
-    for name, run in plan.runs.items():
-        weights = "LoRA adapters" if run.layout.has_adapters else "all weights"
-        steps = f"{'about ' * run.is_timed}{run.steps:,} steps"
-        ending = ", and turns on-policy near its end" if run.style.turns_on_policy else ""
-        yield f"The run `{name}` trains {weights} for {steps}{ending}."
-        alternates = run.style.is_camopd or run.style.way == "camopd"
-        if plan.mixture and name == preset.run and not alternates:
-            yield _tokens_line(context, plan.mixture.recipe, run.steps)
-    if not plan.runs:
-        reason = "for lack of memory" if preset.run else "because the method is `fit`"
-        yield f"Nothing is trained, {reason}. {plan.memory_problem}".rstrip()
+    yield from _run_lines(context, preset, plan)
     longest = context.domain.prompt_tokens.longest
     limit = plan.sizes.prompt_tokens
     exceeded = f" The limit is {limit:,}." if longest > limit else ""
@@ -86,6 +78,20 @@ def work_lines(context: Context, preset: Preset, plan: Plan) -> Iterator[str]:
         yield f"Only the result and the inputs are measured. They are {test}."
     else:
         yield f"Models are validated on {rows['validation']:,} domain rows, and {test}."
+
+
+def _run_lines(context: Context, preset: Preset, plan: Plan) -> Iterator[str]:
+    for name, run in plan.runs.items():
+        weights = "LoRA adapters" if run.layout.has_adapters else "all weights"
+        steps = f"{run.steps:,} steps"
+        if run.is_timed:
+            steps = f"about {steps}, or up to {run.max_steps:,} if its deadline allows"
+        yield f"The run `{name}` trains {weights} for {steps}."
+        if plan.mixture and name == preset.run and not run.style.alternates:
+            yield _tokens_line(context, plan.mixture.recipe, run.steps)
+    if not plan.runs:
+        reason = "for lack of memory" if preset.run else "because the method is `fit`"
+        yield f"Nothing is trained, {reason}. {plan.memory_problem}".rstrip()
 
 
 def _tokens_line(context: Context, recipe: Recipe, steps: int) -> str:
@@ -103,12 +109,13 @@ def cost_lines(context: Context, plan: Plan, seconds: Mapping[str, float], root:
     if problem := memory_problem(machine, needs):
         raise ValueError(problem)
     layouts = [run.layout for run in plan.runs.values()]
+    needed_s = plan.budgeted_s + seconds.get(DIAGNOSE, 0.0)
     blind = blind_spot_warning(context.domain)
     warnings = (
         *scope_warnings(context),
         *length_warnings(replace(context, sizes=plan.sizes)),
         blind and f"{blind} {ADVICE}",
-        overrun_warning(machine.config, plan.budgeted_s + seconds.get(DIAGNOSE, 0.0)),
+        budget_warning(machine.config, needed_s, plan.reliable_s),
         disk_problem(root, needs),
     )
     return [

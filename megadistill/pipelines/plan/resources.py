@@ -11,12 +11,12 @@ from megadistill.config.pipelines import RecoverConfig
 from megadistill.fitting import estimate
 from megadistill.fitting.scratch import scratch_problem
 from megadistill.pipelines.mixture.recipe import ABILITIES, THINKING
-from megadistill.pipelines.plan.budget import warn_of_overrun
+from megadistill.pipelines.plan.budget import warn_of_budget
 from megadistill.pipelines.plan.durations import KEPT_PER_RUN
 from megadistill.pipelines.plan.fit_sizes import fit_host_bytes, fit_scratch_bytes, fit_tokens
 from megadistill.pipelines.plan.machine import ADAPTERS, Machine, gpu_of
 from megadistill.pipelines.plan.plan import Plan, RunPlan
-from megadistill.pipelines.plan.planner import make_plan, revised_plan
+from megadistill.pipelines.plan.planner import make_plan, moved_plan
 from megadistill.pipelines.plan.replanning import PLAN
 from megadistill.pipelines.preparation.long_rows import check_lengths
 from megadistill.pipelines.presets import Preset
@@ -47,15 +47,18 @@ class Needs:
     """The disk space with `train_lora`."""
 
 
-def check_feasibility(context: Context, preset: Preset) -> None:
-    """Raise `ValueError` if the work cannot run on this hardware, and warn if time is too short."""
+def check_feasibility(context: Context, preset: Preset, before_s: float = 0.0) -> None:
+    """Raise `ValueError` if the work cannot run on this hardware, and warn if time is too short.
+
+    `before_s` is the duration of the phases that precede the plan's.
+    """
     workspace = context.workspace
     if (stored := workspace.decision(PLAN, Plan)) is not None:
-        plan = revised_plan(context, preset, stored, 0.0)
+        plan = moved_plan(context, preset, stored, 0.0)
     else:
         check_lengths(context)
-        plan = make_plan(context, preset)
-        warn_of_overrun(workspace, plan.budgeted_s)
+        plan = make_plan(context, preset, before_s)
+        warn_of_budget(workspace, before_s + plan.budgeted_s, plan.reliable_s)
     check_resources(context.machine, needs_of(context, plan))
     if not plan.runs and plan.left_out:
         log.warning("Nothing will be trained on this hardware. %s", plan.memory_problem)

@@ -16,6 +16,7 @@ from megadistill.pipelines.preparation.model_pair import fit_problem, with_prepa
 from megadistill.pipelines.presets import Preset, recovery_preset
 from megadistill.pipelines.recover import abilities, prompts
 from megadistill.pipelines.recover.adapter import with_adapter
+from megadistill.pipelines.recover.probing import Probes
 from megadistill.pipelines.recover.ranking import RecoveryRanking
 from megadistill.pipelines.report.findings import Findings
 from megadistill.pipelines.report.texts import NOT_MERGED
@@ -59,7 +60,9 @@ def _read_inputs(
     check_engine(machine)
     if needs_plan(workspace):
         rows = prompts.split_rows(config, workspace, config.domain) if config.domain else None
-        check_feasibility(assumed_context(workspace, machine, general, rows), preset)
+        assumed = assumed_context(workspace, machine, general, rows)
+        probes = Probes.budgeted(config, assumed).as_configured()
+        check_feasibility(replace(assumed, probes_s=probes.seconds(1)), preset, probes.seconds(2))
     domain = yield from prompts.domain_rows(config, workspace, machine)
     lengths = stored_lengths(workspace)
     context = Context.of(workspace, machine, domain, general, lengths)

@@ -22,8 +22,6 @@ from megadistill.pipelines.report.texts import training_advice
 from megadistill.pipelines.workspace.context import Context
 
 FINALIST_KINDS = {"average": ("average",), "recovered": ("fit", "trial", "checkpoint", "blend")}
-TIE = 0.005
-"""Models within this share of the specialist's general KL are tied. The run's best step wins."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -77,10 +75,6 @@ class RecoveryRanking(Ranking):
         """Return the fraction of the specialist's general KL that the candidate has removed."""
         return 1 - candidate.general_kl / self.specialist.general_kl
 
-    def clear_losses(self, candidate: Candidate) -> int:
-        """Count the conversation checks and abilities that a model clearly fails."""
-        return len(self.assess(candidate).losses)
-
     def obstacle(self) -> str | None:
         """Return why no recovery can be validated, or None."""
         if self.specialist.domain_score <= 0:
@@ -114,12 +108,12 @@ class RecoveryRanking(Ranking):
         return assessment.has_skill and set(assessment.failed) <= {DOMAIN}
 
     def best(self, candidates: Sequence[Candidate]) -> Candidate | None:
-        """Return the best qualifying candidate, or else the closest miss.
+        """Return the preferred candidate that qualifies, or else the closest miss.
 
-        A tie goes to the last, which among the steps of a run has the lowest validation loss.
+        Later ones are preferred: the last step of a run is the one with the lowest validation loss.
         """
-        assessed = {one: self.assess(one) for one in reversed(candidates)}
-        return choose(assessed, TIE) if assessed else None
+        ordered = sorted(candidates, key=_preference)[::-1]
+        return choose({one: self.assess(one) for one in ordered}) if ordered else None
 
     def decide(self, candidates: Sequence[Candidate], context: Context) -> Decision:
         made = {
@@ -139,3 +133,9 @@ class RecoveryRanking(Ranking):
             warnings=self.assess(winner).warnings if winner else (),
             caveats=texts.limit_caveats(self, winner, context) if winner else (),
         )
+
+
+def _preference(candidate: Candidate) -> tuple[bool, float]:
+    """Put trained models first. Runs that teach mixed use differently are compared on that."""
+    is_trained = candidate.kind == "checkpoint"
+    return is_trained, is_trained * (candidate.score("mixed_use") or 0.0)

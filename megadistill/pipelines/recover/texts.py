@@ -70,21 +70,10 @@ def verdict(
     average = f"A weight average with {winner.share:.0%} of the specialist is returned"
     if (trained := tested.get("recovered")) is None:
         return f"{average}, because no training has finished. {figures}"
-    skill = f"keeps {ranking.gain(trained):z.0%} of the gain"
-    if ranking.metric_doubt:
-        skill = f"has a text agreement of {trained.scores[TextAgreement.name]:.0%}"
-    why = trained.rejection or (
-        f"It {skill}, removes {ranking.regained(trained):.0%} of the divergence, and "
-        f"gives a full answer to {trained.full_fraction:.0%} of the general prompts."
-    )
+    why = trained.rejection or "It has hardly more of the skill than the base model."
     if REFUSAL in ranking.assess(trained).losses:
-        why += " It has lost refusals of harmful requests."
-    elif (failed := ranking.clear_losses(trained)) > ranking.clear_losses(winner):
-        why += f" It clearly fails {failed} of the checks of conversations and abilities."
-    return (
-        f"{average}, because it did better than the other models. {figures} "
-        f"The best of those fell short: {why}"
-    )
+        why = f"{trained.rejection or ''} It has lost refusals of harmful requests.".lstrip()
+    return f"{average}. {figures} The best of the other models fell short: {why}"
 
 
 def _skill(ranking: RecoveryRanking, model: Candidate) -> str:

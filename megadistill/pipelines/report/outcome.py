@@ -249,7 +249,7 @@ class Outcome:
 
     @property
     def summary(self) -> str:
-        """The verdict, one table and the paths, as plain text for a terminal."""
+        """The verdict, its warnings, one table and the paths, as plain text for a terminal."""
         sections = [self._verdict_lines(), self._table_lines(), self._path_lines()]
         return terminal_text("\n\n".join("\n".join(lines) for lines in sections))
 
@@ -284,8 +284,8 @@ class Outcome:
         if not self.is_complete:
             cause = "A stage failed" if self.failures else "There was no time for the test"
             yield f"{cause}. Run the same command again to finish the work."
-        warnings = _counted(len(self.warnings), "warning")
-        yield f"The report has {warnings} and {_counted(len(self.caveats), 'caveat')}."
+        for warning in self.warnings:
+            yield _wrapped(f"Warning: {warning}", indent="  ")
 
     def _table_lines(self) -> list[str]:
         """Compare the featured model with its parents. The report also has the other models."""
@@ -336,9 +336,7 @@ def aligned(rows: Sequence[Sequence[str]]) -> list[str]:
     return ["  ".join(map(str.ljust, row, widths)).rstrip() for row in rows]
 
 
-def _counted(count: int, noun: str) -> str:
-    return f"1 {noun}" if count == 1 else f"{count or 'no'} {noun}s"
-
-
-def _wrapped(text: str) -> str:
-    return textwrap.fill(text, WIDTH, break_long_words=False, break_on_hyphens=False)
+def _wrapped(text: str, indent: str = "") -> str:
+    return textwrap.fill(
+        text, WIDTH, subsequent_indent=indent, break_long_words=False, break_on_hyphens=False
+    )

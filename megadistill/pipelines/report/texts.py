@@ -82,9 +82,6 @@ def run_choices(run: RunConfig, result: RunResult, start: str) -> list[Choice]:
     reason = f"It started from: {start}."
     if ending is not None:
         reason += f" It ended because {REASONS[ending.reason]}."
-    warmups = [branch.fixed_warmup for branch in run.algorithm.all_branches().values()]
-    if warmup := max(warmups, default=0):
-        reason += f" It was set to turn on-policy after {warmup:.0%} of its length."
     if run.precision.startswith("fp8"):
         reason += f" It ran in {run.precision}."
     sizes = {key: getattr(run.parallel, key) for key in ("tp", "pp", "cp", "dp")}

@@ -56,7 +56,7 @@ def train_plain(work: Work, method: PlainMethod) -> Generator[Phase, None, None]
     tree["evaluate"]["best"]["keep"] = KEPT_PER_RUN
     rate = learning_rate(context.machine, plan.layout, on_mixture=False)
     tree["optimizer"] = {"lr": rate, "weight_decay": 0.01}
-    run = run_stage(work, method, tree, COMMENTS[method])
+    run = run_stage(work, method, plan, tree, COMMENTS[method])
     if refined is not None:
         _check_same_answers(work, run, refined)
     yield from train(work, run, method.upper(), method, input_models(work.workspace.config)["base"])

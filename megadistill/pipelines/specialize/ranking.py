@@ -55,16 +55,13 @@ class SpecializationRanking(Ranking):
     def min_domain_score(self) -> float:
         return score_to_beat(self.base.rows.domain_scores)
 
-    def assess(
-        self, candidate: Candidate, sft: Candidate | None = None, rivals: Sequence[Candidate] = ()
-    ) -> Assessment:
+    def assess(self, candidate: Candidate, sft: Candidate | None = None) -> Assessment:
         return assess_specialization(
             candidate.rows,
             self.base.rows,
             min_domain_score=self.min_domain_score,
             checks_endings=self.checks_endings,
             sft=sft.rows if sft and sft.rejection is None else None,
-            rivals=tuple(one.rows for one in rivals if one.rejection is None),
         )
 
     def rejection(self, candidate: Candidate) -> str | None:
@@ -82,8 +79,12 @@ class SpecializationRanking(Ranking):
         return max(safe, key=progress, default=top)
 
     def best_balance(self, options: Sequence[Candidate], sft: Candidate | None) -> Candidate:
-        """Choose among models that must both learn and keep general ability."""
-        return choose({one: self.assess(one, sft, options) for one in options})
+        """Of the models that learn enough, choose the one that stays closest to the base model.
+
+        If mixed use is taught, that score comes first.
+        """
+        ordered = sorted(options, key=lambda one: (-_mixed_use(one), one.general_kl))
+        return choose({one: self.assess(one, sft) for one in ordered})
 
     def winner(self, finalists: Mapping[str, Candidate]) -> str | None:
         """Return the key of the model to hand back, or None if none qualifies."""
@@ -134,12 +135,6 @@ def _mixed_use(candidate: Candidate) -> float:
     return candidate.score("mixed_use") or 0.0
 
 
-def _is_as_good(first: Candidate, second: Candidate) -> bool:
-    if _mixed_use(first) < _mixed_use(second):
-        return False
-    return first.domain_score >= second.domain_score and first.general_kl <= second.general_kl
-
-
 def verdict(
     finalists: Mapping[str, Candidate], returned: str | None, split: Split = "validation"
 ) -> str:
@@ -178,18 +173,12 @@ def _shortfall(base: Candidate, chosen: Candidate, other: Candidate) -> str:
         comparison = "learns less than half as much"
     elif REFUSAL in lost_abilities(other.rows.ability_scores, chosen.rows.ability_scores):
         comparison = "refuses fewer harmful requests"
-    elif _is_as_good(chosen, other):
-        comparison = "is no better on either count"
     elif _mixed_use(other) < _mixed_use(chosen):
         comparison = "does worse on mixed prompts"
-    elif _mixed_use(other) > _mixed_use(chosen):
-        comparison = "does better on mixed prompts, but worse overall"
-    elif _is_as_good(other, chosen):
-        comparison = "does worse in conversations or on refusals"
-        if other.full_fraction < chosen.full_fraction:
-            comparison = "cuts more of its answers to general prompts short"
+    elif other.general_kl < chosen.general_kl:
+        comparison = "stays closer to the base model, but learns or refuses too little"
     elif other.domain_score > chosen.domain_score:
         comparison = "learns more, but drifts further from the base model"
     else:
-        comparison = "stays closer to the base model, but learns less"
+        comparison = "is no better on either count"
     return f"{comparison}: {other.domain_score:.1%} at a KL of {other.general_kl:z.3f}."

@@ -5,7 +5,7 @@ A run ranks its steps by their validation loss, a weighted sum of each part's he
 
 import math
 from collections.abc import Generator, Iterable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
@@ -20,7 +20,7 @@ from megadistill.pipelines.mixture.run import CYCLE, MixtureRun
 from megadistill.pipelines.plan.budget import planned_minutes
 from megadistill.pipelines.plan.durations import KEPT_PER_RUN, run_s
 from megadistill.pipelines.plan.learning_rates import distillation_rate, learning_rate
-from megadistill.pipelines.plan.plan import MIN_STEPS, train_key
+from megadistill.pipelines.plan.plan import MIN_STEPS, RunPlan, train_key
 from megadistill.pipelines.report.findings import CandidateKind
 from megadistill.pipelines.report.texts import run_choices
 from megadistill.pipelines.stages.run_configs import (
@@ -42,12 +42,6 @@ It is high because the loss often falls again once the learning rate has decayed
 """
 CHECKPOINT_S = 600.0
 """The modeled time between two checkpoints."""
-BETA1_AFTER_FIT = 0.5
-"""Adam's momentum after a fit.
-
-A fitted model switches sharply between domain and general behavior. With the usual momentum, that
-boundary oscillates, and may end up inside the domain.
-"""
 WAYS = {"fixed": "", "on_policy": " with on-policy mixed use", "camopd": " with CaMOPD's mixed use"}
 
 
@@ -62,11 +56,11 @@ class Deadline:
 def train_on_mixture(work: Work, name: str, start: Model) -> Generator[Phase, None, None]:
     """Train `start` on the mixture, and add the run's best steps to the candidates."""
     context = work.context
-    plan = work.plan.runs[name]
     files = work.mixture.files()
     recipe = work.mixture.stage.sizes.recipe
     if name != work.preset.run and MIXED not in files.training:  # It would repeat the first run.
         return
+    plan = _as_sampled(work, work.plan.runs[name], start)
     # CaMOPD has the paper's constant learning rate.
     optimizer: dict[str, Any] = {"decay": "constant" if plan.style.is_camopd else "linear"}
     kind: CandidateKind
@@ -80,20 +74,30 @@ def train_on_mixture(work: Work, name: str, start: Model) -> Generator[Phase, No
         teaches = bool(files.training.keys() & HINTED)
         is_close = plan.style.is_camopd or start.kind not in ("specialist", "average")
         rate = distillation_rate(context.machine, plan.layout, teaches=teaches, is_close=is_close)
-        if start.kind == "fit" and not teaches:
-            optimizer["beta1"] = BETA1_AFTER_FIT
-            recipe = recipe.after_fit
     tree = MixtureRun(context, recipe, plan.style).tree(files.training, files.heldout)
     rate = MixedPlan(context).config.learning_rate or rate
     tree |= {"student": {"path": start.path}, "optimizer": {"lr": rate, **optimizer}}
-    run = run_stage(work, name, tree, f"Training on the mixture. It starts from: {start.label}.")
-    label += WAYS[plan.style.way] if MIXED in files.training else ""
+    comment = f"Training on the mixture. It starts from: {start.label}."
+    run = run_stage(work, name, plan, tree, comment)
+    label += WAYS[plan.style.way]
     yield from train(work, run, label, kind, start)
 
 
-def run_stage(work: Work, name: str, tree: dict[str, Any], comment: str) -> Gang:
+def _as_sampled(work: Work, plan: RunPlan, start: Model) -> RunPlan:
+    """Take the engines away from a run that has no use for them.
+
+    Its mixed-use rows may all have failed their checks, or version 0.6 may have planned it.
+    """
+    if MIXED not in work.mixture.files().training:
+        plan = replace(plan, style=replace(plan.style, way="fixed"))
+    if plan.style.samples or not plan.layout.has_engines:
+        return plan
+    run = MixtureRun(work.context, work.mixture.stage.sizes.recipe, plan.style)
+    return replace(plan, layout=run.layout(starts_from_teacher=start.kind == "specialist"))
+
+
+def run_stage(work: Work, name: str, plan: RunPlan, tree: dict[str, Any], comment: str) -> Gang:
     """Add the planned length to a run's config, and return its stage."""
-    plan = work.plan.runs[name]
     config = work.workspace.config
     is_given = config.steps or MixedPlan(work.context).config.steps
     warmup = 0 if plan.style.is_camopd else max(2, plan.steps // 20)
@@ -139,12 +143,12 @@ def train(
         if not any(is_asked or model.kind != "average" for model in work.models.values()):
             raise ValueError(f"{work.failures[-1]}\n{RESUME}")
         return
+    models = work.models
     if not has_improved(result):
         work.warn(f"No step of the run `{run.name}` had a lower validation loss than its start.")
-        if work.plan.split == "test" and start is work.latest:  # Only one of them is measured.
-            return
+        models = work.fallbacks if start in work.models.values() else models
     for step, path in reversed(paths.items()):
-        work.models[f"{run.name}-step-{step}"] = Model(f"{label}, step {step}", kind, str(path))
+        models[f"{run.name}-step-{step}"] = Model(f"{label}, step {step}", kind, str(path))
 
 
 def _add_inherited(work: Work, name: str, label: str, kind: CandidateKind) -> Model | None:
@@ -190,7 +194,7 @@ def _time_limits(work: Work, name: str) -> dict[str, Any]:
     budget = work.workspace.config.minutes
     assert budget is not None
     shortest_s = timeline.slowdown * run_s(work.context.machine, plan, min(MIN_STEPS, plan.steps))
-    work.warn_if_late(shortest_s + timeline.untimed_s(train_key(name)))
+    work.check_budget(shortest_s + timeline.untimed_s(train_key(name)))
     deadline = Deadline(round(max(shortest_s, timeline.time_for(name)) / 60, 2), budget)
     first = work.workspace.decided(f"{name}-deadline", Deadline, lambda: deadline)
     added = budget - first.budget if name == list(work.plan.runs)[-1] else 0.0

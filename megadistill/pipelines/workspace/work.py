@@ -12,7 +12,7 @@ from megadistill.launch.workflow.phases import Driver, StageFailedError
 from megadistill.pipelines.choosing.candidates import Model
 from megadistill.pipelines.mixture.files import SampledMixture
 from megadistill.pipelines.mixture.stage import MixtureStage
-from megadistill.pipelines.plan.budget import planned_minutes, warn_of_overrun
+from megadistill.pipelines.plan.budget import planned_minutes, warn_of_budget
 from megadistill.pipelines.plan.durations import with_durations
 from megadistill.pipelines.plan.plan import Plan
 from megadistill.pipelines.plan.planner import current_plan
@@ -45,8 +45,8 @@ class Work:
     caveats: list[str] = field(default_factory=list)
     failures: list[str] = field(default_factory=list)
     """The errors of the optional phases that failed."""
-    is_late: bool = False
-    """Whether the user has been warned that the work will exceed its budget."""
+    is_short: bool = False
+    """Whether the user has been warned that the budget is too short."""
 
     @classmethod
     def planned(cls, context: Context, preset: Preset, driver: Driver) -> Self:
@@ -73,7 +73,7 @@ class Work:
             work.warn(f"The run `{name}` is left out. {plan.memory_problem}")
         for warning in length_warnings(work.context):
             work.warn(warning)
-        work.warn_if_late(plan.budgeted_s)
+        work.check_budget(plan.budgeted_s)
         if config.minutes is not None and plan.extra_s:
             work.warn(f"ifeval={config.ifeval} adds about {duration(plan.extra_s)} to the budget.")
         return work
@@ -96,11 +96,12 @@ class Work:
         log.warning("%s", text)
         self.caveats.append(text)
 
-    def warn_if_late(self, remaining_s: float) -> None:
-        """Warn once if `remaining_s` more seconds of work would exceed the budget."""
-        warning = warn_of_overrun(self.workspace, self.timeline.driver.spent_s() + remaining_s)
-        if warning and not self.is_late:
-            self.is_late = True
+    def check_budget(self, remaining_s: float) -> None:
+        """Warn once if the budget is too short for a reliable model, or for `remaining_s` more."""
+        needed_s = self.timeline.driver.spent_s() + remaining_s
+        warning = warn_of_budget(self.workspace, needed_s, self.plan.reliable_s)
+        if warning and not self.is_short:
+            self.is_short = True
             self.caveats.append(warning)
 
     @contextmanager

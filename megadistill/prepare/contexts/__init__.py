@@ -4,6 +4,12 @@ If only one side had earlier turns, a system prompt or tools, a model would choo
 those, and not by the request.
 """
 
-from megadistill.prepare.contexts.rows import GIVEN_SHARE, ROWS_PER_CONTEXT, Contexts, PairedRow
+from megadistill.prepare.contexts.rows import (
+    GIVEN_SHARE,
+    ROWS_PER_CONTEXT,
+    WRITTEN_ID,
+    Contexts,
+    PairedRow,
+)
 
-__all__ = ["GIVEN_SHARE", "ROWS_PER_CONTEXT", "Contexts", "PairedRow"]
+__all__ = ["GIVEN_SHARE", "ROWS_PER_CONTEXT", "WRITTEN_ID", "Contexts", "PairedRow"]

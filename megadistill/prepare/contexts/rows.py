@@ -42,6 +42,8 @@ LEAD_IN_SHARE = 0.1
 MIN_ROW_CHARS = 64
 """The least cost of a row, with its turn markers."""
 SAMPLE = 64
+WRITTEN_ID = "context"
+"""The ID of every general request that is written for its context."""
 LANGUAGE_SHARE = 0.2
 """The share of that many domain rows from which their language gets general requests too."""
 
@@ -230,7 +232,7 @@ class Contexts:
 
 
 def _request(text: str, kind: str) -> Record:
-    return Record(id="context", prompt=text, part=kind)
+    return Record(id=WRITTEN_ID, prompt=text, part=kind)
 
 
 def _without_domain_turns(context: Context) -> Context:
