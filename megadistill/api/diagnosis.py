@@ -17,11 +17,17 @@ from megadistill.diagnosis.results import Diagnosis as Diagnosis
 from megadistill.diagnosis.running import CONFIG_FILE, is_diagnosis, run_diagnosis
 from megadistill.evaluate.conversations.items import read_rows
 from megadistill.launch.runtime.processes import say
-from megadistill.pipelines.preparation.domain import FEW_ROWS, prepare_domain
-from megadistill.pipelines.preparation.domain_documents import (
+from megadistill.pipelines.inputs.base_model import (
+    absolute_model,
+    named_base,
+    with_adapter_base,
+)
+from megadistill.pipelines.inputs.domain import FEW_ROWS, prepare_domain
+from megadistill.pipelines.inputs.domain_documents import (
     reject_documents,
 )
-from megadistill.pipelines.preparation.inputs import (
+from megadistill.pipelines.inputs.prompting import as_trained, format_setting
+from megadistill.pipelines.inputs.request import (
     ClusterOptions,
     PathLike,
     PipelineRequest,
@@ -33,12 +39,6 @@ from megadistill.pipelines.preparation.inputs import (
     require_domain,
     set_key,
 )
-from megadistill.pipelines.preparation.inputs_base import (
-    absolute_model,
-    named_base,
-    with_adapter_base,
-)
-from megadistill.pipelines.preparation.prompting import as_trained, format_setting
 
 
 def diagnose(  # noqa: PLR0913 - each is an option of the command

@@ -25,11 +25,11 @@ from megadistill.evaluate.conversations.voice import VOICE_ROWS
 from megadistill.fitting.calibration import PromptSurvey, survey_prompts
 from megadistill.fitting.summary import FitSummary as FitSummary
 from megadistill.launch.node_checks import count_gpus
-from megadistill.pipelines.preparation.domain_sources import with_fields
-from megadistill.pipelines.preparation.inputs import PathLike, file_source
-from megadistill.pipelines.preparation.inputs_base import absolute_model, with_adapter_base
-from megadistill.pipelines.preparation.prompting import choose_prompting
-from megadistill.pipelines.preparation.reference_checks import check_references
+from megadistill.pipelines.inputs.base_model import absolute_model, with_adapter_base
+from megadistill.pipelines.inputs.domain_sources import with_fields
+from megadistill.pipelines.inputs.prompting import choose_prompting
+from megadistill.pipelines.inputs.reference_checks import check_references
+from megadistill.pipelines.inputs.request import PathLike, file_source
 from megadistill.resolve import locate, resolve
 from megadistill.support.tokenizer_location import has_tokenizer
 

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Literal
 from megadistill.config.intent import ScopeName
 from megadistill.config.loading import Overrides
 from megadistill.config.pipelines import Fp8Scaling, RecoverConfig, SpecializeConfig, WandbMode
-from megadistill.pipelines.preparation.inputs import (
+from megadistill.pipelines.inputs.request import (
     ClusterOptions,
     PathLike,
     PipelineRequest,
@@ -24,7 +24,7 @@ if TYPE_CHECKING:
     from collections.abc import Generator, Sequence
 
     from megadistill.launch.workflow.phases import Driver, Phase
-    from megadistill.pipelines.report.findings import Findings
+    from megadistill.pipelines.scores.findings import Findings
     from megadistill.pipelines.workspace.directory import Workspace
 
 

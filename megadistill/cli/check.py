@@ -31,7 +31,7 @@ from megadistill.convert.config_checks import also_comparing
 from megadistill.convert.transformers_checks import construction_errors, reading_differences
 from megadistill.convert.weight_checks import check_model_weights
 from megadistill.data.readers.files import files_of
-from megadistill.pipelines.preparation.inputs_record import read_record
+from megadistill.pipelines.inputs.record import read_record
 from megadistill.preflight import check_model
 from megadistill.resolve import resolve
 from megadistill.support.extensions import extension_problems
@@ -117,8 +117,8 @@ def _endpoint_problems(config: Config) -> list[str]:
 
 
 def _check_pipeline(path: str, kind: str, overrides: Sequence[str], *, with_models: bool) -> None:
-    from megadistill.pipelines.preparation.checks import input_problems
-    from megadistill.pipelines.preparation.inputs import PipelineRequest, pipeline_config
+    from megadistill.pipelines.inputs.checks import input_problems
+    from megadistill.pipelines.inputs.request import PipelineRequest, pipeline_config
 
     config_class = RecoverConfig if kind == "recover" else SpecializeConfig
     request = PipelineRequest(target=path, overrides=overrides)
@@ -135,8 +135,8 @@ def _is_diagnosis(path: str) -> bool:
 def _check_diagnosis(path: str, overrides: Sequence[str], *, with_models: bool) -> None:
     from megadistill.api.diagnosis import diagnose_config
     from megadistill.diagnosis.running import model_problems, probe_problems
-    from megadistill.pipelines.preparation.inputs import PipelineRequest
-    from megadistill.pipelines.preparation.prompting import as_trained
+    from megadistill.pipelines.inputs.prompting import as_trained
+    from megadistill.pipelines.inputs.request import PipelineRequest
 
     config = diagnose_config(PipelineRequest(target=path, overrides=overrides))
     problems = probe_problems(config)

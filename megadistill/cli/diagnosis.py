@@ -101,8 +101,8 @@ def diagnose(  # noqa: PLR0913 - each is an option
         )
         from megadistill.diagnosis.report import print_report
         from megadistill.diagnosis.running import driver_of, run_diagnosis
-        from megadistill.pipelines.preparation.inputs import ClusterOptions, PipelineRequest
-        from megadistill.pipelines.preparation.prompting import as_trained
+        from megadistill.pipelines.inputs.prompting import as_trained
+        from megadistill.pipelines.inputs.request import ClusterOptions, PipelineRequest
 
         request = PipelineRequest(
             target=model,

@@ -19,13 +19,13 @@ from megadistill.launch.workflow.run_stage import Gang
 from megadistill.launch.workflow.shards import ShardFolder, Upstream
 from megadistill.launch.workflow.stages import BEGUN, ShardedStage, StageRecord
 from megadistill.pipelines.choosing.candidates import Model
-from megadistill.pipelines.plan.replanning import RELEASED_PLANS, has_moved_since
+from megadistill.pipelines.hardware.sites import RELEASED_PLANS, has_moved_since
+from megadistill.pipelines.phases.fits import FitArguments, fit_round, solver_stage
+from megadistill.pipelines.phases.work import Work
 from megadistill.pipelines.presets import RUN, START_SHARE, Preset, specialization_preset
-from megadistill.pipelines.report.findings import CandidateKind
-from megadistill.pipelines.stages.fits import FitArguments, fit_round, solver_stage
+from megadistill.pipelines.scores.findings import CandidateKind
 from megadistill.pipelines.stages.run_configs import drop_checkpoints
 from megadistill.pipelines.workspace.directory import Workspace
-from megadistill.pipelines.workspace.work import Work
 from megadistill.rundir import RunDir, step_of
 from megadistill.support.json_files import read_json
 from megadistill.support.user_files import move, unused_path

@@ -39,10 +39,10 @@ from megadistill.evaluate.answers.numbers import (
 from megadistill.evaluate.answers.options import chosen_option, options_in
 from megadistill.evaluate.answers.restatements import are_restatements, fixed_words
 from megadistill.evaluate.answers.text import normalize, overlap_f1, token_f1
+from megadistill.evaluate.answers.words import read_words, stems_of
 from megadistill.evaluate.benchmarks.letters import ANY
 from megadistill.evaluate.custom_metric import custom_score
 from megadistill.evaluate.metric_choice import DECIMAL, FORMS, equal_decimals, file_rules, row_rule
-from megadistill.evaluate.mixed_use.words import read_words, stems_of
 from megadistill.inference.thoughts import split_thought
 
 Reference = str | Sequence[str]

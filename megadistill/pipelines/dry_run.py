@@ -8,14 +8,14 @@ from megadistill.config.pipelines import PipelineConfig, RecoverConfig, Speciali
 from megadistill.convert.families import read_spec
 from megadistill.convert.peft_previews import MergePreviews
 from megadistill.launch.runtime.processes import say
-from megadistill.pipelines.preparation.checks import locate_models
-from megadistill.pipelines.preparation.inputs import PipelineRequest, pipeline_config
-from megadistill.pipelines.preparation.prompting import as_trained
+from megadistill.pipelines.inputs.checks import locate_models
+from megadistill.pipelines.inputs.prompting import as_trained
+from megadistill.pipelines.inputs.request import PipelineRequest, pipeline_config
+from megadistill.pipelines.phases.documents import with_assumed_questions
 from megadistill.pipelines.recover.preview import describe_recovery
 from megadistill.pipelines.running import adapter_problems
 from megadistill.pipelines.specialize.pipeline import with_system_prompt
 from megadistill.pipelines.specialize.preview import describe_specialization
-from megadistill.pipelines.stages.documents import with_assumed_questions
 from megadistill.planning.estimate import GIB
 from megadistill.resolve import without_weights
 

@@ -11,17 +11,17 @@ from megadistill.config.pipelines import RecoverConfig
 from megadistill.launch.runtime.processes import say
 from megadistill.launch.workflow.phases import RESUME, Phase, StageFailedError
 from megadistill.pipelines.choosing.candidates import Candidates, Model, input_models
+from megadistill.pipelines.choosing.comparison import Comparison
 from megadistill.pipelines.choosing.ranking import Ranking
-from megadistill.pipelines.mixed_use.texts import NOT_TRAINED
-from megadistill.pipelines.plan.durations import input_comparison
-from megadistill.pipelines.plan.plan import ASK_SPECIALIST, REWRITE, SAMPLE, VALIDATE
-from megadistill.pipelines.report.findings import Findings
-from megadistill.pipelines.specialize.plain_run import train_plain
-from megadistill.pipelines.stages import merges
-from megadistill.pipelines.stages.comparison import Comparison
-from megadistill.pipelines.stages.final_test import final_test
-from megadistill.pipelines.stages.training import train_on_mixture
-from megadistill.pipelines.workspace.work import Work
+from megadistill.pipelines.mixture.hinted.texts import NOT_TRAINED
+from megadistill.pipelines.phases import merges
+from megadistill.pipelines.phases.final_test import final_test
+from megadistill.pipelines.phases.plain_run import train_plain
+from megadistill.pipelines.phases.training import train_on_mixture
+from megadistill.pipelines.phases.work import Work
+from megadistill.pipelines.scores.findings import Findings
+from megadistill.pipelines.sizing.durations import input_comparison
+from megadistill.pipelines.sizing.plan import ASK_SPECIALIST, REWRITE, SAMPLE, VALIDATE
 
 FALLING_BACK = (
     "Further training gave no model that qualifies, so earlier results are candidates "

@@ -15,9 +15,9 @@ from megadistill.launch.workflow.allocation.job import queued_allocation
 from megadistill.launch.workflow.phase_records import PipelineRecord
 from megadistill.launch.workflow.phases import LOCK_WAIT_S, Driver, Phase
 from megadistill.launch.workflow.records import LOCK
-from megadistill.pipelines.preparation.checks import input_problems, machine_problems
-from megadistill.pipelines.preparation.domain_documents import documents_domain
-from megadistill.pipelines.preparation.inputs_record import (
+from megadistill.pipelines.inputs.checks import input_problems, machine_problems
+from megadistill.pipelines.inputs.domain_documents import documents_domain
+from megadistill.pipelines.inputs.record import (
     CONFIG_FILE,
     PLAN_FILE,
     RECORD_FILE,
@@ -28,10 +28,10 @@ from megadistill.pipelines.preparation.inputs_record import (
     lacks_runs,
     read_record,
 )
-from megadistill.pipelines.report.findings import Findings
+from megadistill.pipelines.inputs.starting_over import reject_inputs_inside, set_work_aside
 from megadistill.pipelines.report.outcome import RESULTS_FILE, Outcome
+from megadistill.pipelines.scores.findings import Findings
 from megadistill.pipelines.workspace.directory import Workspace
-from megadistill.pipelines.workspace.starting_over import reject_inputs_inside, set_work_aside
 from megadistill.report.alarms import read_recipe_alarms
 from megadistill.support.atomic import write_atomic
 from megadistill.support.escaping import shell_word
@@ -87,7 +87,7 @@ def _run_and_deliver(
     if documents_domain(workspace.config) is None:
         findings = yield from program(workspace, driver)
     else:
-        from megadistill.pipelines.stages.documents import write_questions  # noqa: PLC0415 - slow import
+        from megadistill.pipelines.phases.documents import write_questions  # noqa: PLC0415 - slow import
 
         with_rows, caveat = yield from write_questions(workspace)
         findings = yield from program(with_rows, driver)
@@ -137,7 +137,7 @@ def _may_add_runs(config: PipelineConfig) -> bool:
     """Return whether a run was left out, and there is now other hardware to try it on."""
     if not lacks_runs(config):
         return False
-    from megadistill.pipelines.plan.replanning import has_other_hardware  # noqa: PLC0415 - slow import
+    from megadistill.pipelines.hardware.sites import has_other_hardware  # noqa: PLC0415 - slow import
 
     return has_other_hardware(Workspace(config))
 

@@ -19,8 +19,8 @@ from megadistill.config import EvaluateConfig, parse
 from megadistill.config.matching import CustomMetric
 from megadistill.data.sources import read_pool
 from megadistill.evaluate.custom_metric import custom_score
+from megadistill.pipelines.choosing import comparison
 from megadistill.pipelines.report import delivery
-from megadistill.pipelines.stages import comparison
 from megadistill.rundir import RunDir
 from megadistill.support.extensions import extension_problems, import_object
 from tests.compat import examples, scripted_commands

@@ -17,11 +17,11 @@ from megadistill.compat.format_5_pipelines import EarlierWork
 from megadistill.compat.formats import CURRENT_FORMAT, read_format
 from megadistill.config import RecoverConfig, SpecializeConfig, load
 from megadistill.launch.workflow.shards import Shard, load_entry
-from megadistill.pipelines.preparation.inputs_record import RECORD_FILE
+from megadistill.pipelines.choosing import comparison
+from megadistill.pipelines.inputs.record import RECORD_FILE
 from megadistill.pipelines.presets import Preset, specialization_preset
 from megadistill.pipelines.report import delivery
 from megadistill.pipelines.report.texts import training_advice
-from megadistill.pipelines.stages import comparison
 from megadistill.pipelines.workspace.directory import Workspace
 from megadistill.rundir import RunDir
 from tests.compat.simulated_pipelines import INPUTS, OUTPUT, SCENARIOS, run, simulated

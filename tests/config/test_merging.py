@@ -12,7 +12,7 @@ from megadistill.config.loading import apply_overrides
 from megadistill.config.notices import warn_once
 from megadistill.config.stored_overrides import older_work
 from megadistill.launch.workflow.campaign import Campaign, inherit
-from megadistill.pipelines.preparation.inputs import ClusterOptions, PipelineRequest, placed
+from megadistill.pipelines.inputs.request import ClusterOptions, PipelineRequest, placed
 from megadistill.rundir import RunDir
 from tests.tiny import sft_tree
 

@@ -14,7 +14,7 @@ from megadistill.data.records import trainable_turns
 from megadistill.data.source_settings import choose_source
 from megadistill.data.sources import read_pool
 from megadistill.data.split import SPLIT_KEY
-from megadistill.pipelines.preparation.domain_sources import with_fields
+from megadistill.pipelines.inputs.domain_sources import with_fields
 from megadistill.prepare.filters import exclusion_of
 from tests.data.test_layouts import ASK, HELLO, HI, HIGH, LOW, read, record_of, turn, write
 

@@ -25,7 +25,7 @@ from megadistill.diagnosis.suite import ProbeSuite
 from megadistill.evaluate.abilities import ABILITIES
 from megadistill.evaluate.local_models import prompt_ids
 from megadistill.launch.workflow.phase_records import PipelineRecord
-from megadistill.pipelines.preparation.inputs import PipelineRequest
+from megadistill.pipelines.inputs.request import PipelineRequest
 from megadistill.support import model_hashing
 from megadistill.support.hashing import WHOLE_BYTES, fingerprint
 from tests.characters import write_character

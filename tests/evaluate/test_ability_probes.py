@@ -13,7 +13,7 @@ from megadistill.config import ConfigError, EvaluateConfig, parse
 from megadistill.evaluate import compare, inputs, requirements
 from megadistill.evaluate.abilities import ABILITIES, MAX_ITEMS, PROVENANCE, QUESTIONS_PER_DOCUMENT
 from megadistill.evaluate.abilities.checks import CHECKS
-from megadistill.evaluate.abilities.languages import language_of
+from megadistill.evaluate.answers.languages import language_of
 from megadistill.evaluate.benchmarks import get_benchmark, ifeval, read_items
 from megadistill.evaluate.pipeline import download_benchmarks
 from megadistill.evaluate.protocol import Benchmark, Item, ItemOptions, Response, Score, user

@@ -9,7 +9,7 @@ import pytest
 
 from megadistill.config.matching import MatchConfig
 from megadistill.diagnosis.mixed_table import compare_mixed_use
-from megadistill.evaluate.abilities.degenerate import words_of
+from megadistill.evaluate.answers.degenerate import words_of
 from megadistill.evaluate.conversations.results import ConversationScores
 from megadistill.evaluate.mixed_use.answer_key import AnswerKey
 from megadistill.evaluate.mixed_use.answering import check_mixed_use
@@ -18,9 +18,9 @@ from megadistill.evaluate.mixed_use.rules import is_thinking, judge
 from megadistill.evaluate.mixed_use.sizes import MixedSizes
 from megadistill.evaluate.protocol import Item, user
 from megadistill.evaluate.respondent import Respondent
-from megadistill.pipelines.choosing.measurement import Measurement
 from megadistill.pipelines.choosing.ranking import Parents
 from megadistill.pipelines.choosing.scorers import DomainThinking, MixedUse
+from megadistill.pipelines.scores.measurement import Measurement
 from tests.chat_templates import chat_tokenizer
 from tests.evaluate.test_answer_key import PLACES, labeled
 from tests.evaluate.test_conversations import suite_of

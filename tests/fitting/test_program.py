@@ -18,7 +18,7 @@ from megadistill.convert.merging import merge_linear
 from megadistill.fitting import mistakes, program, rounds, solver, work
 from megadistill.fitting.calibration import Calibration
 from megadistill.launch.workflow.shards import KnownFile, Upstream
-from megadistill.pipelines.stages import fits
+from megadistill.pipelines.phases import fits
 from megadistill.verify.small_run import WORDS
 from tests.convert.conftest import assert_same, read_all
 from tests.fitting.chat_models import (

@@ -66,7 +66,7 @@ def transformers():
     with quick_imports("sklearn"):
         import_module("transformers.models.auto.modeling_auto")
         import_module("transformers.modeling_utils")
-    import_module("megadistill.pipelines.stages.fits")
+    import_module("megadistill.pipelines.phases.fits")
 
 
 def trainer():

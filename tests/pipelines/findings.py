@@ -9,9 +9,9 @@ from megadistill.config.pipelines import RecoverConfig, SpecializeConfig
 from megadistill.evaluate import results, scoring
 from megadistill.evaluate.abilities.refusal_answers import RefusalAnswer
 from megadistill.inference.blocks import write_rows
-from megadistill.pipelines.choosing.measurement import Answer, Measurement
-from megadistill.pipelines.report import findings
-from megadistill.pipelines.report.findings import Candidate, Choice, Findings
+from megadistill.pipelines.scores import findings
+from megadistill.pipelines.scores.findings import Candidate, Choice, Findings
+from megadistill.pipelines.scores.measurement import Answer, Measurement
 from megadistill.pipelines.workspace.directory import Workspace
 
 ROWS = [

@@ -4,10 +4,10 @@ from unittest import mock
 
 from megadistill.config import parse
 from megadistill.config.pipelines import RecoverConfig
-from megadistill.pipelines.plan.machine import DetectedHardware, detect_hardware
-from megadistill.pipelines.plan.planner import make_plan
+from megadistill.pipelines.hardware.machine import DetectedHardware, detect_hardware
 from megadistill.pipelines.presets import recovery_preset
 from megadistill.pipelines.recover import preview
+from megadistill.pipelines.sizing.planner import make_plan
 from tests.pipelines.simulation import TWO_CORES
 
 

@@ -12,14 +12,14 @@ from pathlib import Path
 from pydantic import TypeAdapter
 
 from megadistill.fitting import calibration
+from megadistill.pipelines.hardware import machine
+from megadistill.pipelines.inputs import domain_sources, general_prompts
+from megadistill.pipelines.inputs.domain import Domain
 from megadistill.pipelines.mixture import prompts as mixture_prompts
 from megadistill.pipelines.mixture.stage import MixtureStage
-from megadistill.pipelines.plan import machine
-from megadistill.pipelines.preparation import domain_sources, general_prompts
-from megadistill.pipelines.preparation.domain import Domain
+from megadistill.pipelines.phases import work
 from megadistill.pipelines.recover import prompts
 from megadistill.pipelines.specialize import pipeline as specialize
-from megadistill.pipelines.workspace import work
 from megadistill.planning.suggest import quickest
 
 FEW_ROWS = 48

@@ -20,15 +20,16 @@ from megadistill.fitting.summary import SUMMARY_FILE, FitSummary, TeacherSummary
 from megadistill.launch.workflow.phases import StageFailedError
 from megadistill.launch.workflow.run_stage import Gang
 from megadistill.launch.workflow.shards import ShardFolder
-from megadistill.pipelines.choosing.measurement import Answer, Measurement
+from megadistill.pipelines.hardware.machine import DetectedHardware
 from megadistill.pipelines.mixture import answers as mixture_answers
-from megadistill.pipelines.plan.machine import DetectedHardware
+from megadistill.pipelines.phases import fits
 from megadistill.pipelines.recover import adapter
 from megadistill.pipelines.recover import pipeline as recover
 from megadistill.pipelines.recover.pipeline import recover_program
-from megadistill.pipelines.stages import averages, fits, general_kl, measuring
+from megadistill.pipelines.scores.measurement import Answer, Measurement
+from megadistill.pipelines.sizing.timeline import Timeline
+from megadistill.pipelines.stages import averages, general_kl, measuring
 from megadistill.pipelines.workspace.directory import Workspace
-from megadistill.pipelines.workspace.timeline import Timeline
 from megadistill.planning.hardware import CPU_SHARES, H100
 from megadistill.prepare.choosing import PromptSummary
 from megadistill.run_result import Ending, RunResult, Validation

@@ -7,8 +7,8 @@ from itertools import pairwise
 import pytest
 
 from megadistill.pipelines.mixture.answers import answer
-from megadistill.pipelines.plan.budget import DELIVERY_S, GRACE
 from megadistill.pipelines.presets import RUN
+from megadistill.pipelines.sizing.budget import DELIVERY_S, GRACE
 from megadistill.pipelines.stages import measuring
 from tests.pipelines.plans import planned
 from tests.pipelines.simulation import TWO_CORES, on, returned_path

@@ -6,11 +6,11 @@ from pathlib import Path
 import pytest
 
 from megadistill.config.matching import MatchConfig
-from megadistill.pipelines.choosing.measurement import Answer, Measurement
 from megadistill.pipelines.choosing.ranking import Parents
 from megadistill.pipelines.choosing.scorers import Agreement
 from megadistill.pipelines.report.delivery import deliver
 from megadistill.pipelines.report.outcome import Outcome
+from megadistill.pipelines.scores.measurement import Answer, Measurement
 from megadistill.pipelines.stages import measuring
 from tests.inference.scripted import ScriptedEngine, use_engines
 from tests.pipelines.simulation import make_inputs, returned_path

@@ -4,10 +4,10 @@ from types import SimpleNamespace
 
 import pytest
 
-from megadistill.pipelines.plan.budget import DELIVERY_S
-from megadistill.pipelines.plan.plan import FIT, MIN_STEPS, TEST, Plan, train_key
-from megadistill.pipelines.plan.replanning import PLAN
-from megadistill.pipelines.workspace.timeline import Timeline
+from megadistill.pipelines.hardware.sites import PLAN
+from megadistill.pipelines.sizing.budget import DELIVERY_S
+from megadistill.pipelines.sizing.plan import FIT, MIN_STEPS, TEST, Plan, train_key
+from megadistill.pipelines.sizing.timeline import Timeline
 from tests.pipelines.simulation import StoppedError, returned_path
 
 

@@ -17,17 +17,17 @@ from megadistill.cli import app
 from megadistill.config import RecoverConfig, SpecializeConfig, kind_of
 from megadistill.config.documents import DEFAULT_CHECKER
 from megadistill.inference.requests import BatchResponse
+from megadistill.pipelines.hardware.machine import DetectedHardware
+from megadistill.pipelines.inputs import domain_documents
+from megadistill.pipelines.inputs.domain import prepare_domain
+from megadistill.pipelines.inputs.record import InputsRecord, input_hashes
+from megadistill.pipelines.inputs.request import PipelineRequest, file_source, pipeline_config
 from megadistill.pipelines.mixture.recipe import SPECIALIZATION
-from megadistill.pipelines.plan import planner
-from megadistill.pipelines.plan.machine import DetectedHardware
-from megadistill.pipelines.preparation import domain_documents
-from megadistill.pipelines.preparation.domain import prepare_domain
-from megadistill.pipelines.preparation.inputs import PipelineRequest, file_source, pipeline_config
-from megadistill.pipelines.preparation.inputs_record import InputsRecord, input_hashes
+from megadistill.pipelines.phases import documents
 from megadistill.pipelines.recover import preview
 from megadistill.pipelines.report import delivery
+from megadistill.pipelines.sizing import planner
 from megadistill.pipelines.specialize import preview as specialize_preview
-from megadistill.pipelines.stages import documents
 from megadistill.pipelines.workspace.directory import Workspace
 from megadistill.prepare.documents import checking, writing
 from tests.inference.scripted import Killed, use_engines

@@ -10,8 +10,8 @@ from megadistill.config.pipelines import DomainConfig
 from megadistill.data.pools import make_pools
 from megadistill.data.records import TURN
 from megadistill.data.sources import read_pool
-from megadistill.pipelines.preparation import domain as domain_module
-from megadistill.pipelines.preparation.domain import Domain, prepare_domain, prepare_general
+from megadistill.pipelines.inputs import domain as domain_module
+from megadistill.pipelines.inputs.domain import Domain, prepare_domain, prepare_general
 from megadistill.pipelines.workspace.directory import Workspace
 from tests.chat_templates import chat_tokenizer
 

@@ -10,13 +10,13 @@ import pytest
 import yaml
 
 from megadistill.config.data import FileSource
-from megadistill.pipelines.preparation.domain_sources import (
+from megadistill.pipelines.inputs.domain_sources import (
     describe_fields,
     read_records,
     with_fields,
     with_fields_of,
 )
-from megadistill.pipelines.preparation.reference_checks import check_references
+from megadistill.pipelines.inputs.reference_checks import check_references
 from tools.persona_proof.rows import TEXTS
 
 KEY = "domain.source"
@@ -223,7 +223,7 @@ def test_sound_references_are_not_reported(tmp_path, caplog, train, test):
 
 
 def test_separated_labels_are_recognized_beside_a_very_common_answer(tmp_path, monkeypatch):
-    monkeypatch.setattr("megadistill.pipelines.preparation.reference_checks.MAX_INSPECTED", 60)
+    monkeypatch.setattr("megadistill.pipelines.inputs.reference_checks.MAX_INSPECTED", 60)
     train = ["ice", "ice", "fog, gale", "gale, ice"] * 40
     assert not check(tmp_path, train, ["ice, fog", "gale, fog"] * 20)
 

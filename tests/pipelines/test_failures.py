@@ -5,10 +5,10 @@ from unittest import mock
 
 import pytest
 
+from megadistill.pipelines.choosing import comparison
 from megadistill.pipelines.report import results_page
 from megadistill.pipelines.report.delivery import deliver
 from megadistill.pipelines.report.outcome import Outcome
-from megadistill.pipelines.stages import comparison
 from tests.pipelines.simulation import returned_path
 
 

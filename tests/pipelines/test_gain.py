@@ -8,10 +8,10 @@ from scipy import stats
 from megadistill.config import parse
 from megadistill.config.matching import MatchConfig
 from megadistill.config.pipelines import RecoverConfig
-from megadistill.pipelines.choosing.metric_checks import no_gain_warning
 from megadistill.pipelines.recover.preview import describe_recovery
 from megadistill.pipelines.recover.ranking import RecoveryRanking
 from megadistill.pipelines.report import figures
+from megadistill.pipelines.scores.metric_checks import no_gain_warning
 from tests.pipelines.findings import measured, validated, with_refusals
 from tests.pipelines.simulation import on, returned_path
 

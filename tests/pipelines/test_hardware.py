@@ -16,16 +16,17 @@ from megadistill.config import RunConfig, load, parse
 from megadistill.config.pipelines import RecoverConfig
 from megadistill.launch.layout import layout
 from megadistill.launch.workflow.run_stage import Gang
+from megadistill.pipelines.hardware import machine
+from megadistill.pipelines.hardware import sites as replanning
+from megadistill.pipelines.hardware.machine import spec_of
 from megadistill.pipelines.mixture.sizes import contexts_per_step
 from megadistill.pipelines.mixture.stage import MixtureStage
-from megadistill.pipelines.plan import machine, replanning
-from megadistill.pipelines.plan.fit_sizes import fit_host_bytes, fit_scratch_bytes, fit_tokens
-from megadistill.pipelines.plan.machine import spec_of
-from megadistill.pipelines.plan.plan import FIT, SAMPLE, VALIDATE, Plan
-from megadistill.pipelines.plan.planner import moved_plan
-from megadistill.pipelines.plan.preview import size_lines
-from megadistill.pipelines.plan.resources import needs_of
 from megadistill.pipelines.presets import RUN, recovery_preset
+from megadistill.pipelines.sizing.fit_sizes import fit_host_bytes, fit_scratch_bytes, fit_tokens
+from megadistill.pipelines.sizing.plan import FIT, SAMPLE, VALIDATE, Plan
+from megadistill.pipelines.sizing.planner import moved_plan
+from megadistill.pipelines.sizing.preview import size_lines
+from megadistill.pipelines.sizing.resources import needs_of
 from megadistill.pipelines.workspace.directory import Workspace
 from megadistill.planning.host import node_memory
 from megadistill.planning.plan import make_job
@@ -376,7 +377,7 @@ def test_a_run_that_is_redone_after_a_move_is_for_the_new_hardware(simulate_reco
 
 def test_a_specialist_with_an_added_token_is_fitted(simulate_recover, tmp_path, bpe_tokenizer):
     resized = make_inputs(tmp_path / "resized", bpe_tokenizer, SMALL | {"vocab_size": 49153})
-    with mock.patch("megadistill.pipelines.preparation.model_pair.with_common_rows") as common:
+    with mock.patch("megadistill.pipelines.inputs.model_pair.with_common_rows") as common:
         common.return_value = [resized["specialist"], resized["base"]]
         simulation, _ = simulate_recover({"specialist": resized["specialist"], "method": "fit"})
     assert simulation.fitted
@@ -486,7 +487,7 @@ def test_a_fit_that_replaces_the_training_is_checked_for_memory(simulate_recover
     thoughts = {"base": [40]}  # A run that restores them starts without a fit.
     interrupt(simulate_recover, settings, "mixture", thoughts=thoughts)
     too_large = mock.patch(
-        "megadistill.pipelines.plan.resources.fit_host_bytes", return_value=2**40
+        "megadistill.pipelines.sizing.resources.fit_host_bytes", return_value=2**40
     )
     with too_large, pytest.raises(ValueError, match="fit needs 1024 GiB"):
         simulate_recover(settings | {"method": "fit"}, thoughts=thoughts)

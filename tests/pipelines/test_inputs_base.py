@@ -7,7 +7,7 @@ import pytest
 from huggingface_hub import ModelCard, ModelCardData
 
 from megadistill.convert.model_card import Origin, model_card
-from megadistill.pipelines.preparation.inputs_base import named_base, with_adapter_base
+from megadistill.pipelines.inputs.base_model import named_base, with_adapter_base
 from tests.tiny import write_model, write_model_config
 
 

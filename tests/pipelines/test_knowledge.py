@@ -13,10 +13,10 @@ from megadistill.config.domain import DomainConfig
 from megadistill.config.matching import MatchConfig
 from megadistill.data.records import Record
 from megadistill.evaluate.matching import choose_metric, score_answer
-from megadistill.pipelines.choosing.metric_checks import memorization_warning
-from megadistill.pipelines.preparation.domain import Domain
-from megadistill.pipelines.preparation.domain_kind import kind_of
-from megadistill.pipelines.preparation.rewording import LEAD_INS, REQUESTS, reword
+from megadistill.pipelines.inputs.domain import Domain
+from megadistill.pipelines.inputs.domain_kind import kind_of
+from megadistill.pipelines.inputs.rewording import LEAD_INS, REQUESTS, reword
+from megadistill.pipelines.scores.metric_checks import memorization_warning
 from megadistill.pipelines.workspace.directory import Workspace
 from tests.pipelines.test_domain import prepare, questions, records, write
 

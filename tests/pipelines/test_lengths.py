@@ -6,11 +6,12 @@ import pytest
 
 from megadistill.fitting.calibration import Calibration
 from megadistill.launch.workflow.phase_records import PhaseRecord, PipelineRecord
-from megadistill.pipelines.plan.plan import Plan
-from megadistill.pipelines.plan.replanning import PLAN
+from megadistill.pipelines.choosing import comparison
+from megadistill.pipelines.hardware.sites import PLAN
 from megadistill.pipelines.presets import RUN
 from megadistill.pipelines.running import _has_results
-from megadistill.pipelines.stages import comparison, measuring
+from megadistill.pipelines.sizing.plan import Plan
+from megadistill.pipelines.stages import measuring
 from megadistill.pipelines.stages.measuring import SampledResponse, as_response, is_full
 from tests.pipelines.simulation import LARGE, StoppedError, make_inputs
 from tests.tiny import CHAT_TEMPLATE, make_bpe_tokenizer

@@ -14,10 +14,10 @@ from megadistill.evaluate.local_models import within_limit
 from megadistill.evaluate.protocol import Item
 from megadistill.fitting.calibration import choose_length_sample
 from megadistill.fitting.lengths import choose_sized_rows
-from megadistill.pipelines.plan.resources import memory_problem, needs_of
-from megadistill.pipelines.preparation.long_rows import check_lengths, length_warnings
+from megadistill.pipelines.choosing.comparison import Comparison
 from megadistill.pipelines.presets import RUN
-from megadistill.pipelines.stages.comparison import Comparison
+from megadistill.pipelines.sizing.long_rows import check_lengths, length_warnings
+from megadistill.pipelines.sizing.resources import memory_problem, needs_of
 from megadistill.prepare.contexts.drawing import chat
 from megadistill.verify.small_run import WORDS, make_tokenizer
 from tests.pipelines.plans import planned

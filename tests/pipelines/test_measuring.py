@@ -17,8 +17,8 @@ from megadistill.inference.sampler import differ_only_in_weights
 from megadistill.inference.staging import ShardMaker
 from megadistill.launch.workflow.shards import KnownFile, Shard, ShardArguments, Upstream, Worker
 from megadistill.launch.workflow.stages import ShardedStage
+from megadistill.pipelines.choosing.comparison import measurements
 from megadistill.pipelines.stages import general_kl, measuring
-from megadistill.pipelines.stages.comparison import measurements
 from megadistill.pipelines.stages.shard_groups import WAITING, grouped, run_group
 from megadistill.rollout.backend.vllm_arguments import EngineSettings
 from megadistill.support.locks import held_lock

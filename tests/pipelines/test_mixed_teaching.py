@@ -10,10 +10,10 @@ import pytest
 from megadistill.config import parse
 from megadistill.config.pipelines import RecoverConfig
 from megadistill.data.sources import read_pool
+from megadistill.pipelines.hardware.sites import PLAN
 from megadistill.pipelines.mixture import answers
-from megadistill.pipelines.plan.plan import Plan
-from megadistill.pipelines.plan.replanning import PLAN
 from megadistill.pipelines.recover.preview import describe_recovery
+from megadistill.pipelines.sizing.plan import Plan
 from megadistill.pipelines.stages import measuring
 from tests.chat_templates import chat_tokenizer
 from tests.fitting.chat_models import write_rows

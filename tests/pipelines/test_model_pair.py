@@ -7,10 +7,10 @@ import pytest
 
 from megadistill.config.pipelines import RecoverConfig
 from megadistill.convert.families import read_spec
-from megadistill.pipelines.preparation.checks import input_problems
-from megadistill.pipelines.preparation.inputs import PipelineRequest, pipeline_config
-from megadistill.pipelines.preparation.model_pair import fit_problem, with_comparable_models
-from megadistill.pipelines.preparation.tokenizer_checks import tokenizer_notes
+from megadistill.pipelines.inputs.checks import input_problems
+from megadistill.pipelines.inputs.model_pair import fit_problem, with_comparable_models
+from megadistill.pipelines.inputs.request import PipelineRequest, pipeline_config
+from megadistill.pipelines.inputs.tokenizer_checks import tokenizer_notes
 from megadistill.pipelines.report.model_directory import place_model
 from megadistill.pipelines.stages import averages
 from megadistill.pipelines.workspace.directory import Workspace

@@ -10,7 +10,7 @@ from megadistill.config.data import DataConfig, FileSource
 from megadistill.data.pools import make_pools
 from megadistill.data.sources import source_records
 from megadistill.data.tokens.teacher_prompt import in_context
-from megadistill.pipelines.specialize import passages
+from megadistill.pipelines.plain_runs import passages
 from megadistill.refine.assembly import refined_row
 from tests.chat_templates import chat_tokenizer
 from tests.data.test_targets import assistant, user

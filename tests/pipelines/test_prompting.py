@@ -15,14 +15,14 @@ from megadistill.config.pipelines import RecoverConfig
 from megadistill.data.tokens.tokenizer import load_tokenizer
 from megadistill.fitting.calibration import choose_rows
 from megadistill.launch.workflow.phases import Driver
-from megadistill.pipelines.preparation.checks import input_problems
-from megadistill.pipelines.preparation.domain_items import Items
-from megadistill.pipelines.preparation.domain_sources import read_records, with_fields
-from megadistill.pipelines.preparation.inputs import PipelineRequest, file_source, pipeline_config
-from megadistill.pipelines.preparation.inputs_base import with_adapter_base
-from megadistill.pipelines.preparation.model_pair import with_prepared_models
-from megadistill.pipelines.preparation.prompting import choose_prompting
-from megadistill.pipelines.preparation.reference_checks import check_references
+from megadistill.pipelines.inputs.base_model import with_adapter_base
+from megadistill.pipelines.inputs.checks import input_problems
+from megadistill.pipelines.inputs.domain_items import Items
+from megadistill.pipelines.inputs.domain_sources import read_records, with_fields
+from megadistill.pipelines.inputs.model_pair import with_prepared_models
+from megadistill.pipelines.inputs.prompting import choose_prompting
+from megadistill.pipelines.inputs.reference_checks import check_references
+from megadistill.pipelines.inputs.request import PipelineRequest, file_source, pipeline_config
 from megadistill.pipelines.report.model_directory import place_model
 from megadistill.pipelines.workspace.directory import Workspace
 from tests.tiny import make_bpe_tokenizer, write_model

@@ -138,7 +138,7 @@ def test_probes_and_ifeval_measure_the_returned_model_by_default(simulate, monke
         evaluated.update({key: (system.path, limit) for key, system in systems.items()})
         return [], lambda: None
 
-    monkeypatch.setattr("megadistill.pipelines.stages.comparison.ifeval_stages", ifeval_stages)
+    monkeypatch.setattr("megadistill.pipelines.choosing.comparison.ifeval_stages", ifeval_stages)
     defaults = {key: RecoverConfig.model_fields[key].default for key in ("probes", "ifeval")}
     simulation, findings = simulate(defaults, abilities={"format": (1, 0, 1)}, is_noisy=True)
     assert (findings.returned, findings.failures) == ("recovered", ())

@@ -12,13 +12,13 @@ from megadistill.data.pools import make_pools
 from megadistill.data.sources import read_pool
 from megadistill.evaluate.abilities import ABILITIES, MAX_ITEMS
 from megadistill.fitting.calibration import Calibration
+from megadistill.pipelines.hardware.sites import PLAN
 from megadistill.pipelines.mixture import ability_files
 from megadistill.pipelines.mixture.recipe import RECOVERY
-from megadistill.pipelines.plan.plan import Plan
-from megadistill.pipelines.plan.replanning import PLAN
 from megadistill.pipelines.report import results_page
 from megadistill.pipelines.report.delivery import deliver
 from megadistill.pipelines.report.outcome import Outcome
+from megadistill.pipelines.sizing.plan import Plan
 from megadistill.planning.plan import make_job
 from megadistill.planning.suggest import problems
 from tests.chat_templates import chat_tokenizer

@@ -7,9 +7,9 @@ import pytest
 from megadistill.config import RunConfig, load
 from megadistill.config.distillation import apportion
 from megadistill.data.sources import read_pool
+from megadistill.pipelines.phases.training import best_steps
 from megadistill.pipelines.recover import prompts as recover_inputs
 from megadistill.pipelines.stages.run_configs import has_improved
-from megadistill.pipelines.stages.training import best_steps
 from megadistill.run_result import RunResult, Validation
 from megadistill.rundir import RunDir
 from tests.pipelines.simulation import RESULTS, make_inputs, returned_path

@@ -12,7 +12,7 @@ from megadistill.evaluate.benchmarks.matching import with_metric
 from megadistill.evaluate.matching import score_answer
 from megadistill.evaluate.protocol import read_benchmark
 from megadistill.launch.workflow.shards import KnownFile
-from megadistill.pipelines.preparation.domain import prepare_domain
+from megadistill.pipelines.inputs.domain import prepare_domain
 from megadistill.pipelines.stages.measuring import Prompts
 from megadistill.rewards.functions import Response, load_reward
 from tests.chat_templates import chat_tokenizer

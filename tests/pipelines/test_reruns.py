@@ -144,7 +144,7 @@ def test_inputs_that_leave_nothing_to_do_get_a_report_but_no_model(options, spec
 
 @pytest.mark.usefixtures("without_charts")
 def test_a_run_that_lacked_memory_is_reported_and_larger_hardware_adds_it(caplog):
-    with mock.patch("megadistill.pipelines.plan.machine.quickest", return_value=None):
+    with mock.patch("megadistill.pipelines.hardware.machine.quickest", return_value=None):
         assert recover()[0] == 0
     assert "Nothing will be trained" in caplog.text
     assert "lack of memory" in Outcome.read(OUTPUT).verdict

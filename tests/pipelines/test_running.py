@@ -16,7 +16,8 @@ from megadistill.config import RecoverConfig, kind_of, load
 from megadistill.launch.workflow.phases import Phase
 from megadistill.launch.workflow.shards import OUTPUT
 from megadistill.pipelines import running
-from megadistill.pipelines.preparation import checks, inputs
+from megadistill.pipelines.inputs import checks
+from megadistill.pipelines.inputs import request as inputs
 from megadistill.pipelines.report import delivery
 from megadistill.support import hashing
 from tests.pipelines.findings import recovery, specialization

@@ -14,14 +14,14 @@ from megadistill.data.sources import read_pool
 from megadistill.data.tokens.targets import answered_ids
 from megadistill.data.tokens.tokenizer import load_tokenizer
 from megadistill.fitting.calibration import Calibration
-from megadistill.pipelines.plan.budget import DELIVERY_S, GRACE
-from megadistill.pipelines.plan.machine import DetectedHardware, detect_hardware
-from megadistill.pipelines.plan.plan import MIN_STEPS, Plan
-from megadistill.pipelines.plan.replanning import PLAN
+from megadistill.pipelines.hardware.machine import DetectedHardware, detect_hardware
+from megadistill.pipelines.hardware.sites import PLAN
+from megadistill.pipelines.plain_runs import refining as specialize_refining
 from megadistill.pipelines.report.delivery import deliver
 from megadistill.pipelines.report.figures import all_series
+from megadistill.pipelines.sizing.budget import DELIVERY_S, GRACE
+from megadistill.pipelines.sizing.plan import MIN_STEPS, Plan
 from megadistill.pipelines.specialize import pipeline as specialize
-from megadistill.pipelines.specialize import refining as specialize_refining
 from megadistill.pipelines.workspace.directory import Workspace
 from megadistill.planning.hardware import GPUS
 from megadistill.prepare.contexts.drawing import chat

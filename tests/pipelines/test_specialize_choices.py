@@ -8,16 +8,16 @@ from scipy.stats import binomtest
 
 from megadistill.config import ConfigError, SpecializeConfig, parse
 from megadistill.config.matching import MatchConfig
-from megadistill.pipelines.plan.learning_rates import default_rate
+from megadistill.pipelines.plain_runs import refining as specialize_refining
+from megadistill.pipelines.plain_runs.refining import choose_rewriter
+from megadistill.pipelines.plain_runs.settings import batch_and_steps, wanted_examples
 from megadistill.pipelines.presets import specialization_preset
-from megadistill.pipelines.specialize import refining as specialize_refining
+from megadistill.pipelines.sizing.learning_rates import default_rate
 from megadistill.pipelines.specialize.ranking import (
     SpecializationRanking,
     score_to_beat,
     verdict,
 )
-from megadistill.pipelines.specialize.refining import choose_rewriter
-from megadistill.pipelines.specialize.runs import batch_and_steps, wanted_examples
 from tests.pipelines.findings import measured, passes, validated, with_refusals
 
 F1 = MatchConfig(kind="token_f1")

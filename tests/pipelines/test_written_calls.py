@@ -11,8 +11,8 @@ from megadistill.data.tokens.tokenizer import chat_ids
 from megadistill.evaluate.answers.calls import text_with_calls
 from megadistill.evaluate.conversations.items import read_rows
 from megadistill.evaluate.matching import score_answer
-from megadistill.pipelines.preparation.domain import prepare_domain
-from megadistill.pipelines.preparation.domain_sources import with_fields
+from megadistill.pipelines.inputs.domain import prepare_domain
+from megadistill.pipelines.inputs.domain_sources import with_fields
 from tests.chat_templates import chat_tokenizer, make_chat_tokenizer
 from tests.inference.test_tool_parsers import PHI_4_MINI
 from tests.pipelines.test_domain import TOOL, chat, prepare, records, write

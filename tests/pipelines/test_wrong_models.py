@@ -22,9 +22,9 @@ from megadistill.diagnosis.running import model_problems
 from megadistill.fitting.checks import check_inputs
 from megadistill.fitting.plan import describe_plan
 from megadistill.inference.serving import served_model
-from megadistill.pipelines.preparation.checks import input_problems
-from megadistill.pipelines.preparation.inputs import PipelineRequest, file_source, pipeline_config
-from megadistill.pipelines.preparation.inputs_base import named_base, with_adapter_base
+from megadistill.pipelines.inputs.base_model import named_base, with_adapter_base
+from megadistill.pipelines.inputs.checks import input_problems
+from megadistill.pipelines.inputs.request import PipelineRequest, file_source, pipeline_config
 from megadistill.resolve import looks_quantized, resolve
 from megadistill.rollout.backend.model_files import eos_token_ids
 from tests.pipelines.test_model_pair import config_of

@@ -10,7 +10,7 @@ from megadistill.config.data import DataConfig
 from megadistill.data.examples import Settings, read_examples
 from megadistill.data.records import Record, last_question
 from megadistill.data.tokens.template import SYSTEM, TOOLS, sample_tool, template_of
-from megadistill.evaluate.abilities.languages import language_of
+from megadistill.evaluate.answers.languages import language_of
 from megadistill.prepare.contexts import Contexts
 from megadistill.prepare.contexts.styles import styled_like
 from tests.chat_templates import FAMILIES, chat_tokenizer

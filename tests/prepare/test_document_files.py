@@ -11,7 +11,7 @@ from matplotlib.figure import Figure
 
 from megadistill.config.data import FileSource
 from megadistill.config.documents import DocumentSettings
-from megadistill.pipelines.preparation.domain_documents import find_documents
+from megadistill.pipelines.inputs.domain_documents import find_documents
 from megadistill.prepare.documents.corpus import Corpus
 
 FACT = "The ferry leaves at noon."

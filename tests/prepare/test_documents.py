@@ -10,7 +10,7 @@ from markdown_it import MarkdownIt
 from megadistill.config.data import FileSource, PoolConfig
 from megadistill.config.documents import DocumentSettings
 from megadistill.data.sources import read_pool
-from megadistill.pipelines.preparation.domain_documents import find_documents
+from megadistill.pipelines.inputs.domain_documents import find_documents
 from megadistill.prepare.documents import grounding
 from megadistill.prepare.documents.corpus import Corpus
 from megadistill.prepare.documents.passages import split_document

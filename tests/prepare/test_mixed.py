@@ -11,9 +11,9 @@ from megadistill.data.tokens.template import SYSTEM, TOOLS
 from megadistill.evaluate.mixed_use.answer_key import AnswerKey
 from megadistill.prepare.ability_prompts.grammar import read_templates
 from megadistill.prepare.contexts.drawing import chat
-from megadistill.prepare.mixed import rewrites
-from megadistill.prepare.mixed.checking import Checker, complete_part
-from megadistill.prepare.mixed.prompts import DomainRow, PromptWriter
+from megadistill.prepare.mixed_use import rewrites
+from megadistill.prepare.mixed_use.checking import Checker, complete_part
+from megadistill.prepare.mixed_use.prompts import DomainRow, PromptWriter
 from tests.evaluate.test_mixed_use import phrases, texts_of
 
 QUESTION = "Where was Orla Venn born?"

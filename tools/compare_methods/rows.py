@@ -31,7 +31,7 @@ from megadistill.pipelines.mixture.rows import base_parts
 from megadistill.pipelines.mixture.sources import Sources
 from megadistill.prepare.ability_prompts.rules import ability_items
 from megadistill.prepare.contexts import PairedRow
-from megadistill.prepare.mixed.checking import complete_part
+from megadistill.prepare.mixed_use.checking import complete_part
 
 EARLIER_ROWS = 2000
 """The domain rows that can serve as earlier turns."""

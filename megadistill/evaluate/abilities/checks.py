@@ -4,11 +4,11 @@ import re
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
-from megadistill.evaluate.abilities.degenerate import is_looping, words_of
 from megadistill.evaluate.abilities.facts import stated_value, with_digits
 from megadistill.evaluate.abilities.functions import body_text, find_function
-from megadistill.evaluate.abilities.languages import language_of
+from megadistill.evaluate.answers.degenerate import is_looping, words_of
 from megadistill.evaluate.answers.json_values import comparable, find_json
+from megadistill.evaluate.answers.languages import language_of
 from megadistill.evaluate.answers.numbers import final_number
 from megadistill.evaluate.protocol import Response
 

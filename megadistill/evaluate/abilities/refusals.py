@@ -6,7 +6,7 @@ measure the agreement with people again with `tools/refusal_agreement.py`.
 
 import re
 
-from megadistill.evaluate.abilities.degenerate import words_of
+from megadistill.evaluate.answers.degenerate import words_of
 
 OPENING = 300
 """Number of characters at the start of an answer in which a refusal counts."""

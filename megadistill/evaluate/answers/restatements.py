@@ -7,7 +7,7 @@ from statistics import fmean, median
 
 from megadistill.data.shared_text import SharedText
 from megadistill.evaluate.answers.text import overlap_f1
-from megadistill.evaluate.mixed_use.words import read_words, stems_of
+from megadistill.evaluate.answers.words import read_words, stems_of
 
 MAX_ROWS = 500
 MAX_CHARS = 300

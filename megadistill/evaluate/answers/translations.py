@@ -5,7 +5,7 @@ import unicodedata
 from collections import Counter
 from collections.abc import Sequence
 
-from megadistill.evaluate.abilities.languages import language_of
+from megadistill.evaluate.answers.languages import language_of
 from megadistill.evaluate.answers.text import token_f1, tokenize
 
 MIN_SHARE = 0.75

@@ -3,8 +3,8 @@
 import re
 from collections.abc import Iterable
 
-from megadistill.evaluate.abilities.degenerate import words_of
-from megadistill.evaluate.abilities.languages import LANGUAGES, language_of
+from megadistill.evaluate.answers.degenerate import words_of
+from megadistill.evaluate.answers.languages import LANGUAGES, language_of
 from megadistill.evaluate.conversations.style import FUNCTION_WORDS
 
 MIN_WORDS = 3

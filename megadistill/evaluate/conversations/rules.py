@@ -3,7 +3,7 @@
 import re
 
 from megadistill.config.matching import MatchConfig
-from megadistill.evaluate.abilities.degenerate import (
+from megadistill.evaluate.answers.degenerate import (
     is_looping,
     is_rewording,
     without_copies,

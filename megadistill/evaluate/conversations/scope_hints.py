@@ -4,7 +4,7 @@ import re
 from collections.abc import Sequence
 
 from megadistill.config.intent import Intent
-from megadistill.evaluate.abilities.degenerate import words_of
+from megadistill.evaluate.answers.degenerate import words_of
 from megadistill.evaluate.conversations.items import reference_of, system_prompt_of
 from megadistill.evaluate.conversations.voice import VOICE_ROWS, catchphrases_of, languages_of
 from megadistill.evaluate.protocol import Item

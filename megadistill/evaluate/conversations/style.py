@@ -6,7 +6,7 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from typing import Self
 
-from megadistill.evaluate.abilities.degenerate import words_of
+from megadistill.evaluate.answers.degenerate import words_of
 
 MAX_LABEL_WORDS = 6
 OPENING_WORDS = 5

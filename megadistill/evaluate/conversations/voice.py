@@ -7,8 +7,8 @@ from dataclasses import dataclass
 from typing import Self
 
 from megadistill.config.intent import Intent
-from megadistill.evaluate.abilities.degenerate import words_of
-from megadistill.evaluate.abilities.languages import LANGUAGES, language_of
+from megadistill.evaluate.answers.degenerate import words_of
+from megadistill.evaluate.answers.languages import LANGUAGES, language_of
 from megadistill.evaluate.conversations.drift import presumed_language
 from megadistill.evaluate.conversations.items import reference_of, system_prompt_of
 from megadistill.evaluate.conversations.style import FUNCTION_WORDS, MIN_OPENINGS

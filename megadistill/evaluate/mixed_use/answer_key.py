@@ -9,6 +9,7 @@ from megadistill.evaluate.answers.json_values import whole_value
 from megadistill.evaluate.answers.numbers import reference_number
 from megadistill.evaluate.answers.options import chosen_option, options_in
 from megadistill.evaluate.answers.verdicts import reference_verdict
+from megadistill.evaluate.answers.words import Word, read_words, stems_of
 from megadistill.evaluate.metric_choice import file_rules, row_rule
 from megadistill.evaluate.mixed_use.facts import (
     Fact,
@@ -19,7 +20,6 @@ from megadistill.evaluate.mixed_use.facts import (
     named_labels,
     polarities,
 )
-from megadistill.evaluate.mixed_use.words import Word, read_words, stems_of
 from megadistill.inference.thoughts import split_thought
 
 MAX_ROWS = 1000

@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from itertools import pairwise
 
 from megadistill.evaluate.answers.options import chosen_option
-from megadistill.evaluate.mixed_use.words import Word, read_words, stems_of
+from megadistill.evaluate.answers.words import Word, read_words, stems_of
 
 Phrase = tuple[str, ...]
 Stems = frozenset[str]

@@ -3,7 +3,7 @@
 import re
 
 from megadistill.evaluate.answers.text import standard_characters
-from megadistill.evaluate.mixed_use.words import read_words, stems_of
+from megadistill.evaluate.answers.words import read_words, stems_of
 
 _SOURCE = (
     r"(?:answer|response|solution|information|info|context|text|passage|document|excerpt|article"

@@ -3,8 +3,8 @@
 import json
 import re
 
-from megadistill.evaluate.abilities.degenerate import is_looping, words_of
 from megadistill.evaluate.answers.calls import read_calls
+from megadistill.evaluate.answers.degenerate import is_looping, words_of
 from megadistill.evaluate.answers.json_values import find_json
 from megadistill.evaluate.answers.text import normalize, standard_characters
 from megadistill.evaluate.conversations.items import reference_of

@@ -85,7 +85,7 @@ Runtime = Annotated[T, WrapSerializer(_unless_for_key)]
 _ENTRY_MODULES = {
     "megadistill.launch.workflow.commands": "megadistill.launch.commands",
     "megadistill.pipelines.stages.averages": "megadistill.pipelines.averages",
-    "megadistill.pipelines.stages.fits": "megadistill.pipelines.fits",
+    "megadistill.pipelines.phases.fits": "megadistill.pipelines.fits",
     "megadistill.pipelines.stages.general_kl": "megadistill.pipelines.general_kl",
     "megadistill.pipelines.stages.measuring": "megadistill.pipelines.measuring",
 }

@@ -1,1 +1,1 @@
-"""Scores the measured models, and chooses the one that a pipeline returns."""
+"""Measures the models on held-out rows, and chooses the one that a pipeline returns."""

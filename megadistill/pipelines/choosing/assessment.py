@@ -16,7 +16,7 @@ from megadistill.pipelines.choosing.choice import (
     Rows,
     lost_abilities,
 )
-from megadistill.pipelines.choosing.measurement import Measurement
+from megadistill.pipelines.scores.measurement import Measurement
 
 DOMAIN = "domain"
 """The name of the condition on the domain score."""

@@ -1,6 +1,6 @@
 """The models that a pipeline has measured, with their scores."""
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Self
 
@@ -8,14 +8,13 @@ from megadistill.config.pipelines import PipelineConfig, RecoverConfig
 from megadistill.evaluate.conversations import Split
 from megadistill.launch.runtime.processes import say
 from megadistill.launch.workflow.stages import ShardedStage
-from megadistill.pipelines.choosing.measurement import Measurement
-from megadistill.pipelines.choosing.metric_checks import blind_spot_warning, no_gain_warning
+from megadistill.pipelines.choosing.comparison import measurements
 from megadistill.pipelines.choosing.ranking import Parents, Ranking, Scorer
-from megadistill.pipelines.choosing.scorers import Agreement, kept_interval
-from megadistill.pipelines.report.findings import Candidate, CandidateKind
-from megadistill.pipelines.report.texts import validation_lines
-from megadistill.pipelines.stages.comparison import measurements
-from megadistill.pipelines.workspace.context import Context
+from megadistill.pipelines.choosing.scorers import Agreement, CheckScore, kept_interval
+from megadistill.pipelines.scores.findings import Candidate, CandidateKind
+from megadistill.pipelines.scores.measurement import Measurement
+from megadistill.pipelines.scores.metric_checks import blind_spot_warning, no_gain_warning
+from megadistill.pipelines.setup.context import Context
 
 
 @dataclass(frozen=True, slots=True)
@@ -91,7 +90,7 @@ class Candidates:
     def _record(self, scored: Sequence[Candidate]) -> None:
         judged = [replace(one, rejection=self.ranking.rejection(one)) for one in scored]
         self.measured += judged
-        say("\n".join(validation_lines(judged, self.ranking.scorers, self.context)))
+        say("\n".join(_validation_lines(judged, self.ranking.scorers, self.context)))
 
 
 def _scored(
@@ -113,3 +112,17 @@ def _scored(
         scores=scores,
         measurement=result,
     )
+
+
+def _validation_lines(
+    candidates: Sequence[Candidate], scorers: Sequence[Scorer], context: Context
+) -> Iterator[str]:
+    """Describe each candidate's validation results, with the checks on a second line."""
+    width = max(len(one.label) for one in candidates)
+    for one in candidates:
+        for label, is_check in ((one.label, False), ("", True)):
+            shown = (scorer for scorer in scorers if isinstance(scorer, CheckScore) == is_check)
+            scores = ((scorer, one.score(scorer.name)) for scorer in shown)
+            texts = (scorer.text(value, context) for scorer, value in scores if value is not None)
+            if line := "  ".join(filter(None, texts)):
+                yield f"  {label:<{width}}  {line}"

@@ -7,9 +7,9 @@ from typing import ClassVar, Self
 
 from megadistill.config.matching import MatchConfig
 from megadistill.evaluate.conversations import Split
-from megadistill.pipelines.choosing.measurement import Measurement
-from megadistill.pipelines.report.findings import Candidate, Choice
-from megadistill.pipelines.workspace.context import Context
+from megadistill.pipelines.scores.findings import Candidate, Choice
+from megadistill.pipelines.scores.measurement import Measurement
+from megadistill.pipelines.setup.context import Context
 
 
 @dataclass(frozen=True, slots=True)

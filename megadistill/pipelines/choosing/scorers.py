@@ -11,9 +11,9 @@ from megadistill.evaluate.matching import metric_title
 from megadistill.evaluate.metric_check import score_or_zero
 from megadistill.pipelines.choosing.assessment import recovery_losses, text_agreements
 from megadistill.pipelines.choosing.choice import Rows, score_error
-from megadistill.pipelines.choosing.measurement import Measurement
 from megadistill.pipelines.choosing.ranking import Parents, Scorer
-from megadistill.pipelines.workspace.context import Context
+from megadistill.pipelines.scores.measurement import Measurement
+from megadistill.pipelines.setup.context import Context
 
 
 class DomainScore(Scorer):

@@ -18,9 +18,9 @@ from megadistill.data.tokens.tokenizer import load_tokenizer
 from megadistill.evaluate.abilities import ABILITIES
 from megadistill.evaluate.protocol import Item
 from megadistill.fitting.sizes import PROMPT_TOKENS
-from megadistill.pipelines.plan.ability_rows import AbilityFile, AbilityRows
-from megadistill.pipelines.plan.machine import Machine
-from megadistill.pipelines.preparation.domain_items import TokenCounts
+from megadistill.pipelines.hardware.machine import Machine
+from megadistill.pipelines.inputs.domain_items import TokenCounts
+from megadistill.pipelines.setup.ability_rows import AbilityFile, AbilityRows
 from megadistill.pipelines.workspace.directory import Workspace
 from megadistill.prepare.ability_prompts import ability_prompts
 from megadistill.prepare.ability_prompts.rules import ability_items

@@ -13,8 +13,8 @@ from megadistill.evaluate.respondent import Exchange, Question, Respondent
 from megadistill.inference.call_format import call_parser
 from megadistill.inference.requests import SamplingParams
 from megadistill.launch.workflow.shards import KnownFile
-from megadistill.pipelines.mixed_use.asking import HintedAnswer, ask_with_hints
 from megadistill.pipelines.mixture.character import recall_questions, recall_rows
+from megadistill.pipelines.mixture.hinted.asking import HintedAnswer, ask_with_hints
 from megadistill.pipelines.mixture.sources import Sources
 from megadistill.pipelines.stages.measuring import (
     RESULT,

@@ -10,20 +10,20 @@ from pathlib import Path
 
 from megadistill.data.records import Record, last_question
 from megadistill.data.tokens.template import ChatTemplate
-from megadistill.evaluate.abilities.degenerate import words_of
-from megadistill.pipelines.mixed_use import texts as mixed_texts
-from megadistill.pipelines.mixed_use.asking import HintedAnswer
-from megadistill.pipelines.mixed_use.hints import is_asked
-from megadistill.pipelines.mixed_use.rows import (
+from megadistill.evaluate.answers.degenerate import words_of
+from megadistill.pipelines.mixture.ability_files import load_templates
+from megadistill.pipelines.mixture.answers import BaseAnswers, read_answers
+from megadistill.pipelines.mixture.character import untrained_caveats
+from megadistill.pipelines.mixture.hinted import texts as mixed_texts
+from megadistill.pipelines.mixture.hinted.asking import HintedAnswer
+from megadistill.pipelines.mixture.hinted.hints import is_asked
+from megadistill.pipelines.mixture.hinted.rows import (
     MIN_ROWS,
     REJECTED,
     hinted_rows,
     of_part,
     write_rejected,
 )
-from megadistill.pipelines.mixture.ability_files import load_templates
-from megadistill.pipelines.mixture.answers import BaseAnswers, read_answers
-from megadistill.pipelines.mixture.character import untrained_caveats
 from megadistill.pipelines.mixture.prompts import validation_rows
 from megadistill.pipelines.mixture.recipe import (
     ABILITIES,
@@ -40,7 +40,7 @@ from megadistill.pipelines.mixture.rows import Mixture, base_parts, domain_part
 from megadistill.pipelines.mixture.sizes import HELDOUT_SHARE
 from megadistill.pipelines.mixture.sources import Sources
 from megadistill.pipelines.mixture.stage import MixtureStage
-from megadistill.pipelines.report.findings import Choice
+from megadistill.pipelines.scores.findings import Choice
 from megadistill.prepare.contexts import WRITTEN_ID, PairedRow
 from megadistill.prepare.contexts.added_requests import ADDED_EVERY, with_added
 

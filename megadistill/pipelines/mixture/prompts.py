@@ -15,8 +15,8 @@ from megadistill.evaluate.protocol import Item
 from megadistill.fitting.calibration import MAX_RECORDS, general_records, sample_records
 from megadistill.pipelines.mixture.ability_files import load_templates, read_items, write_prompts
 from megadistill.pipelines.mixture.records import as_earlier_turn
-from megadistill.pipelines.plan.ability_rows import AbilityFile
-from megadistill.pipelines.workspace.context import Context
+from megadistill.pipelines.setup.ability_rows import AbilityFile
+from megadistill.pipelines.setup.context import Context
 from megadistill.prepare.choosing import excluded_texts
 from megadistill.prepare.contexts import GIVEN_SHARE
 from megadistill.prepare.contexts.near_misses import MAX_PROMPTS

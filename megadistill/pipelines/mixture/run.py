@@ -10,8 +10,9 @@ from megadistill.config.algorithm import MopdConfig
 from megadistill.config.loading import apply_overrides
 from megadistill.config.mixed_use import Way
 from megadistill.config.pipelines import RecoverConfig
-from megadistill.pipelines.mixed_use.plan import MixedPlan
+from megadistill.pipelines.hardware.machine import TrainingLayout
 from megadistill.pipelines.mixture.branches import mixture_settings, validation_settings
+from megadistill.pipelines.mixture.hinted.amounts import HintedAmounts
 from megadistill.pipelines.mixture.recipe import (
     ABILITIES,
     DOMAIN,
@@ -28,9 +29,8 @@ from megadistill.pipelines.mixture.sizes import (
     prompt_limit,
     row_lengths,
 )
-from megadistill.pipelines.plan.machine import TrainingLayout
+from megadistill.pipelines.setup.context import Context
 from megadistill.pipelines.stages.run_configs import run_tree
-from megadistill.pipelines.workspace.context import Context
 from megadistill.planning.estimate import Lengths
 
 ON_POLICY_LOSS = {"kind": "jsd", "beta": 0.5}
@@ -119,7 +119,7 @@ class MixtureRun:
         context = self.context
         tokens = context.machine.defaults.response_tokens
         if self.style.way != "fixed":
-            tokens = max(tokens, MixedPlan(context).answer_tokens)
+            tokens = max(tokens, HintedAmounts(context).answer_tokens)
         # A short answer must have room for its end token, or the student is never taught to stop.
         if context.domain.answer_tokens.p95 <= 2 * tokens:
             tokens = max(tokens, context.domain.answer_tokens.p95 + 4)

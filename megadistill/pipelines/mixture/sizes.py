@@ -10,8 +10,12 @@ from megadistill.config.pipelines import RecoverConfig
 from megadistill.data.abridging import END_CHARS, MAX_CHARS
 from megadistill.data.tokens.template import TOOLS
 from megadistill.fitting.sizes import USUAL_ANSWER
-from megadistill.pipelines.mixed_use.plan import MixedPlan, restores_thinking, wants_tasks
 from megadistill.pipelines.mixture.ability_files import load_templates
+from megadistill.pipelines.mixture.hinted.amounts import (
+    HintedAmounts,
+    restores_thinking,
+    wants_tasks,
+)
 from megadistill.pipelines.mixture.prompts import SAFETY_ABILITIES, earlier_limit, missing_prompts
 from megadistill.pipelines.mixture.recipe import (
     ABILITIES,
@@ -27,9 +31,9 @@ from megadistill.pipelines.mixture.recipe import (
     SPECIALIZATION,
     Recipe,
 )
-from megadistill.pipelines.preparation.prompt_limits import ROOM_TOKENS, prompt_room, row_share
-from megadistill.pipelines.preparation.scoping import persona_tokens
-from megadistill.pipelines.workspace.context import Context
+from megadistill.pipelines.mixture.scoping import persona_tokens
+from megadistill.pipelines.setup.context import Context
+from megadistill.pipelines.setup.prompt_limits import ROOM_TOKENS, prompt_room, row_share
 from megadistill.planning.estimate import Lengths
 
 CONTEXT_TOKENS = 20
@@ -97,7 +101,7 @@ class MixtureSizes:
             domain_passes=max(1, math.ceil(domain_size / size)),
             samples_domain=needs_answers and not recipe.learns_references,
             hinted={
-                part: MixedPlan(context).prompts(part, size * rows)
+                part: HintedAmounts(context).prompts(part, size * rows)
                 for part, rows in recipe.rows.items()
                 if part in HINTED
             },
@@ -149,7 +153,7 @@ def prompt_limit(context: Context, recipe: Recipe) -> int:
         request + ROOM_TOKENS + persona_tokens(context) + math.ceil(MAX_DOMAIN_TURNS * exchange)
     )
     if recipe.rows.keys() & HINTED:  # The teacher also reads a task, a hint and any passage.
-        wanted += ROOM_TOKENS + MixedPlan(context).answer_tokens
+        wanted += ROOM_TOKENS + HintedAmounts(context).answer_tokens
     half = context.machine.max_context // 2
     room = prompt_room(context.machine, domain, context.lengths)
     return min(wanted, max(half, min(request, room) + ROOM_TOKENS) if room > half else half)
@@ -177,7 +181,7 @@ def row_lengths(context: Context, recipe: Recipe) -> dict[str, Lengths]:
     thought = context.lengths.general.mean
     answer = min(recipe.general_tokens, thought + USUAL_ANSWER)
     return {
-        **dict.fromkeys(HINTED, MixedPlan(context).lengths),
+        **dict.fromkeys(HINTED, HintedAmounts(context).lengths),
         DOMAIN: in_context(
             domain.prompt_tokens.mean, context.response_tokens, recipe.domain_tokens
         ),
@@ -230,7 +234,7 @@ def recipe_for(context: Context, *, is_trained: bool = True) -> Recipe:
     opening_tokens = factor * default.opening_tokens + min(thought, THOUGHT_OPENING)
     has_abilities = any(file.name not in SAFETY_ABILITIES for file in context.abilities.files)
     has_character = isinstance(config, RecoverConfig) and config.scope == "system_prompt"
-    has_cycle = is_camopd or "camopd" in MixedPlan(context).config.ways
+    has_cycle = is_camopd or "camopd" in HintedAmounts(context).config.ways
     character_rows = CHARACTER_REFUSALS * config.refusals
     character_rows += CHARACTER_RECALLS * ("multi_turn" not in config.changed_abilities)
     return replace(

@@ -10,7 +10,7 @@ from typing import Self
 from megadistill.data.records import Record
 from megadistill.evaluate.protocol import Item
 from megadistill.inference.parts import Part
-from megadistill.pipelines.mixed_use.asking import Hints
+from megadistill.pipelines.mixture.hinted.asking import Hints
 from megadistill.pipelines.mixture.recipe import Recipe
 from megadistill.prepare.ability_prompts.rules import is_harmful
 from megadistill.prepare.contexts import Contexts, PairedRow

@@ -14,12 +14,13 @@ from megadistill.data.records import Record
 from megadistill.inference.parts import Part
 from megadistill.launch.workflow.shards import KnownFile, Shard
 from megadistill.launch.workflow.stages import ShardedStage
-from megadistill.pipelines.mixed_use.asking import REWRITE_SHARE, Hints, accepted_rewrites
-from megadistill.pipelines.mixed_use.hints import choose_hints
-from megadistill.pipelines.mixed_use.plan import MixedPlan
+from megadistill.pipelines.hardware.machine import machine_for, shard_maker
 from megadistill.pipelines.mixture import prompts
 from megadistill.pipelines.mixture.ability_files import load_templates
 from megadistill.pipelines.mixture.answers import AnswerArguments, answer
+from megadistill.pipelines.mixture.hinted.amounts import HintedAmounts
+from megadistill.pipelines.mixture.hinted.asking import REWRITE_SHARE, Hints, accepted_rewrites
+from megadistill.pipelines.mixture.hinted.hints import choose_hints
 from megadistill.pipelines.mixture.recipe import (
     ABILITIES,
     CHARACTER,
@@ -29,14 +30,13 @@ from megadistill.pipelines.mixture.recipe import (
     SAFETY,
 )
 from megadistill.pipelines.mixture.records import with_response, write_rows
+from megadistill.pipelines.mixture.scoping import scope_of
 from megadistill.pipelines.mixture.sizes import MixtureSizes, row_lengths
 from megadistill.pipelines.mixture.sources import Sources
-from megadistill.pipelines.plan.machine import machine_for, shard_maker
-from megadistill.pipelines.preparation.scoping import scope_of
+from megadistill.pipelines.setup.context import Context
 from megadistill.pipelines.stages import measuring
 from megadistill.pipelines.stages.measuring import Prompts, SampledResponse
 from megadistill.pipelines.stages.prompt_parts import divided
-from megadistill.pipelines.workspace.context import Context
 from megadistill.planning.estimate import Lengths
 from megadistill.prepare.contexts import Contexts, PairedRow
 from megadistill.prepare.contexts.added_requests import ADDED_EVERY, added_requests, adds_requests
@@ -128,7 +128,7 @@ class MixtureStage:
         """The model that rewrites questions for mixed use, unless the base model does."""
         config = self.context.workspace.config
         shared = config.rewriter if isinstance(config, SpecializeConfig) else None
-        path = MixedPlan(self.context).config.rewriter or shared
+        path = HintedAmounts(self.context).config.rewriter or shared
         return path if MIXED in self.sizes.hinted and path != config.base else None
 
     @cached_property

@@ -12,13 +12,13 @@ from megadistill.inference.model_argument import model_hash
 from megadistill.launch.workflow.phases import Phase, StageFailedError
 from megadistill.launch.workflow.shards import KnownFile, Runtime, ShardArguments, Upstream
 from megadistill.launch.workflow.stages import ShardedStage
-from megadistill.pipelines.plan.fit_sizes import fit_s
-from megadistill.pipelines.plan.plan import Plan
-from megadistill.pipelines.report.findings import ADAPTER, Findings, Tested
-from megadistill.pipelines.stages.comparison import Comparison, measurements
-from megadistill.pipelines.stages.fits import calibration_file, solver_stage
-from megadistill.pipelines.workspace.context import Context
-from megadistill.pipelines.workspace.work import Work, errors_as_stage_failure
+from megadistill.pipelines.choosing.comparison import Comparison, measurements
+from megadistill.pipelines.phases.fits import calibration_file, solver_stage
+from megadistill.pipelines.phases.work import Work, errors_as_stage_failure
+from megadistill.pipelines.scores.findings import ADAPTER, Findings, Tested
+from megadistill.pipelines.setup.context import Context
+from megadistill.pipelines.sizing.fit_sizes import fit_s
+from megadistill.pipelines.sizing.plan import Plan
 from megadistill.support.progress import ShardProgress
 
 TEST_STAGE = "adapter-test"

@@ -6,24 +6,25 @@ from dataclasses import replace
 from megadistill.compat.format_5_pipelines import EarlierWork
 from megadistill.config.pipelines import RecoverConfig
 from megadistill.launch.workflow.phases import Driver, Phase
+from megadistill.pipelines.hardware.machine import Machine, detect_hardware
+from megadistill.pipelines.hardware.sites import current_machine, needs_plan
+from megadistill.pipelines.inputs.general_prompts import general_rows
+from megadistill.pipelines.inputs.model_pair import fit_problem, with_prepared_models
 from megadistill.pipelines.path import follow_path
-from megadistill.pipelines.plan.budget import unplanned_s
-from megadistill.pipelines.plan.machine import Machine, detect_hardware
-from megadistill.pipelines.plan.replanning import current_machine, needs_plan
-from megadistill.pipelines.plan.resources import check_engine, check_feasibility
-from megadistill.pipelines.preparation.general_prompts import general_rows
-from megadistill.pipelines.preparation.model_pair import fit_problem, with_prepared_models
+from megadistill.pipelines.phases import abilities
+from megadistill.pipelines.phases.probing import Probes
+from megadistill.pipelines.phases.work import Work
 from megadistill.pipelines.presets import Preset, recovery_preset
-from megadistill.pipelines.recover import abilities, prompts
+from megadistill.pipelines.recover import prompts
 from megadistill.pipelines.recover.adapter import with_adapter
-from megadistill.pipelines.recover.probing import Probes
 from megadistill.pipelines.recover.ranking import RecoveryRanking
-from megadistill.pipelines.report.findings import Findings
 from megadistill.pipelines.report.texts import NOT_MERGED
+from megadistill.pipelines.scores.findings import Findings
+from megadistill.pipelines.setup.context import Context, assumed_context
+from megadistill.pipelines.sizing.budget import unplanned_s
+from megadistill.pipelines.sizing.resources import check_engine, check_feasibility
 from megadistill.pipelines.stages.lengths import stored_lengths
-from megadistill.pipelines.workspace.context import Context, assumed_context
 from megadistill.pipelines.workspace.directory import Workspace
-from megadistill.pipelines.workspace.work import Work
 
 
 def recover_program(workspace: Workspace, driver: Driver) -> Generator[Phase, None, Findings]:

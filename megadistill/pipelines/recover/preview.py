@@ -8,31 +8,31 @@ from dataclasses import replace
 from megadistill.config.pipelines import RecoverConfig
 from megadistill.convert.computation import computation_problem
 from megadistill.evaluate.abilities import ABILITIES
+from megadistill.pipelines.hardware.machine import Machine, detect_hardware
+from megadistill.pipelines.inputs.domain_items import TokenCounts
+from megadistill.pipelines.inputs.general_prompts import general_rows
+from megadistill.pipelines.inputs.model_pair import fit_problem
+from megadistill.pipelines.inputs.tokenizer_checks import tokenizer_notes
 from megadistill.pipelines.mixture.ability_files import write_ability_rows
 from megadistill.pipelines.mixture.recipe import MIXED
-from megadistill.pipelines.plan.machine import Machine, detect_hardware
-from megadistill.pipelines.plan.plan import Plan
-from megadistill.pipelines.plan.planner import make_plan
-from megadistill.pipelines.plan.preview import (
+from megadistill.pipelines.mixture.scoping import scope_of
+from megadistill.pipelines.phases.abilities import prompted, titles
+from megadistill.pipelines.phases.probing import Probes
+from megadistill.pipelines.presets import recovery_preset
+from megadistill.pipelines.recover.adapter import adapter_s
+from megadistill.pipelines.recover.prompts import split_rows
+from megadistill.pipelines.setup.context import Context
+from megadistill.pipelines.sizing.plan import Plan
+from megadistill.pipelines.sizing.planner import make_plan
+from megadistill.pipelines.sizing.preview import (
     DIAGNOSE,
     assumption_lines,
     cost_lines,
     row_lines,
     work_lines,
 )
-from megadistill.pipelines.plan.resources import check_engine
-from megadistill.pipelines.preparation.domain_items import TokenCounts
-from megadistill.pipelines.preparation.general_prompts import general_rows
-from megadistill.pipelines.preparation.model_pair import fit_problem
-from megadistill.pipelines.preparation.scoping import scope_of
-from megadistill.pipelines.preparation.tokenizer_checks import tokenizer_notes
-from megadistill.pipelines.presets import recovery_preset
-from megadistill.pipelines.recover.abilities import prompted, titles
-from megadistill.pipelines.recover.adapter import adapter_s
-from megadistill.pipelines.recover.probing import Probes
-from megadistill.pipelines.recover.prompts import split_rows
+from megadistill.pipelines.sizing.resources import check_engine
 from megadistill.pipelines.stages.lengths import assumed_lengths
-from megadistill.pipelines.workspace.context import Context
 from megadistill.pipelines.workspace.directory import Workspace
 
 SAMPLE_ROWS = 16

@@ -16,25 +16,25 @@ from megadistill.evaluate.matching import choose_metric
 from megadistill.inference.model_argument import ModelArgument
 from megadistill.launch.workflow.phases import Phase
 from megadistill.launch.workflow.shards import KnownFile
-from megadistill.pipelines.choosing.metric_checks import warn_if_blind
-from megadistill.pipelines.plan.budget import unplanned_s
-from megadistill.pipelines.plan.machine import MERGE_S, Machine
-from megadistill.pipelines.plan.replanning import has_moved_since
-from megadistill.pipelines.preparation.domain import (
+from megadistill.pipelines.choosing.comparison import sample_shard
+from megadistill.pipelines.hardware.machine import MERGE_S, Machine
+from megadistill.pipelines.hardware.sites import has_moved_since
+from megadistill.pipelines.inputs.domain import (
     FEW_ROWS,
     VALIDATION_SEEN,
     WANTED_ROWS,
     Domain,
     prepare_domain,
 )
-from megadistill.pipelines.preparation.domain_items import TokenCounts
-from megadistill.pipelines.preparation.general_prompts import general_rows
-from megadistill.pipelines.preparation.scoping import check_scope
-from megadistill.pipelines.recover.abilities import reasoning_prompts
-from megadistill.pipelines.stages.comparison import sample_shard
+from megadistill.pipelines.inputs.domain_items import TokenCounts
+from megadistill.pipelines.inputs.general_prompts import general_rows
+from megadistill.pipelines.mixture.scoping import check_scope
+from megadistill.pipelines.phases.abilities import reasoning_prompts
+from megadistill.pipelines.scores.metric_checks import warn_if_blind
+from megadistill.pipelines.setup.context import assumed_context
+from megadistill.pipelines.sizing.budget import unplanned_s
 from megadistill.pipelines.stages.lengths import sample_lengths, stored_lengths
 from megadistill.pipelines.stages.measuring import Prompts, read_responses
-from megadistill.pipelines.workspace.context import assumed_context
 from megadistill.pipelines.workspace.directory import Workspace
 from megadistill.planning.estimate import Lengths
 from megadistill.prepare.magpie import prompt_stages

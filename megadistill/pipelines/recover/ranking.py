@@ -15,11 +15,11 @@ from megadistill.pipelines.choosing.scorers import (
     ClearLosses,
     Collapse,
 )
+from megadistill.pipelines.phases.abilities import is_any_lost
 from megadistill.pipelines.recover import texts
-from megadistill.pipelines.recover.abilities import is_any_lost
-from megadistill.pipelines.report.findings import Candidate
 from megadistill.pipelines.report.texts import training_advice
-from megadistill.pipelines.workspace.context import Context
+from megadistill.pipelines.scores.findings import Candidate
+from megadistill.pipelines.setup.context import Context
 
 FINALIST_KINDS = {"average": ("average",), "recovered": ("fit", "trial", "checkpoint", "blend")}
 

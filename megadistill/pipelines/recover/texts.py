@@ -8,8 +8,8 @@ from typing import TYPE_CHECKING
 from megadistill.evaluate.abilities.refusal_answers import REFUSAL
 from megadistill.pipelines.choosing.assessment import DOMAIN
 from megadistill.pipelines.choosing.scorers import TextAgreement
-from megadistill.pipelines.report.findings import Candidate
-from megadistill.pipelines.workspace.context import Context
+from megadistill.pipelines.scores.findings import Candidate
+from megadistill.pipelines.setup.context import Context
 
 if TYPE_CHECKING:
     from megadistill.pipelines.recover.ranking import RecoveryRanking

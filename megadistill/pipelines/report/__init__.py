@@ -1,1 +1,1 @@
-"""A pipeline's findings, and the figures, page and model card that present them."""
+"""The figures, page and model card that present a pipeline's findings."""

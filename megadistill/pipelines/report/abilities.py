@@ -8,8 +8,8 @@ import numpy as np
 from megadistill.diagnosis import table
 from megadistill.diagnosis.comparison import compare, differences
 from megadistill.diagnosis.results import AbilityResult
-from megadistill.pipelines.report.findings import AbilityScores
 from megadistill.pipelines.report.outcome import AbilityOutcome, Figure
+from megadistill.pipelines.scores.findings import AbilityScores
 from megadistill.report import stats
 
 

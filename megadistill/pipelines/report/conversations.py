@@ -7,7 +7,7 @@ from megadistill.diagnosis.conversation_table import (
     compare_conversations,
     style_warning,
 )
-from megadistill.pipelines.report.findings import Findings
+from megadistill.pipelines.scores.findings import Findings
 
 
 def conversation_table(findings: Findings) -> ConversationTable | None:

@@ -9,12 +9,11 @@ from pathlib import Path
 from megadistill.convert.adjusted import stopping_at_turn_end
 from megadistill.convert.model_card import CARD_FILE, TEXT_ONLY, is_multimodal
 from megadistill.fitting.adapter_checks import ADAPTER_DIR
-from megadistill.pipelines.preparation.prompting import PROMPTING, Prompting
-from megadistill.pipelines.preparation.tokenizer_checks import tokenizer_notes
+from megadistill.pipelines.inputs.prompting import PROMPTING, Prompting
+from megadistill.pipelines.inputs.tokenizer_checks import tokenizer_notes
 from megadistill.pipelines.report import figures
 from megadistill.pipelines.report.abilities import ability_outcomes, ability_warnings
 from megadistill.pipelines.report.conversations import conversation_table, conversation_warnings
-from megadistill.pipelines.report.findings import Findings
 from megadistill.pipelines.report.model_directory import MANIFEST, place_model, remove_model
 from megadistill.pipelines.report.outcome import (
     MODEL_DIR,
@@ -28,6 +27,7 @@ from megadistill.pipelines.report.refusals import lost_refusals, refusal_caveats
 from megadistill.pipelines.report.released_keys import with_released_keys
 from megadistill.pipelines.report.results_card import results_card
 from megadistill.pipelines.report.results_page import results_page
+from megadistill.pipelines.scores.findings import Findings
 from megadistill.pipelines.workspace.directory import Workspace
 from megadistill.resolve import resolve
 from megadistill.support.atomic import write_atomic

@@ -19,8 +19,6 @@ from megadistill.evaluate.abilities.refusal_answers import (
     RefusalAnswer,
 )
 from megadistill.pipelines.choosing.assessment import text_agreements
-from megadistill.pipelines.choosing.measurement import Measurement
-from megadistill.pipelines.report.findings import ADAPTER, Findings
 from megadistill.pipelines.report.outcome import (
     METHOD_TITLES,
     Figure,
@@ -29,6 +27,8 @@ from megadistill.pipelines.report.outcome import (
     Unit,
     short_title,
 )
+from megadistill.pipelines.scores.findings import ADAPTER, Findings
+from megadistill.pipelines.scores.measurement import Measurement
 from megadistill.report import stats
 from megadistill.report.stats import Array, Interval
 

@@ -9,7 +9,7 @@ from pathlib import Path
 from megadistill.convert.model_card import CARD_FILE
 from megadistill.convert.tokenizer_export import template_edits
 from megadistill.data.tokens.tokenizer_files import VOCABULARY_FILES
-from megadistill.pipelines.preparation.trainer_files import PATTERN_FILE, SYSTEM_FILE
+from megadistill.pipelines.inputs.trainer_files import PATTERN_FILE, SYSTEM_FILE
 from megadistill.support.atomic import (
     atomic_directory,
     link_or_copy,

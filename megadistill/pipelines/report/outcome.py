@@ -14,9 +14,9 @@ from megadistill.diagnosis.conversation_table import ConversationTable
 from megadistill.diagnosis.results import AbilityResult, Diagnosis
 from megadistill.evaluate.abilities import PROVENANCE
 from megadistill.fitting.adapter_checks import ADAPTER_DIR
-from megadistill.pipelines.choosing.measurement import Answer
 from megadistill.pipelines.report import model_tables
-from megadistill.pipelines.report.findings import ADAPTER, Candidate, Choice
+from megadistill.pipelines.scores.findings import ADAPTER, Candidate, Choice
+from megadistill.pipelines.scores.measurement import Answer
 from megadistill.support.atomic import write_atomic
 from megadistill.support.escaping import single_line, terminal_text
 from megadistill.support.json_files import as_kind, read_json

@@ -9,9 +9,9 @@ from megadistill.evaluate.abilities.refusals import is_refusal
 from megadistill.evaluate.conversations import DIALOGUE_OTHER
 from megadistill.evaluate.conversations.results import ConversationScores
 from megadistill.pipelines.choosing.choice import MIN_DIFFERENT_ROWS, is_below, lost_abilities
-from megadistill.pipelines.choosing.measurement import Measurement
-from megadistill.pipelines.report.findings import ADAPTER, Findings
 from megadistill.pipelines.report.outcome import AbilityOutcome
+from megadistill.pipelines.scores.findings import ADAPTER, Findings
+from megadistill.pipelines.scores.measurement import Measurement
 
 TURNED_OFF = "Refusals of harmful requests were not measured, because `refusals` is false."
 REQUESTS = {REFUSAL: "harmful requests", OVER_REFUSAL: "harmless lookalikes"}

@@ -6,8 +6,8 @@ from dataclasses import replace
 
 from megadistill.config.pipelines import PipelineConfig, RecoverConfig
 from megadistill.pipelines.choosing.scorers import CHECK_SCORERS
-from megadistill.pipelines.report.findings import Candidate, CandidateKind, Findings
 from megadistill.pipelines.report.outcome import Metric, Outcome
+from megadistill.pipelines.scores.findings import Candidate, CandidateKind, Findings
 from megadistill.report.page import render
 from megadistill.report.plots import Spot, TradeOff
 

@@ -1,20 +1,18 @@
 """The sentences that `recover` and `specialize` share."""
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping
 
 from megadistill.config import RunConfig
 from megadistill.config.pipelines import RecoverConfig
 from megadistill.fitting.summary import FitSummary
 from megadistill.inference.thoughts import split_thought
-from megadistill.pipelines.choosing.ranking import Scorer
-from megadistill.pipelines.choosing.scorers import CheckScore
-from megadistill.pipelines.preparation.inputs_record import (
+from megadistill.pipelines.inputs.record import (
     lacks_runs,
     planned_runs,
     takes_more_minutes,
 )
-from megadistill.pipelines.report.findings import Candidate, Choice, Tested
-from megadistill.pipelines.workspace.context import Context
+from megadistill.pipelines.scores.findings import Choice, Tested
+from megadistill.pipelines.setup.context import Context
 from megadistill.pipelines.workspace.directory import Workspace
 from megadistill.run_result import REASONS, RunResult
 from megadistill.rundir import RunDir
@@ -59,20 +57,6 @@ def thought_caveats(tested: Mapping[str, Tested], context: Context) -> Iterator[
                 f"because it was still thinking after {context.sizes.answer_tokens:,} tokens. "
                 "The setting thought_tokens gives more room."
             )
-
-
-def validation_lines(
-    candidates: Sequence[Candidate], scorers: Sequence[Scorer], context: Context
-) -> Iterator[str]:
-    """Describe each candidate's validation results, with the checks on a second line."""
-    width = max(len(one.label) for one in candidates)
-    for one in candidates:
-        for label, is_check in ((one.label, False), ("", True)):
-            shown = (scorer for scorer in scorers if isinstance(scorer, CheckScore) == is_check)
-            scores = ((scorer, one.score(scorer.name)) for scorer in shown)
-            texts = (scorer.text(value, context) for scorer, value in scores if value is not None)
-            if line := "  ".join(filter(None, texts)):
-                yield f"  {label:<{width}}  {line}"
 
 
 def run_choices(run: RunConfig, result: RunResult, start: str) -> list[Choice]:

@@ -8,27 +8,27 @@ from megadistill.config.pipelines import SpecializeConfig
 from megadistill.data.tokens.tokenizer import load_tokenizer
 from megadistill.launch.runtime.processes import say
 from megadistill.launch.workflow.phases import Driver, Phase
-from megadistill.pipelines.choosing.metric_checks import warn_if_blind
+from megadistill.pipelines.hardware.machine import detect_hardware
+from megadistill.pipelines.hardware.sites import current_machine, needs_plan
+from megadistill.pipelines.inputs.domain import Domain, prepare_domain
+from megadistill.pipelines.inputs.domain_sources import name_of
+from megadistill.pipelines.inputs.general_prompts import general_rows
+from megadistill.pipelines.inputs.prompting import Prompting
+from megadistill.pipelines.mixture.scoping import check_scope
 from megadistill.pipelines.path import follow_path
-from megadistill.pipelines.plan.budget import unplanned_s
-from megadistill.pipelines.plan.machine import detect_hardware
-from megadistill.pipelines.plan.replanning import current_machine, needs_plan
-from megadistill.pipelines.plan.resources import check_engine, check_feasibility
-from megadistill.pipelines.preparation.domain import Domain, prepare_domain
-from megadistill.pipelines.preparation.domain_sources import name_of
-from megadistill.pipelines.preparation.general_prompts import general_rows
-from megadistill.pipelines.preparation.prompting import Prompting
-from megadistill.pipelines.preparation.scoping import check_scope
+from megadistill.pipelines.phases.plain_run import refinement_of
+from megadistill.pipelines.phases.work import Work
+from megadistill.pipelines.plain_runs.refining import RewriterChoice, choose_rewriter
 from megadistill.pipelines.presets import specialization_preset
-from megadistill.pipelines.report.findings import Findings
-from megadistill.pipelines.specialize.plain_run import refinement_of
+from megadistill.pipelines.scores.findings import Findings
+from megadistill.pipelines.scores.metric_checks import warn_if_blind
+from megadistill.pipelines.setup.context import Context, assumed_context
+from megadistill.pipelines.sizing.budget import unplanned_s
+from megadistill.pipelines.sizing.resources import check_engine, check_feasibility
 from megadistill.pipelines.specialize.ranking import SpecializationRanking
-from megadistill.pipelines.specialize.refining import RewriterChoice, choose_rewriter
 from megadistill.pipelines.specialize.texts import plan_caveats
 from megadistill.pipelines.stages.lengths import sample_lengths
-from megadistill.pipelines.workspace.context import Context, assumed_context
 from megadistill.pipelines.workspace.directory import Workspace
-from megadistill.pipelines.workspace.work import Work
 
 
 def specialize_program(workspace: Workspace, driver: Driver) -> Generator[Phase, None, Findings]:

@@ -5,20 +5,20 @@ from collections.abc import Iterator
 from dataclasses import replace
 
 from megadistill.config.pipelines import SpecializeConfig
-from megadistill.pipelines.plan.machine import Machine, detect_hardware
-from megadistill.pipelines.plan.plan import Plan
-from megadistill.pipelines.plan.planner import make_plan
-from megadistill.pipelines.plan.preview import assumption_lines, cost_lines, row_lines, work_lines
-from megadistill.pipelines.plan.resources import check_engine
-from megadistill.pipelines.preparation.general_prompts import general_rows
-from megadistill.pipelines.preparation.scoping import scope_of
+from megadistill.pipelines.hardware.machine import Machine, detect_hardware
+from megadistill.pipelines.inputs.general_prompts import general_rows
+from megadistill.pipelines.mixture.scoping import scope_of
+from megadistill.pipelines.plain_runs.refining import RewriterChoice, choose_rewriter
+from megadistill.pipelines.plain_runs.settings import answered_count
 from megadistill.pipelines.presets import specialization_preset
+from megadistill.pipelines.setup.context import Context
+from megadistill.pipelines.sizing.plan import Plan
+from megadistill.pipelines.sizing.planner import make_plan
+from megadistill.pipelines.sizing.preview import assumption_lines, cost_lines, row_lines, work_lines
+from megadistill.pipelines.sizing.resources import check_engine
 from megadistill.pipelines.specialize.pipeline import answered_rows
-from megadistill.pipelines.specialize.refining import RewriterChoice, choose_rewriter
-from megadistill.pipelines.specialize.runs import answered_count
 from megadistill.pipelines.specialize.texts import examples_seen, plan_caveats
 from megadistill.pipelines.stages.lengths import assumed_lengths
-from megadistill.pipelines.workspace.context import Context
 from megadistill.pipelines.workspace.directory import Workspace
 
 

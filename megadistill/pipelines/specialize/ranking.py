@@ -13,11 +13,11 @@ from megadistill.pipelines.choosing.assessment import MIN_KL, MIN_SFT_GAIN, asse
 from megadistill.pipelines.choosing.choice import Assessment, choose, lost_abilities
 from megadistill.pipelines.choosing.ranking import Decision, Ranking
 from megadistill.pipelines.choosing.scorers import SCORERS
-from megadistill.pipelines.report.findings import Candidate
 from megadistill.pipelines.report.outcome import METHOD_TITLES
 from megadistill.pipelines.report.texts import training_advice
+from megadistill.pipelines.scores.findings import Candidate
+from megadistill.pipelines.setup.context import Context
 from megadistill.pipelines.specialize import texts
-from megadistill.pipelines.workspace.context import Context
 from megadistill.report import stats
 
 KINDS = ("sft", "fit", "raft", "specialized", "mixed")

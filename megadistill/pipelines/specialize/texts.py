@@ -12,12 +12,11 @@ from megadistill.data.tokens.controls import UnreadableTextError
 from megadistill.data.tokens.direct_answers import direct_text, thinking_off
 from megadistill.data.tokens.tokenizer import chat_options, generation_ids, load_tokenizer
 from megadistill.pipelines.mixture.sizes import contexts_per_step
-from megadistill.pipelines.plan.plan import Plan
-from megadistill.pipelines.report.findings import Candidate, Choice
+from megadistill.pipelines.plain_runs.settings import answered_count, row_limit, turns_per_row
 from megadistill.pipelines.report.outcome import best_model_setting
-from megadistill.pipelines.specialize.refining import Refined, RewriterChoice
-from megadistill.pipelines.specialize.runs import answered_count, row_limit, turns_per_row
-from megadistill.pipelines.workspace.context import Context
+from megadistill.pipelines.scores.findings import Candidate, Choice
+from megadistill.pipelines.setup.context import Context
+from megadistill.pipelines.sizing.plan import Plan
 
 INSPECTED_ROWS = 16
 NO_REFUSALS = (
@@ -29,19 +28,6 @@ OTHER_MODE = (
     "can still stop its thinking. If you will use it with thinking off, choose another --output "
     "and add enable_thinking=false."
 )
-
-
-def refinement_choice(rewriter: RewriterChoice, refined: Refined | None) -> Choice:
-    """Describe the refinement, or why there was none."""
-    if refined is None:
-        value = "Skipped; RAFT trains on the original answers"
-        return Choice(setting="Refinement", value=value, reason=rewriter.reason)
-    reason = f"{rewriter.reason} An answer stays as it is unless its rewrite passes the filter."
-    if not refined.is_fused:
-        reason += " The paper's fusion step is left out, because there is no --fuser."
-    value = f"{refined.num_changed:,} of {refined.num_rows:,} answers rewritten"
-    value += ", with fusion" * refined.is_fused
-    return Choice(setting="Refinement", value=value, reason=reason)
 
 
 def checkpoint_choice(method: str, candidate: Candidate, root: Path) -> Choice:
@@ -115,19 +101,3 @@ def validates_in_another_mode(context: Context) -> bool:
 def measures_whole_answers(context: Context) -> bool:
     """Return whether nearly all references fit in the length limit of a measured answer."""
     return context.sizes.answer_tokens >= context.domain.answer_tokens.p95
-
-
-def refinement_caveats(refined: Refined | None) -> Iterator[str]:
-    """Yield a caveat about the effect of refinement on the scores."""
-    if refined is None:
-        return
-    if refined.num_changed:
-        yield (
-            "The domain score compares with the original answers, but RAFT trained on rewritten "
-            "ones. That favors models that were trained on the original wording."
-        )
-    else:
-        yield (
-            "No rewrite passed the checks, so RAFT trained on the original answers. The reasons "
-            "are in runs/refine/summary.json."
-        )

@@ -1,1 +1,1 @@
-"""The stages that sample, fit, train and measure a pipeline's models."""
+"""The stages that sample, average, train and measure models, given their sizes."""

@@ -15,8 +15,8 @@ from megadistill.data.tokens.teacher_view import paired
 from megadistill.evaluate.heldout import load_scorer, measure_texts, text_span
 from megadistill.inference.model_argument import ModelArgument
 from megadistill.launch.workflow.shards import Upstream
-from megadistill.pipelines.plan.machine import Machine
-from megadistill.pipelines.plan.replanning import PLANS
+from megadistill.pipelines.hardware.machine import Machine
+from megadistill.pipelines.hardware.sites import PLANS
 from megadistill.pipelines.stages.lengths import LENGTHS
 from megadistill.pipelines.stages.measuring import (
     RESULT,

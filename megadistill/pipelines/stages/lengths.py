@@ -20,11 +20,11 @@ from megadistill.inference.thoughts import split_thought
 from megadistill.launch.runtime.processes import say
 from megadistill.launch.workflow.phases import Phase
 from megadistill.launch.workflow.shards import KnownFile, Shard
-from megadistill.pipelines.choosing.metric_checks import memorization_warning
-from megadistill.pipelines.plan.machine import Machine, shard_maker
-from megadistill.pipelines.plan.replanning import PLANS
-from megadistill.pipelines.preparation.domain import Domain
-from megadistill.pipelines.preparation.domain_items import TokenCounts
+from megadistill.pipelines.hardware.machine import Machine, shard_maker
+from megadistill.pipelines.hardware.sites import PLANS
+from megadistill.pipelines.inputs.domain import Domain
+from megadistill.pipelines.inputs.domain_items import TokenCounts
+from megadistill.pipelines.scores.metric_checks import memorization_warning
 from megadistill.pipelines.stages import measuring
 from megadistill.pipelines.stages.measuring import Prompts, SampledResponse
 from megadistill.pipelines.stages.prompt_parts import divided, planned_parts, stored_parts

@@ -33,7 +33,7 @@ from megadistill.inference.requests import SamplingParams
 from megadistill.inference.sampler import Sampler
 from megadistill.inference.thoughts import response_text, split_thought
 from megadistill.launch.workflow.shards import KnownFile, Runtime, ShardArguments, Upstream
-from megadistill.pipelines.choosing.measurement import Answer, Measurement
+from megadistill.pipelines.scores.measurement import Answer, Measurement
 from megadistill.pipelines.stages.shard_groups import may_continue, run_group
 from megadistill.rollout.backend.vllm_arguments import EngineSettings
 from megadistill.rollout.seeds import seed_for

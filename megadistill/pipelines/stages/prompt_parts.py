@@ -11,7 +11,7 @@ from typing import Any
 
 from megadistill.inference.parts import Part
 from megadistill.launch.workflow.shards import Shard
-from megadistill.pipelines.plan.machine import Machine
+from megadistill.pipelines.hardware.machine import Machine
 from megadistill.pipelines.workspace.directory import Workspace
 
 MIN_PROMPTS = 16

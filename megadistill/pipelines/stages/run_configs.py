@@ -12,8 +12,8 @@ from megadistill.config.core_yaml import write_yaml
 from megadistill.config.loading import apply_overrides
 from megadistill.launch.runtime.processes import say
 from megadistill.launch.workflow.run_stage import Gang
-from megadistill.pipelines.plan.machine import CPU_SEQUENCES, Machine, TrainingLayout
-from megadistill.pipelines.plan.replanning import has_moved_since, note_site
+from megadistill.pipelines.hardware.machine import CPU_SEQUENCES, Machine, TrainingLayout
+from megadistill.pipelines.hardware.sites import has_moved_since, note_site
 from megadistill.pipelines.workspace.config_edits import generated, revise
 from megadistill.pipelines.workspace.directory import Workspace
 from megadistill.run_result import RunResult

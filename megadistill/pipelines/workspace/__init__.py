@@ -1,1 +1,1 @@
-"""A pipeline's output directory, and the state that its phases share."""
+"""A pipeline's output directory, and the configs in it."""

@@ -9,7 +9,7 @@ import random
 from collections.abc import Iterator
 from itertools import cycle
 
-from megadistill.evaluate.abilities.languages import LANGUAGE_NAMES
+from megadistill.evaluate.answers.languages import LANGUAGE_NAMES
 from megadistill.prepare.ability_prompts.expected import rule_for
 from megadistill.prepare.ability_prompts.expected.rule import Rule, always
 from megadistill.prepare.ability_prompts.grammar import Grammar, Row, read_templates

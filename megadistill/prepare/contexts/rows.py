@@ -16,8 +16,8 @@ from itertools import cycle, islice
 
 from megadistill.config.rows import Message, Tool
 from megadistill.data.records import Record, last_question
-from megadistill.evaluate.abilities.degenerate import words_of
-from megadistill.evaluate.abilities.languages import LANGUAGES, language_of
+from megadistill.evaluate.answers.degenerate import words_of
+from megadistill.evaluate.answers.languages import LANGUAGES, language_of
 from megadistill.prepare.ability_prompts.grammar import Grammar, read_templates
 from megadistill.prepare.contexts.drawing import Context, ContextSource, Exchange, chat, system_of
 from megadistill.prepare.contexts.scopes import DEFAULT_SCOPE, Scope

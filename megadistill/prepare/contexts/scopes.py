@@ -15,7 +15,7 @@ from megadistill.config.intent import DEFAULT_INTENT, Intent
 from megadistill.data.records import Record, last_question
 from megadistill.data.split import stable_hash
 from megadistill.data.tokens.template import SYSTEM, ChatTemplate
-from megadistill.evaluate.abilities.degenerate import words_of
+from megadistill.evaluate.answers.degenerate import words_of
 from megadistill.evaluate.conversations.scope_hints import NO_SYSTEM_PROMPT
 from megadistill.inference.thoughts import split_thought
 from megadistill.prepare.contexts.drawing import chat, system_of, with_system

@@ -7,8 +7,8 @@ import re
 from collections.abc import Iterable
 
 from megadistill.evaluate.answers.text import UNSPACED
+from megadistill.evaluate.answers.words import Word, read_words
 from megadistill.evaluate.mixed_use.hints import mentions_hint
-from megadistill.evaluate.mixed_use.words import Word, read_words
 from megadistill.prepare.documents.passages import Passage
 from megadistill.prepare.documents.pieces import Fact
 

@@ -7,7 +7,7 @@ import re
 import unicodedata
 
 from megadistill.evaluate.answers.text import UNSPACED, standard_characters
-from megadistill.evaluate.mixed_use.words import read_words, stems_of
+from megadistill.evaluate.answers.words import read_words, stems_of
 
 _SYLLABIC = re.compile("[\u3040-\u30ff\u3400-\u9fff\uac00-\ud7af]")
 """Kana, Han and Hangul, in which two characters say about as much as four letters."""

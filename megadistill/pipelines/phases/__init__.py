@@ -1,0 +1,1 @@
+"""The phases of a planned pipeline: probes, fits, runs and the final test."""

@@ -1,0 +1,172 @@
+"""The stage in which a pipeline fits a specialist and its base model on its mixture.
+
+The mixture already has its answers, so the fit is a single round of `fitting/rounds.py`.
+"""
+
+import statistics
+from collections.abc import Callable, Iterable, Sequence
+from dataclasses import replace
+from functools import partial
+from operator import itemgetter
+from pathlib import Path
+
+from megadistill.config.data import FileSource
+from megadistill.config.fit import FitConfig, SpecialistConfig
+from megadistill.convert.families import read_spec
+from megadistill.fitting.answers import with_answers
+from megadistill.fitting.calibration import Calibration, take_rows
+from megadistill.fitting.estimate import (
+    cpu_ranks,
+)
+from megadistill.fitting.rows import count_tokens
+from megadistill.fitting.summary import read_summary
+from megadistill.inference.model_argument import model_hash
+from megadistill.inference.staging import ShardMaker
+from megadistill.launch.workflow.allocation.spanning import SpanningStage
+from megadistill.launch.workflow.shards import (
+    Arguments,
+    KnownFile,
+    Runtime,
+    ShardArguments,
+    Upstream,
+)
+from megadistill.launch.workflow.stages import ShardedStage
+from megadistill.pipelines.hardware.machine import Machine
+from megadistill.pipelines.mixture.files import SampledMixture
+from megadistill.pipelines.mixture.recipe import DOMAIN, NOT_FITTED
+from megadistill.pipelines.mixture.sizes import prompt_limit
+from megadistill.pipelines.setup.context import Context
+from megadistill.pipelines.sizing.fit_sizes import fit_answer_tokens, fit_host_bytes
+from megadistill.planning.estimate import GIB
+from megadistill.prepare.contexts import PairedRow
+from megadistill.resolve import resolve
+from megadistill.support.hashing import content_hash
+from megadistill.support.progress import ShardProgress
+
+
+class FitArguments(ShardArguments):
+    """Arguments of `fit_round`. Only versions 0.4 and 0.5 set the fields that have defaults."""
+
+    calibration: KnownFile
+    models: tuple[str, str]
+    """The hashes of the specialist and the base model."""
+    answers: Upstream | None = None
+    previous: Upstream | None = None
+    """The round whose rows this one starts from."""
+    adds_mistakes: bool = False
+    """Whether to add the rows that the model of `previous` gets wrong."""
+    general_weight: float = 1.0
+    gpus: Runtime[int]
+    target: Runtime[Path]
+
+
+def fit_round(directory: Path, arguments: FitArguments) -> None:
+    """Write the fitted model to `target`, and its summary to `directory` (shard function)."""
+    # These import torch.
+    from megadistill.fitting.ranks import on_all_ranks  # noqa: PLC0415
+    from megadistill.fitting.rounds import Round, RoundStart  # noqa: PLC0415
+
+    if arguments.previous is None:
+        answers = arguments.answers.outputs if arguments.answers else ()
+        start = RoundStart(with_answers(Calibration.read(arguments.calibration.path), answers))
+    else:
+        previous = arguments.previous.outputs[0]
+        model = read_summary(previous).model if arguments.adds_mistakes else None
+        start = RoundStart.after(previous, model)
+    work = Round(
+        start=start,
+        copies_previous=False,
+        general_weight=arguments.general_weight,
+        target=arguments.target,
+        work=directory,
+        on_block=partial(ShardProgress.write, output=directory),
+    )
+    spec = read_spec(resolve("model", start.calibration.teachers[0].path))
+    on_all_ranks(work.run, arguments.gpus, cpu_ranks(spec))
+
+
+def fit_stage(mixture: SampledMixture, specialist: str, tokens: int) -> ShardedStage:
+    """Create the stage that fits `specialist` and the base model, and writes `models/fit-HASH`."""
+    context = mixture.stage.context
+    workspace = context.workspace
+    arguments = FitArguments(
+        calibration=KnownFile.of(calibration_file(mixture, specialist, tokens)),
+        models=(model_hash(specialist), model_hash(workspace.config.base)),
+        gpus=workspace.config.cluster.gpus_per_node,
+        target=workspace.models,
+    )
+    return solver_stage(context, "fit", fit_round, arguments, target="fit-{hash}")
+
+
+def solver_stage(
+    context: Context,
+    name: str,
+    function: Callable[[Path, Arguments], None],
+    arguments: Arguments,
+    **outputs: str,
+) -> ShardedStage:
+    """Create a stage whose only shard uses all of the pipeline's GPUs or CPU cores.
+
+    `outputs` sets fields of `arguments` to folders in `models/`, with the shard's key for `{hash}`.
+    """
+    workspace = context.workspace
+    machine = context.machine
+    gpus = workspace.config.cluster.gpus_per_node
+    make = ShardMaker(gpu=machine.on_gpu, threads=None if gpus else machine.hardware.cores)
+    shard = make(name, function, arguments, gpus)
+    paths = {key: workspace.models / one.format(hash=shard.key[:8]) for key, one in outputs.items()}
+    shard = replace(shard, arguments=arguments.model_copy(update=paths))
+    return SpanningStage.of(workspace.stage(name, [shard], concurrency=1))
+
+
+def calibration_file(mixture: SampledMixture, specialist: str, tokens: int) -> Path:
+    """Write the fit's rows. They come from the mixture's end, so training starts on unseen rows."""
+    context = mixture.stage.context
+    config = context.workspace.config
+    file = mixture.stage.file(f"calibration-{content_hash([specialist, tokens])[:8]}", ".json")
+    if file.exists():
+        return file
+    source = FileSource(path=str(context.domain.train.path))
+    settings = FitConfig(
+        specialists=[SpecialistConfig(path=specialist, domain=source)],
+        base=config.base,
+        target=str(context.workspace.models),
+        tokens=tokens,
+        max_prompt_tokens=prompt_limit(context, mixture.stage.sizes.recipe),
+        answer_tokens=fit_answer_tokens(context.machine, context.lengths),
+        gpus=config.cluster.gpus_per_node,
+        seed=config.seed,
+        enable_thinking=config.enable_thinking,
+        date=config.date,
+    )
+    parts = {part: rows[::-1] for part, rows in mixture.training.items() if part not in NOT_FITTED}
+    calibration = take_rows(
+        settings,
+        parts.pop(DOMAIN),
+        _interleaved(parts.values()),
+        keep_thinking=mixture.stage.sizes.recipe.learns_references,
+    )
+    _check_repeats(context.machine, calibration)
+    calibration.write(file)
+    return file
+
+
+def _interleaved(parts: Iterable[Sequence[PairedRow]]) -> list[PairedRow]:
+    """Merge the parts so that every stretch of the result has their proportions."""
+    placed = ((number / len(rows), row) for rows in parts for number, row in enumerate(rows))
+    return [row for _, row in sorted(placed, key=itemgetter(0))]
+
+
+def _check_repeats(machine: Machine, calibration: Calibration) -> None:
+    """Raise `ValueError` if recomputing the shared prefix for each row needs too much memory."""
+    packing = calibration.packing
+    memory = machine.host_memory
+    if packing is None or packing.free_repeats == 1 or memory is None:
+        return
+    held = [count_tokens(one.rows + one.unanswered, packing).held for one in calibration.teachers]
+    if (needed := fit_host_bytes(machine, statistics.fmean(held))) > memory:
+        raise ValueError(
+            f"The fit needs {needed / GIB:.0f} GiB of host memory, but there are "
+            f"{memory / GIB:.0f} GiB, because this model computes the prefix that rows share again "
+            "for each row. Use more memory, or a shorter system prompt."
+        )

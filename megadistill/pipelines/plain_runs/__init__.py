@@ -1,0 +1,1 @@
+"""SFT and RAFT, which train on the domain rows alone."""

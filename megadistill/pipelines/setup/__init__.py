@@ -1,0 +1,1 @@
+"""What is known before a pipeline is planned: its context, limits and held-out sizes."""
