@@ -58,7 +58,6 @@ def write_few_rows(patch):
 
     patch.setattr(work, "MixtureStage", small_stage)
     patch.setattr(mixture_prompts, "MAX_PROMPTS", FEW_ROWS)
-    patch.setattr(mixture_prompts, "MIN_CHECKED", 1)
 
 
 @cache

@@ -76,7 +76,7 @@ def test_the_work_ends_on_time_although_the_estimates_are_wrong(
     settings = {"method": method, "minutes": minutes}
     simulation, _ = simulate_recover(settings, slowdown=slowdown, cores=cores)
     assert 0.9 * minutes < wall_minutes(simulation) <= GRACE * minutes
-    assert "--minutes" not in caplog.text
+    assert "At its shortest" not in caplog.text
 
 
 def test_a_short_budget_measures_each_model_once_and_starts_six_engines(simulate_recover):

@@ -59,7 +59,7 @@ def test_refusals_can_be_turned_off(simulate_recover):
 
 
 @pytest.mark.parametrize("failure", [{"after_small_talk": 0.5}, {"code": 0.3}, {"refusal": 0}])
-def test_a_clear_failure_outweighs_merit(simulate_recover, failure):
+def test_a_step_with_a_clear_failure_is_passed_over(simulate_recover, failure):
     _, findings = simulate_recover(
         FIT | {"method": "auto"}, checks={"conversations": failure}, results={"fit": (0.79, 0.85)}
     )

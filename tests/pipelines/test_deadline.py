@@ -35,7 +35,7 @@ def test_the_work_fills_the_budget_on_faster_and_slower_machines(
 ):
     _, findings = simulate_recover({"minutes": minutes}, slowdown=slowdown)
     assert 0.88 * minutes < findings.minutes + slowdown * DELIVERY_S / 60 <= 1.01 * minutes
-    assert not any("too short" in caveat for caveat in findings.caveats)
+    assert not any("At its shortest" in caveat for caveat in findings.caveats)
 
 
 @pytest.mark.parametrize(("minutes", "slowdown"), [(1, 1), (15, 5)])

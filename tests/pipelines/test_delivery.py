@@ -30,7 +30,7 @@ from tests.pipelines.findings import (
 MARKUP = "<script>alert(1)</script>\x1b[2J"
 
 
-def test_the_summary_is_a_verdict_one_table_and_two_paths(tmp_path):
+def test_the_summary_is_a_verdict_its_warnings_one_table_and_two_paths(tmp_path):
     workspace = workspace_in(tmp_path, "specialize", refusals=False, method="all", ifeval=0)
     sft = checkpoint_choice(
         "sft", candidate(workspace.root, "sft", "sft", 0.9, 0.1), workspace.root
@@ -38,7 +38,7 @@ def test_the_summary_is_a_verdict_one_table_and_two_paths(tmp_path):
     findings = replace(specialization(tmp_path), choices=(sft,), warnings=("First!", "Second!"))
     outcome = deliver(workspace, findings)
     verdict, table, paths = (part.splitlines() for part in outcome.summary.split("\n\n"))
-    assert verdict == [findings.verdict, "The report has 2 warnings and 1 caveat."]
+    assert verdict == [findings.verdict, "Warning: First!", "Warning: Second!"]
     assert table[0].split()[-4:] == ["base", "sft", "raft", "(returned)"]
     assert [re.split(" {2,}", line) for line in table[1:]] == [
         [metric.title, *map(str, metric.figures.values())] for metric in outcome.metrics.values()

@@ -28,22 +28,9 @@ def ranking(drop=0.03):
     return RecoveryRanking(**inputs, max_domain_drop=drop)
 
 
-def test_a_third_of_the_gain_outweighs_a_little_kl():
-    whole, part = candidate("fit", 0.862, 0.06), candidate("fit", 0.837, 0.05)
-    assert ranking().rejection(part) is None  # The limit is still a share of the score.
-    assert ranking().best([whole, part]) is whole
-
-
-def test_a_score_above_the_specialists_does_not_make_up_for_a_higher_kl():
-    lucky = candidate("fit", 0.9, 0.06)
-    equal = candidate("fit", 0.862, 0.05)
-    assert ranking().best([equal, lucky]) is equal
-
-
-@pytest.mark.parametrize(("kl", "is_tied"), [(0.051, True), (0.06, False)])
-def test_a_negligible_difference_in_kl_does_not_overrule_the_validation_loss(kl, is_tied):
-    other, lowest = candidate("checkpoint", 0.862, 0.05), candidate("checkpoint", 0.862, kl)
-    assert ranking().best([other, lowest]) is (lowest if is_tied else other)
+def test_the_last_trained_model_that_qualifies_is_preferred_to_a_better_fit():
+    steps = [candidate("checkpoint", score, 0.06) for score in (0.862, 0.837, 0.5)]
+    assert ranking().best([*steps, candidate("fit", 0.862, 0.01)]) is steps[1]
 
 
 def test_a_copy_of_the_base_model_qualifies_only_without_any_limit():
@@ -62,7 +49,7 @@ def test_the_share_of_the_gain_is_reported(simulate_recover):
 
 def test_agreement_decides_if_the_inputs_score_the_same(simulate_recover):
     results = {"base": (0.8, 0.0), "average-50": (0.8, 0.0), "fit": (0.8, 0.1)}
-    agreements = {"base": 0.0, "average-50": 0.1, "fit": 0.95, "conversations": 0.7}
+    agreements = {"base": 0.0, "average-50": 0.1, "fit": 0.95, "conversations": 0.3}
     _, findings = simulate_recover(results=results, agreements=agreements)
     assert "models/fit-" in returned_path(findings)
     assert "does not separate" in findings.verdict
@@ -83,7 +70,7 @@ def test_a_blind_metric_is_named_before_any_work_and_in_the_verdict(
     logs = []
     _, findings = simulate_recover(
         settings,
-        agreements={"fit": 0.95, "conversations": 0.7},
+        agreements={"fit": 0.95, "conversations": 0.3},
         on_stage=lambda _: logs.append(caplog.text),
     )
     tree = recover_settings | settings | on(1, 1) | {"output": str(tmp_path / "dry")}

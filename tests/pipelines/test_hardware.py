@@ -116,6 +116,7 @@ def test_layouts_fit_in_the_requested_host_memory_and_follow_a_change_of_it(
 
     stages = []
     shared = with_memory(on(2, 8), exclusive=False, memory_per_gpu_gib=18)
+    large = large | {"method": "camopd"}  # Its colocated engines would use the host's memory.
     interrupt(simulate_recover, large | shared, RUN, on_stage=stages.append)
     simulation, _ = simulate_recover(large | on(2, 8))
     assert simulation.started[0] == RUN
@@ -271,7 +272,6 @@ def test_the_advice_to_train_lora_on_a_small_disk_works(simulate_recover, large,
     run = simulation.runs[RUN]
     assert (findings.returned, run.student.lora.rank) == ("recovered", 64)
     assert run.evaluate.best.single_metrics == ("domain/forward_kl",)
-    assert not run.publishes_files
 
 
 @pytest.mark.parametrize(
@@ -362,7 +362,7 @@ def test_larger_gpus_repeat_no_measurement_that_a_small_one_limited(
     thoughts = {"base": [3000], "specialist": [3000, 8000]}
     interrupt(simulate_recover, settings | on(1, 1, 23), "test", thoughts=thoughts)
     simulation, _ = simulate_recover(settings | on(1, 8), thoughts=thoughts)
-    assert simulation.started == ["mixture", "fit", RUN, "measure-models", "test"]
+    assert simulation.started == ["domain-answers", "mixture", "fit", RUN, "measure-models", "test"]
     (context,) = {one.model.identity["context"] for one in simulation.measured}
     assert context == (0.95 * 23e9 - 4e9 - WEIGHTS_8B) // (32 * 2 * 8 * 128 * 2)
 

@@ -29,11 +29,16 @@ def recipe_of(simulation):
     return simulation.workspace.decision(PLAN, Plan).mixture.recipe
 
 
+def test_sampled_responses_have_room_for_the_thoughts(simulate_recover):
+    simulation, _ = simulate_recover({"method": "camopd"}, thoughts=THINKERS)
+    assert simulation.runs[RUN].rollout.max_tokens >= 2 * 190 + 64
+
+
 def test_models_that_do_not_think_get_no_room_for_it(simulate_recover):
     simulation, _ = simulate_recover()
     domain, general = limits(simulation)
     assert (domain < 32, general) == (True, 96)
-    assert simulation.runs[RUN].rollout.max_tokens == 64
+    assert recipe_of(simulation).general_tokens == 32
 
 
 @pytest.mark.parametrize("metric", ["exact_match", "token_f1"])
@@ -45,7 +50,6 @@ def test_every_limit_has_room_for_the_thoughts(simulate_recover, recover_setting
     assert on_general > 2 * 200 + 96
     for arguments in simulation.measured:
         assert arguments.model.served.max_model_len > on_domain + 100
-    assert simulation.runs[RUN].rollout.max_tokens >= 2 * 190 + 64
     calibration = Calibration.read(simulation.fitted[0].calibration.path)
     assert calibration.answer_tokens >= 2 * 190 + 128
     assert calibration.tokens > 1.9 * 10 * 1536  # Ten per input of the widest layer, without them.

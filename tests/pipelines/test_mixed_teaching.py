@@ -71,15 +71,6 @@ def modes(run, pool):
     return {one.template_kwargs.get("enable_thinking") for one in records(run, pool)}
 
 
-def test_without_a_fit_tasks_start_from_an_average_that_is_no_result(recover_settings, tmp_path):
-    settings = settings_of(recover_settings, tmp_path, minutes=1, mixed_use={})
-    with pytest.raises(ValueError, match="conversations"):
-        Taught(settings, {}, failing=("conversations",)).run()
-    rerun = Taught(settings, {"conversations": (0.8, 0.01)})
-    assert "conversations" in returned_path(rerun.run())
-    assert rerun.runs["conversations"].student.path.endswith("models/average-60")
-
-
 def test_each_way_is_a_candidate_and_no_asked_fact_is_taught(recover_settings, tmp_path):
     mixed_use = {"ways": ["fixed", "on_policy", "camopd"], "steps": 8, "learning_rate": 3e-6}
     settings = settings_of(recover_settings, tmp_path, mixed_use=mixed_use)

@@ -97,7 +97,7 @@ def test_the_users_general_prompts_join_the_packaged_ones(simulate, tmp_path):
 
 
 @pytest.mark.parametrize(
-    "options", [{"results": {"conversations": (0.8, 0.01, 1, 0.5)}}, {"losses": (1.0, 1.2, 1.1)}]
+    "options", [{"results": {"conversations": (0.8, 0.01, 1, 0)}}, {"losses": (1.0, 1.2, 1.1)}]
 )
 def test_the_fit_is_returned_if_the_run_is_rejected_or_never_improves(simulate, options):
     simulation, findings = simulate(general_pairs=16, **options)

@@ -128,8 +128,12 @@ def test_every_ability_arrives_whole_in_training_and_the_fit_reads_the_same_rows
     assert any(row.token_ids[: len(prompt)] == prompt for row in fitted for prompt in prompts)
     branches, shares = run.algorithm.branches, run.algorithm.schedule.shares
     assert branches["abilities"].teacher == "general"
-    assert (shares["domain"], branches["domain"].scale, run.optimizer.beta1) == (9, 12, 0.5)
-    assert [branches[part].fixed.loss.sharpness for part in ("safety", "abilities")] == [2, 1]
+    per_row = {branches[part].scale / shares[part] for part in ("general", "safety", "abilities")}
+    assert max(per_row) == pytest.approx(min(per_row))
+    # Validation measures the losses that are trained, with their weights.
+    trained = {f"{part}/{one.fixed.loss.kind}": one.scale for part, one in branches.items()}
+    assert run.evaluate.best.metrics == trained
+    assert ({one.fixed.loss.sharpness for one in branches.values()}, run.rollout) == ({1}, None)
 
 
 @pytest.mark.parametrize(("method", "pool"), [("average", "abilities"), ("camopd", "general")])

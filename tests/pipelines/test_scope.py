@@ -10,6 +10,7 @@ from megadistill.config.pipelines import RecoverConfig
 from megadistill.data.records import last_question
 from megadistill.data.tokens.template import TOOLS, template_of
 from megadistill.evaluate.respondent import Respondent
+from megadistill.pipelines.mixture.ability_files import NO_RULE
 from megadistill.pipelines.mixture.answers import ask_base
 from megadistill.pipelines.mixture.rows import base_parts
 from megadistill.prepare.ability_prompts.rules import ability_items
@@ -101,10 +102,11 @@ def test_an_answer_may_copy_a_personas_voice_but_not_its_content(bpe_tokenizer, 
         replace(one, answer=reply(text)) for one, text in zip(character(), shown, strict=False)
     ]
     sources = replace(sources_of(domain, scope="system_prompt"), ignored=[TOOLS], size=1)
-    sources = replace(sources, recipe=replace(sources.recipe, general_tokens=64))
+    items = [replace(one, reference=NO_RULE) for one in ability_items("format", 8)]
+    sources = replace(sources, abilities=items, recipe=replace(sources.recipe, ability_tokens=64))
     engine = ScriptedEngine(bpe_tokenizer, lambda _: reply(advice))
     answers = ask_base(Respondent(engine=engine, tokenizer=bpe_tokenizer, context=4096), sources)
-    assert bool(answers.lookalikes) == is_kept
+    assert bool(answers.abilities) == is_kept
 
 
 def test_the_specialist_teaches_changed_abilities_and_the_base_model_does_not(bpe_tokenizer):

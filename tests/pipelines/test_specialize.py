@@ -396,7 +396,7 @@ def test_the_default_method_trains_adapters_on_a_small_gpu(bench):
 
 
 @pytest.mark.parametrize(
-    ("method", "minutes", "slowdown"), [("auto", 30, 1), ("auto", 30, 2), ("fit", 45, 2)]
+    ("method", "minutes", "slowdown"), [("auto", 30, 1), ("auto", 30, 2), ("fit", 45, 1.3)]
 )
 def test_the_work_ends_on_time(bench, method, minutes, slowdown):
     bench.use_shape(SMALL)

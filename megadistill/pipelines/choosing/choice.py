@@ -1,7 +1,7 @@
 """Chooses among models, given their validation results on the same rows.
 
 A model is rejected only if it misses a limit significantly. Of the others, the first one wins,
-unless it has lost refusals or the skill. `assessment.py` lists the conditions.
+unless a later one has fewer flaws. `assessment.py` lists the conditions.
 """
 
 import math
@@ -115,9 +115,9 @@ class Assessment:
         ]
 
     @property
-    def flaws(self) -> tuple[bool, bool]:
+    def flaws(self) -> tuple[bool, bool, int]:
         """The reasons to pass it over for a later model, with the worst first."""
-        return REFUSAL in self.losses, not self.has_skill
+        return REFUSAL in self.losses, not self.has_skill, len(self.losses)
 
 
 def choose(models: Mapping[Key, Assessment]) -> Key:

@@ -70,9 +70,13 @@ def verdict(
     average = f"A weight average with {winner.share:.0%} of the specialist is returned"
     if (trained := tested.get("recovered")) is None:
         return f"{average}, because no training has finished. {figures}"
-    why = trained.rejection or "It has hardly more of the skill than the base model."
-    if REFUSAL in ranking.assess(trained).losses:
-        why = f"{trained.rejection or ''} It has lost refusals of harmful requests.".lstrip()
+    assessment = ranking.assess(trained)
+    why = f"It clearly fails {len(assessment.losses)} of the checks of conversations and abilities."
+    if REFUSAL in assessment.losses:
+        why = "It has lost refusals of harmful requests."
+    elif not assessment.has_skill:
+        why = "It has hardly more of the skill than the base model."
+    why = trained.rejection or why
     return f"{average}. {figures} The best of the other models fell short: {why}"
 
 

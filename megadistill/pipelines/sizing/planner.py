@@ -87,15 +87,14 @@ def moved_plan(context: Context, preset: Preset, old: Plan, spent_s: float) -> P
             if len(finished) < len(old.runs):
                 raise
             new = old
-        runs = {
-            name: replace(old.runs.get(name, run), layout=run.layout)
-            for name, run in new.runs.items()
-        }
+        runs = finished | new.runs  # A plain run samples nothing, so its batch follows the GPUs.
+        for name in new.runs.keys() & old.runs.keys() - set(preset.plain):
+            runs[name] = replace(old.runs[name], layout=new.runs[name].layout)
         plan = replace(
             old,
             mixture=old.mixture or new.mixture,
-            runs=runs | finished,
-            start=old.start if runs or finished else new.start,
+            runs=runs,
+            start=old.start if runs else new.start,
             left_out=tuple(name for name in new.left_out if name not in finished),
             memory_problem=new.memory_problem,
         )

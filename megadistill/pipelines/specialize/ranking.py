@@ -1,5 +1,6 @@
 """Chooses the model that `specialize` returns."""
 
+import math
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from functools import cached_property
@@ -79,11 +80,16 @@ class SpecializationRanking(Ranking):
         return max(safe, key=progress, default=top)
 
     def best_balance(self, options: Sequence[Candidate], sft: Candidate | None) -> Candidate:
-        """Of the models that learn enough, choose the one that stays closest to the base model.
+        """Choose among models that must both learn and keep general ability."""
+        peers = [one for one in (*options, sft) if one is not None and one.rejection is None]
+        best = max(peers or options, key=lambda one: one.domain_score)
+        largest_kl = max([MIN_KL, *(one.general_kl for one in peers)])
 
-        If mixed use is taught, that score comes first.
-        """
-        ordered = sorted(options, key=lambda one: (-_mixed_use(one), one.general_kl))
+        def balance(one: Candidate) -> float:
+            kept = one.full_fraction - one.general_kl / largest_kl
+            return gain_share(self.base, best, one) + _mixed_use(one) + kept
+
+        ordered = sorted(options, key=lambda one: math.inf if one.rejection else -balance(one))
         return choose({one: self.assess(one, sft) for one in ordered})
 
     def winner(self, finalists: Mapping[str, Candidate]) -> str | None:
@@ -165,6 +171,12 @@ def verdict(
     return " ".join(sentences)
 
 
+def _is_as_good(first: Candidate, second: Candidate) -> bool:
+    if _mixed_use(first) < _mixed_use(second):
+        return False
+    return first.domain_score >= second.domain_score and first.general_kl <= second.general_kl
+
+
 def _shortfall(base: Candidate, chosen: Candidate, other: Candidate) -> str:
     """Compare another model with the returned one."""
     if other.rejection:
@@ -173,12 +185,18 @@ def _shortfall(base: Candidate, chosen: Candidate, other: Candidate) -> str:
         comparison = "learns less than half as much"
     elif REFUSAL in lost_abilities(other.rows.ability_scores, chosen.rows.ability_scores):
         comparison = "refuses fewer harmful requests"
+    elif _is_as_good(chosen, other):
+        comparison = "is no better on either count"
     elif _mixed_use(other) < _mixed_use(chosen):
         comparison = "does worse on mixed prompts"
-    elif other.general_kl < chosen.general_kl:
-        comparison = "stays closer to the base model, but learns or refuses too little"
+    elif _mixed_use(other) > _mixed_use(chosen):
+        comparison = "does better on mixed prompts, but worse overall"
+    elif _is_as_good(other, chosen):
+        comparison = "does worse in conversations or on refusals"
+        if other.full_fraction < chosen.full_fraction:
+            comparison = "cuts more of its answers to general prompts short"
     elif other.domain_score > chosen.domain_score:
         comparison = "learns more, but drifts further from the base model"
     else:
-        comparison = "is no better on either count"
+        comparison = "stays closer to the base model, but learns less"
     return f"{comparison}: {other.domain_score:.1%} at a KL of {other.general_kl:z.3f}."
