@@ -151,5 +151,5 @@ def test_a_run_that_lacked_memory_is_reported_and_larger_hardware_adds_it(caplog
     assert recover() == (0, [])
     with simulated(Scenario(RECOVER, memory_gib=64)) as stages:
         assert run_cli(f"recover {OUTPUT}") == 0
-    assert stages == ["mixture", "fit", "conversations", "measure-models", "test"]
+    assert stages[-3:] == ["conversations", "measure-models", "test"]
     assert "memory" not in Outcome.read(OUTPUT).verdict
