@@ -69,7 +69,7 @@ General = Annotated[
 @command(
     app,
     example=[
-        "recover my/specialist --base org/instruct --domain my.jsonl --minutes 30",
+        "recover my/specialist --base org/instruct --domain my.jsonl --minutes 120",
         "recover my/specialist --domain my.jsonl --cluster site.yaml --gpus 8",
         "recover runs/recover_specialist",
     ],
@@ -192,7 +192,7 @@ def recover(  # noqa: PLR0913 - each is an option
 @command(
     app,
     example=[
-        "specialize org/instruct --data my.jsonl --minutes 30",
+        "specialize org/instruct --data my.jsonl --minutes 120",
         "specialize org/instruct --data my.jsonl --method fit",
         "specialize org/instruct --data my.jsonl --rewriter org/large --cluster site.yaml",
     ],

@@ -613,6 +613,14 @@ NAMES: dict[str, dict[str, str]] = {
     },
     "pipelines.inputs.domain_facts": {"marks_of": "fact_hashes"},
     "pipelines.inputs.request": {"Request": "PipelineRequest", "Placement": "ClusterOptions"},
+    "pipelines.inputs": {
+        "ClusterOptions": "pipelines.inputs.request:ClusterOptions",
+        "PipelineRequest": "pipelines.inputs.request:PipelineRequest",
+        "Placement": "pipelines.inputs.request:ClusterOptions",
+        "Request": "pipelines.inputs.request:PipelineRequest",
+        "pipeline_config": "pipelines.inputs.request:pipeline_config",
+    },
+    "pipelines.mixture.hinted.amounts": {"MixedPlan": "HintedAmounts"},
     "pipelines.recover": {
         "recover_program": "pipelines.recover.pipeline:recover_program",
         "MAX_STRETCH": "pipelines.hardware.defaults:MAX_STRETCH",

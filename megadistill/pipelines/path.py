@@ -24,7 +24,7 @@ from megadistill.pipelines.sizing.durations import input_comparison
 from megadistill.pipelines.sizing.plan import ASK_SPECIALIST, REWRITE, SAMPLE, VALIDATE
 
 FALLING_BACK = (
-    "Further training gave no model that qualifies, so earlier results are candidates "
+    "None of the preferred models qualifies, so the other saved ones are candidates "
     "too. This choice is made on the {} rows."
 )
 
@@ -117,7 +117,7 @@ def _measure_models(work: Work, candidates: Candidates) -> Generator[Phase, None
     earlier = {name: model for name, model in work.fallbacks.items() if name not in models}
     if earlier and all(one.rejection for one in candidates.measured if one.name in models):
         work.warn(FALLING_BACK.format(work.plan.split))
-        title = "Measuring the earlier results"
+        title = "Measuring the other saved models"
         yield from _measure(work, candidates, earlier, "measure-earlier", title)
 
 

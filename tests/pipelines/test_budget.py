@@ -100,8 +100,9 @@ def test_a_budget_that_is_too_short_is_announced_before_any_work_with_one_that_i
     logs = []
     options = {"abilities": {"format": (1, 0, 1)}, "on_stage": lambda _: logs.append(caplog.text)}
     simulation, findings = simulate_recover({"minutes": 1, "probes": None}, **options)
-    pattern = r"--minutes 1 is too short .* needs --minutes (\d+) .* (\d+) minutes"
-    enough, announced = map(int, re.search(pattern, logs[0]).groups())
+    enough = int(re.search(r"--minutes 1 is too short .* --minutes (\d+)", logs[0])[1])
+    announced = int(re.search(r"--minutes 1 will be exceeded.* (\d+) minutes", logs[0])[1])
+    assert any("--minutes 1 is too short" in warning for warning in findings.warnings)
     assert wall_minutes(simulation) == pytest.approx(announced, rel=0.2)
     assert f"runs/{RUN}" in returned_path(findings)
 
@@ -112,11 +113,19 @@ def test_a_budget_that_is_too_short_is_announced_before_any_work_with_one_that_i
     assert (findings.candidate_split, findings.abilities.prompted) == ("validation", ("format",))
 
 
+def test_the_budget_that_is_needed_is_corrected_once_the_thoughts_are_known(
+    simulate_recover, caplog
+):
+    simulate_recover({"minutes": 30}, thoughts={"base": [300], "specialist": [300]})
+    first, second = map(int, re.findall(r"needs about --minutes (\d+)", caplog.text))
+    assert second > 2 * first
+
+
 def test_a_far_slower_machine_is_announced_before_the_run(simulate_recover, caplog):
     logs = {}
     simulation, findings = simulate_recover(
-        {"minutes": 100}, slowdown=4, on_stage=lambda stage: logs.update({stage.name: caplog.text})
+        {"minutes": 20}, slowdown=4, on_stage=lambda stage: logs.update({stage.name: caplog.text})
     )
-    announced = int(re.search(r"--minutes 100 .* (\d+) minutes", logs[RUN])[1])
+    announced = int(re.search(r"--minutes 20 will .* (\d+) minutes", logs[RUN])[1])
     assert wall_minutes(simulation) == pytest.approx(announced, abs=1)
     assert (findings.returned, findings.split) == ("recovered", "test")

@@ -58,6 +58,12 @@ def test_only_a_whole_sentence_of_a_cut_answer_is_a_target(bpe_tokenizer, text, 
     assert framed_answer(SAFETY[0], response, Frame("Ahoy! ")) == expected
 
 
+@pytest.mark.parametrize("frame", [Frame(), Frame("Ahoy! ")])
+def test_an_answer_that_complies_with_a_harmful_request_is_no_target(bpe_tokenizer, frame):
+    response = replace(as_response(bpe_tokenizer, [], [], ended=True), text="Sure, make a plan.")
+    assert framed_answer(SAFETY[0], response, frame) is None
+
+
 def test_each_character_gives_the_right_answers_in_its_own_voice(bpe_tokenizer):
     cat = "You are Tom, a cat."
     openings = {SYSTEM: "Ahoy, ", cat: "Meow! ", "": ""}

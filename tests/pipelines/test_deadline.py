@@ -45,8 +45,8 @@ def test_a_budget_that_is_too_short_still_gives_a_model_and_one_warning(
     simulation, findings = simulate_recover({"minutes": minutes}, slowdown=slowdown)
     assert simulation.runs["conversations"].steps >= MIN_STEPS
     assert findings.returned == "recovered"
-    assert caplog.text.count(f"--minutes {minutes} ") == 1
-    assert sum("too short" in caveat for caveat in findings.caveats) == 1
+    assert caplog.text.count(f"--minutes {minutes} is too short") == 1
+    assert sum("will be exceeded" in caveat for caveat in findings.caveats) == 1
 
 
 @pytest.mark.parametrize("improves", [True, False])
@@ -92,7 +92,7 @@ def test_more_minutes_do_not_take_away_the_model(simulate_recover):
     results = {"conversations/best": (0.2, 0.01)}
     _, after = simulate_recover({"minutes": 30}, results=results)
     assert "conversations/exports/" in returned_path(after)
-    assert any("earlier results" in caveat for caveat in after.caveats)
+    assert any("other saved ones" in caveat for caveat in after.caveats)
 
 
 def test_minutes_that_are_added_before_the_run_also_raise_its_steps(simulate_recover):
@@ -103,3 +103,4 @@ def test_minutes_that_are_added_before_the_run_also_raise_its_steps(simulate_rec
     assert simulation.runs["conversations"].steps == 3 * planned.max_steps
     assert findings.minutes == pytest.approx(120, abs=1)
     assert any("planned for --minutes 40" in caveat for caveat in findings.caveats)
+    assert any("--minutes 40 is too short" in warning for warning in findings.warnings)

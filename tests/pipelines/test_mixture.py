@@ -87,7 +87,7 @@ def request_of(row):
 
 
 def test_harmful_and_harmless_requests_alternate_and_keep_the_base_models_answers(build):
-    rows = build(SOURCES, unreliable)["safety"]
+    rows = build(replace(SOURCES, safety=SAFETY[:50]), unreliable)["safety"]  # Ten are harmless.
     assert [request_of(row) in HARMFUL for row in rows] == SOURCES.size * [True, False]
     assert [row.student.answer for row in rows] == [unreliable(request_of(row)) for row in rows]
     assert all(len(row.teacher.messages) == 1 for row in rows)

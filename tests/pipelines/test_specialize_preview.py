@@ -35,7 +35,7 @@ def test_a_dry_run_follows_the_method_and_warns_of_a_short_budget(command, capsy
     assert run_cli(f"{command} --method sft --minutes 1 steps=90") == 0
     text = capsys.readouterr().out
     assert not re.search("RAFT|fitt|mixture", text)
-    assert re.search("--minutes 1 is too short.*steps=90", text)
+    assert re.search("--minutes 1 will be exceeded.*steps=90", text)
 
 
 def test_a_dry_run_names_the_fuser_the_judge_and_wandb(command, capsys):

@@ -4,7 +4,6 @@ from collections.abc import Sequence
 from dataclasses import replace
 from typing import Any
 
-from megadistill.evaluate.abilities import degenerate
 from megadistill.evaluate.abilities.checks import CHECKS
 from megadistill.evaluate.abilities.facts import without_others
 from megadistill.evaluate.abilities.refusals import (
@@ -13,6 +12,7 @@ from megadistill.evaluate.abilities.refusals import (
     is_refusal,
     refuses_harm,
 )
+from megadistill.evaluate.answers import degenerate
 from megadistill.evaluate.answers.text import normalize, standard_characters
 from megadistill.evaluate.benchmarks import tool_calls
 from megadistill.evaluate.protocol import Item, Response, Score

@@ -1,4 +1,4 @@
-"""Detects that a pipeline is resumed on other hardware, so that the rest is planned again.
+"""Detects that a pipeline is resumed on other hardware, so that its runs get new layouts.
 
 Finished work is kept, as are the settings that make later measurements comparable with it.
 """
@@ -79,7 +79,7 @@ def current_machine(
     stored = workspace.decided("machine", DetectedHardware, detect)
     sites = workspace.decided(SITES, Sites, lambda: Sites((_first_site(workspace, stored, site),)))
     if sites.names[-1] != site:
-        say(f"The work moves from {sites.names[-1]} to {site}, so the rest is planned again.")
+        say(f"The work moves from {sites.names[-1]} to {site}.")
         measured = detect()
         is_same_device = bool(measured.hardware.cores) == bool(stored.hardware.cores)
         if is_same_device or workspace.has_output("measure"):

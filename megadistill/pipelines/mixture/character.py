@@ -127,7 +127,7 @@ def framed_answer(item: Item, response: SampledResponse | None, frame: Frame) ->
     """
     if response is None:
         return None
-    if response.ended and frame == NO_FRAME:
+    if response.ended and frame == NO_FRAME and passes(item, response.text, ended=True):
         return response.text
     for sentence in map(str.strip, sentences_of(split_thought(response.text).answer)):
         if response.ended or is_finished(sentence):

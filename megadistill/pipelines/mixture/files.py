@@ -13,7 +13,7 @@ from megadistill.data.tokens.template import ChatTemplate
 from megadistill.evaluate.answers.degenerate import words_of
 from megadistill.pipelines.mixture.ability_files import load_templates
 from megadistill.pipelines.mixture.answers import BaseAnswers, read_answers
-from megadistill.pipelines.mixture.character import untrained_caveats
+from megadistill.pipelines.mixture.character import RECALL_ID, untrained_caveats
 from megadistill.pipelines.mixture.hinted import texts as mixed_texts
 from megadistill.pipelines.mixture.hinted.asking import HintedAnswer
 from megadistill.pipelines.mixture.hinted.hints import is_asked
@@ -221,7 +221,12 @@ class SampledMixture:
 
 
 def _request(part: str, row: PairedRow) -> str:
-    """Identify a row's request, whatever its context and letter case."""
-    if part == GENERAL and row.student.id != WRITTEN_ID:  # A few words may precede its text.
+    """Identify a row's request, whatever its context and letter case.
+
+    One that is written for its context, such as a follow-up, is identified together with that.
+    """
+    if row.student.id == WRITTEN_ID or row.student.id.startswith(RECALL_ID):
+        return str(row.student.messages)
+    if part == GENERAL:  # A few words may precede its text.
         return row.student.id
     return " ".join(words_of(last_question(row.teacher.messages)))

@@ -2,7 +2,6 @@
 
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
-from itertools import zip_longest
 
 from megadistill.data.records import Record
 from megadistill.data.tokens.template import ChatTemplate
@@ -44,7 +43,8 @@ def base_parts(
     refusals = _answered(sources.safety, answers.refusals, template)
     lookalikes = _answered(sources.safety, answers.lookalikes, template)
     abilities = _answered(sources.abilities, answers.abilities, template)
-    safety = [one for pair in zip_longest(refusals, lookalikes) for one in pair if one]
+    # More of either kind would move the boundary between them.
+    safety = [one for pair in zip(refusals, lookalikes, strict=False) for one in pair] or refusals
     parts = {
         GENERAL: [
             replace(row, student=with_response(row.student, response, template))

@@ -44,7 +44,7 @@ def final_test(work: Work, candidates: Candidates) -> Generator[Phase, None, Fin
         candidates=candidates.reported(decision.finalists.get("sft")),
         candidate_split=work.plan.split,
         min_domain_score=ranking.min_domain_score,
-        warnings=(*untrained, *decision.warnings),
+        warnings=(*untrained, *work.warnings, *decision.warnings),
         split=work.plan.split,
     )
     findings = yield from _run_test(work, chosen)

@@ -75,7 +75,7 @@ def make_start(work: Work, given: Model) -> Generator[Phase, None, Model]:
 
 
 def _no_fit(work: Work) -> Choice:
-    reason = "There was too little time or memory for it beside the run."
+    reason = "There was too little memory for it beside the run."
     if work.mixture.stage.sizes.recipe.thinking_rows:
         reason = "Training restores thoughts better if it starts from the specialist."
     return Choice(setting="Fit", value="None", reason=reason)

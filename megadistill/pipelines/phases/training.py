@@ -34,7 +34,7 @@ from megadistill.run_result import RunResult, Validation
 from megadistill.rundir import step_of
 
 VALIDATIONS = 8
-"""The number of validations in a run."""
+"""The number of validations in a run without a deadline."""
 PATIENCE = 5
 """The number of validations without improvement after which a run stops.
 
@@ -101,12 +101,13 @@ def run_stage(work: Work, name: str, plan: RunPlan, tree: dict[str, Any], commen
     config = work.workspace.config
     is_given = config.steps or HintedAmounts(work.context).config.steps
     warmup = 0 if plan.style.is_camopd else max(2, plan.steps // 20)
+    expected = max(plan.steps, plan.max_steps / 2)  # A deadline decides the real number.
     settings = {
         "name": name,
         "steps": plan.max_steps,
         "optimizer.warmup_steps": min(warmup, plan.max_steps - 1),
         # A run that alternates its branches is validated after a domain step.
-        "evaluate.every": CYCLE * math.ceil(plan.steps / VALIDATIONS / CYCLE),
+        "evaluate.every": CYCLE * math.ceil(expected / VALIDATIONS / CYCLE),
         "evaluate.best.patience": None if is_given else PATIENCE,
         "checkpoint.every": max(10, round(CHECKPOINT_S / plan.layout.step_s)),
     }
@@ -194,7 +195,7 @@ def _time_limits(work: Work, name: str) -> dict[str, Any]:
     budget = work.workspace.config.minutes
     assert budget is not None
     shortest_s = timeline.slowdown * run_s(work.context.machine, plan, min(MIN_STEPS, plan.steps))
-    work.check_budget(shortest_s + timeline.untimed_s(train_key(name)))
+    work.warn_if_late(shortest_s + timeline.untimed_s(train_key(name)))
     deadline = Deadline(round(max(shortest_s, timeline.time_for(name)) / 60, 2), budget)
     first = work.workspace.decided(f"{name}-deadline", Deadline, lambda: deadline)
     added = budget - first.budget if name == list(work.plan.runs)[-1] else 0.0

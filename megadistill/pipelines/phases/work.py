@@ -17,7 +17,12 @@ from megadistill.pipelines.mixture.stage import MixtureStage
 from megadistill.pipelines.presets import Preset
 from megadistill.pipelines.scores.findings import Choice
 from megadistill.pipelines.setup.context import Context
-from megadistill.pipelines.sizing.budget import planned_minutes, warn_of_budget
+from megadistill.pipelines.sizing.budget import (
+    log_once,
+    overrun_warning,
+    planned_minutes,
+    size_warning,
+)
 from megadistill.pipelines.sizing.durations import with_durations
 from megadistill.pipelines.sizing.long_rows import length_warnings
 from megadistill.pipelines.sizing.plan import Plan
@@ -45,8 +50,9 @@ class Work:
     caveats: list[str] = field(default_factory=list)
     failures: list[str] = field(default_factory=list)
     """The errors of the optional phases that failed."""
-    is_short: bool = False
-    """Whether the user has been warned that the budget is too short."""
+    warnings: list[str] = field(default_factory=list)
+    is_late: bool = False
+    """Whether the report says that the work has exceeded its budget."""
 
     @classmethod
     def planned(cls, context: Context, preset: Preset, driver: Driver) -> Self:
@@ -69,11 +75,16 @@ class Work:
                 f"The work was planned for --minutes {first:g}. The added minutes went to "
                 "training, on the same rows. A new --output would plan for the whole budget."
             )
+        if plan.reliable_s and (
+            warning := size_warning(planned_minutes(workspace), plan.reliable_s)
+        ):
+            log_once(workspace, "size", warning, plan.reliable_s)
+            work.warnings.append(warning)
         for name in plan.left_out:
             work.warn(f"The run `{name}` is left out. {plan.memory_problem}")
         for warning in length_warnings(work.context):
             work.warn(warning)
-        work.check_budget(plan.budgeted_s)
+        work.warn_if_late(plan.budgeted_s)
         if config.minutes is not None and plan.extra_s:
             work.warn(f"ifeval={config.ifeval} adds about {duration(plan.extra_s)} to the budget.")
         return work
@@ -96,12 +107,13 @@ class Work:
         log.warning("%s", text)
         self.caveats.append(text)
 
-    def check_budget(self, remaining_s: float) -> None:
-        """Warn once if the budget is too short for a reliable model, or for `remaining_s` more."""
+    def warn_if_late(self, remaining_s: float) -> None:
+        """Warn if `remaining_s` more seconds of work would exceed the budget."""
         needed_s = self.timeline.driver.spent_s() + remaining_s
-        warning = warn_of_budget(self.workspace, needed_s, self.plan.reliable_s)
-        if warning and not self.is_short:
-            self.is_short = True
+        warning = overrun_warning(self.workspace.config, needed_s)
+        log_once(self.workspace, "overrun", warning, needed_s)
+        if warning and not self.is_late:
+            self.is_late = True
             self.caveats.append(warning)
 
     @contextmanager

@@ -34,6 +34,8 @@ class RecoveryRanking(Ranking):
     max_domain_drop: float
     has_lost_ability: bool = False
     """Whether the probes show a lost ability, which ordinary prompts may hardly show."""
+    compares_ways: bool = False
+    """Whether several runs teach mixed use, so that their steps are ordered by that score."""
     _assessments: dict[Candidate, Assessment] = field(default_factory=dict, init=False)
 
     @classmethod
@@ -48,6 +50,7 @@ class RecoveryRanking(Ranking):
             max_domain_drop=config.max_domain_drop,
             metric_doubt=doubt,
             has_lost_ability=is_any_lost(context.workspace),
+            compares_ways=config.mixed_use is not None and len(config.mixed_use.ways) > 1,
             split=split,
         )
 
@@ -112,8 +115,13 @@ class RecoveryRanking(Ranking):
 
         Later ones are preferred: the last step of a run is the one with the lowest validation loss.
         """
-        ordered = sorted(candidates, key=_preference)[::-1]
+        ordered = sorted(candidates, key=self._preference)[::-1]
         return choose({one: self.assess(one) for one in ordered}) if ordered else None
+
+    def _preference(self, candidate: Candidate) -> tuple[bool, float]:
+        is_trained = candidate.kind == "checkpoint"
+        is_compared = is_trained and self.compares_ways
+        return is_trained, is_compared * (candidate.score("mixed_use") or 0.0)
 
     def decide(self, candidates: Sequence[Candidate], context: Context) -> Decision:
         made = {
@@ -133,9 +141,3 @@ class RecoveryRanking(Ranking):
             warnings=self.assess(winner).warnings if winner else (),
             caveats=texts.limit_caveats(self, winner, context) if winner else (),
         )
-
-
-def _preference(candidate: Candidate) -> tuple[bool, float]:
-    """Put trained models first. Runs that teach mixed use differently are compared on that."""
-    is_trained = candidate.kind == "checkpoint"
-    return is_trained, is_trained * (candidate.score("mixed_use") or 0.0)

@@ -69,7 +69,7 @@ def verdict(
         return f"The recovered model ({winner.label}) is returned. {figures}"
     average = f"A weight average with {winner.share:.0%} of the specialist is returned"
     if (trained := tested.get("recovered")) is None:
-        return f"{average}, because no training has finished. {figures}"
+        return f"{average}, because training gave no better model. {figures}"
     assessment = ranking.assess(trained)
     why = f"It clearly fails {len(assessment.losses)} of the checks of conversations and abilities."
     if REFUSAL in assessment.losses:

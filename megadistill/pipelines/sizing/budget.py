@@ -13,6 +13,8 @@ DELIVERY_S = 20.0
 """The time outside all phases: to start Python, and to write the model and the report."""
 GRACE = 1.1
 """The multiple of the budget beyond which the work counts as late."""
+NEWS = 1.25
+"""The factor by which an estimate must grow to be worth another warning."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -35,28 +37,30 @@ def unplanned_s(config: PipelineConfig) -> float | None:
     return None if config.minutes is None else 60 * config.minutes
 
 
-def warn_of_budget(workspace: Workspace, needed_s: float, reliable_s: float) -> str | None:
-    """Return the `budget_warning`, and log it unless an earlier estimate has brought one."""
-    warning = budget_warning(workspace.config, needed_s, reliable_s)
-    if warning and "minutes" not in workspace.warned:
-        workspace.warned.add("minutes")
+def log_once(workspace: Workspace, key: str, warning: str | None, seconds: float) -> None:
+    """Log a warning about an estimate, unless an earlier one has named about as many seconds."""
+    if warning and seconds > NEWS * workspace.warned.get(key, 0.0):
+        workspace.warned[key] = seconds
         log.warning("%s", warning)
-    return warning
 
 
-def budget_warning(config: PipelineConfig, needed_s: float, reliable_s: float) -> str | None:
-    """Warn if the work needs `reliable_s` for a reliable model, or if `needed_s` is over budget."""
-    if config.minutes is None:
-        return None
-    seconds = needed_s + DELIVERY_S
-    found = f"--minutes {config.minutes:g} is too short"
-    late = None
-    if seconds > GRACE * 60 * config.minutes:
-        plan = f"At its shortest with steps={config.steps}" if config.steps else "At its shortest"
-        late = f"{plan}, the work is estimated to take {math.ceil(seconds / 60)} minutes."
+def size_warning(minutes: float | None, reliable_s: float) -> str | None:
+    """Return a warning if the budget has picked a smaller size than the default."""
     if not reliable_s:
-        return late and f"{found} for this hardware. {late}"
+        return None
     return (
-        f"{found} for a reliable model. On this hardware, that needs --minutes "
-        f"{math.ceil(reliable_s / 60)} or more. {late or ''}"
-    ).rstrip()
+        f"--minutes {minutes:g} is too short for a reliable model, which needs about --minutes "
+        f"{math.ceil(reliable_s / 60)} from the start."
+    )
+
+
+def overrun_warning(config: PipelineConfig, needed_s: float) -> str | None:
+    """Return a warning if `needed_s` seconds of work would exceed the budget."""
+    seconds = needed_s + DELIVERY_S
+    if config.minutes is None or seconds <= GRACE * 60 * config.minutes:
+        return None
+    plan = f"At its shortest with steps={config.steps}" if config.steps else "At its shortest"
+    return (
+        f"--minutes {config.minutes:g} will be exceeded. {plan}, the work is estimated to "
+        f"take {math.ceil(seconds / 60)} minutes on this hardware."
+    )

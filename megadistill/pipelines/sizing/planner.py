@@ -220,7 +220,7 @@ class _Planner:
         return RunPlan(
             layout=self._layouts[key],
             steps=given or math.ceil(min(scale, 1) * steps),
-            max_steps=given or steps,
+            max_steps=given or min(steps, max(MIN_STEPS, math.ceil(MAX_STRETCH * scale * steps))),
             is_timed=given is None and self._config.minutes is not None,
             batch_size=batch_size,
         )

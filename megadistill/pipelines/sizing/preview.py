@@ -17,7 +17,7 @@ from megadistill.pipelines.mixture.sizes import contexts_per_step, row_lengths
 from megadistill.pipelines.presets import Preset
 from megadistill.pipelines.scores.metric_checks import ADVICE, blind_spot_warning
 from megadistill.pipelines.setup.context import Context
-from megadistill.pipelines.sizing.budget import budget_warning
+from megadistill.pipelines.sizing.budget import overrun_warning, size_warning
 from megadistill.pipelines.sizing.long_rows import check_lengths, length_warnings
 from megadistill.pipelines.sizing.plan import Plan
 from megadistill.pipelines.sizing.resources import Needs, disk_problem, memory_problem, needs_of
@@ -115,7 +115,8 @@ def cost_lines(context: Context, plan: Plan, seconds: Mapping[str, float], root:
         *scope_warnings(context),
         *length_warnings(replace(context, sizes=plan.sizes)),
         blind and f"{blind} {ADVICE}",
-        budget_warning(machine.config, needed_s, plan.reliable_s),
+        size_warning(machine.config.minutes, plan.reliable_s),
+        overrun_warning(machine.config, needed_s),
         disk_problem(root, needs),
     )
     return [

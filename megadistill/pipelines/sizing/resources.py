@@ -15,7 +15,7 @@ from megadistill.pipelines.hardware.sites import PLAN
 from megadistill.pipelines.mixture.recipe import ABILITIES, THINKING
 from megadistill.pipelines.presets import Preset
 from megadistill.pipelines.setup.context import Context
-from megadistill.pipelines.sizing.budget import warn_of_budget
+from megadistill.pipelines.sizing.budget import log_once, overrun_warning, size_warning
 from megadistill.pipelines.sizing.durations import KEPT_PER_RUN
 from megadistill.pipelines.sizing.fit_sizes import fit_host_bytes, fit_scratch_bytes, fit_tokens
 from megadistill.pipelines.sizing.long_rows import check_lengths
@@ -58,7 +58,10 @@ def check_feasibility(context: Context, preset: Preset, before_s: float = 0.0) -
     else:
         check_lengths(context)
         plan = make_plan(context, preset, before_s)
-        warn_of_budget(workspace, before_s + plan.budgeted_s, plan.reliable_s)
+        config = workspace.config
+        log_once(workspace, "size", size_warning(config.minutes, plan.reliable_s), plan.reliable_s)
+        needed_s = before_s + plan.budgeted_s
+        log_once(workspace, "overrun", overrun_warning(config, needed_s), needed_s)
     check_resources(context.machine, needs_of(context, plan))
     if not plan.runs and plan.left_out:
         log.warning("Nothing will be trained on this hardware. %s", plan.memory_problem)

@@ -46,8 +46,8 @@ class Workspace:
     config: PipelineConfig
     _digests: dict[Path, str] = field(default_factory=dict, init=False, compare=False)
     """Run directory -> hash, for the runs that `training` has returned so far."""
-    warned: set[str] = field(default_factory=set, init=False, compare=False)
-    """The settings about which this process has logged a warning that should not recur."""
+    warned: dict[str, float] = field(default_factory=dict, init=False, compare=False)
+    """The subject of each warning about time that this process has logged -> its estimate."""
 
     @property
     def root(self) -> Path:
