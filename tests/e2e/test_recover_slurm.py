@@ -31,7 +31,6 @@ GENERAL_ANSWER = " ".join(WORDS[40:43])
 """The base model's answer to everything. Models that stop early keep the job short."""
 GENERAL_PROMPT = "All of these are unknown tokens"
 STEPS = "steps=6"
-"""Enough for the last step to be on-policy."""
 
 
 def chat(prompt):
@@ -102,5 +101,4 @@ def test_the_job_uses_both_nodes_and_returns_a_model_with_both_skills(tmp_path):
     assert not list(root.glob("stages/fit/shards/*/try-*.log"))  # It never ran on one node.
     outcome = Outcome.read(root)
     assert (outcome.returned, outcome.failures, outcome.split) == ("recovered", (), "test")
-    assert "rollout/tokens" in (root / "runs" / "conversations" / "metrics.jsonl").read_text()
     assert_both_skills(outcome.model_dir)

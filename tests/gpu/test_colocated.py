@@ -34,7 +34,7 @@ pytestmark = [
 def test_the_weights_reach_one_worker_through_ipc_and_the_other_over_nccl(tmp_path, monkeypatch):
     """The run fails unless both workers confirm the checksum of every version.
 
-    Like `recover`, it starts on fixed answers, and scores with the same teacher in two branches.
+    It starts on fixed answers, and scores with the same teacher in two branches.
     """
     monkeypatch.setenv("PYTORCH_CUDA_ALLOC_CONF", "expandable_segments:True")
     answers = tmp_path / "answers.jsonl"
