@@ -39,6 +39,6 @@ evaluation:
     base: *base
     specialist: *specialist
     average: ./runs/long_answers_average_75  # chosen by configs/eval/long_answers_validation.yaml
-  steps: {mopd: [20, 60], camopd: [20, 60], sft: [30, 40, 50]}
+  steps: {mopd: [20, 60], camopd: [20, 60], sft: [10, 20, 30]}
 concurrency: 1
 results_dir: results/long_answers/saved
