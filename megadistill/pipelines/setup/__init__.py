@@ -1,1 +1,1 @@
-"""What is known before a pipeline is planned: its context, limits and held-out sizes."""
+"""The inputs of a pipeline's plan: its `Context`, length limits and held-out set sizes."""
