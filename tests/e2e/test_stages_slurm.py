@@ -5,7 +5,6 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
-import psutil
 import pytest
 
 from megadistill.config.cluster import ClusterConfig
@@ -15,7 +14,7 @@ from megadistill.launch.workflow.stages import ShardedStage, read_jobs
 from megadistill.launch.workflow.status import WorkflowState
 from megadistill.launch.workflow.submit import cancel
 from tests.e2e.local_slurm import Cluster, local_cluster, used_here, wait_until
-from tests.inference.serving_shard import ServeArguments, serve_two
+from tests.inference.serving_shard import ServeArguments, is_serving, serve_two
 from tests.launch.fake_pipeline import slurm_driver, two_phases
 from tests.launch.fake_shard import WaitsArguments, waits
 from tests.launch.test_stages import items_shard, ledger
@@ -160,8 +159,8 @@ def test_each_served_model_runs_in_a_job_step_that_ends_with_the_shard(
     wait_for_end(submit(some))
     some.check()
     [folder] = some.outputs
-    seen = [(folder / name).read_text().split() for name in ("fusion.0", "judge.0", "fusion.1")]
-    steps = [int(step) for _, step in seen]
+    records = [folder / name for name in ("fusion.0", "judge.0", "fusion.1")]
+    steps = [int(record.read_text()) for record in records]
     assert len(set(steps)) == 3
     assert min(steps) > 0  # the task's own is step 0
-    wait_until(lambda: not any(psutil.pid_exists(int(pid)) for pid, _ in seen))
+    wait_until(lambda: not any(map(is_serving, records)))

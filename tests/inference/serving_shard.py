@@ -1,5 +1,6 @@
 """A shard of tests that serves two models: a small server in the place of vLLM's."""
 
+import fcntl
 import os
 import sys
 from pathlib import Path
@@ -9,18 +10,29 @@ from megadistill.inference import serving
 from megadistill.launch.workflow.shards import ShardArguments
 
 SERVER = """
-import os, sys
+import fcntl, os, sys
 from http.server import BaseHTTPRequestHandler, HTTPServer
-from pathlib import Path
 from megadistill.inference.vllm_serve import follow_asker
 class Handler(BaseHTTPRequestHandler):
     def do_GET(self):
         self.send_response(200)
         self.end_headers()
 follow_asker()
-Path(sys.argv[2]).write_text(f"{os.getpid()} {os.environ['SLURM_STEP_ID']}")
+record = open(sys.argv[2], "w")
+fcntl.flock(record, fcntl.LOCK_EX)
+print(os.environ["SLURM_STEP_ID"], file=record, flush=True)
 HTTPServer(("127.0.0.1", int(sys.argv[1])), Handler).serve_forever()
 """
+
+
+def is_serving(record: Path) -> bool:
+    """Whether the server still locks its file. Its pid means nothing outside its node."""
+    with record.open() as stream:
+        try:
+            fcntl.flock(stream, fcntl.LOCK_SH | fcntl.LOCK_NB)
+        except BlockingIOError:
+            return True
+    return False
 
 
 class ServeArguments(ShardArguments):
@@ -41,5 +53,6 @@ def serve_two(directory: Path, arguments: ServeArguments) -> None:
     serving.opening_of = lambda config: ""  # the model has no tokenizer
     model = ServedConfig(path=arguments.model)
     with serving.open_models(dict.fromkeys(seen, model), gpu=False, logs=directory):
+        assert all(map(is_serving, seen.values()))
         if first:
             os.kill(os.getpid(), 9)
