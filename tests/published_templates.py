@@ -52,6 +52,14 @@ GEMMA = Family(
     kind="sentencepiece",
     has_text_before_calls=False,
 )
+GLM = Family(
+    source="glm4moe",
+    answer_end="<|user|>",
+    call_end="<|observation|>",
+    special=("[gMASK]", "<sop>", "<|system|>", "<|user|>", "<|assistant|>", "<|observation|>"),
+    words=(*TOOL_WORDS, "<arg_key>", "</arg_key>", "<arg_value>", "</arg_value>"),
+    eos="<|endoftext|>",
+)
 FAMILIES = {
     "qwen3": QWEN,
     "qwen3.5": replace(QWEN, source="qwen3_5_think"),
@@ -66,14 +74,18 @@ FAMILIES = {
     ),
     "gemma4": GEMMA,
     "gemma4_31b": replace(GEMMA, source="gemma4_v10"),
-    "glm4.5": Family(
-        source="glm4moe",
-        answer_end="<|user|>",
-        call_end="<|observation|>",
-        special=("[gMASK]", "<sop>", "<|system|>", "<|user|>", "<|assistant|>", "<|observation|>"),
-        words=(*TOOL_WORDS, "<arg_key>", "</arg_key>", "<arg_value>", "</arg_value>"),
-        eos="<|endoftext|>",
+    "glm4.5": GLM,
+    "glm4.7": replace(GLM, source="glm4_7"),
+    "muse_glimmer": Family(
+        source="muse_glimmer_v2",
+        answer_end="<|eot|>",
+        call_end="<|eot|>",
+        special=("<|start|>", "<|message|>", "<|eom|>", "<|eot|>"),
+        bos="<|begin_of_text|>",
+        eos="<|end_of_text|>",
+        has_text_before_calls=False,
     ),
+    "nemotron3": replace(QWEN, source="nemotron_3_nano"),
     "granite4": Family(  # tools/test.sh downloads its tokenizer.
         source="ibm-granite/granite-4.0-350m@bd8a1497065c0d6ba1ef19af6b0d2b14bacf71c2",
         answer_end="<|end_of_text|>",
@@ -93,6 +105,33 @@ FAMILIES = {
         max_calls=0,
     ),
 }
+"""The families whose answers end alike in the last turn and in earlier ones, and that get tools."""
+DEEPSEEK_WORDS = (
+    *("User", "Assistant", "tool sep"),
+    *(f"tool {part} {edge}" for part in ("calls", "call", "output") for edge in ("begin", "end")),
+)
+DEEPSEEK_END = "<\uff5cend\u2581of\u2581sentence\uff5c>"
+DEEPSEEK = Family(
+    source="deepseekv3_v4",
+    answer_end=DEEPSEEK_END,
+    call_end=DEEPSEEK_END,
+    words=tuple(f"<\uff5c{word}\uff5c>".replace(" ", "\u2581") for word in DEEPSEEK_WORDS),
+    bos=DEEPSEEK_END.replace("end", "begin"),
+)
+ALL_FAMILIES = FAMILIES | {
+    "gpt_oss": Family(
+        source="gptoss",
+        answer_end="<|return|>",
+        call_end="<|call|>",
+        special=tuple(
+            f"<|{n}|>" for n in ("start", "end", "channel", "constrain", "message", "call")
+        ),
+        max_calls=1,
+        has_text_before_calls=False,
+    ),
+    "deepseek_v3": DEEPSEEK,
+    "deepseek_v3.1": replace(DEEPSEEK, source="deepseekv3_v5"),
+}
 
 
 def published_template(name):
@@ -103,8 +142,8 @@ def published_template(name):
 
 
 def make_published_tokenizer(name):
-    """Build the tokenizer of one of `FAMILIES`, or skip the test if its files are missing."""
-    family = FAMILIES[name]
+    """Build the tokenizer of one of `ALL_FAMILIES`, or skip the test if it is missing."""
+    family = ALL_FAMILIES[name]
     if "/" in family.source:
         try:
             directory = locate("model", family.source, files=TOKENIZER_FILES, download=False)

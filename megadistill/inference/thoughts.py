@@ -8,6 +8,7 @@ from dataclasses import dataclass
 from functools import lru_cache
 from typing import TYPE_CHECKING
 
+from megadistill.data.tokens.channels import HEADER, MESSAGE_END, channels_as_tags
 from megadistill.data.tokens.controls import any_of, special_by_id
 from megadistill.data.tokens.template import template_of
 from megadistill.data.tokens.tokenizer import with_content_as_text
@@ -70,24 +71,29 @@ _ORDINARY_MARKERS = (_GRANITE, _Markers("<thought>", "</thought>"))
 """Those of Granite 3.2 and EXAONE Deep. Any model might write them, so they count only if its chat
 template has them.
 """
-_WITHOUT_TEMPLATE = (_GRANITE, _Markers(r"\Aanalysis", "assistantfinal"))
-"""Ordinary text that marks a thought in any response that starts with one marker and has the other.
-The second pair is what remains of gpt-oss's headers if a server drops special tokens.
-"""
-_ANALYSIS = r"<\|channel\|>analysis<\|message\|>"
-_HEADER = re.compile(
-    r"(?:<\|end\|>\s*)?(?:<\|start\|>assistant)?(?: ?to=[^\s<]+)?<\|channel\|>(\w*+)"
-    r"(?:<\|constrain\|>|[^<\n])*(?:<\|message\|>|\Z)"
+_WITHOUT_TEMPLATE = (
+    _GRANITE,
+    _Markers(r"\Aanalysis", "assistantfinal"),
+    _Markers(r"\Ato=self", "assistant to=user"),
 )
-"""The header of a message in gpt-oss's Harmony format, which may be cut off, with its channel."""
-_MESSAGE_END = re.compile(r"<\|(?:end|return|call)\|>(?:<\|start\|>\w*)?\s*\Z")
+"""Ordinary text that marks a thought in any response that starts with one marker and has the other.
+The last two are what remains of gpt-oss's and Muse Glimmer's headers without special tokens.
+"""
 _ANSWER_TAGS = (
     ("<response>", "</response>"),  # Granite 3.3 and ERNIE 4.5
     ("<|START_RESPONSE|>", "<|END_RESPONSE|>"),
     ("<|begin_of_solution|>", "<|end_of_solution|>"),
 )
 """What some families put around the answer that follows a thought."""
-_BLOCKS = (*_MARKERS, _Markers(_ANALYSIS, r"<\|end\|>"))
+_BLOCKS = (
+    *_MARKERS,
+    _Markers(r"<\|channel\|>analysis<\|message\|>", r"<\|end\|>"),
+    # As in vLLM, the next header also ends Muse Glimmer's thought.
+    _Markers(r"to=self<\|message\|>", r"<\|eom\|>|(?=to=[^\s<]+<\|message\|>)"),
+)
+_BEGUN_HEADER = re.compile(r" t(?:o(?:=[^\s<]*)?)?")
+_THINKING_VARIABLE = re.compile(r"(?<![.\w])enable_thinking(?!\s*=[^=])")
+"""Matches where a template reads the variable. Nemotron Nano 2's only has a local of that name."""
 _OPEN_END = re.compile(rf"({'|'.join(m.opening for m in _BLOCKS)})\Z")
 
 THOUGHT_BLOCK = "|".join(rf"{m.opening}.*?(?:{m.closing}|\Z)" for m in _BLOCKS)
@@ -126,7 +132,7 @@ def response_text(
     """
     opening = str(tokenizer.decode(list(prompt_ids[-OPENING_TOKENS:])))
     written = open_thought(opening, str(tokenizer.decode(list(response_ids))))
-    if (text := _with_hidden_markers(tokenizer, written)) is None:
+    if (text := _with_hidden_markers(tokenizer, opening, written)) is None:
         kept = with_content_as_text(response_ids, tokenizer)
         text = str(tokenizer.decode(kept, skip_special_tokens=True))
         text = open_thought(opening, text)
@@ -139,7 +145,7 @@ def reply_text(tokenizer: PreTrainedTokenizerBase, opening: str, written: str) -
     `opening` is the end of the prompt.
     """
     written = open_thought(opening, written)
-    if (text := _with_hidden_markers(tokenizer, written)) is None:
+    if (text := _with_hidden_markers(tokenizer, opening, written)) is None:
         text = _control_tokens(tokenizer).sub("", written)
     return _with_ordinary_markers(tokenizer, opening, text)
 
@@ -154,8 +160,8 @@ def leading_thought(text: str) -> str:
     # What follows the answer, a closing tag or another thought, may contain the answer's text.
     start = max(text.rfind(THOUGHT_END), 0)
     body = text[:start] + text[start:].partition(THOUGHT)[0]
-    if _HEADER.match(text.lstrip()):
-        body = _MESSAGE_END.sub("", body)
+    if HEADER.match(text.lstrip()):
+        body = MESSAGE_END.sub("", body)
     for _, end in _ANSWER_TAGS:
         if end not in split.answer:
             body = body.rstrip().removesuffix(end)
@@ -167,14 +173,18 @@ def leading_thought(text: str) -> str:
 def may_think(tokenizer: PreTrainedTokenizerBase, enable_thinking: bool | None = None) -> bool:
     """Return whether the chat template or the added tokens provide for a thought."""
     template = str(tokenizer.chat_template)
-    if enable_thinking is False and "enable_thinking" in template:
+    if enable_thinking is False and _THINKING_VARIABLE.search(template):
         return False
+    if template_of(tokenizer).channels:
+        return True
     source = " ".join([template, *tokenizer.get_added_vocab()])
     return any(m.find(source) for m in (*_MARKERS, *_ORDINARY_MARKERS)) or "<|channel|>" in source
 
 
 def needs_tokenizer(tokenizer: PreTrainedTokenizerBase) -> bool:
     """Return whether `split_thought` would miss this model's thoughts in a server's plain reply."""
+    if template_of(tokenizer).channels:
+        return True
     template = str(tokenizer.chat_template)
     special = _special_tokens(tokenizer)
     source = " ".join([template, *special_by_id(tokenizer).values()])
@@ -196,8 +206,8 @@ def _with_tags(text: str) -> str:
     start = text.lstrip()
     if start.startswith(THOUGHT):
         return text
-    if _HEADER.match(start):
-        return _channels_as_tags(start)
+    if HEADER.match(start):
+        return channels_as_tags(start)
     for markers in _MARKERS:
         if re.match(markers.opening, start):
             return markers.as_tags(text)
@@ -212,28 +222,19 @@ def _with_tags(text: str) -> str:
     return text
 
 
-def _channels_as_tags(text: str) -> str:
-    """Convert Harmony messages: the analysis channel is the thought, and the others the answer."""
-    continued, *parts = _HEADER.split(_MESSAGE_END.sub("", text))
-    thoughts = [continued] if continued.strip() else []
-    answers = []
-    for channel, content in zip(parts[::2], parts[1::2], strict=True):
-        if channel in ("final", "commentary"):
-            answers.append(content)
-        else:
-            thoughts.append(content)
-    thought = THOUGHT + "\n\n".join(thoughts) if thoughts else ""
-    return thought + (THOUGHT_END if thoughts and answers else "") + "\n".join(answers)
-
-
-def _with_hidden_markers(tokenizer: PreTrainedTokenizerBase, written: str) -> str | None:
+def _with_hidden_markers(
+    tokenizer: PreTrainedTokenizerBase, opening: str, written: str
+) -> str | None:
     """Drop the control tokens, except that those that mark a thought become `<think>` tags.
 
     Returns None if no special token in `written` marks a thought.
     """
     special = _special_tokens(tokenizer)
-    if special.fullmatch("<|channel|>") and _HEADER.search(written):
-        return _control_tokens(tokenizer).sub("", _channels_as_tags(written))
+    if opening.endswith("<|start|>assistant") and _BEGUN_HEADER.fullmatch(written):
+        return THOUGHT  # The response is truncated before its first message.
+    has_channels = special.fullmatch("<|channel|>") or template_of(tokenizer).channels
+    if has_channels and HEADER.search(written):
+        return _control_tokens(tokenizer).sub("", channels_as_tags(written))
     for markers in _MARKERS:
         if any(map(special.search, markers.find(written))):
             return _control_tokens(tokenizer).sub(_tag_or_nothing, markers.as_tags(written))

@@ -169,6 +169,50 @@ def _mistral(cursor: _Cursor) -> Iterator[ToolCall]:
         yield from _json_calls(cursor)
 
 
+def _nemotron(cursor: _Cursor) -> Iterator[ToolCall]:
+    yield from _json_calls(cursor)
+    cursor.close("</TOOLCALL>")
+
+
+def _deepseek(cursor: _Cursor) -> Iterator[ToolCall]:
+    """Read a list of calls. V3.1 omits the word `function` and the code fence of V3 and R1."""
+    while True:
+        cursor.expect(_deepseek_tag("call_begin"))
+        if name := cursor.accept(rf"function{_deepseek_tag('sep')}([^\s{{]+)\s*```json"):
+            arguments = cursor.json()
+            cursor.expect("```")
+        else:
+            name = cursor.expect(rf"([^\s<]+){_deepseek_tag('sep')}")
+            arguments = cursor.json()
+        cursor.expect(_deepseek_tag("call_end"))
+        yield _call(name[1], arguments)
+        if cursor.accept(f"{_deepseek_tag('calls_end')}|{_TURN_END}"):
+            return
+
+
+def _deepseek_tag(name: str) -> str:
+    return f"<\uff5ctool_{name}\uff5c>".replace("_", "\u2581")
+
+
+def _atem(cursor: _Cursor) -> Iterator[ToolCall]:
+    """Read the blocks of calls in a message of Muse Glimmer."""
+    offered = [tool.get("function", tool).get("name") for tool in cursor.tools]
+    cursor.expect("<atem:function_calls>")
+    while True:
+        name = cursor.expect(r'<atem:invoke name="([^"]+)">')[1]
+        # The template lists the tool `f` as `f.*`, so the model may write `f.f`. vLLM accepts that.
+        namespace, _, rest = name.partition(".")
+        name = rest if namespace == rest and name not in offered else name
+        parameter = r'<atem:parameter name="([^"]+)">(.*?)</atem:parameter>'
+        arguments = _tagged_arguments(cursor, name, parameter)
+        cursor.expect("</atem:invoke>")
+        yield _call(name, arguments)
+        if cursor.accept("</atem:function_calls>") and not cursor.accept("<atem:function_calls>"):
+            return
+        if cursor.accept(_TURN_END):
+            return
+
+
 def _harmony(cursor: _Cursor) -> Iterator[ToolCall]:
     name = cursor.expect(r"([^\s<]+)(?:<\|channel\|>|<\|constrain\|>|[\w ])*<\|message\|>")[1]
     yield _call(name, cursor.json())
@@ -269,11 +313,16 @@ def _elements(cursor: _Cursor, end: str) -> Iterator[None]:
 def _tagged(cursor: _Cursor, *, name: str, argument: str, end: str) -> Iterator[ToolCall]:
     """Read a call whose name and arguments are text between tags, given a pattern for each part."""
     function = cursor.expect(name)[1]
+    arguments = _tagged_arguments(cursor, function, argument)
+    cursor.expect(end)
+    yield _call(function, arguments)
+
+
+def _tagged_arguments(cursor: _Cursor, function: str, argument: str) -> dict[str, Any]:
     arguments = {}
     while match := cursor.accept(argument):
         arguments[match[1]] = _typed(match[2], _declared_types(cursor.tools, function, match[1]))
-    cursor.expect(end)
-    yield _call(function, arguments)
+    return arguments
 
 
 def _typed(text: str, types: set[str]) -> Any:
@@ -350,14 +399,27 @@ GLM = CallFormat(
 MISTRAL = CallFormat("Mistral", r"\[TOOL_CALLS\]", _mistral, ends_thought=True)
 LLAMA = CallFormat("Llama 3", rf"<\|python_tag\|>|{_BARE_CALL}", _json_sequence)
 PHI = CallFormat("Phi-4-mini", rf"<\|tool_call\|>|functools(?=\[)|{_BARE_CALL}", _json_sequence)
-HARMONY = CallFormat("gpt-oss", r"(?:\A|(?<=assistant )|(?<=commentary ))to=functions\.", _harmony)
+HARMONY = CallFormat(
+    "gpt-oss", r"(?:\A|(?<=assistant )|(?<=commentary )|(?<=analysis ))to=functions\.", _harmony
+)
+ATEM = CallFormat(
+    "Muse Glimmer",
+    r"to=(?!(?:self|user)<)[^\s<]+<\|message\|>|\A(?=<atem:function_calls>)",
+    _atem,
+)
+"""A message to a tool, or what remains of it in a decoded reply."""
+NEMOTRON = CallFormat("Nemotron Nano 2", "<TOOLCALL>", _nemotron)
+DEEPSEEK = CallFormat("DeepSeek-V3", _deepseek_tag("calls_begin"), _deepseek)
 GEMMA = CallFormat("Gemma 4", r"<\|tool_call>", _gemma, ends_thought=True)
 OLMO = CallFormat("OLMo 3", "<function_calls>", _olmo)
 PYTHONIC = CallFormat(
     "Python list", rf"<\|(?:python|tool_call)_start\|>|{_PYTHON_LIST}", _python_list
 )
 """`[name(key=value), ...]`, alone or after the marker of Llama 4 or LFM2."""
-FORMATS = (HERMES, QWEN_XML, GLM, MISTRAL, LLAMA, PHI, HARMONY, GEMMA, OLMO, PYTHONIC)
+FORMATS = (
+    *(HERMES, QWEN_XML, GLM, MISTRAL, LLAMA, PHI, HARMONY, GEMMA, OLMO, PYTHONIC),
+    *(ATEM, NEMOTRON, DEEPSEEK),
+)
 
 
 def before_calls(text: str) -> str:

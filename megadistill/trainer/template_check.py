@@ -16,6 +16,7 @@ from megadistill.config.teacher_context import (
     column_name,
 )
 from megadistill.data.pools import PromptPool, answer_counts
+from megadistill.data.tokens.channels import check_readable
 from megadistill.data.tokens.controls import UnreadableTextError
 from megadistill.data.tokens.targets import describe
 from megadistill.data.tokens.teacher_prompt import (
@@ -29,7 +30,7 @@ from megadistill.data.tokens.teacher_view import TeacherViews, teacher_tokenizer
 from megadistill.data.tokens.template import parts_in, template_of
 from megadistill.data.tokens.template_diff import first_difference, prompt_text, representatives
 from megadistill.data.tokens.tokenizer import answer_end, generation_ids, text_ids
-from megadistill.inference.thoughts import open_thought
+from megadistill.inference.thoughts import may_think, open_thought
 from megadistill.rollout.teachers.limits import teacher_context
 from megadistill.types import Prompt
 
@@ -78,6 +79,10 @@ def check_templates(
         if own is None:
             warnings = _student_template_warnings(tokenizer, teacher_tokenizer(teacher), groups)
         else:
+            try:
+                check_readable(template_of(tokenizer).channels, template_of(own).channels)
+            except ValueError as error:
+                raise ConfigError(f"teachers.{name}.path: {error}") from None
             prompts = representatives(chain(*groups))
             maps_end = teacher.tokenizer == "own"
             warnings = _own_template_warnings(tokenizer, own, prompts, maps_end=maps_end)
@@ -222,6 +227,12 @@ def _own_template_warnings(
                 "them agree, or use the value `student`."
             )
             break
+    thinks = any(may_think(student, p.chat.variables.get("enable_thinking")) for p in prompts)
+    if thinks and template_of(teacher).channels and not template_of(student).channels:
+        yield (
+            "this teacher reads the whole response as its final answer, including any thought of "
+            "the student. Set data.enable_thinking to false."
+        )
     ends = [t.decode(answer_end(t)[-1]) for t in (teacher, student)]
     if ends[0] != ends[1] and not maps_end:
         yield (

@@ -167,9 +167,10 @@ def test_the_joints_are_those_of_transformers_whatever_was_sampled(name):
 @pytest.mark.parametrize("name", [name for name, family in FAMILIES.items() if family.call_end])
 def test_a_malformed_call_gets_its_error_as_a_tool_result(name):
     tokenizer = published_tokenizer(name)
-    call = {"type": "function", "function": {"name": "unknown", "arguments": {"port": "Oslo"}}}
+    function = {"name": "unknown", "arguments": {"port": "Oslo"}}
+    call = {"id": "0", "type": "function", "function": function}
     message = {"role": "assistant", "content": "", "tool_calls": [call]}
-    error = {"role": "tool", "name": "", "content": "invalid"}
+    error = {"role": "tool", "tool_call_id": "0", "name": "", "content": "invalid"}
     text, end_id, joint = Reference(name, thinks=False).add(message, [error])
     trajectory = start(format_of(name), enable_thinking=False)
     sampled = [*encode(tokenizer, text.partition("Oslo")[0]), end_id]

@@ -5,11 +5,15 @@ from functools import cache
 
 import pytest
 
+from megadistill.data.records import Record
+from megadistill.data.tokens.targets import record_target
 from megadistill.inference import tool_parsers as formats
 from megadistill.inference.requests import ToolCall
+from megadistill.inference.thoughts import split_thought
+from megadistill.types import ChatOptions
 from tests.chat_templates import make_chat_tokenizer
 from tests.inference.test_tool_parsers import GEMMA, HERMES, JSON, XML, tool, turn
-from tests.published_templates import published_tokenizer
+from tests.published_templates import DEEPSEEK, published_tokenizer
 
 pytestmark = [pytest.mark.vllm, pytest.mark.integration]
 
@@ -26,6 +30,10 @@ FORMATS = {
     "pythonic": formats.PYTHONIC,
     "llama4_pythonic": formats.PYTHONIC,
     "lfm2": formats.PYTHONIC,
+    "glm47": formats.GLM,
+    "muse_glimmer": formats.ATEM,
+    "deepseek_v3": formats.DEEPSEEK,
+    "deepseek_v31": formats.DEEPSEEK,
 }
 TOOLS = [tool("tide", port="string", days="integer", at="number", high="boolean", more="array")]
 ARGUMENTS = [
@@ -36,6 +44,11 @@ ARGUMENTS = [
     {"more": ["a", {"b": ["c"]}, []]},  # vLLM turns Gemma's undeclared numbers into strings.
 ]
 GLM = "<tool_call>tide\n<arg_key>port</arg_key>\n<arg_value>Oslo</arg_value>\n</tool_call>"
+ATEM = (
+    '<atem:function_calls><atem:invoke name="tide"><atem:parameter name="port">Oslo'
+    "</atem:parameter></atem:invoke></atem:function_calls>"
+)
+NEXT = "<|eom|><|start|>assistant"
 PYTHON = r"""tide(port='it\'s "\x41"', at=-.5, high=True, more=[(1, 2), {'a': None}, null,],)"""
 
 
@@ -44,7 +57,7 @@ def tokenizer_with_markers():
     tokenizer = make_chat_tokenizer("qwen3")
     tokenizer.add_tokens(list(published_tokenizer("gemma4").get_added_vocab()))
     tokenizer.add_tokens(["<|python_tag|>", "<|tool_call_start|>", "<|tool_call_end|>"])
-    tokenizer.add_tokens(["[TOOL_CALLS]"])
+    tokenizer.add_tokens(["[TOOL_CALLS]", *DEEPSEEK.words])
     return tokenizer
 
 
@@ -74,6 +87,8 @@ def assert_agree(name, text, count, reasoning=None):
         ("granite4", "qwen3"),
         ("qwen3_xml", "qwen3.5"),
         ("glm45", "glm4.5"),
+        ("glm47", "glm4.7"),
+        ("qwen3_xml", "nemotron3"),
         ("llama3_json", "llama3"),
         ("gemma4", "gemma4"),
         ("olmo3", "olmo3"),
@@ -86,6 +101,42 @@ def test_calls_that_a_published_template_renders_are_read_alike(name, family, ar
     prompt = render(chat[:1], add_generation_prompt=True, enable_thinking=False, tokenize=False)
     text = render(chat, enable_thinking=False, tokenize=False).removeprefix(prompt)
     assert_agree(name, text, len(calls))
+
+
+@pytest.mark.parametrize(
+    ("name", "family"),
+    [
+        ("muse_glimmer", "muse_glimmer"),
+        ("deepseek_v3", "deepseek_v3"),
+        ("deepseek_v31", "deepseek_v3.1"),
+    ],
+)
+def test_calls_that_are_trained_on_are_read_alike(name, family):
+    tokenizer = published_tokenizer(family)
+    calls = [ToolCall("tide", arguments) for arguments in ARGUMENTS]
+    fields = {"tool_calls": turn(*calls)["tool_calls"]}
+    record = Record(id="", prompt="?", answer="", answer_fields=fields)
+    text = tokenizer.decode(record_target(record, tokenizer, ChatOptions()).target.token_ids)
+    assert FORMATS[name].parse(text, TOOLS) == tuple(calls)
+    if name == "muse_glimmer":  # vLLM ignores the declared type, and reads this string as a number.
+        text = text.replace(">12<", ">a<")
+    assert_agree(name, text, len(calls))
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        f" to=self<|message|>Dawn?{NEXT} to=user<|message|>At\nnoon.<|eot|>",
+        " to=user<|message|>Write to=self there.",
+        " to=self<|message|>Is it at dawn",
+    ],
+)
+def test_muse_glimmers_thought_is_split_alike(text):
+    from vllm.reasoning.muse_glimmer_reasoning_parser import MuseGlimmerReasoningParser
+
+    parser = MuseGlimmerReasoningParser(published_tokenizer("muse_glimmer"))
+    split = split_thought(text)
+    assert (split.thought, split.answer or None) == parser.extract_reasoning(text, None)
 
 
 @pytest.mark.parametrize(
@@ -116,6 +167,11 @@ def test_calls_that_a_published_template_renders_are_read_alike(name, family, ar
         ("pythonic", "[tide()] is what I would call.", 0),
         ("llama4_pythonic", f"<|python_start|>[{PYTHON}]<|python_end|>", 1),
         ("lfm2", f"<|tool_call_start|>[{PYTHON}]<|tool_call_end|>One moment.", 1),
+        ("muse_glimmer", f" to=self<|message|>{ATEM}{NEXT} to=user<|message|>{ATEM}<|eot|>", 0),
+        ("muse_glimmer", f" to=self<|message|>I will look. to=tide<|message|>{ATEM}", 1),
+        ("muse_glimmer", f" to=tide<|message|>{ATEM}{ATEM}{NEXT} to=tide<|message|>{ATEM}", 3),
+        ("muse_glimmer", f" to=tide.tide<|message|>{ATEM.replace('tide', 'tide.tide')}", 1),
+        ("muse_glimmer", f" to=tide<|message|>{ATEM.partition('</atem:invoke>')[0]}", 0),
         *((name, "High water is at noon.", 0) for name in FORMATS),
     ],
 )

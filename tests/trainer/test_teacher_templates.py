@@ -37,6 +37,7 @@ TEMPLATES = {
     "picky": "{{- raise_exception('no tools') if tools }}" + SOURCE,
     "wordy": "{{- 'salt ' * 500 }}" + SOURCE,
     "bare": None,
+    "channels": SOURCE + "{{- ' to=user<|message|>' if not add_generation_prompt }}",
 }
 TOOL = {"type": "function", "function": {"name": "tide", "parameters": {"type": "object"}}}
 CALL = {"type": "function", "function": {"name": "tide", "arguments": {"port": "Oslo"}}}
@@ -151,6 +152,7 @@ def run_config(models, template, setting=None, algorithm=None, **changes):
         ("thinking", "own", ["data.enable_thinking"]),
         ("ending", "own", ["<|endoftext|>", "<|im_end|>"]),
         ("toolless", "own", ["tool definitions"]),
+        ("channels", "own", ["final answer", "data.enable_thinking"]),
     ],
 )
 def test_one_warning_shows_what_differs(models, caplog, template, setting, expected):
@@ -192,6 +194,13 @@ def test_a_prompt_that_a_teacher_cannot_read_is_found_at_startup(
 ):
     with pytest.raises(ConfigError, match=f"teachers.general.*{expected}"):
         check_templates(run_config(models, template, "own", **changes), STUDENT, make_pools())
+
+
+def test_a_teacher_without_the_students_channels_is_refused(models):
+    with pytest.raises(ConfigError, match=r"teachers.general.path.*Muse Glimmer"):
+        check_templates(
+            run_config(models, "system", "own"), tokenizer_with("channels"), make_pools()
+        )
 
 
 def test_reasoning_that_overflows_the_teacher_of_raft_is_found_at_startup(models):

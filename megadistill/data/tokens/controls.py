@@ -156,15 +156,21 @@ def _alias(token_id: int) -> str:
     return f"#{NONCE}:{token_id}#"
 
 
+def listed_stop_ids(tokenizer: PreTrainedTokenizerBase) -> list[int]:
+    """Return the `eos_token_id` of the configs in the tokenizer's directory."""
+    settings = [_settings(tokenizer, name) for name in ("config.json", "generation_config.json")]
+    return [i for values in settings for i in _as_list(values.get("eos_token_id")) if i is not None]
+
+
+def _settings(tokenizer: PreTrainedTokenizerBase, name: str) -> dict[str, Any]:
+    directory = tokenizer.name_or_path
+    return text_config(read_settings(Path(directory) / name)) if directory else {}
+
+
 def _reserved_tokens(tokenizer: PreTrainedTokenizerBase) -> set[str]:
     """Return the special tokens that start, end or pad a sequence, or that have no embedding."""
-    directory = Path(tokenizer.name_or_path)
-    settings = [
-        text_config(read_settings(directory / name)) if tokenizer.name_or_path else {}
-        for name in ("config.json", "generation_config.json")
-    ]
-    stops = [i for values in settings for i in _as_list(values.get("eos_token_id"))]
-    size = settings[0].get("vocab_size") or math.inf
+    stops = listed_stop_ids(tokenizer)
+    size = _settings(tokenizer, "config.json").get("vocab_size") or math.inf
     named = [text for text in tokenizer.special_tokens_map.values() if isinstance(text, str)]
     return {
         text

@@ -66,7 +66,7 @@ class Chat:
         if self._template.omits_answers:
             raise UnreadableTextError("the chat template leaves out the text of answers")
         answer = self._template.answer_after(prompt, self.turns[index])
-        whole = self._through_turn_end(self._render([*history, answer]))
+        whole = self._through_turn_end(self._render([*history, answer]), answer)
         if whole.startswith(prompt):
             return prompt, whole
         return whole[: self._answer_start(history, prompt, whole)], whole
@@ -95,12 +95,12 @@ class Chat:
             turns, add_generation_prompt=add_generation_prompt, **self._arguments
         )
 
-    def _through_turn_end(self, text: str) -> str:
+    def _through_turn_end(self, text: str, answer: Message) -> str:
         """Cut off what follows the last turn, such as a line break or Phi's end of text."""
         turn_end, rest = self._template.ending
         text = text.removesuffix(rest)
-        if not turn_end:  # The template leaves it to the end token to stop the model.
-            return text + end_token(self._template.tokenizer)
+        if not turn_end:  # The template leaves it to a stop token to end the turn.
+            return text + (self._template.stop_after(answer) or end_token(self._template.tokenizer))
         return text if text.endswith(turn_end) else text.rstrip()
 
     def _answer_start(self, history: Turns, prompt: str, whole: str) -> int:

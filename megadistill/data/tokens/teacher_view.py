@@ -19,9 +19,11 @@ from megadistill.config.rows import Message
 from megadistill.config.schema import TeacherConfig
 from megadistill.config.teacher_context import TeacherContext
 from megadistill.data.tokens.direct_answers import DIRECT
+from megadistill.data.tokens.prefills import prefill_of
 from megadistill.data.tokens.system_tools import reads_system_tools, with_system_tools
 from megadistill.data.tokens.targets import with_target
 from megadistill.data.tokens.teacher_prompt import in_context, is_raw, raw_text
+from megadistill.data.tokens.template import template_of
 from megadistill.data.tokens.tokenizer import (
     answer_end,
     generation_ids,
@@ -64,7 +66,8 @@ class TeacherViews:
                     "template. Add one to its tokenizer, or use the value student."
                 )
         branches = tuple(config.algorithm.all_branches().values())
-        if student is None and any(branch.teacher_context for branch in branches):
+        has_channels = any(template_of(tokenizer).channels for tokenizer in tokenizers.values())
+        if student is None and (has_channels or any(b.teacher_context for b in branches)):
             student = load_tokenizer(config.student.path)
         return cls(tokenizers, student, branches)
 
@@ -101,7 +104,16 @@ class TeacherViews:
             if is_episode and reads_system_tools(tokenizer):  # As in the student's opening.
                 messages = with_system_tools(messages, shown.chat.tools)
             token_ids = generation_ids(messages, tokenizer, shown.chat)
+        if not (is_raw(context) or prefill_of(shown.chat)):  # A prefill brings its own header.
+            token_ids = [*token_ids, *self._missing_header(tokenizer)]
         return replace(shown, token_ids=tuple(token_ids), target=None)
+
+    def _missing_header(self, teacher: PreTrainedTokenizerBase) -> list[int]:
+        """Return the header before a teacher's answers, if the student does not write one."""
+        channels = template_of(teacher).channels
+        if channels is None or self.student is None or template_of(self.student).channels:
+            return []
+        return list(teacher.encode(channels.answer, add_special_tokens=False))
 
     def rollouts(
         self, teacher: str, rollouts: Sequence[Rollout], context: TeacherContext | None = None

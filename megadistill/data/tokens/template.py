@@ -12,7 +12,14 @@ from typing import TYPE_CHECKING, Any
 import jinja2
 
 from megadistill.config.rows import Message
-from megadistill.data.tokens.controls import Controls, UnreadableTextError, any_of
+from megadistill.data.tokens.channels import HEADER, channels_as_tags, channels_in
+from megadistill.data.tokens.controls import (
+    NONCE,
+    Controls,
+    UnreadableTextError,
+    any_of,
+    listed_stop_ids,
+)
 from megadistill.data.tokens.prefills import prefill_of
 from megadistill.types import ChatOptions
 
@@ -33,11 +40,13 @@ _MARKER = "megadistill"
 """A word whose place in a rendered chat shows how the template treats the field that holds it."""
 _USER = {"role": "user", "content": "?"}
 _ANSWER = {"role": "assistant", "content": "!"}
+_RESULT = {"role": "tool", "name": "f", "content": "."}
 _NO_OPTIONS = ChatOptions()
 EMPTY_THOUGHT = re.compile(r"\A\s*<think>\s*</think>\s*")
 """Matches an empty thought at the start of an answer."""
 _FINAL_THOUGHT = re.compile(r"<think>\s*(?:</think>\s*)?\Z")
 """Matches a thought that a generation prompt opens, or leaves empty."""
+_LEADING_THOUGHT = re.compile(r"\s*<think>(.*?)</think>\s*", re.DOTALL)
 
 
 def template_of(tokenizer: PreTrainedTokenizerBase) -> ChatTemplate:
@@ -86,6 +95,8 @@ class ChatTemplate:
         self.controls = Controls(tokenizer, self._two_answers)
         self._answered = self._try_plain([_USER, {"role": "assistant", "content": _MARKER}])
         self.omits_answers = bool(self._answered) and _MARKER not in self._answered
+        self.channels = channels_in(self._answered)
+        """The headers of a reply's messages, if it has any."""
 
     def render(self, turns: Turns, **arguments: Any) -> str:
         """Render the results of `turns` and `arguments`. Raises `UnreadableTextError`."""
@@ -97,7 +108,7 @@ class ChatTemplate:
     def turns(self, messages: Sequence[Message]) -> Turns:
         """Escape messages, and put their reasoning and tool calls where this template looks."""
         turns: Turns = []
-        for message in messages:
+        for message in map(_with_thought_in_field, messages) if self.channels else messages:
             by_model = message["role"] in ("system", "assistant")
             turn = {
                 key: value if key == "role" else self.controls.escape(value, by_model=by_model)
@@ -105,6 +116,11 @@ class ChatTemplate:
                 if key != "weight"
             }
             turns.append(self._with_reasoning_keys(turn))
+        if any(len(turn.get("tool_calls") or ()) > 1 for turn in turns) and self._omits_later_calls:
+            raise UnreadableTextError(
+                "a turn has several tool calls, but the chat template renders only the first. Give "
+                "each call its own turn, followed by its result."
+            )
         if any("tool_calls" in turn for turn in turns) and self._adapt_calls is not None:
             return self._adapt_calls(turns)
         return turns
@@ -122,6 +138,10 @@ class ChatTemplate:
 
     def answer_after(self, prompt: str, turn: dict[str, Any]) -> dict[str, Any]:
         """Return an answer's turn with its thought as the model writes it after `prompt`."""
+        if turn.get("tool_calls") and self._omits_final_calls:
+            turn = self._with_calls_as_text(turn)
+        if self.answers_in_thought and not _closes_thought(prompt):
+            return turn | {"content": _after_opening(turn)}
         if self.repeats_thought(prompt):
             return turn | {"content": EMPTY_THOUGHT.sub("", turn["content"])}
         reasoning = (turn.get("reasoning_content") or "").strip()
@@ -137,6 +157,9 @@ class ChatTemplate:
         """
         if not prefill:
             return prompt
+        if self.channels:
+            text = channels_as_tags(prefill) if HEADER.match(prefill) else prefill
+            return prompt + self.channels.begun(self.controls.escape(text, by_model=True))
         if "<think>" in prefill:  # It replaces the template's own.
             prompt = _FINAL_THOUGHT.sub("", prompt)
         gap = "" if prefill[0].isspace() else self._answer_gap
@@ -149,6 +172,12 @@ class ChatTemplate:
         answered = self._try([_USER, {"role": "assistant", "content": _MARKER}])
         gap = answered.partition(_MARKER)[0].removeprefix(prompt)
         return gap if gap.isspace() else ""
+
+    @cached_property
+    def answers_in_thought(self) -> bool:
+        """Whether the last answer is rendered inside an open thought, as by Nemotron Nano 2."""
+        before, shown, after = self._answered.partition(_MARKER)
+        return bool(shown) and before.rstrip().endswith("<think>") and "</think>" not in after
 
     def inlines_reasoning(self, prompt: str) -> bool:
         """Return whether `answer_after` moves an answer's reasoning field into its text."""
@@ -179,6 +208,27 @@ class ChatTemplate:
         match = self.controls.pattern.search(tail)
         end = match.end() if match else 0
         return tail[:end], tail[end:]
+
+    def stop_after(self, turn: Message) -> str:
+        """Return the stop token that ends this turn by opening the next, or "" if there is none.
+
+        GLM's turns have no end of their own. It stops at `<|user|>`, or at `<|observation|>`.
+        """
+        return self._opening_stops[bool(turn.get("tool_calls"))]
+
+    @cached_property
+    def _opening_stops(self) -> tuple[str, str]:
+        """The results of `stop_after` for an answer and for a call."""
+        stop_ids = listed_stop_ids(self.tokenizer)
+        stops = any_of(text for i, text in self.controls.by_id.items() if i in stop_ids)
+
+        def find(turn: dict[str, Any], reply: dict[str, Any]) -> str:
+            ended = self._try([_USER, turn]).rstrip()
+            rest = self._try([_USER, turn, reply]).removeprefix(ended)
+            match = stops.match(rest.lstrip())
+            return match[0] if match else ""
+
+        return find(_ANSWER, _USER), find(_call("f"), _RESULT)
 
     @cached_property
     def segment_start(self) -> re.Pattern[str]:
@@ -228,12 +278,40 @@ class ChatTemplate:
     @cached_property
     def _adapt_calls(self) -> Callable[[Turns], Turns] | None:
         """The conversion after which the template renders tool calls, or None if none does."""
-        chat = [_USER, _call(_MARKER), {"role": "tool", "name": "f", "content": "."}]
+        chat = [_USER, _call(_MARKER), _RESULT]
         for adapt in (list, _with_json_arguments, _with_short_ids):
             for turns in (chat, chat[:2]):
                 if _MARKER in self._try(adapt(turns), tools=[sample_tool("f")]):
                     return adapt
         return None
+
+    @cached_property
+    def _omits_later_calls(self) -> bool:
+        """Whether only the first call of a turn is rendered, as by gpt-oss's template."""
+        turn = _call("f")
+        turn["tool_calls"] += _call(_MARKER)["tool_calls"]
+        return self._omits_call([_USER, turn, _RESULT, _RESULT])
+
+    @cached_property
+    def _omits_final_calls(self) -> bool:
+        """Whether calls are rendered only in earlier turns, as by Nemotron Nano 2's template."""
+        return self._omits_call([_USER, _call(_MARKER)])
+
+    def _omits_call(self, chat: Turns) -> bool:
+        """Return whether a template that renders calls accepts a chat, but omits the marked one."""
+        text = self._adapt_calls and self._try(self._adapt_calls(chat), tools=[sample_tool("f")])
+        return bool(text and _MARKER not in text)
+
+    def _with_calls_as_text(self, turn: dict[str, Any]) -> dict[str, Any]:
+        """Append a turn's calls to its text, as the template renders them in an earlier turn."""
+        stand_in = {"role": "assistant", "content": NONCE, "tool_calls": turn["tool_calls"]}
+        rendered = self.render([_USER, stand_in, _RESULT]).partition(NONCE)[2]
+        turn_end, _ = self.ending
+        if not turn_end or turn_end not in rendered:
+            raise UnreadableTextError("the chat template leaves out the calls of the last turn")
+        calls = rendered.partition(turn_end)[0]
+        fields = {key: value for key, value in turn.items() if key != "tool_calls"}
+        return fields | {"content": (turn["content"] + calls).lstrip()}
 
     @cached_property
     def _reserved_variables(self) -> set[str]:
@@ -288,6 +366,28 @@ def sample_tool(name: str) -> dict[str, Any]:
 
 def _closes_thought(prompt: str) -> bool:
     return prompt.rstrip().endswith("</think>")
+
+
+def _with_thought_in_field(message: Message) -> Message:
+    """Move the thought in an answer's text, between tags or after a header, to its own field."""
+    if message["role"] != "assistant":
+        return message
+    text = message.get("content") or ""
+    if HEADER.match(text):
+        text = channels_as_tags(text)
+    if not (match := _LEADING_THOUGHT.match(text)):
+        return {**message, "content": text}
+    reasoning = message.get("reasoning_content") or match[1].strip()
+    fields = {"reasoning_content": reasoning} if reasoning else {}
+    return {**message, "content": text[match.end() :], **fields}
+
+
+def _after_opening(turn: Message) -> str:
+    """Return what a model writes for this turn after a `<think>` that the template adds."""
+    text: str = turn["content"].lstrip()
+    if text.startswith("<think>") or "</think>" in text:
+        return text.removeprefix("<think>").lstrip()
+    return f"{(turn.get('reasoning_content') or '').strip()}\n</think>\n\n{text}"
 
 
 def _call(name: str, text: str = "") -> dict[str, Any]:

@@ -141,11 +141,12 @@ def chat_ids(
 def answer_end(tokenizer: PreTrainedTokenizerBase) -> tuple[int, ...]:
     """Return the tokens that end an assistant turn, usually a single control token.
 
-    Falls back to the EOS token if there is no chat template or it puts no control token after an
-    answer. Raises `ValueError` if the tokenizer has no EOS token.
+    If no control token follows an answer, it is a stop token that opens the user's turn, or else
+    the EOS token. Raises `ValueError` if the tokenizer has no EOS token.
     """
     fallback = end_token(tokenizer)
-    turn_end, _ = template_of(tokenizer).ending
+    template = template_of(tokenizer)
+    turn_end = template.ending[0] or template.stop_after({"role": "assistant"})
     return tuple(tokenizer.encode(turn_end or fallback, add_special_tokens=False))
 
 
@@ -171,7 +172,12 @@ def _chat_ids(
     **flags: bool,
 ) -> list[int]:
     template = template_of(tokenizer)
-    text = template.render(template.turns(messages), **template.arguments(options), **flags)
+    turns = template.turns(messages)
+    arguments = template.arguments(options)
+    if flags.get("continue_final_message") and template.answers_in_thought:
+        prompt = template.render(turns[:-1], add_generation_prompt=True, **arguments)
+        turns[-1] = template.answer_after(prompt, turns[-1])
+    text = template.render(turns, **arguments, **flags)
     if flags.get("add_generation_prompt"):
         text = template.with_prefill(text, prefill_of(options))
     ids: list[int] = Encoder(template).submit(text).ids.tolist()

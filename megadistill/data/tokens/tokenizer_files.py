@@ -9,6 +9,7 @@ from typing import Any
 
 import jinja2
 
+from megadistill.data.tokens.channels import Channels, channels_in
 from megadistill.data.tokens.sample_chats import ANSWER, CONVERSATION, QUESTION, rendered_chats
 from megadistill.support.model_files import check_content, read_settings, read_text
 from megadistill.support.text_config import text_config
@@ -193,6 +194,11 @@ def sample_chats(directory: Path) -> Mapping[str, str]:
     settings = _tokenizer_settings(directory)
     bos, eos = (_named_token(settings, key) for key in ("bos_token", "eos_token"))
     return rendered_chats(template, bos, eos)
+
+
+def reply_channels(directory: Path) -> Channels | None:
+    """Return the headers of the messages in a model's replies, or None if they have none."""
+    return channels_in(sample_chats(directory).get(CONVERSATION, ""))
 
 
 def _tokenizer_settings(directory: Path) -> dict[str, Any]:
