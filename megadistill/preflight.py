@@ -22,11 +22,16 @@ from megadistill.convert.config_checks import check_vllm_config
 from megadistill.convert.embedding_rows import resized_rows, scoring_teacher, vocabulary_size
 from megadistill.convert.families import ModelSpec, read_spec
 from megadistill.convert.lineage import pretrained_warning
-from megadistill.convert.parallel_checks import parallel_problems, precision_problems
+from megadistill.convert.parallel_checks import (
+    parallel_problems,
+    precision_problems,
+    recurrent_groups,
+)
 from megadistill.convert.run_pairs import unchanged_model_problems
 from megadistill.convert.shapes import check_lora, count_lora_parameters
 from megadistill.convert.weight_checks import check_model_weights, check_served_weights
 from megadistill.data.readers.files import files_of
+from megadistill.data.tokens.channels import check_readable
 from megadistill.data.tokens.tokenizer_files import (
     check_chat_template,
     check_same,
@@ -34,6 +39,7 @@ from megadistill.data.tokens.tokenizer_files import (
     embedding_rows,
     end_token,
     read_vocabulary,
+    reply_channels,
 )
 from megadistill.data.tokens.vocabularies import Vocabulary, can_stop_at, describe_tokens
 from megadistill.resolve import resolve, teacher_directory
@@ -52,6 +58,7 @@ log = logging.getLogger(__name__)
 CHECKPOINT_BYTES = 14
 """Checkpoint bytes per parameter: the fp32 master weight, two fp32 moments and the bf16 weight."""
 
+CPU_LATENT_SIZES = (512, 64)
 CPU_DELTA_NET_SIZES = {64, 128}
 MAX_UNSHARED_TOKENS = 1024
 """The number of the student's token IDs that a teacher may lack: vLLM's limit on a logit bias."""
@@ -178,6 +185,8 @@ def _check_student(directory: Path, *, for_vllm: bool) -> None:
 def _check_teacher_tokenizer(teacher: TeacherConfig, directory: Path, student: Path | None) -> None:
     """Check a teacher's tokenizer, and compare it with the student's if they must be the same."""
     vocabulary = read_vocabulary(directory)
+    if student is not None and teacher.has_own_template:
+        check_readable(reply_channels(student), reply_channels(directory))
     if teacher.tokenizer == "own":
         check_chat_template(directory)
         return
@@ -264,10 +273,10 @@ def engine_problems(
     spec: ModelSpec, tp: int, section: str = "rollout", model: str = "student"
 ) -> list[str]:
     """Check that vLLM can split the attention heads over `tp` GPUs. It can replicate KV heads."""
-    if spec.delta_net and spec.delta_net.num_key_heads % tp:
+    if spec.recurrent and spec.recurrent.num_groups % tp:
         return [
-            f"{section}.tp: found {tp}, expected a divisor of the {spec.delta_net.num_key_heads} "
-            f"Gated DeltaNet key heads ({model})"
+            f"{section}.tp: found {tp}, expected a divisor of the {spec.recurrent.num_groups} "
+            f"{recurrent_groups(spec)} ({model})"
         ]
     return [
         f"{section}.tp: found {tp}, expected a divisor of the {spec.num_heads} attention heads, "
@@ -279,13 +288,24 @@ def engine_problems(
 
 def _cpu_engine_problems(spec: ModelSpec, config: RunConfig) -> list[str]:
     """Check that vLLM's CPU build has kernels for the student."""
-    net = spec.delta_net
-    if config.on_gpu or net is None or {net.key_dim, net.value_dim} <= CPU_DELTA_NET_SIZES:
-        return []
-    return [
-        f"student.path: its Gated DeltaNet heads have {net.key_dim} and {net.value_dim} channels, "
-        f"but vLLM supports only {sorted(CPU_DELTA_NET_SIZES)} on a CPU"
-    ]
+    problem = None if config.on_gpu else _missing_cpu_kernel(spec)
+    return [f"student.path: {problem} on a CPU"] if problem else []
+
+
+def _missing_cpu_kernel(spec: ModelSpec) -> str | None:
+    if (net := spec.delta_net) and not {net.key_dim, net.value_dim} <= CPU_DELTA_NET_SIZES:
+        return (
+            f"its Gated DeltaNet heads have {net.key_dim} and {net.value_dim} channels, but vLLM "
+            f"supports only {sorted(CPU_DELTA_NET_SIZES)}"
+        )
+    if (latent := spec.latent) and (latent.kv_rank, latent.rotary_dim) != CPU_LATENT_SIZES:
+        return (
+            f"its kv_lora_rank and qk_rope_head_dim are {latent.kv_rank} and {latent.rotary_dim}, "
+            f"but vLLM supports only {CPU_LATENT_SIZES}"
+        )
+    if spec.mixture and not spec.gated_mlp:
+        return f"the experts of {spec.family} models have no gate, which vLLM does not support"
+    return None
 
 
 def check_model(directory: Path, *, is_asked: bool = True) -> dict[str, int]:

@@ -26,6 +26,16 @@ def wrapped(model_type, text):
             "vision_config": {"mm_embed_dim": 16, "output_proj_dims": 16, "patch_size": 2}
         },
         "mistral3": {"vision_config": {**_SIGLIP, "head_dim": 8}, "image_token_index": 999},
+        "muse_glimmer": {
+            "vision_config": {
+                **_ENCODER,
+                "num_hidden_layers": 1,
+                "patch_size": 2,
+                "output_dim": 64,
+            },
+            "out_hidden_size": 64,
+            "projector_hidden_size": 16,
+        },
         "qwen3_vl": {"vision_config": {**qwen, "deepstack_visual_indexes": [0]}},
         "qwen3_5": {"vision_config": qwen},
         "qwen3_5_moe": {"vision_config": qwen},

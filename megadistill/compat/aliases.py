@@ -587,7 +587,6 @@ NAMES: dict[str, dict[str, str]] = {
         "check_samples": "megatron.released:check_samples",
     },
     "megatron.frozen": {"ALONE": "TIMEOUT"},
-    "megatron.layers.experts": {"torch_mixture": "torch_moe_spec"},
     "megatron.layers.routing": {"Choice": "RoutingHook"},
     "megatron.schedule": {"Batches": "BatchSource", "Loss": "MicroBatchLoss"},
     "megatron.scoring": {

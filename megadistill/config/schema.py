@@ -152,6 +152,10 @@ class ParallelConfig(Config):
             yield "sequence_parallel: found true with tp = 1, expected tp > 1"
 
 
+MAX_COPIES = 8
+"""With shared prefixes, the multiple of `micro_batch_tokens` that the whole sequences may have."""
+
+
 class BatchConfig(Config):
     """The global batch and its division into micro-batches."""
 
@@ -167,8 +171,8 @@ class BatchConfig(Config):
     """
     share_prefixes: bool = False
     """Compute a prefix that the sequences of a micro-batch share only once, such as a system prompt
-    or the prompt of several `responses`. Results change only by rounding. It has no effect when
-    `parallel.cp` > 1.
+    or the prompt of several `responses`. It then also counts once in `micro_batch_tokens`. Results
+    change only by rounding. It has no effect when `parallel.cp` > 1.
     """
 
 

@@ -53,11 +53,12 @@ def adapted_linears(spec: ModelSpec, layer: int = 0) -> tuple[AdaptedLinear, ...
     adapters = spec.adapters
     assert adapters is not None
     check_lora(spec, adapters.modules)
+    has_experts = spec.mixture is not None
     spec = spec.of_layer(layer)
     linears = []
     for weight in mapping.layer_entries(spec):
-        if len(weight.dims) != 2 or (spec.mixture and ".mlp." in weight.megatron):
-            continue  # Biases, norms, routers and experts have no adapters.
+        if len(weight.dims) != 2 or (has_experts and ".mlp." in weight.megatron):
+            continue  # Biases, norms and the MLPs of an MoE model have no adapters.
         modules = [name.removesuffix(".weight") for name in weight.hf]
         parts = weight.layout.split(spec, torch.empty(weight.shape(spec), device="meta"))
         rows = [

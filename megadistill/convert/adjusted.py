@@ -7,10 +7,10 @@ Shape legend: V rows of a tensor with one row per token, H its columns.
 
 import json
 import math
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Any
+from typing import Any, Protocol
 
 import numpy as np
 import numpy.typing as npt
@@ -60,14 +60,37 @@ class Adjustment:
     """A token to add to the generation config's EOS tokens."""
     corrects_config: bool = False
     """Whether `standard_config` is applied."""
+    rewrite: Callable[[Path, Path], None] | None = None
+    """A function that writes all weight files anew, given the model and the copy's directory."""
+
+
+class NewTensor(Protocol):
+    """A tensor that is written a block at a time."""
+
+    @property
+    def dtype(self) -> str: ...
+    @property
+    def shape(self) -> tuple[int, ...]: ...
+    @property
+    def item_bytes(self) -> int: ...
+    @property
+    def num_bytes(self) -> int: ...
+    def blocks(self) -> Iterator[bytes]: ...
 
 
 @dataclass(frozen=True, slots=True)
-class _Resized:
-    """A tensor of the copy."""
+class Resized:
+    """A stored tensor, whose number of rows may change."""
 
     source: StoredTensor
     shape: tuple[int, ...]
+
+    @property
+    def dtype(self) -> str:
+        return self.source.dtype
+
+    def blocks(self) -> Iterator[bytes]:
+        return _blocks(self)
 
     @property
     def item_bytes(self) -> int:
@@ -97,6 +120,7 @@ def adjusted_model(
     changes += [] if adjustment.stop_id is None else [adjustment.stop_id]
     changes += [True] if adjustment.corrects_config else []
     changes += [-1] if adjustment.unwrap else []
+    changes += [-2] if adjustment.rewrite else []
     digest = content_hash([VERSION, name, changes, stamps])
     copy = (parent or cache_dir() / "adjusted") / f"{Path(name or directory).name}-{digest}"
     if copy.is_dir():
@@ -108,6 +132,9 @@ def adjusted_model(
             remove_incomplete(copy.parent, copy.name)
             with atomic_directory(copy) as staging:
                 _write_changes(directory, adjustment, staging)
+                if adjustment.rewrite:
+                    adjustment.rewrite(directory, staging)
+                    files = {k: file for k, file in files.items() if not k.endswith(".safetensors")}
                 if name is not None:
                     (staging / SOURCE_FILE).write_text(name, encoding="utf-8")
                 for key, file in files.items():
@@ -132,7 +159,7 @@ def _write_changes(directory: Path, adjustment: Adjustment, target: Path) -> Non
     if adjustment.rows is not None:
         changes |= resized_settings(config, adjustment.rows)
     if changes:
-        _write_json(target / "config.json", with_text_settings(config, changes))
+        write_json(target / "config.json", with_text_settings(config, changes))
     if adjustment.corrects_config:
         _correct_config(directory, target)
     elif (directory / GIVEN_CONFIG).is_file():
@@ -140,7 +167,7 @@ def _write_changes(directory: Path, adjustment: Adjustment, target: Path) -> Non
     if adjustment.stop_id is not None and (
         settings := with_stop_ids(directory, [adjustment.stop_id])
     ):
-        _write_json(target / GENERATION_FILE, settings)
+        write_json(target / GENERATION_FILE, settings)
     if not (changes or adjustment.head_as_embedding or adjustment.unwrap):
         return
     stored = {name: copies[0] for name, copies in stored_tensors(directory).items()}
@@ -151,13 +178,13 @@ def _write_changes(directory: Path, adjustment: Adjustment, target: Path) -> Non
         if name not in stored or tensor.shape != tensor.source.shape
     }
     for file in changed:
-        _write_weights(
+        write_weights(
             target / file.name, {n: t for n, t in tensors.items() if t.source.file == file}
         )
     if changed and (directory / INDEX_FILE).exists():
         files = {name: tensor.source.file.name for name, tensor in tensors.items()}
         total = sum(tensor.num_bytes for tensor in tensors.values())
-        _write_json(target / INDEX_FILE, {"metadata": {"total_size": total}, "weight_map": files})
+        write_json(target / INDEX_FILE, {"metadata": {"total_size": total}, "weight_map": files})
 
 
 def _correct_config(directory: Path, target: Path) -> None:
@@ -169,21 +196,21 @@ def _correct_config(directory: Path, target: Path) -> None:
         file.rename(given)
     else:
         given.symlink_to(directory.absolute() / file.name)
-    _write_json(file, standard_config(read_settings(given)))
+    write_json(file, standard_config(read_settings(given)))
 
 
 def _inherit_given_config(source: Path, changes: Mapping[str, Any], given: Path) -> None:
     """Give a copy of a corrected model the config that it would have without the correction."""
     given.parent.mkdir()
     if changes:
-        _write_json(given, with_text_settings(read_settings(source), changes))
+        write_json(given, with_text_settings(read_settings(source), changes))
     else:
         given.symlink_to(source.readlink() if source.is_symlink() else source.absolute())
 
 
 def _planned_tensors(
     directory: Path, stored: Mapping[str, StoredTensor], adjustment: Adjustment
-) -> dict[str, _Resized]:
+) -> dict[str, Resized]:
     if adjustment.unwrap:
         names = model_names(stored)
         stored = {names.get(name, name): tensor for name, tensor in stored.items()}
@@ -195,18 +222,19 @@ def _planned_tensors(
         sources[embedding] = sources.pop(head)
     if adjustment.untie:
         sources.setdefault(head, sources[embedding])
-    tensors = {name: _Resized(source, source.shape) for name, source in sources.items()}
+    tensors = {name: Resized(source, source.shape) for name, source in sources.items()}
     if adjustment.rows is not None:
         for name in sources.keys() & map(naming.stored, PER_TOKEN):
-            tensors[name] = _Resized(sources[name], (adjustment.rows, *sources[name].shape[1:]))
+            tensors[name] = Resized(sources[name], (adjustment.rows, *sources[name].shape[1:]))
     return tensors
 
 
-def _write_json(file: Path, value: Mapping[str, Any]) -> None:
+def write_json(file: Path, value: Mapping[str, Any]) -> None:
+    """Write a config or an index as transformers does."""
     file.write_text(json.dumps(value, indent=2, ensure_ascii=False) + "\n", encoding="utf-8")
 
 
-def _write_weights(file: Path, tensors: Mapping[str, _Resized]) -> None:
+def write_weights(file: Path, tensors: Mapping[str, NewTensor]) -> None:
     """Write a safetensors file. The widest dtypes come first, which keeps every tensor aligned."""
     ordered = sorted(tensors.items(), key=lambda item: -item[1].item_bytes)
     header: dict[str, object] = {"__metadata__": {"format": "pt"}}
@@ -214,7 +242,7 @@ def _write_weights(file: Path, tensors: Mapping[str, _Resized]) -> None:
     for name, tensor in ordered:
         offsets = [start, start + tensor.num_bytes]
         header[name] = {
-            "dtype": tensor.source.dtype,
+            "dtype": tensor.dtype,
             "shape": tensor.shape,
             "data_offsets": offsets,
         }
@@ -224,10 +252,10 @@ def _write_weights(file: Path, tensors: Mapping[str, _Resized]) -> None:
     with file.open("wb") as stream:
         stream.write(len(text).to_bytes(8, "little") + text)
         for _, tensor in ordered:
-            stream.writelines(_blocks(tensor))
+            stream.writelines(tensor.blocks())
 
 
-def _blocks(tensor: _Resized) -> Iterator[bytes]:
+def _blocks(tensor: Resized) -> Iterator[bytes]:
     source = tensor.source
     num_kept = min(source.num_bytes, tensor.num_bytes)
     with source.file.open("rb") as stream:

@@ -16,6 +16,7 @@ from itertools import product
 from operator import ge
 from pathlib import Path
 from pickle import UnpicklingError
+from string import digits
 from typing import Any
 
 import torch
@@ -46,6 +47,7 @@ from megadistill.convert.chunks import (
 )
 from megadistill.convert.hf_files import SafetensorsReader
 from megadistill.convert.mapping import Entry, entries, merged
+from megadistill.convert.mixtures import expert_number
 from megadistill.convert.model_spec import ModelSpec
 from megadistill.convert.safe_metadata import PortableFileSystemWriter, SafeFileSystemReader
 from megadistill.convert.text_model import TextModelReader
@@ -64,7 +66,7 @@ _STATEFUL = (
     "self_attention.linear_proj",
     "self_attention.core_attention",
 )
-_STATEFUL_DELTA_NET = ("self_attention.in_proj", "self_attention.out_proj")
+_STATEFUL_RECURRENT = ("self_attention.in_proj", "self_attention.out_proj")
 _STATEFUL_MLP = ("mlp.linear_fc1", "mlp.linear_fc2")
 _STATEFUL_QK_NORM = ("self_attention.q_layernorm", "self_attention.k_layernorm")
 _STATEFUL_SHARED = ("mlp.shared_experts.linear_fc1", "mlp.shared_experts.linear_fc2")
@@ -248,8 +250,8 @@ def _stacked_key(name: str, *, by_layer: bool) -> tuple[str, tuple[int, ...]]:
     prefix, index = (_LAYERS, (int(number),)) if by_layer else (f"{_LAYERS}{number}.", ())
     if not rest.startswith(_EXPERTS):
         return prefix + rest, index
-    linear, expert = rest.removeprefix(_EXPERTS).rsplit("weight", 1)
-    return f"{prefix}{_EXPERTS}experts.{linear}weight", (*index, int(expert))
+    parameter = rest.removeprefix(_EXPERTS).rstrip(digits)
+    return f"{prefix}{_EXPERTS}experts.{parameter}", (*index, expert_number(name))
 
 
 def _tensor_item(spec: ModelSpec, entry: Entry, dtype: torch.dtype) -> WriteItem:
@@ -274,16 +276,28 @@ def _fp8_state_items(spec: ModelSpec) -> Iterator[WriteItem]:
     for layer, own in enumerate(spec.layer_specs):
         prefix = f"{_LAYERS}{layer}." if spec.layers else _LAYERS
         index, stack = ((), ()) if spec.layers else ((layer,), (spec.num_layers,))
-        modules = [*_STATEFUL, *(_STATEFUL_QK_NORM if spec.qk_norm else ())]
-        modules = [*_STATEFUL_DELTA_NET] if own.mixer == "delta_net" else modules
-        modules += ["pre_mlp_layernorm"] if spec.mixture else _STATEFUL_MLP
-        modules += _STATEFUL_SHARED if spec.mixture and spec.ffn_size else ()
-        for module in modules:
+        for module in _stateful_modules(own):
             yield _state_item(prefix + module, index or (0,), stack or (1,))
-        experts = range(spec.mixture.num_experts if spec.mixture else 0)
+        experts = range(own.mixture.num_experts if own.mixture else 0)
         for expert, module in product(experts, _STATEFUL_EXPERT):
             yield _state_item(prefix + module, (*index, expert), _stack_shape(spec))
     yield _state_item("decoder.final_layernorm", (0,), (1,))
+
+
+def _stateful_modules(own: ModelSpec) -> Iterator[str]:
+    """Yield the modules of one layer that may request an FP8 state, apart from its experts."""
+    if own.latent:
+        queries = ("q_down", "q_up") if own.latent.query_rank else ("q",)
+        yield from (f"self_attention.linear_{n}_proj" for n in (*queries, "kv_down", "kv_up"))
+        yield from ("input_layernorm", *_STATEFUL[1:])
+    elif own.attends:
+        yield from (*_STATEFUL, *(_STATEFUL_QK_NORM if own.qk_norm else ()))
+    elif own.mixer != "none":
+        yield from _STATEFUL_RECURRENT
+    if own.mixture:
+        yield "pre_mlp_layernorm"
+    if own.ffn_size:
+        yield from _STATEFUL_SHARED if own.mixture else _STATEFUL_MLP
 
 
 def _state_item(module: str, stack_index: tuple[int, ...], stack: tuple[int, ...]) -> WriteItem:

@@ -13,6 +13,7 @@ from functools import cache
 from pathlib import Path
 from typing import Any
 
+from megadistill.convert.architectures.muse_glimmer import MUSE_GLIMMER, local_layers
 from megadistill.convert.families import FAMILIES, WRAPPERS, read_spec, text_family
 from megadistill.convert.model_spec import ModelSpec
 from megadistill.convert.positions import FULL, WINDOWED, Json, LongRopeScaling
@@ -190,10 +191,27 @@ def _window_problems(config: Json) -> Iterator[str]:
         )
 
 
+def _local_layer_problems(spec: ModelSpec) -> Iterator[str]:
+    """vLLM gives both RoPE and a window to the local layers of Muse Glimmer, which it chooses."""
+    if spec.family != MUSE_GLIMMER.name:
+        return
+    is_local = local_layers(spec.num_layers)
+    has_window = [layer.window is not None for layer in spec.attention]
+    if [layer.rotary is not None for layer in spec.attention] != is_local or (
+        any(has_window) and has_window != is_local
+    ):
+        yield (
+            "layer_types or layer_rope_theta: found other global layers than every fourth from the "
+            "end, which vLLM ignores. Delete both."
+        )
+
+
 def _vllm_problems(config: Json, spec: ModelSpec) -> Iterator[str]:
     """Report the settings for which vLLM's own model code departs from that of transformers."""
     text = text_config(config)
     unknown = {key: text[key] for key in _VLLM_ONLY if text.get(key) not in (None, _VLLM_ONLY[key])}
+    if spec.family == MUSE_GLIMMER.name:  # Its own check covers this setting.
+        unknown.pop("layer_rope_theta", None)
     for block in _rope_blocks(text):
         unknown |= {key: block[key] for key in _VLLM_ONLY_ROPE if block.get(key) is not None}
         older, newer = block.get("type"), block.get("rope_type")
@@ -217,6 +235,11 @@ def _vllm_problems(config: Json, spec: ModelSpec) -> Iterator[str]:
             f"sliding_window: found one in only some layers, which vLLM cannot run for a "
             f"{spec.family} model. Set use_sliding_window to false, and delete layer_types."
         )
+    yield from _local_layer_problems(spec)
+    yield from _longrope_problems(spec)
+
+
+def _longrope_problems(spec: ModelSpec) -> Iterator[str]:
     for rotary in spec.rotaries:
         if isinstance(scaling := rotary.scaling, LongRopeScaling):
             derived = spec.max_positions / scaling.original_max_position_embeddings

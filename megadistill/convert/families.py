@@ -1,10 +1,18 @@
 """The supported model families, and the parsing of a `config.json` into a `ModelSpec`."""
 
-from collections.abc import Callable, Iterator, Mapping
-from dataclasses import dataclass, field, replace
+from collections.abc import Iterator, Mapping
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
+from megadistill.convert.architectures.deepseek import DEEPSEEK_V3, GLM4_MOE_LITE
+from megadistill.convert.architectures.family import WHOLE as WHOLE
+from megadistill.convert.architectures.family import WINDOWS as WINDOWS
+from megadistill.convert.architectures.family import Family as Family
+from megadistill.convert.architectures.family import Wrapper as Wrapper
+from megadistill.convert.architectures.gpt_oss import GPT_OSS
+from megadistill.convert.architectures.muse_glimmer import MUSE_GLIMMER
+from megadistill.convert.architectures.nemotron_h import NEMOTRON_H
 from megadistill.convert.layer_shapes import with_delta_net, with_gemma4_layers
 from megadistill.convert.mixtures import mixture_problems, parse_mixture, shared_ffn_size
 from megadistill.convert.model_spec import Activation as Activation
@@ -23,51 +31,6 @@ from megadistill.convert.positions import (
 from megadistill.convert.quantization import QuantizedModelError, declared_quantization
 from megadistill.support.model_files import read_settings
 from megadistill.support.text_config import TEXT_CONFIG, TIED, is_wrapper, text_config
-
-WHOLE = Positions()
-WINDOWS = Positions(windows=True)
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Family:
-    """A family's hardcoded architecture choices, and its defaults for `config.json`."""
-
-    name: str
-    """`model_type` in `config.json`."""
-    qkv_bias: bool = False
-    qk_norm: bool = False
-    fused_projections: bool = False
-    norms: Norms = "before"
-    joint_qk_norm: bool = False
-    zero_centred_norms: bool = False
-    activation: Activation = "silu"
-    scaled_embeddings: bool = False
-    """Whether embeddings are multiplied by the square root of the hidden size."""
-    positions: Positions = WHOLE
-    mixture: bool = False
-    """Whether the MLPs are mixture-of-experts (MoE) layers."""
-    shared_expert: bool = False
-    """Whether MoE layers also have a gated shared expert that processes every token."""
-    defaults: Json = field(default_factory=dict)
-    """Family-specific defaults for keys that `config.json` may omit."""
-    multipliers: bool = False
-    """Whether `config.json` has Granite's multipliers for embeddings, residuals and logits."""
-    shared_mlp: bool = False
-    allowed: Mapping[str, tuple[Any, ...] | None] = field(default_factory=dict)
-    """Settings whose supported values differ from those of other families. None allows any."""
-    layers: Callable[[ModelSpec, Json], ModelSpec] | None = None
-    """A function that adds the shape of each layer, if they differ."""
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Wrapper:
-    """A multimodal model. Only the text model inside it is trained."""
-
-    family: str
-    """The text model's family, unless `text_config` names another."""
-    defaults: Json = field(default_factory=dict)
-    """The defaults of `text_config`, where they differ from the family's."""
-
 
 _QWEN = {"use_sliding_window": False, "sliding_window": 4096, "max_window_layers": 28}
 """Sliding-window defaults of Qwen2 and Qwen3."""
@@ -198,6 +161,11 @@ FAMILIES: Mapping[str, Family] = {
             allowed={"num_local_experts": (0,), "position_embedding_type": ("rope",)},
             defaults={**_GRANITE, "shared_intermediate_size": 1024},
         ),
+        GPT_OSS,
+        DEEPSEEK_V3,
+        GLM4_MOE_LITE,
+        MUSE_GLIMMER,
+        NEMOTRON_H,
     )
 }
 WRAPPERS: Mapping[str, Wrapper] = {
@@ -213,6 +181,7 @@ WRAPPERS: Mapping[str, Wrapper] = {
     "gemma4": Wrapper(family="gemma4_text"),
     "gemma4_unified": Wrapper(family="gemma4_unified_text"),
     "mistral3": Wrapper(family="mistral"),
+    "muse_glimmer": Wrapper(family="muse_glimmer_text"),
     "qwen3_5": Wrapper(family="qwen3_5_text"),
     "qwen3_5_moe": Wrapper(family="qwen3_5_moe_text"),
     # For text, the three axes of its rotary embedding are equal, which leaves plain Qwen3.
@@ -249,9 +218,9 @@ def read_spec(model_dir: str | Path) -> ModelSpec:
     file = Path(model_dir) / "config.json"
     if not file.is_file():
         raise ValueError(f"{file}: no such file, expected a Hugging Face model directory")
-    if evidence := declared_quantization(file.parent):
-        raise QuantizedModelError(evidence)
     config = read_settings(file)
+    if not is_quantized_release(config) and (evidence := declared_quantization(file.parent)):
+        raise QuantizedModelError(evidence)
     try:
         return parse_spec(config)
     except ValueError as error:
@@ -260,6 +229,15 @@ def read_spec(model_dir: str | Path) -> ModelSpec:
         raise ValueError(
             f"{file}: a setting has an invalid type or value ({error!r}). Download the file again."
         ) from error
+
+
+def is_quantized_release(config: Json) -> bool:
+    """Return whether a model is quantized like its family's only release. See `dequantized`."""
+    family = FAMILIES.get(str(config.get("model_type")))
+    settings = config.get("quantization_config")
+    if family is None or family.quantization is None or not isinstance(settings, dict):
+        return False
+    return settings.get("quant_method") == family.quantization
 
 
 def is_supported(directory: Path) -> bool:
@@ -346,7 +324,11 @@ def _text_model(config: Json) -> tuple[Family, Json]:
     if not isinstance(name, str) or name not in FAMILIES:
         names = ", ".join(sorted({one.removesuffix("_text") for one in (*FAMILIES, *WRAPPERS)}))
         raise ValueError(f"model_type: found {name!r}, expected one of {names}")
-    return FAMILIES[name], {**FAMILIES[name].defaults, **config, "model_type": name}
+    family = FAMILIES[name]
+    config = {**family.defaults, **config, "model_type": name}
+    if is_quantized_release(config):
+        del config["quantization_config"]
+    return family, {**config, **(family.derived(config) if family.derived else {})}
 
 
 def _ffn_key(family: Family) -> str:

@@ -164,6 +164,7 @@ class SafetensorsWriter:
         """
         source = Path(source)
         config = with_text_settings(standard_config(read_settings(source / "config.json")), changed)
+        config.pop("quantization_config", None)  # What is written is never quantized.
         for dtype, _ in self._dtypes.most_common(1):
             set_dtype(config, dtype)
             if is_wrapper(config):

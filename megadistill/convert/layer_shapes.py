@@ -3,7 +3,8 @@
 from collections.abc import Iterator
 from dataclasses import replace
 
-from megadistill.convert.model_spec import DeltaNetSpec, LayerShape, Mixer, ModelSpec
+from megadistill.convert.mixtures import read_mixture, read_sizes
+from megadistill.convert.model_spec import DeltaNetSpec, LayerShape, Mixer, ModelSpec, ModuleNames
 from megadistill.convert.positions import FULL, LINEAR, Json, layer_types
 
 _DELTA_NET_KEYS = {
@@ -19,10 +20,7 @@ _PER_LAYER_KEYS = {"head_dim", "num_key_value_heads"}
 
 def with_delta_net(spec: ModelSpec, config: Json) -> ModelSpec:
     """Make the linear attention layers of `config` Gated DeltaNet layers. Raises `ValueError`."""
-    for key in _DELTA_NET_KEYS.values():
-        if not isinstance(size := config.get(key), int) or size < 1:
-            raise ValueError(f"{key}: found {size!r}, expected a positive integer")
-    delta_net = DeltaNetSpec(**{name: config[key] for name, key in _DELTA_NET_KEYS.items()})
+    delta_net = DeltaNetSpec(**read_sizes(config, _DELTA_NET_KEYS))
     if delta_net.num_value_heads % delta_net.num_key_heads:
         raise ValueError(
             f"linear_num_value_heads: found {delta_net.num_value_heads}, expected a multiple of "
@@ -67,7 +65,7 @@ def with_gemma4_layers(spec: ModelSpec, config: Json) -> ModelSpec:
     )
     cap = config.get("final_logit_softcapping")
     return replace(
-        spec,
+        _with_gemma4_experts(spec, config) if config.get("enable_moe_block") else spec,
         layers=tuple(layers),
         attention=attention,
         softmax_scale=1.0,
@@ -76,6 +74,15 @@ def with_gemma4_layers(spec: ModelSpec, config: Json) -> ModelSpec:
         layer_scalars=True,
         layer_input_size=config.get("hidden_size_per_layer_input") or 0,
     )
+
+
+def _with_gemma4_experts(spec: ModelSpec, config: Json) -> ModelSpec:
+    """Add routed experts beside the dense MLP, which thereby becomes the shared expert."""
+    mixture = read_mixture(
+        config, num_experts="num_experts", top_k="top_k_experts", ffn_size="moe_intermediate_size"
+    )
+    names = ModuleNames(router="router.proj", experts="experts", shared_expert="mlp")
+    return replace(spec, mixture=replace(mixture, router="scaled"), names=names)
 
 
 def _overrides(config: Json) -> list[Json]:
@@ -92,8 +99,6 @@ def _overrides(config: Json) -> list[Json]:
 
 def _gemma4_problems(config: Json) -> Iterator[str]:
     kinds = layer_types(config)
-    if config.get("enable_moe_block"):
-        yield "enable_moe_block: found true, but Gemma 4 with experts is not supported"
     if kinds[-1] != FULL:  # transformers would change the last layer, but vLLM would not.
         yield f"layer_types: found {kinds[-1]!r} in the last layer, expected {FULL!r}"
     shared = config.get("num_kv_shared_layers") or 0

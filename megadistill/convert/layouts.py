@@ -11,7 +11,7 @@ from dataclasses import dataclass
 
 import torch
 
-from megadistill.convert.model_spec import ModelSpec
+from megadistill.convert.model_spec import MambaSpec, ModelSpec
 from megadistill.convert.shapes import projections
 
 
@@ -101,6 +101,44 @@ class GatedQueryKeyValue(QueryKeyValue):
 
 
 @dataclass(frozen=True, slots=True)
+class QueryGateKeyValue(QueryKeyValue):
+    """Like `QueryKeyValue`, with an output gate [Q, ...] as a tensor after the query."""
+
+    def split(self, spec: ModelSpec, full: torch.Tensor) -> tuple[torch.Tensor, ...]:
+        gated_queries, *others = QueryKeyValue.split(self, spec, full)
+        halves = torch.unflatten(gated_queries, 0, (spec.num_kv_heads, 2, -1)).unbind(1)
+        return *(half.flatten(0, 1) for half in halves), *others
+
+
+@dataclass(frozen=True, slots=True)
+class MambaRows(Sharded):
+    """Mamba-2's fused projection or convolution, with its sections interleaved by group."""
+
+    def merge(self, spec: ModelSpec, parts: Sequence[torch.Tensor]) -> torch.Tensor:
+        assert spec.mamba is not None
+        sections = torch.split(parts[0], self._sizes(spec.mamba, parts[0]))
+        return _interleaved(sections, spec.mamba.num_groups)
+
+    def split(self, spec: ModelSpec, full: torch.Tensor) -> tuple[torch.Tensor, ...]:
+        assert spec.mamba is not None
+        return (torch.cat(_sections(full, self._sizes(spec.mamba, full), spec.mamba.num_groups)),)
+
+    def _sizes(self, mamba: MambaSpec, tensor: torch.Tensor) -> list[int]:
+        return [*(mamba.input_sizes if len(tensor) == sum(mamba.input_sizes) else mamba.conv_sizes)]
+
+
+@dataclass(frozen=True, slots=True)
+class MambaConvolution(MambaRows):
+    """Like `MambaRows`, without the middle dimension of a depthwise convolution's weight."""
+
+    def merge(self, spec: ModelSpec, parts: Sequence[torch.Tensor]) -> torch.Tensor:
+        return MambaRows.merge(self, spec, [parts[0].flatten(1)])
+
+    def split(self, spec: ModelSpec, full: torch.Tensor) -> tuple[torch.Tensor, ...]:
+        return (MambaRows.split(self, spec, full)[0][:, None],)
+
+
+@dataclass(frozen=True, slots=True)
 class DeltaNetRows(Sharded):
     """Gated DeltaNet's fused query, key and value, interleaved by key head.
 
@@ -110,18 +148,13 @@ class DeltaNetRows(Sharded):
     def merge(self, spec: ModelSpec, parts: Sequence[torch.Tensor]) -> torch.Tensor:
         assert spec.delta_net is not None
         sections = [*torch.split(parts[0], list(spec.delta_net.qkv_sizes)), *parts[1:]]
-        groups = [torch.unflatten(part, 0, (spec.delta_net.num_key_heads, -1)) for part in sections]
-        return torch.cat(groups, 1).flatten(0, 1)
+        return _interleaved(sections, spec.delta_net.num_key_heads)
 
     def split(self, spec: ModelSpec, full: torch.Tensor) -> tuple[torch.Tensor, ...]:
         assert spec.delta_net is not None
-        heads = spec.delta_net.num_key_heads
         sizes = spec.delta_net.input_sizes
         sizes = sizes if len(full) == sum(sizes) else spec.delta_net.qkv_sizes
-        groups = torch.split(
-            torch.unflatten(full, 0, (heads, -1)), [size // heads for size in sizes], 1
-        )
-        sections = [group.flatten(0, 1) for group in groups]
+        sections = _sections(full, sizes, spec.delta_net.num_key_heads)
         return torch.cat(sections[:3]), *sections[3:]
 
 
@@ -175,6 +208,41 @@ class FusedGateUp(GateUp):
 
     def split(self, spec: ModelSpec, full: torch.Tensor) -> tuple[torch.Tensor, ...]:
         return (full,)
+
+
+@dataclass(frozen=True, slots=True)
+class Transposed(Replicated):
+    """An expert's matrix, which the Hugging Face model stores as [inputs, outputs]."""
+
+    def merge(self, spec: ModelSpec, parts: Sequence[torch.Tensor]) -> torch.Tensor:
+        return parts[0].t()
+
+    def split(self, spec: ModelSpec, full: torch.Tensor) -> tuple[torch.Tensor, ...]:
+        return (full.t().contiguous(),)
+
+
+@dataclass(frozen=True, slots=True)
+class InterleavedGateUp(Replicated):
+    """Like `Transposed`, for a matrix or bias whose outputs alternate between gate and up."""
+
+    def merge(self, spec: ModelSpec, parts: Sequence[torch.Tensor]) -> torch.Tensor:
+        rows = parts[0].t()
+        return torch.cat([rows[0::2], rows[1::2]])
+
+    def split(self, spec: ModelSpec, full: torch.Tensor) -> tuple[torch.Tensor, ...]:
+        return (_interleaved(full.chunk(2), len(full) // 2).t().contiguous(),)
+
+
+def _interleaved(sections: Sequence[torch.Tensor], num_groups: int) -> torch.Tensor:
+    """Divide each section's rows into groups, and put the rows of each group together."""
+    groups = [torch.unflatten(section, 0, (num_groups, -1)) for section in sections]
+    return torch.cat(groups, 1).flatten(0, 1)
+
+
+def _sections(full: torch.Tensor, sizes: Sequence[int], num_groups: int) -> list[torch.Tensor]:
+    """Invert `_interleaved`, given the sections' numbers of rows."""
+    groups = torch.unflatten(full, 0, (num_groups, -1))
+    return [one.flatten(0, 1) for one in torch.split(groups, [n // num_groups for n in sizes], 1)]
 
 
 def _piece(full: torch.Tensor, tp: int, rank: int, dim: int) -> torch.Tensor:

@@ -2,7 +2,8 @@
 
 from dataclasses import dataclass, replace
 from functools import lru_cache
-from typing import Literal, Self
+from itertools import pairwise
+from typing import ClassVar, Literal, Self
 
 from megadistill.convert.mixtures import MixtureSpec
 from megadistill.convert.positions import LayerAttention, LongRopeScaling, Rotary
@@ -10,11 +11,16 @@ from megadistill.convert.shapes import count_parameters
 
 Norms = Literal["before", "after", "both"]
 """Norm placement: at the inputs of attention and the MLP, at their outputs, or both."""
-Activation = Literal["silu", "gelu_pytorch_tanh"]
-Mixer = Literal["attention", "keys_as_values", "shared_keys", "delta_net"]
+Activation = Literal["silu", "gelu_pytorch_tanh", "clamped_swiglu", "relu2"]
+"""The MLP's activation. All but `relu2`, the squared ReLU, are gated."""
+Mixer = Literal[
+    "attention", "keys_as_values", "shared_keys", "latent", "delta_net", "mamba", "none"
+]
 """How a layer mixes tokens: ordinary attention, attention whose key projection also gives the
-values, attention over the keys and values of an earlier layer, or Gated DeltaNet.
+values, attention over the keys and values of an earlier layer, multi-head latent attention, Gated
+DeltaNet, Mamba-2, or not at all.
 """
+RECURRENT: tuple[Mixer, ...] = ("delta_net", "mamba")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -28,9 +34,70 @@ class AdapterSpec:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
+class ModuleNames:
+    """The names of a layer's modules in the Hugging Face model."""
+
+    attention: str = "self_attn"
+    attention_norm: str = "input_layernorm"
+    mlp: str = "mlp"
+    mlp_norm: str = "post_attention_layernorm"
+    router: str = "mlp.gate"
+    experts: str = "mlp.experts"
+    shared_expert: str = "mlp.shared_expert"
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class LatentSpec:
+    """The sizes of multi-head latent attention (arXiv:2405.04434), besides `head_dim`."""
+
+    query_rank: int
+    """Size of the compressed queries, or 0 if they are not compressed."""
+    kv_rank: int
+    """Size of the compressed keys and values."""
+    rotary_dim: int
+    """The last channels of each query and key head, which are rotated. All heads share one key."""
+    value_dim: int
+    norm_eps: float
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class MambaSpec:
+    """The sizes of a Mamba-2 layer (arXiv:2405.21060). The heads of a group share B and C."""
+
+    name: ClassVar[str] = "Mamba-2"
+    num_groups: int
+    num_heads: int
+    head_dim: int
+    state_dim: int
+    conv_size: int
+    """Tokens in the window of the causal convolution."""
+
+    @property
+    def output_size(self) -> int:
+        return self.num_heads * self.head_dim
+
+    @property
+    def conv_sizes(self) -> tuple[int, int, int]:
+        """The channels of x, B and C."""
+        shared = self.num_groups * self.state_dim
+        return self.output_size, shared, shared
+
+    @property
+    def input_sizes(self) -> tuple[int, ...]:
+        """The outputs of the input projection: output gate, x, B, C and time step."""
+        return self.output_size, *self.conv_sizes, self.num_heads
+
+    @property
+    def state_size(self) -> int:
+        """The number of values in one sequence's recurrent state and convolution window."""
+        return self.output_size * self.state_dim + sum(self.conv_sizes) * self.conv_size
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
 class DeltaNetSpec:
     """The sizes of a Gated DeltaNet layer (arXiv:2412.06464), a form of linear attention."""
 
+    name: ClassVar[str] = "Gated DeltaNet"
     num_key_heads: int
     num_value_heads: int
     key_dim: int
@@ -40,10 +107,19 @@ class DeltaNetSpec:
     """Tokens in the window of the causal convolution."""
 
     @property
+    def num_groups(self) -> int:
+        """The units that tensor parallelism distributes: key heads, with their value heads."""
+        return self.num_key_heads
+
+    @property
+    def output_size(self) -> int:
+        return self.num_value_heads * self.value_dim
+
+    @property
     def qkv_sizes(self) -> tuple[int, int, int]:
         """The channels of all queries, all keys and all values."""
         keys = self.num_key_heads * self.key_dim
-        return keys, keys, self.num_value_heads * self.value_dim
+        return keys, keys, self.output_size
 
     @property
     def input_sizes(self) -> tuple[int, ...]:
@@ -64,6 +140,8 @@ class LayerShape:
     head_dim: int
     num_kv_heads: int
     ffn_size: int
+    is_dense: bool = False
+    """Whether the layer has no experts, although the model does."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -78,7 +156,7 @@ class ModelSpec:
     num_kv_heads: int
     head_dim: int
     ffn_size: int
-    """Intermediate size of the MLP. For MoE, that of the shared expert, or 0 if there is none."""
+    """Intermediate size of the MLP or, for MoE, of the shared expert. 0 if there is none."""
     vocab_size: int
     """Rows of the Hugging Face embedding, before padding for tensor parallelism."""
     max_positions: int
@@ -117,6 +195,26 @@ class ModelSpec:
     """Whether each layer's output is multiplied by a stored constant."""
     layer_input_size: int = 0
     """Size of the additional token embedding that each layer receives, or 0 if there is none."""
+    separate_gate: bool = False
+    """Whether the Hugging Face model stores the `output_gate` as a projection of its own."""
+    linear_bias: bool = False
+    """Whether the attention's output projection, the router and the experts have biases."""
+    attention_sinks: bool = False
+    """Whether each head's softmax includes a learned logit, which attends to nothing."""
+    swiglu_limit: float | None = None
+    """The bound on the inputs of `clamped_swiglu`."""
+    weightless_qk_norm: bool = False
+    embedding_norm: bool = False
+    """Whether the input embeddings are normalized, without a weight."""
+    output_norm_eps: float | None = None
+    """The epsilon of the norms on the outputs of attention and the MLP, if it differs."""
+    plain_final_norm: bool = False
+    """Whether the final norm is an exception to `zero_centred_norms`."""
+    prediction_layers: int = 0
+    """Layers for multi-token prediction, which are stored after the others and are not trained."""
+    names: ModuleNames = ModuleNames()
+    latent: LatentSpec | None = None
+    mamba: MambaSpec | None = None
     delta_net: DeltaNetSpec | None = None
     mixer: Mixer = "attention"
     layers: tuple[LayerShape, ...] = ()
@@ -130,6 +228,32 @@ class ModelSpec:
     def layer_specs(self) -> tuple["ModelSpec", ...]:
         """The result of `of_layer` for every layer."""
         return _layer_specs(self) if self.layers else (self,) * self.num_layers
+
+    @property
+    def recurrent(self) -> DeltaNetSpec | MambaSpec | None:
+        """The sizes of the model's recurrent layers, if it has any."""
+        return self.delta_net or self.mamba
+
+    @property
+    def attends(self) -> bool:
+        """Whether the layer that this spec describes has softmax attention."""
+        return self.mixer not in (*RECURRENT, "none")
+
+    @property
+    def value_dim(self) -> int:
+        """The channels of a value head."""
+        return self.latent.value_dim if self.latent else self.head_dim
+
+    @property
+    def gated_mlp(self) -> bool:
+        return self.activation != "relu2"
+
+    def stages(self, pp: int) -> list[range]:
+        """Divide the layers among `pp` pipeline stages.
+
+        The later stages get any extra layers, because the first holds the most activations.
+        """
+        return [range(*pair) for pair in pairwise(self.num_layers * n // pp for n in range(pp + 1))]
 
     @property
     def shares_keys(self) -> bool:
@@ -157,6 +281,8 @@ class ModelSpec:
 
     def cached_values(self, tp: int = 1) -> int:
         """Count the values that vLLM caches per token on `tp` GPUs, each with at least one head."""
+        if self.latent:  # Every GPU holds all of the compressed keys and values.
+            return tp * self.num_layers * (self.latent.kv_rank + self.latent.rotary_dim)
         return sum(
             2 * max(layer.num_kv_heads, tp) * layer.head_dim
             for layer in self.layer_specs
@@ -177,6 +303,10 @@ class ModelSpec:
                     return replace(self, max_positions=original)
         return self
 
+    def __hash__(self) -> int:
+        """Hash only a few fields. The planner looks up a spec thousands of times."""
+        return hash((self.family, self.num_layers, self.hidden_size, self.mixer, self.ffn_size))
+
     def __post_init__(self) -> None:
         for kv_heads in {self.num_kv_heads, *(layer.num_kv_heads for layer in self.layers)}:
             if self.num_heads % kv_heads:
@@ -194,6 +324,7 @@ def _with_shape(spec: ModelSpec, shape: LayerShape) -> ModelSpec:
         head_dim=shape.head_dim,
         num_kv_heads=shape.num_kv_heads,
         ffn_size=shape.ffn_size,
+        mixture=None if shape.is_dense else spec.mixture,
         layers=(),
     )
 

@@ -14,42 +14,54 @@ def parallel_problems(spec: ModelSpec, parallel: ParallelConfig, *, gpu: bool) -
     """Yield an error message for each parallel size that the model does not support."""
     shapes = spec.layers or (spec,)
     counts = [
-        ("tp", spec.num_heads, "attention heads"),
-        *(("tp", shape.num_kv_heads, "key/value heads") for shape in shapes),
-        *(("tp", shape.ffn_size, "feed-forward units") for shape in shapes),
-        ("pp", spec.num_layers, "layers"),
+        (spec.num_heads, "attention heads"),
+        *((shape.num_kv_heads, "key/value heads") for shape in shapes),
+        *((shape.ffn_size, "feed-forward units") for shape in shapes),
     ]
-    if spec.delta_net:
-        counts.append(("tp", spec.delta_net.num_key_heads, "Gated DeltaNet key heads"))
-    for key, count, unit in dict.fromkeys(counts):
-        if count % (size := getattr(parallel, key)):
-            yield f"parallel.{key}: found {size}, expected a divisor of the {count} {unit}"
+    if spec.recurrent:
+        counts.append((spec.recurrent.num_groups, recurrent_groups(spec)))
+    for count, unit in dict.fromkeys(counts):
+        if count % parallel.tp:
+            yield f"parallel.tp: found {parallel.tp}, expected a divisor of the {count} {unit}"
+    if parallel.pp > spec.num_layers:
+        yield f"parallel.pp: found {parallel.pp}, expected at most the {spec.num_layers} layers"
     if spec.mixture:
         yield from layout_problems(spec.mixture, parallel)
     if spec.shares_keys or spec.layer_input_size:
         yield from _shared_state_problems(spec, parallel)
-    elif parallel.cp > 1 and spec.delta_net:
+    elif parallel.cp > 1 and spec.recurrent:
         yield (
             f"parallel.cp: found {parallel.cp}, expected 1, because context parallelism is not "
-            f"implemented for the Gated DeltaNet layers of {spec.family} models"
+            f"implemented for the {spec.recurrent.name} layers of {spec.family} models"
         )
-    elif gpu and parallel.cp > 1 and any(layer.window for layer in spec.attention):
+    elif gpu and parallel.cp > 1 and (feature := _unsplittable_attention(spec)):
         yield (
             f"parallel.cp: found {parallel.cp}, expected 1 on GPUs, because Transformer Engine "
-            f"does not support context parallelism for the sliding-window attention of "
+            f"does not support context parallelism for the {feature} of "
             f"{spec.family} models"
         )
 
 
+def recurrent_groups(spec: ModelSpec) -> str:
+    """Name the parts of the model's recurrent layers that tensor parallelism distributes."""
+    return "Mamba-2 groups" if spec.mamba else "Gated DeltaNet key heads"
+
+
+def _unsplittable_attention(spec: ModelSpec) -> str | None:
+    if any(layer.window for layer in spec.attention):
+        return "sliding-window attention"
+    return "attention sinks" if spec.attention_sinks else None
+
+
 def precision_problems(spec: ModelSpec, precision: Precision, tp: int) -> Iterator[str]:
     """Yield an error message if Transformer Engine cannot run a layer in this precision."""
-    if spec.delta_net is None or precision not in ("fp8_current", "fp8_blockwise"):
+    if spec.recurrent is None or precision not in ("fp8_current", "fp8_blockwise"):
         return
-    if (rows := sum(spec.delta_net.input_sizes)) % (FP8_MULTIPLE * tp):
+    if (rows := sum(spec.recurrent.input_sizes)) % (FP8_MULTIPLE * tp):
         yield (
             f"precision: {precision!r} needs a multiple of {FP8_MULTIPLE} outputs per rank, but "
-            f"parallel.tp = {tp} divides the {rows} of the Gated DeltaNet input projection. Use "
-            "'bf16', or a lower parallel.tp."
+            f"parallel.tp = {tp} divides the {rows} of the {spec.recurrent.name} input "
+            "projection. Use 'bf16', or a lower parallel.tp."
         )
 
 

@@ -3,6 +3,7 @@
 `megatron/layers/rotary.py` computes the rotary embeddings.
 """
 
+import math
 from collections.abc import Iterator, Mapping
 from dataclasses import MISSING, dataclass, fields
 from typing import Any
@@ -45,6 +46,8 @@ class YarnScaling:
     attention_factor: float | None = None
     mscale: float | None = None
     mscale_all_dim: float | None = None
+    truncate: bool = True
+    """Whether the ramp starts and ends at whole channels."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -125,6 +128,8 @@ class Positions:
     """Whether layers may use linear attention, which has no rotary embedding."""
     query_growth: bool = False
     """Whether queries grow with their position."""
+    untruncated_yarn: bool = False
+    """Whether YaRN's `truncate` may be false."""
 
 
 def read_attention(config: Json, head_dim: int, positions: Positions) -> tuple[LayerAttention, ...]:
@@ -170,7 +175,12 @@ def position_problems(config: Json, positions: Positions) -> Iterator[str]:
             f"full attention in every layer of a {config['model_type']} model"
         )
     for kind in sorted(set(kinds)) if positions.rotary_by_kind else [None]:
-        yield from _rotary_problems(config, kind, partial=positions.partial_rotary)
+        yield from _rotary_problems(config, kind, positions)
+
+
+def yarn_mscale(factor: float, weight: float) -> float:
+    """Return YaRN's multiplier for queries and keys, given the factor that extends the context."""
+    return 0.1 * weight * math.log(factor) + 1.0 if factor > 1 else 1.0
 
 
 def layer_types(config: Json) -> list[str]:
@@ -219,8 +229,8 @@ def _query_growth(config: Json) -> QueryGrowth | None:
     return growth if growth.beta else None
 
 
-def _rotary_problems(config: Json, layer_type: str | None, *, partial: bool) -> Iterator[str]:
-    """Yield an error message for each unsupported setting. `partial` allows partial rotation."""
+def _rotary_problems(config: Json, layer_type: str | None, positions: Positions) -> Iterator[str]:
+    """Yield an error message for each unsupported rotary setting."""
     key, rope = _rope_settings(config, layer_type)
     if nested := sorted(name for name, value in rope.items() if isinstance(value, dict)):
         yield f"{key}: found separate settings for {nested}, expected one for all layers"
@@ -228,8 +238,9 @@ def _rotary_problems(config: Json, layer_type: str | None, *, partial: bool) -> 
     if rope["rope_type"] not in SCALINGS:
         yield f"{key}.rope_type: found {rope['rope_type']!r}, expected one of {sorted(SCALINGS)}"
         return
-    partial |= rope["rope_type"] == "proportional"
-    fixed = {"truncate": True} | ({} if partial else {"partial_rotary_factor": 1.0})
+    fixed: dict[str, Any] = {} if positions.untruncated_yarn else {"truncate": True}
+    if not positions.partial_rotary and rope["rope_type"] != "proportional":
+        fixed["partial_rotary_factor"] = 1.0
     for name, expected in fixed.items():
         if rope.get(name, expected) != expected:
             yield f"{key}.{name}: found {rope[name]}, expected {expected}"

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING
 from megadistill.config.lora import DELTA_NET, GROUPS, LoraConfig
 
 if TYPE_CHECKING:
-    from megadistill.convert.model_spec import DeltaNetSpec, ModelSpec
+    from megadistill.convert.model_spec import DeltaNetSpec, LatentSpec, MambaSpec, ModelSpec
 
 Shape = tuple[int, ...]
 
@@ -23,9 +23,10 @@ PER_TOKEN = (EMBEDDING, HEAD, "lm_head.bias", "model.embed_tokens_per_layer.weig
 """The tensors that have one row per token."""
 LAYER_SCALAR = "layer_scalar"
 """A stored constant of each Gemma 4 layer, which is not trained."""
+ROUTER_BIAS = "e_score_correction_bias"
+"""The stored bias with which a sigmoid router selects experts, which is not trained either."""
 _BUFFERS = ("self_attn.bias", "self_attn.masked_bias", ".position_ids")
 _NORMS = {
-    "before": ("input", "post_attention"),
     "after": ("post_attention", "post_feedforward"),
     "both": ("input", "post_attention", "pre_feedforward", "post_feedforward"),
 }
@@ -44,7 +45,8 @@ def count_parameters(spec: ModelSpec) -> int:
     """Count the trainable parameters."""
     count = spec.vocab_size * spec.hidden_size + sum(map(math.prod, _outer_shapes(spec).values()))
     for own in spec.layer_specs:
-        count += sum(math.prod(s) for name, s in _layer_shapes(own).items() if name != LAYER_SCALAR)
+        shapes = _layer_shapes(own).items()
+        count += sum(math.prod(s) for n, s in shapes if not n.endswith((LAYER_SCALAR, ROUTER_BIAS)))
     return count
 
 
@@ -63,33 +65,82 @@ def _outer_shapes(spec: ModelSpec) -> dict[str, Shape]:
 @lru_cache
 def _layer_shapes(spec: ModelSpec) -> dict[str, Shape]:
     hidden = spec.hidden_size
-    shapes: dict[str, Shape] = {f"{n}_layernorm.weight": (hidden,) for n in _NORMS[spec.norms]}
-    if spec.delta_net and spec.mixer == "delta_net":
-        shapes |= {f"linear_attn.{n}": s for n, s in _delta_net_shapes(spec.delta_net, hidden)}
-    else:
-        shapes |= {f"self_attn.{name}": shape for name, shape in _attention_shapes(spec)}
+    shapes: dict[str, Shape] = {f"{name}.weight": (hidden,) for name in _norms(spec)}
+    shapes |= _mixer_shapes(spec)
     if spec.layer_scalars:
         shapes[LAYER_SCALAR] = (1,)
     if size := spec.layer_input_size:
         shapes["per_layer_input_gate.weight"] = (size, hidden)
         shapes["per_layer_projection.weight"] = (hidden, size)
         shapes["post_per_layer_input_norm.weight"] = (hidden,)
-    if spec.shared_mlp:
+    if spec.mixture:
+        shapes |= _mixture_shapes(spec)
+    elif spec.shared_mlp:
         shapes["shared_mlp.input_linear.weight"] = (2 * spec.ffn_size, hidden)
         shapes["shared_mlp.output_linear.weight"] = (hidden, spec.ffn_size)
-        return shapes
-    mlp_sizes = {"mlp": spec.ffn_size}
-    if mixture := spec.mixture:
-        shapes["mlp.gate.weight"] = (mixture.num_experts, hidden)
-        mlp_sizes = {f"mlp.experts.{n}": mixture.ffn_size for n in range(mixture.num_experts)}
-        if spec.ffn_size:
-            mlp_sizes["mlp.shared_expert"] = spec.ffn_size
-            shapes["mlp.shared_expert_gate.weight"] = (1, hidden)
-    for mlp, size in mlp_sizes.items():
-        outputs = {"gate_up": 2 * size} if spec.fused_projections else {"gate": size, "up": size}
-        shapes |= {f"{mlp}.{name}_proj.weight": (rows, hidden) for name, rows in outputs.items()}
-        shapes[f"{mlp}.down_proj.weight"] = (hidden, size)
+    elif spec.ffn_size:
+        shapes |= _mlp_shapes(spec, spec.names.mlp, spec.ffn_size)
     return shapes
+
+
+def _norms(spec: ModelSpec) -> list[str]:
+    """Return the names of the norms around a layer's attention and its MLP, if it has them."""
+    if spec.norms != "before":
+        return [f"{name}_layernorm" for name in _NORMS[spec.norms]]
+    attention = [] if spec.mixer == "none" else [spec.names.attention_norm]
+    return [*attention, spec.names.mlp_norm] if spec.mixture or spec.ffn_size else attention
+
+
+def _mixer_shapes(spec: ModelSpec) -> dict[str, Shape]:
+    module = spec.names.attention
+    if spec.delta_net and spec.mixer == "delta_net":
+        module = "linear_attn"
+        shapes = _delta_net_shapes(spec.delta_net, spec.hidden_size)
+    elif spec.mamba and spec.mixer == "mamba":
+        shapes = _mamba_shapes(spec.mamba, spec.hidden_size)
+    elif spec.latent:
+        shapes = _latent_shapes(spec, spec.latent)
+    elif spec.attends:
+        shapes = _attention_shapes(spec)
+    else:
+        return {}
+    return {f"{module}.{name}": shape for name, shape in shapes}
+
+
+def _mlp_shapes(spec: ModelSpec, module: str, size: int) -> Iterator[tuple[str, Shape]]:
+    outputs = {"gate": size, "up": size} if spec.gated_mlp else {"up": size}
+    for name, rows in ({"gate_up": 2 * size} if spec.fused_projections else outputs).items():
+        yield f"{module}.{name}_proj.weight", (rows, spec.hidden_size)
+    yield f"{module}.down_proj.weight", (spec.hidden_size, size)
+
+
+def _mixture_shapes(spec: ModelSpec) -> Iterator[tuple[str, Shape]]:
+    mixture = spec.mixture
+    assert mixture is not None
+    names = spec.names
+    hidden = spec.hidden_size
+    size = mixture.ffn_size
+    yield f"{names.router}.weight", (mixture.num_experts, hidden)
+    if spec.linear_bias:
+        yield f"{names.router}.bias", (mixture.num_experts,)
+    if mixture.router == "sigmoid":
+        yield f"{names.router}.{ROUTER_BIAS}", (mixture.num_experts,)
+    if mixture.router == "scaled":
+        yield "router.scale", (hidden,)
+        yield "router.per_expert_scale", (mixture.num_experts,)
+        for place, number in (("pre", 2), ("post", 1), ("post", 2)):
+            yield f"{place}_feedforward_layernorm_{number}.weight", (hidden,)
+    if spec.ffn_size and mixture.shared_gate:
+        yield "mlp.shared_expert_gate.weight", (1, hidden)
+    for expert in (f"{names.experts}.{number}" for number in range(mixture.num_experts)):
+        if not mixture.interleaved:
+            yield from _mlp_shapes(spec, expert, size)
+            continue
+        for name, shape in {"gate_up": (hidden, 2 * size), "down": (size, hidden)}.items():
+            yield f"{expert}.{name}_proj.weight", shape
+            yield f"{expert}.{name}_proj.bias", shape[1:]
+    if spec.ffn_size:
+        yield from _mlp_shapes(spec, names.shared_expert, spec.ffn_size)
 
 
 def projections(spec: ModelSpec) -> str:
@@ -100,16 +151,50 @@ def projections(spec: ModelSpec) -> str:
 def _attention_shapes(spec: ModelSpec) -> Iterator[tuple[str, Shape]]:
     queries = spec.num_heads * spec.head_dim
     keys = spec.num_kv_heads * spec.head_dim
-    sizes = {"q": (2 if spec.output_gate else 1) * queries, "k": keys, "v": keys}
+    has_fused_gate = spec.output_gate and not spec.separate_gate
+    sizes = {"q": (2 if has_fused_gate else 1) * queries, "k": keys, "v": keys}
     outputs = {name: sizes[name] for name in projections(spec)}
     for name, rows in ({"qkv": queries + 2 * keys} if spec.fused_projections else outputs).items():
         yield f"{name}_proj.weight", (rows, spec.hidden_size)
         if spec.qkv_bias:
             yield f"{name}_proj.bias", (rows,)
+    if spec.separate_gate:
+        yield "gate_proj.weight", (queries, spec.hidden_size)
     yield "o_proj.weight", (spec.hidden_size, queries)
+    if spec.linear_bias:
+        yield "o_proj.bias", (spec.hidden_size,)
+    if spec.attention_sinks:
+        yield "sinks", (spec.num_heads,)
     if spec.qk_norm or spec.joint_qk_norm:
         for name in projections(spec)[:2]:
             yield f"{name}_norm.weight", (outputs[name] if spec.joint_qk_norm else spec.head_dim,)
+
+
+def _latent_shapes(spec: ModelSpec, latent: LatentSpec) -> Iterator[tuple[str, Shape]]:
+    hidden = spec.hidden_size
+    queries = spec.num_heads * spec.head_dim
+    if latent.query_rank:
+        yield "q_a_proj.weight", (latent.query_rank, hidden)
+        yield "q_a_layernorm.weight", (latent.query_rank,)
+        yield "q_b_proj.weight", (queries, latent.query_rank)
+    else:
+        yield "q_proj.weight", (queries, hidden)
+    per_head = spec.head_dim - latent.rotary_dim + latent.value_dim
+    yield "kv_a_proj_with_mqa.weight", (latent.kv_rank + latent.rotary_dim, hidden)
+    yield "kv_a_layernorm.weight", (latent.kv_rank,)
+    yield "kv_b_proj.weight", (spec.num_heads * per_head, latent.kv_rank)
+    yield "o_proj.weight", (hidden, spec.num_heads * latent.value_dim)
+
+
+def _mamba_shapes(mamba: MambaSpec, hidden: int) -> Iterator[tuple[str, Shape]]:
+    channels = sum(mamba.conv_sizes)
+    yield "in_proj.weight", (sum(mamba.input_sizes), hidden)
+    yield "conv1d.weight", (channels, 1, mamba.conv_size)
+    yield "conv1d.bias", (channels,)
+    for name in ("A_log", "dt_bias", "D"):
+        yield name, (mamba.num_heads,)
+    yield "norm.weight", (mamba.output_size,)
+    yield "out_proj.weight", (hidden, mamba.output_size)
 
 
 def _delta_net_shapes(net: DeltaNetSpec, hidden: int) -> Iterator[tuple[str, Shape]]:
@@ -182,8 +267,7 @@ def _parameters_per_rank(spec: ModelSpec, modules: tuple[str, ...]) -> int:
 def _adaptable(spec: ModelSpec) -> Iterator[tuple[str, Shape]]:
     """Yield the last name component and the shape of each linear layer that can have an adapter."""
     for own in spec.layer_specs:
-        for name, shape in _layer_shapes(own).items():
+        for name, shape in (_mixer_shapes if spec.mixture else _layer_shapes)(own).items():
             module = name.removesuffix(".weight").rpartition(".")[2]
-            is_expert = spec.mixture and name.startswith("mlp.")
-            if module in (*GROUPS["all"], *DELTA_NET) and not is_expert:
+            if module in (*GROUPS["all"], *DELTA_NET):
                 yield module, shape

@@ -39,6 +39,12 @@ CLASS_NAMES: Mapping[str, tuple[str, ...]] = {
     "gemma4_unified_text": ("Gemma4UnifiedForCausalLM", "Gemma4ForCausalLM"),
     "granite": ("GraniteForCausalLM",),
     "granitemoehybrid": ("GraniteMoeHybridForCausalLM",),
+    "gpt_oss": ("GptOssForCausalLM",),
+    "deepseek_v3": ("DeepseekV3ForCausalLM",),
+    "glm4_moe_lite": ("Glm4MoeLiteForCausalLM",),
+    "muse_glimmer": ("MuseGlimmerForConditionalGeneration", "MuseGlimmerForCausalLM"),
+    "muse_glimmer_text": ("MuseGlimmerForCausalLM",),
+    "nemotron_h": ("NemotronHForCausalLM",),
 }
 """The class of each `model_type` in transformers, then others that vLLM runs as the same model."""
 

@@ -9,17 +9,18 @@ from pathlib import Path
 import torch
 from torch import Tensor
 
+from megadistill.convert.dequantize import dequantized
 from megadistill.convert.families import declares_tied
 from megadistill.convert.hf_files import SafetensorsReader, SafetensorsWriter
 from megadistill.convert.shapes import EMBEDDING, HEAD
 from megadistill.convert.tensor_names import (
-    EXPERT,
     Naming,
     encoder_key,
     plain_name,
     read_naming,
     text_tensors,
 )
+from megadistill.resolve import resolve
 
 
 class TextModelReader:
@@ -30,7 +31,7 @@ class TextModelReader:
 
     def __init__(self, model: str | Path) -> None:
         """Open a model, given its path or name as in a config. Raises `ValueError`."""
-        self.files = SafetensorsReader(model)
+        self.files = SafetensorsReader(dequantized(resolve("model", str(model))))
         self.directory = self.files.directory
         self.naming = read_naming(self.directory, self.files.names)
         self._tensors = text_tensors(self.files.tensors, self.naming)
@@ -79,11 +80,10 @@ class TextModelReader:
         name = self._source(name)
         if name in self.files.tensors:
             return name, ()
-        match = EXPERT.fullmatch(name)
-        if match is None or name in self._stored or name not in self._tensors:
+        place = self.naming.place(name)
+        if place is None or name in self._stored or name not in self._tensors:
             return self._stored.get(name, name), ()
-        stack, index = _place(match[1], int(match[2]), match[3], self.shape(name)[0])
-        return self._stored[stack], index
+        return self._stored[place.stack], place.index(self.shape(name)[0])
 
 
 def write_text_model(
@@ -99,27 +99,19 @@ def write_text_model(
     stacks: dict[str, Tensor] = {}
     missing: dict[str, int] = {}
     for name, tensor in tensors:
-        match = EXPERT.fullmatch(name) if naming.stacked_experts else None
-        if match is None:
+        if (place := naming.place(name)) is None:
             writer.write(naming.stored(name), tensor)
             continue
-        rows, columns = tensor.shape
-        stack, index = _place(match[1], int(match[2]), match[3], rows)
+        rows, *columns = tensor.shape
+        stack = place.stack
         if stack not in stacks:
-            shape = naming.stacked_experts, (1 if match[3] == "down" else 2) * rows, columns
+            shape = naming.stacked_experts, place.num_parts * rows, *columns
             stacks[stack] = torch.empty(shape, dtype=tensor.dtype)
             missing[stack] = stacks[stack].numel()
-        stacks[stack][index].copy_(tensor)
+        stacks[stack][place.index(rows)].copy_(tensor)
         missing[stack] -= tensor.numel()
         if not missing[stack]:
             writer.write(naming.stored(stack), stacks.pop(stack))
     assert not stacks, f"experts are missing from {sorted(stacks)}"
     for name, tensor in untrained:
         writer.write(name, tensor, sets_dtype=False)
-
-
-def _place(stem: str, expert: int, kind: str, rows: int) -> tuple[str, tuple[int, slice]]:
-    """Return the plain name of the stack that holds an expert's weight, and its index there."""
-    first = rows if kind == "up" else 0
-    stack = f"{stem}.down_proj" if kind == "down" else f"{stem}.gate_up_proj"
-    return stack, (expert, slice(first, first + rows))

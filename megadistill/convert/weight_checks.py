@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import Self
 
 from megadistill.convert.config_checks import check_config, check_rope_blocks, check_vllm_config
+from megadistill.convert.dequantize import dequantized
 from megadistill.convert.families import ModelSpec, is_supported, read_spec
 from megadistill.convert.inner_adapters import inner_adapter_problem
 from megadistill.convert.quantization import (
@@ -112,6 +113,7 @@ def check_model_weights(directory: Path, *, resuming: bool = False) -> None:
     With `resuming`, additional tensors and files only get a warning. An earlier release may have
     started the run without reading them, and a run's model files must not change.
     """
+    directory = dequantized(directory)
     spec = read_spec(directory)
     tensors = stored_tensors(directory)
     check_unquantized(directory, _dtypes(tensors))

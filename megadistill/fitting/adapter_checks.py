@@ -8,6 +8,7 @@ from megadistill.convert.families import read_spec
 from megadistill.convert.model_spec import ModelSpec
 from megadistill.convert.shapes import Shape, tensor_shapes
 from megadistill.data.tokens.vocabularies import Vocabulary, describe_tokens
+from megadistill.fitting.supported import architecture_problem
 from megadistill.resolve import TOKENIZER_FILES, locate, resolve
 from megadistill.support.model_files import ADAPTER_CONFIG
 
@@ -48,6 +49,8 @@ def adapter_problem(specialist: str, base: str) -> str | None:
     """
     advice = "Leave the option out, and serve the full model."
     own, other = (Vocabulary.read(_without_weights(name)) for name in (specialist, base))
+    if problem := architecture_problem(read_spec(other.directory)):
+        return f"adapter_rank: {problem} {advice}"
     if read_spec(other.directory).mixture:
         return f"adapter_rank: {base} is a mixture of experts, which is not supported. {advice}"
     if tokens := own.new_tokens(other):

@@ -6,6 +6,7 @@ import shutil
 from pathlib import Path
 
 from megadistill.config.fit import FitConfig
+from megadistill.convert.families import read_spec
 from megadistill.convert.lineage import base_warnings, chat_notes, template_advice
 from megadistill.convert.merging import open_compatible
 from megadistill.convert.same_weights import check_changed
@@ -17,6 +18,7 @@ from megadistill.data.tokens.vocabularies import Vocabulary, describe_added_toke
 from megadistill.fitting.adapter_checks import adapter_problem
 from megadistill.fitting.estimate import disk_bytes
 from megadistill.fitting.scratch import activation_limit, usable_memory
+from megadistill.fitting.supported import architecture_problem
 from megadistill.launch.allowed_paths import check_root
 from megadistill.planning.estimate import GIB
 from megadistill.preflight import check_model
@@ -36,7 +38,7 @@ def check_inputs(config: FitConfig, *, download: bool = True) -> None:
         check_before_download(path, key, download=download)
         directory = resolve("model", path, key=key, download=download)
         try:
-            check_model_weights(directory)
+            _check_weights(directory)
             # Only the first model's chat template is used.
             check_model(directory, is_asked=not directories)
         except MissingTemplateError as error:
@@ -62,6 +64,12 @@ def check_inputs(config: FitConfig, *, download: bool = True) -> None:
     notes = chat_notes(config.specialists[0].path, first.directory, base.directory)
     for warning in (*base_warnings(base.directory, specialists), *notes):
         log.warning("%s", warning)
+
+
+def _check_weights(directory: Path) -> None:
+    if problem := architecture_problem(read_spec(directory)):
+        raise ValueError(f"{problem} Use `megadistill convert merge` instead.")
+    check_model_weights(directory)
 
 
 def _check_no_other_tokens(key: str, specialist: Vocabulary, first: Vocabulary) -> None:

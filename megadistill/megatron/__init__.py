@@ -27,5 +27,5 @@ with warnings.catch_warnings():
     if torch.cuda.is_available() and importlib.util.find_spec("transformer_engine"):
         # Transformer Engine and Megatron both swallow errors of this import, then fail obscurely.
         importlib.import_module("transformer_engine.pytorch")
-    for _name in ("models.gpt.gpt_layer_specs", "optimizer", "dist_checkpointing"):
+    for _name in ("models.gpt", "optimizer", "dist_checkpointing"):
         importlib.import_module(f"megatron.core.{_name}")

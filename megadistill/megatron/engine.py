@@ -69,7 +69,7 @@ class Engine:
         device = pick_device(config.device, config.cluster.gpus_per_node)
         if config.head == "triton" and device.type != "cuda":
             raise ValueError("head: 'triton' needs a GPU. Use 'auto' or 'torch' on a CPU.")
-        checked_specs(config, device)
+        self._specs = checked_specs(config, device)
         # Rows beyond the smallest vocabulary are padding or unused, so they get no probability.
         vocab_size = num_shared_ids(config)
         self.world = connect(
@@ -336,7 +336,7 @@ class Engine:
 
     @property
     def _rules(self) -> PackingRules:
-        return packing_rules(self.config, self.world)
+        return packing_rules(self.config, self._specs, self.world)
 
     def _own_indices(self, spans: Sequence[TokenSpan]) -> list[int]:
         """Return this replica's share of a whole batch, which every rank checks first."""

@@ -8,7 +8,7 @@ from torch import Tensor
 
 from megadistill.convert.adapters import PART, find_entry, with_adapters
 from megadistill.convert.families import ModelSpec
-from megadistill.convert.mixtures import renumbered
+from megadistill.convert.mixtures import expert_number, renumbered
 from megadistill.megatron.layers.model import own_experts, stage_layers
 from megadistill.megatron.world import World
 
@@ -71,7 +71,7 @@ def global_name(name: str, spec: ModelSpec, world: World) -> str:
     name = _layer_name(name, spec, world)
     if EXPERTS not in name:
         return name
-    return renumbered(name, own_experts(spec, world)[_expert_index(name)])
+    return renumbered(name, own_experts(spec, world)[expert_number(name)])
 
 
 def _layer_name(name: str, spec: ModelSpec, world: World) -> str:
@@ -82,17 +82,13 @@ def _layer_name(name: str, spec: ModelSpec, world: World) -> str:
     return f"{LAYERS}{stage_layers(spec, world)[int(number)]}.{rest}"
 
 
-def _expert_index(name: str) -> int:
-    return int(name.rsplit("weight", 1)[1])
-
-
 def _hf_parts(name: str, shards: list[Tensor], spec: ModelSpec) -> Iterator[tuple[str, Tensor]]:
     """Convert one parameter's shards, or one expert from each rank, to Hugging Face tensors."""
     shards_by_name = {name: shards}
     if EXPERTS in name:
         assert spec.mixture is not None
         experts_per_rank = spec.mixture.num_experts // len(shards)
-        local_index = _expert_index(name)
+        local_index = expert_number(name)
         shards_by_name = {
             renumbered(name, rank * experts_per_rank + local_index): [shard]
             for rank, shard in enumerate(shards)

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import torch
 
-from megadistill.config.schema import ModelConfig, Precision, RunConfig, TeacherConfig
+from megadistill.config.schema import MAX_COPIES, ModelConfig, Precision, RunConfig, TeacherConfig
 from megadistill.convert.embedding_rows import scoring_teacher
 from megadistill.convert.families import ModelSpec, read_spec
 from megadistill.convert.parallel_checks import FP8_MULTIPLE
@@ -117,8 +117,11 @@ def _load(
     return scorable, spec
 
 
-def packing_rules(config: RunConfig, world: World) -> PackingRules:
-    """Return the constraints that the run's layout and precisions put on micro-batches."""
+def packing_rules(config: RunConfig, specs: Iterable[ModelSpec], world: World) -> PackingRules:
+    """Return the constraints that the run's layout, precisions and models put on micro-batches.
+
+    A recurrent layer scans every copy of a shared prefix, so the copies then count in full.
+    """
     parallel = config.parallel
     multiple = parallel.tp if parallel.sequence_parallel else 1
     models = [config.student, *config.trainer_teachers.values()]
@@ -137,4 +140,5 @@ def packing_rules(config: RunConfig, world: World) -> PackingRules:
         cp=parallel.cp,
         cp_rank=world.groups.cp.rank(),
         share_prefixes=config.batch.share_prefixes,
+        max_copies=1 if any(spec.recurrent for spec in specs) else MAX_COPIES,
     )

@@ -124,7 +124,7 @@ class EngineReplica:
         """
         rules = self._models.rules()
         if prompts and rules.share_prefixes and rules.cp == 1:
-            return assign_together(lengths, prompts, self.count, rules.max_tokens, loads)
+            return assign_together(lengths, prompts, self.count, rules.max_copied, loads)
         return assign(lengths, self.count, loads)
 
     @notes_rank_on_error

@@ -157,8 +157,11 @@ def _forward_stage(
 ) -> tuple[Tensor, MicroBatch]:
     """Run this stage's forward pass; return its output and the micro-batch on the device."""
     lengths = batch.cu_seqlens.diff().tolist()  # Read on the host to avoid a GPU sync.
+    query_bounds = batch.cu_seqlens
+    if batch.computed_T is not None:
+        query_bounds = torch.searchsorted(batch.computed_T, query_bounds.long(), out_int32=True)
     batch = _on(world.device, batch)
-    packed = _packed_params(batch, lengths) if world.groups.cp.size() == 1 else None
+    packed = _packed_params(batch, lengths, query_bounds) if world.groups.cp.size() == 1 else None
     replay_routing(module, batch.routing_TLE, world.groups.tp)
     output = module(
         batch.token_ids_T[None], batch.position_ids_T[None], None, packed_seq_params=packed
@@ -166,12 +169,16 @@ def _forward_stage(
     return output, batch
 
 
-def _packed_params(batch: MicroBatch, lengths: Sequence[int]) -> Sequences:
+def _packed_params(batch: MicroBatch, lengths: Sequence[int], query_bounds: Tensor) -> Sequences:
+    """Describe a micro-batch that is on the device, given its lengths and bounds on the host."""
+    cu_seqlens_q = batch.cu_seqlens
+    if batch.computed_T is not None:
+        cu_seqlens_q = query_bounds.to(cu_seqlens_q.device, non_blocking=True)
     return Sequences(
         qkv_format="thd",
-        cu_seqlens_q=batch.cu_seqlens,
+        cu_seqlens_q=cu_seqlens_q,
         cu_seqlens_kv=batch.cu_seqlens,
-        max_seqlen_q=max(lengths),
+        max_seqlen_q=int(query_bounds.diff().max()),
         max_seqlen_kv=max(lengths),
         computed_T=batch.computed_T,
         copies_A=batch.copies_A,

@@ -11,7 +11,7 @@ from typing import Any
 import numpy as np
 import torch
 import torch.distributed as dist
-from megatron.core.models.gpt import GPTModel
+from megatron.core.models.common.language_module.language_module import LanguageModule
 from torch import Tensor
 
 from megadistill.config.schema import HeadBackend
@@ -52,7 +52,7 @@ Forward = Callable[[MicroBatches, Callable[[Tensor, MicroBatch], Any]], list[Any
 class Scorable:
     """A model together with the settings of its LM head."""
 
-    model: GPTModel
+    model: LanguageModule
     vocab_size: int
     world: World
     backend: HeadBackend = "auto"

@@ -11,7 +11,7 @@ from megatron.core.distributed import (
     DistributedDataParallelConfig,
     finalize_model_grads,
 )
-from megatron.core.models.gpt import GPTModel
+from megatron.core.models.common.language_module.language_module import LanguageModule
 from megatron.core.optimizer import MegatronOptimizer, get_megatron_optimizer
 from megatron.core.optimizer import OptimizerConfig as MegatronOptimizerConfig
 from torch import Tensor
@@ -40,7 +40,7 @@ class Student:
 
     @calls_megatron
     def __init__(
-        self, model: GPTModel, config: OptimizerConfig, world: World, *, trains: bool = True
+        self, model: LanguageModule, config: OptimizerConfig, world: World, *, trains: bool = True
     ) -> None:
         """Wrap `model`, whose weights must be loaded, because the optimizer copies them to fp32.
 
@@ -60,8 +60,7 @@ class Student:
         )
         self._weight_decay = config.weight_decay
         self.optimizer = _optimizer(self.parallel_model, config) if trains else None
-        has_experts = model.config.num_moe_experts is not None
-        self._choices = observe_routers(model, world.device) if has_experts else {}
+        self._choices = observe_routers(model, world.device)
         model.config.finalize_model_grads_func = _sum_gradients
         if world.device.type == "cuda":
             model.config.no_sync_func = self.parallel_model.no_sync
@@ -121,9 +120,9 @@ class Student:
 
     def expert_load(self) -> dict[str, float]:
         """Return the last step's expert load balance metrics, which are empty for a dense model."""
-        if not self._choices:
+        if self.model.config.num_moe_experts is None:
             return {}
-        return expert_load(self._choices, self.model.config.num_layers)
+        return expert_load(self._choices, self.model.config, self.world.device)
 
     @calls_megatron
     def gradient(self, batches: BatchSource, loss: MicroBatchLoss) -> None:

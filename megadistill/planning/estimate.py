@@ -12,8 +12,13 @@ from dataclasses import dataclass, field, replace
 from megadistill.config import RunConfig
 from megadistill.config.algorithm import DistillationConfig, ScheduleConfig
 from megadistill.config.distillation import CounteractionSchedule, CycleSchedule, SharesSchedule
-from megadistill.config.schema import ParallelConfig, scores_student, scoring_chunk_tokens
-from megadistill.convert.families import ModelSpec
+from megadistill.config.schema import (
+    MAX_COPIES,
+    ParallelConfig,
+    scores_student,
+    scoring_chunk_tokens,
+)
+from megadistill.convert.model_spec import RECURRENT, ModelSpec
 from megadistill.launch.layout import Layout
 from megadistill.planning.hardware import Hardware
 from megadistill.planning.host_limit import HostLimit
@@ -367,8 +372,7 @@ def forward_flops(spec: ModelSpec, tokens: float, rows: float) -> float:
     head = spec.vocab_size * spec.hidden_size
     body: float = spec.num_parameters - (1 if spec.tied_embeddings else 2) * head
     body -= spec.vocab_size * spec.num_layers * spec.layer_input_size  # This is only looked up.
-    if spec.delta_net:  # Each token reads the state twice and updates it once.
-        body += 3 * spec.delta_net.state_size * _num_delta_net_layers(spec)
+    body += 3 * _state_values(spec)  # Each token reads the state twice and updates it once.
     if spec.mixture:
         body -= expert_parameters(spec) * (1 - spec.mixture.top_k / spec.mixture.num_experts)
     return 2 * (body * tokens + head * rows) + _attention_flops(spec) * tokens**2
@@ -376,12 +380,17 @@ def forward_flops(spec: ModelSpec, tokens: float, rows: float) -> float:
 
 def _attention_flops(spec: ModelSpec) -> int:
     """Count the FLOPs of causal attention, per square of the sequence length."""
-    sizes = [own.head_dim for own in spec.layers if own.mixer != "delta_net"]
-    return 2 * spec.num_heads * (sum(sizes) if spec.layers else spec.num_layers * spec.head_dim)
+    if not spec.layers:
+        return 2 * spec.num_heads * spec.num_layers * spec.head_dim
+    sizes = (own.head_dim for own in spec.layers if own.mixer not in (*RECURRENT, "none"))
+    return spec.num_heads * sum(size + (spec.value_dim if spec.latent else size) for size in sizes)
 
 
-def _num_delta_net_layers(spec: ModelSpec) -> int:
-    return sum(own.mixer == "delta_net" for own in spec.layers)
+def _state_values(spec: ModelSpec) -> int:
+    """Count the values in one sequence's states of all recurrent layers."""
+    if spec.recurrent is None:
+        return 0
+    return spec.recurrent.state_size * sum(own.mixer in RECURRENT for own in spec.layers)
 
 
 def expert_parameters(spec: ModelSpec) -> int:
@@ -389,13 +398,20 @@ def expert_parameters(spec: ModelSpec) -> int:
     if spec.mixture is None:
         return 0
     units = spec.mixture.num_experts * spec.mixture.ffn_size
-    return 3 * spec.num_layers * spec.hidden_size * units
+    layers = spec.num_layers - sum(own.is_dense for own in spec.layers)
+    return (3 if spec.gated_mlp else 2) * layers * spec.hidden_size * units
+
+
+def _stage_share(spec: ModelSpec, pp: int) -> float:
+    """Return the fraction of the layers that the largest pipeline stage has."""
+    return math.ceil(spec.num_layers / pp) / spec.num_layers
 
 
 def _local_parameters(spec: ModelSpec, parallel: ParallelConfig) -> float:
     """Count the parameters on one trainer rank. Tensor parallelism does not split experts."""
     experts = expert_parameters(spec)
-    return ((spec.num_parameters - experts) / parallel.tp + experts / parallel.ep) / parallel.pp
+    in_all_stages = (spec.num_parameters - experts) / parallel.tp + experts / parallel.ep
+    return in_all_stages * _stage_share(spec, parallel.pp)
 
 
 def _pass_s(
@@ -418,8 +434,9 @@ def _pass_s(
     flops = forward_flops(spec, tokens, response)
     if sampled:  # Attention is quadratic in the length.
         flops += _attention_flops(spec) * job.lengths.variance
-    if not alone:
-        flops -= _shared_tokens(job, prompt, response) * forward_flops(spec, 1, 0)
+    shared = 0.0 if alone else _shared_tokens(job, prompt, response)
+    flops -= forward_flops(spec, shared, 0)
+    tokens -= shared
     batches = max(1, math.ceil(load * tokens / job.config.batch.micro_batch_tokens))
     return replica_pass_s(job, spec, load * flops, load * tokens, batches)
 
@@ -430,7 +447,7 @@ def replica_pass_s(
     """Estimate the seconds of a forward pass in which one replica runs `batches` micro-batches."""
     parallel = job.config.parallel
     hardware = job.hardware
-    flops /= parallel.tp * parallel.pp * parallel.cp
+    flops *= _stage_share(spec, parallel.pp) / (parallel.tp * parallel.cp)
     waiting = math.pow(WAIT_SHARE, math.log2(parallel.pp * parallel.cp))
     speed = hardware.pass_share * math.pow(SPLIT_SHARE, math.log2(parallel.tp)) * waiting
     matmul_s = flops / (speed * hardware.flops * _trainer_cores(job))
@@ -450,9 +467,32 @@ def _shared_tokens(job: PlannedJob, prompt: float, response: float) -> float:
     prefix = min(job.lengths.prefix, prompt)
     if not batch.share_prefixes or job.config.parallel.cp > 1:
         return 0.0
-    fitting = batch.micro_batch_tokens // (prompt + response)
-    together = max(1, min(job.sequences / job.replicas, fitting))
+    together = _packed_together(job, prompt, response)
     return prompt - prefix / together - (prompt - prefix) / min(batch.responses, together)
+
+
+def _packed_together(job: PlannedJob, prompt: float, response: float) -> float:
+    """Estimate the sequences in a micro-batch, in which a shared prefix counts once."""
+    batch = job.config.batch
+    prefix = min(job.lengths.prefix, prompt)
+    copies = 1 if any(spec.recurrent for spec in job.specs.values()) else MAX_COPIES
+    own = response + (prompt - prefix) / batch.responses
+    fitting = min(
+        (batch.micro_batch_tokens - prefix) // max(own, 1),
+        copies * batch.micro_batch_tokens // (prompt + response),
+    )
+    return max(1, min(job.sequences / job.replicas, fitting))
+
+
+def _copies_bytes(job: PlannedJob) -> float:
+    """Estimate the copies that one layer makes of the keys and values of shared prefixes."""
+    lengths = job.lengths
+    response = max(lengths.response, lengths.answer)
+    if not (shared := _shared_tokens(job, lengths.prompt, response)):
+        return 0.0
+    copies = shared * _packed_together(job, lengths.prompt, response)
+    values = 2 * job.student.num_kv_heads * job.student.head_dim / job.config.parallel.tp
+    return copies * values * (2 * job.weight_bytes + 4)  # With their gradients, summed in fp32.
 
 
 def update_s(job: PlannedJob) -> float:
@@ -507,10 +547,8 @@ def cache_bytes(job: PlannedJob) -> int:
     rollout = job.config.rollout
     assert rollout is not None
     value_bytes = 1 if rollout.kv_cache_dtype == "fp8" else job.engine_value_bytes
-    # Gated DeltaNet keeps an fp32 state per sequence, which is spread over its tokens here.
-    state_bytes = (
-        4 * spec.delta_net.state_size * _num_delta_net_layers(spec) if spec.delta_net else 0
-    )
+    # Recurrent layers keep an fp32 state per sequence, which is spread over its tokens here.
+    state_bytes = 4 * _state_values(spec)
     length = job.lengths.prompt + job.lengths.response
     return spec.cached_values(rollout.tp) * value_bytes + round(state_bytes / length)
 
@@ -552,7 +590,7 @@ def trainer_memory(job: PlannedJob) -> dict[str, float]:
         "gradients": gradient_bytes,
         "optimizer": 12 * job.trained * spec.num_parameters / job.layout.trainer_world,
         "teacher": job.weight_bytes * resident,
-        "activations": tokens / parallel.cp * _activation_bytes(job),
+        "activations": tokens / parallel.cp * _activation_bytes(job) + _copies_bytes(job),
         "head": HEAD_BYTES if not job.hardware.cores else HEAD_BYTES / 12,
         "other": _process_bytes(job),
     }
@@ -594,8 +632,8 @@ def _activation_bytes(job: PlannedJob) -> float:
     heads = spec.head_dim * (2 * spec.num_heads + 2 * spec.num_kv_heads)
     if spec.qk_norm or spec.joint_qk_norm:
         heads += spec.head_dim * (spec.num_heads + spec.num_kv_heads)
-    if spec.delta_net:  # The inputs before and after the convolution, and the output.
-        heads = max(heads, 2 * sum(spec.delta_net.input_sizes))
+    if spec.recurrent:  # The inputs before and after the convolution, and the output.
+        heads = max(heads, 2 * sum(spec.recurrent.input_sizes))
     width = max((own.ffn_size for own in spec.layers), default=spec.ffn_size)
     if spec.mixture is not None:  # each token passes through several experts
         width += spec.mixture.top_k * spec.mixture.ffn_size
@@ -608,7 +646,8 @@ def _activation_bytes(job: PlannedJob) -> float:
     }[parallel.recompute]
     # A recomputed layer holds its activations and some of their gradients at once.
     current = 1.5 * layer if parallel.recompute == "full" else layer
-    return job.weight_bytes * (spec.num_layers * stored + current)
+    angles = 4 * sum(rotary.dim for rotary in spec.rotaries)  # In fp32, and shared by all layers.
+    return job.weight_bytes * (spec.num_layers * stored + current) + angles
 
 
 def _trainer_cores(job: PlannedJob) -> float:

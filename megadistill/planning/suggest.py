@@ -1,7 +1,7 @@
 """Find what does not fit in memory, and search all candidate layouts for the fastest that does."""
 
 import json
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from itertools import product
 from typing import Literal
@@ -36,6 +36,8 @@ ADVICE = {
 """How to reduce a trainer's memory, by its largest part."""
 DEFAULT_ADVICE = "Raise parallel.tp or parallel.pp."
 SIZES = (1, 2, 4, 8)
+WIDE_SIZES = (16, 32, 64)
+"""The expert-parallel sizes for a model that fits in no other way. Their traffic is not modeled."""
 RECOMPUTE: tuple[Literal["none", "selective", "full"], ...] = ("none", "selective", "full")
 MICRO_BATCHES = (32768, 8192, 2048)
 CONTEXT = 8192
@@ -89,8 +91,12 @@ def problems(job: PlannedJob) -> list[str]:
 
 def quickest(job: PlannedJob) -> PlannedJob | None:
     """Return the run in the layout with the shortest estimated step, or None if no layout fits."""
-    fitting = (other for other in _candidates(job) if not (problems(other) or host_problems(other)))
-    return min(fitting, key=lambda other: sum(step_seconds(other).values()), default=None)
+    has_experts = any(spec.mixture for spec in job.specs.values())
+    for eps in (SIZES, *zip(WIDE_SIZES)) if has_experts else [(1,)]:
+        options = _candidates(job, eps)
+        if fitting := [one for one in options if not (problems(one) or host_problems(one))]:
+            return min(fitting, key=lambda other: sum(step_seconds(other).values()))
+    return None
 
 
 def differences(job: PlannedJob, other: PlannedJob) -> list[str]:
@@ -99,12 +105,12 @@ def differences(job: PlannedJob, other: PlannedJob) -> list[str]:
     return [f"{key}={json.dumps(value)}" for key, value in new.items() if value != old[key]]
 
 
-def _candidates(job: PlannedJob) -> Iterator[PlannedJob]:
+def _candidates(job: PlannedJob, eps: Sequence[int]) -> Iterator[PlannedJob]:
     """Yield every plausible layout, simplest first, so that the simplest wins a tie."""
     nodes = job.config.cluster.nodes
     gpus = 0 if job.hardware.cores else job.config.cluster.gpus_per_node
     for placed in _placements(job.config, nodes * job.hardware.cores, gpus):
-        for parallel in _parallel_configs(job):
+        for parallel in _parallel_configs(job, eps):
             config = placed.model_copy(update={"parallel": parallel})
             if any(_model_problems(job, parallel, gpu=gpus > 0)):
                 continue
@@ -180,7 +186,7 @@ def process_counts(cores: int) -> list[int]:
     return sorted({size for size in SIZES if size <= cores} | eighths - {0})
 
 
-def _parallel_configs(job: PlannedJob) -> Iterator[ParallelConfig]:
+def _parallel_configs(job: PlannedJob, eps: Sequence[int]) -> Iterator[ParallelConfig]:
     unchanged = job.config.parallel.model_dump(include={"threads", "keep_heap"})
     if cores := job.hardware.cores * job.config.cluster.nodes:
         yield from (
@@ -189,7 +195,6 @@ def _parallel_configs(job: PlannedJob) -> Iterator[ParallelConfig]:
         return
     longest = job.lengths.longest_row
     cps = [size for size in SIZES if size == 1 or size * CONTEXT <= longest]
-    eps = SIZES if any(spec.mixture for spec in job.specs.values()) else (1,)
     for recompute, cp, pp, tp, ep in product(RECOMPUTE, cps, SIZES, SIZES, eps):
         yield ParallelConfig(
             tp=tp, pp=pp, cp=cp, ep=ep, sequence_parallel=tp > 1, recompute=recompute, **unchanged

@@ -9,7 +9,7 @@ import torch
 import transformers
 from torch import Tensor
 
-from megadistill.convert.tensor_names import is_encoder, plain_name
+from megadistill.convert.tensor_names import Naming, is_encoder, plain_name
 from megadistill.support.model_files import read_settings
 from megadistill.support.text_config import is_wrapper
 from megadistill.types import Sample, TokenSpan
@@ -46,19 +46,14 @@ def by_expert(tensors: Mapping[str, Tensor]) -> dict[str, Tensor]:
 
     The tensors of a multimodal model's encoders are left out.
     """
+    plain = {plain_name(name): tensor for name, tensor in tensors.items() if not is_encoder(name)}
+    naming = Naming(splits_gate_up=not any(name.endswith("gate_up_proj_bias") for name in plain))
     unstacked = {}
-    for name, tensor in ((plain_name(n), t) for n, t in tensors.items() if not is_encoder(n)):
-        stem, _, kind = name.rpartition(".")
-        if not stem.endswith(".experts"):
+    for name, tensor in plain.items():
+        if parts := naming.parts(name, len(tensor) if tensor.dim() else 0):
+            unstacked |= dict(zip(parts, tensor.flatten(0, 1).chunk(len(parts)), strict=True))
+        else:
             unstacked[name] = tensor
-            continue
-        for expert, rows in enumerate(tensor):
-            parts = {"down_proj": rows}
-            if kind == "gate_up_proj":
-                parts = dict(zip(("gate_proj", "up_proj"), rows.chunk(2), strict=True))
-            unstacked |= {
-                f"{stem}.{expert}.{part}.weight": weight for part, weight in parts.items()
-            }
     return unstacked
 
 

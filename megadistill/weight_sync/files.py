@@ -8,6 +8,7 @@ from pathlib import Path
 import torch
 
 from megadistill.config.schema import StudentConfig
+from megadistill.convert.dequantize import dequantized
 from megadistill.convert.hf_files import writing_model
 from megadistill.convert.peft_files import write_adapter
 from megadistill.convert.weight_files import weight_map
@@ -39,6 +40,7 @@ def published_at(directory: Path) -> Published:
 
     This reads every byte once for the checksum. Raises `ValueError` if there are no weight files.
     """
+    directory = dequantized(directory)
     names = sorted(set(weight_map(directory).values()))
     files = tuple(directory.absolute() / name for name in names)
     return Published(files=files, checksum=file_checksum(files))

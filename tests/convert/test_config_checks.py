@@ -183,8 +183,10 @@ def test_conflicting_rope_blocks_stop_everything_but_a_resumed_run(tmp_path, cap
 
 
 def test_every_supported_model_has_the_class_name_of_transformers():
+    only_in_vllm = {"muse_glimmer_text": "MuseGlimmerForCausalLM"}
+    classes = modeling_auto.MODEL_FOR_CAUSAL_LM_MAPPING_NAMES | only_in_vllm
     names = {
-        **{name: modeling_auto.MODEL_FOR_CAUSAL_LM_MAPPING_NAMES[name] for name in FAMILIES},
+        **{name: classes[name] for name in FAMILIES},
         **{n: modeling_auto.MODEL_FOR_IMAGE_TEXT_TO_TEXT_MAPPING_NAMES[n] for n in WRAPPERS},
     }
     assert {name: known[0] for name, known in CLASS_NAMES.items()} == names

@@ -40,8 +40,9 @@ def test_megatron_loads_and_saves_what_we_convert(
     from tests.convert.megatron_world import load_everywhere
     from tests.megatron.worlds import run_world
 
-    # The layers of these differ, so their checkpoints have a key for each layer.
-    uneven = [case for case in oracle.CASES if case.name in ("qwen3_5_moe", "gemma4")]
+    # The layers of most of these differ, so their checkpoints have a key for each layer.
+    names = ("qwen3_5_moe", "gemma4", "gpt_oss", "deepseek_v3", "gemma4_moe", "nemotron_h")
+    uneven = [case for case in oracle.CASES if case.name in names]
     models = {name: models[name] for name in MODELS}
     models |= {case.name: oracle.write_model(case, tmp_path, torch.bfloat16) for case in uneven}
     pairs = [

@@ -213,12 +213,12 @@ def test_fp8_needs_an_aligned_delta_net_projection(saved):
     [
         ("granite4", {"num_local_experts": 8}, "num_local_experts: found 8"),
         ("granite4", {"layer_types": ["mamba"] * 4}, "layer_types.*mamba"),
-        ("gemma4", {"enable_moe_block": True}, "enable_moe_block"),
+        ("gemma4", {"enable_moe_block": True}, "num_experts: found None"),
         ("gemma4", {"use_bidirectional_attention": "all"}, "use_bidirectional_attention"),
         ("gemma4", {"num_kv_shared_layers": 3}, "num_kv_shared_layers: found 3"),
         ("qwen3_5_moe", {"linear_num_value_heads": 3}, "linear_num_value_heads: found 3"),
         ("qwen3_5", {"text_config": None}, "text_config.*qwen3_5_text"),
-        ("qwen3_5", {"model_type": "gpt_oss"}, r"gpt_oss', expected one of gemma3, .{,250}$"),
+        ("qwen3_5", {"model_type": "jamba"}, r"jamba', expected one of deepseek_v3, .{,330}$"),
     ],
 )
 def test_an_unsupported_setting_is_reported(name, changes, problem, saved):

@@ -60,9 +60,33 @@ def test_a_prefix_ends_where_recorded_experts_differ() -> None:
 def test_responses_to_a_prompt_are_packed_together_when_they_fit() -> None:
     spans = [span([prompt] * 4, [9, 9]) for prompt in (1, 1, 2, 3, 2, 3)]
     assert shares(spans, 3, RULES) == [[0, 1], [2, 4], [3, 5]]
-    batches = packed(spans, replace(RULES, max_tokens=10))
+    batches = packed(spans, replace(RULES, max_tokens=7))
     assert [batch.sample_ids for batch in batches] == [(0, 1), (2, 4), (3, 5)]
-    assert len(packed(spans, replace(RULES, max_tokens=9))) == 6
+    assert len(packed(spans, replace(RULES, max_tokens=6))) == 6
+
+
+def test_a_system_prompt_counts_once_until_its_copies_reach_their_limit() -> None:
+    spans = [span([first] * 50 + [3 + n, 3], [9] * 4) for n in range(10) for first in (1, 2)]
+    rules = replace(RULES, max_tokens=100)
+    assert [batch.sample_ids for batch in packed(spans, rules)] == [
+        tuple(range(0, 20, 2)),
+        tuple(range(1, 20, 2)),
+    ]
+    assert len(packed(spans, replace(rules, max_copies=3))) == 4
+    assert len(packed(spans, replace(rules, max_copies=1))) == 20
+
+
+@given(st.lists(st.tuples(Ids, Ids, st.integers(0, 2)), max_size=12), st.integers(1, 30))
+def test_no_micro_batch_of_several_sequences_exceeds_either_limit(texts, max_tokens) -> None:
+    spans = []
+    for prompt, response, expert in texts:
+        routing_NLE = np.full((len(prompt + response), 1, 1), expert, dtype=np.uint16)
+        spans.append(replace(span(prompt, response), routing_NLE=routing_NLE if expert else None))
+    batches = packed(spans, replace(RULES, max_tokens=max_tokens, max_copies=2))
+    assert sorted(i for batch in batches for i in batch.sample_ids) == [*range(len(spans))]
+    for batch in (batch for batch in batches if len(batch.sample_ids) > 1):
+        assert len(batch.token_ids_T) <= max_tokens
+        assert len(batch.copies_A) <= 2 * max_tokens
 
 
 def test_prompt_groups_are_split_to_balance_ranks() -> None:

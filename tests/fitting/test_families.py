@@ -8,6 +8,7 @@ from megadistill.convert.merging import merge_linear
 from megadistill.convert.text_model import TextModelReader
 from megadistill.fitting.blockwise import BlockwiseModel
 from megadistill.fitting.chunks import make_chunks
+from megadistill.fitting.supported import architecture_problem
 from megadistill.verify.hugging_face import read_model
 from tests.convert.conftest import assert_same, read_all
 from tests.fitting.models import (
@@ -22,6 +23,8 @@ from tests.fitting.models import (
 )
 from tests.megatron.oracle import CASES, write_model
 
+REFUSED = {"gpt_oss", "deepseek_v3", "glm4_moe_lite", "gemma4_moe", "muse_glimmer", "nemotron_h"}
+
 
 @pytest.fixture(scope="module")
 def models(tmp_path_factory):
@@ -29,13 +32,14 @@ def models(tmp_path_factory):
     return {case.name: write_model(case, root) for case in CASES}
 
 
-@pytest.fixture(params=[case.name for case in CASES])
+@pytest.fixture(params=[case.name for case in CASES if case.name not in REFUSED])
 def base(request, models):
     return models[request.param]
 
 
 def test_the_cases_cover_every_family(models):
     assert {read_spec(model).family for model in models.values()} == set(FAMILIES)
+    assert {name for name in models if architecture_problem(read_spec(models[name]))} == REFUSED
 
 
 @torch.no_grad()

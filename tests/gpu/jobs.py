@@ -33,11 +33,12 @@ from tests.megatron.reference import random_samples, random_spans
 from tests.megatron.worlds import renew_world
 
 
-def run_needed(directory, needed, fp32_cases, bf16_cases, fp8_cases, fp8_resumed):
+def run_needed(directory, needed, fp32_cases, bf16_cases, fp8_cases, large_cases, fp8_resumed):
     """Run the needed jobs in one world, because starting it costs more than most of them."""
     unfused = {
         "fp32": lambda: compare(directory, fp32_cases),
         "fp8": lambda: measure_all(directory, fp8_cases),
+        "large": lambda: measure_all(directory, large_cases),
         "fp8 matmuls": lambda: fp8_matmuls(models_for(directory, SP)),
         "fp8 resumed": lambda: resuming.save_then_load_all(models_for(directory, SP), fp8_resumed),
     }

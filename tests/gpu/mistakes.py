@@ -76,8 +76,8 @@ def _copy_to_host_in_the_forked_writer(engine, directory):
 
 
 def _fp8_batch_not_padded(engine, directory):
-    def unpadded(config, world):
-        return replace(models.packing_rules(config, world), multiple=1)
+    def unpadded(config, specs, world):
+        return replace(models.packing_rules(config, specs, world), multiple=1)
 
     with patch.object(engine_module, "packing_rules", unpadded):
         _score(engine)

@@ -7,7 +7,7 @@ import torch
 from megatron.core.models.common.embeddings import rope_utils
 
 from megadistill.head import Divergence, VocabularyHead
-from megadistill.megatron.layers import self_attention
+from megadistill.megatron.layers import rotary
 from tests.emulator import memory
 from tests.megatron.ranks import nll
 from tests.megatron.reference import random_samples
@@ -87,12 +87,12 @@ def rope_at_its_limit(engine):
     """Return the fused RoPE's calls and the gradient, with the real limit and just too low a one."""
 
     def train():
-        fused = Mock(wraps=rope_utils.fused_apply_rotary_pos_emb_thd)
-        with patch.object(rope_utils, "fused_apply_rotary_pos_emb_thd", fused):
+        fused = Mock(wraps=rope_utils.fused_apply_rotary_pos_emb)
+        with patch.object(rope_utils, "fused_apply_rotary_pos_emb", fused):
             gradient = engine.sketch(random_samples((9, 20)), nll, exact=True)
         inputs = [call.args[0] for call in fused.call_args_list]
         return [len(one) * one.stride(0) for one in inputs], gradient
 
     spans, gradient = train()
-    with patch.object(self_attention, "FUSED_ROPE_ELEMENTS", max(spans) - 1):
+    with patch.object(rotary, "FUSED_ROPE_ELEMENTS", max(spans) - 1):
         return (spans, gradient), train()

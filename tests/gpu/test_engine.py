@@ -1,10 +1,13 @@
 """The trainer on two emulated GPUs, under the real Transformer Engine, against transformers."""
 
+from dataclasses import replace
+
 import numpy as np
 import pytest
 import torch
 from safetensors.torch import load_file
 
+from megadistill.config.schema import BatchConfig
 from megadistill.convert.conversion import hf_to_megatron
 from megadistill.convert.families import read_spec
 from megadistill.megatron.engine import Engine
@@ -43,6 +46,16 @@ FP32 = (
 """Every loss and two optimizer steps. fp32 uses Transformer Engine for all but the attention."""
 
 SAMPLES = random_samples((7, 30, 12, 33))
+PROMPTED = [
+    replace(one, span=replace(one.span, token_ids_N=np.r_[5:30, one.span.token_ids_N].astype("i4")))
+    for one in random_samples((17, 9, 26, 12))
+]
+SHARING = {"batch": BatchConfig(size=4, micro_batch_tokens=96, share_prefixes=True)}
+LARGE = {
+    name: (name, SP | {"ep": 2}, SHARING, PROMPTED)
+    for name in ("gpt_oss", "deepseek_v3", "glm4_moe_lite", "gemma4_moe", "nemotron_h")
+} | {"muse_glimmer": ("muse_glimmer", SP, SHARING, PROMPTED)}
+"""The largest families in bf16, with a shared prefix that is longer than their sliding windows."""
 BF16 = {
     "tp2 sp, Triton head": ("qwen3_untied", SP, {"head": "auto"}, SAMPLES),
     "pp2, sliding windows": ("gemma3_tied", {"pp": 2}, {}, SAMPLES),
@@ -77,6 +90,7 @@ def measured(models, tmp_path_factory, request):
         [case for case in FP32 if case[0] in names["fp32"]],
         {name: BF16[name] for name in names["bf16"]},
         {name: FP8[name] for name in names["fp8"]},
+        {one["name"]: LARGE[one["name"]] for one in needed.get("large", ())},
         [(model, "fp8_current", (FP8_RESUMED[model],)) for model in resumed],
     )
     for _, layout, model in cases[0]:
@@ -121,6 +135,20 @@ def test_fp32_agrees_with_transformers(name, model, measured):
 def test_bf16_is_about_as_close_to_fp32_as_bf16_in_transformers(name, measured, models):
     model, layout, _, samples = BF16[name]
     assert_close_in_bf16(measured["bf16"][name], models_for(models, layout) / model, samples)
+
+
+@pytest.mark.parametrize(
+    "name", in_tiers(LARGE, extended=["glm4_moe_lite", "gemma4_moe", "nemotron_h"])
+)
+@pytest.mark.needs("large")
+def test_every_gradient_of_a_large_family_is_close_to_that_of_transformers(name, measured, models):
+    """In bf16, some tokens get other experts. A wrong layer is off by far more than that."""
+    exact = measure_oracle(models_for(models, SP) / name, PROMPTED, torch.float32, "cpu")
+    found = measured["large"][name]
+    assert np.median(abs(found.logprobs - exact.logprobs)) < 0.02
+    assert found.gradients.keys() == exact.gradients.keys()
+    for key, expected in exact.gradients.items():
+        assert np.linalg.norm(found.gradients[key] - expected) < 0.4 * np.linalg.norm(expected), key
 
 
 def assert_close_in_bf16(found, model_dir, samples):
@@ -325,7 +353,7 @@ def test_triton_kernels_reach_rows_beyond_32_bit_offsets(measured):
 def test_rope_is_unfused_where_the_kernels_offsets_would_overflow(measured):
     (calls_below, fused), (calls_beyond, unfused) = measured["rope limit"]
     assert calls_below
-    assert not calls_beyond
+    assert calls_beyond == [span for span in calls_below if span < max(calls_below)]
     assert abs(fused - unfused).max() < 1e-5 * abs(fused).max()
 
 

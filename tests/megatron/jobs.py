@@ -47,12 +47,16 @@ LAYOUTS: dict[str, tuple[Layout, tuple[str, ...]]] = {
 }
 _SPLIT = ("one", "tp2", "tp2 sp", "dp2", "one selective")
 _DENSE = (*_SPLIT, "pp2", "cp2", "one recomputed")
+_SPARSE = ("one", "tp2 sp ep2", "pp2 dp2 ep2 recomputed", "pp2", "one selective")
 MATRIX: dict[str, tuple[str, ...]] = {
     **dict.fromkeys(("gemma3_wrapped", "qwen3_vl", "ministral3", "granite", "granite4"), _DENSE),
     "gemma4": ("tp2 pp2 sp recomputed", *_DENSE),
     "gemma4_shared": _SPLIT,
     "qwen3_5": ("tp2 pp2 sp recomputed", *_SPLIT, "pp2"),
     "qwen3_5_moe": ("tp2 sp ep2", "one", "tp2 sp", "pp2", "dp2", "dp2 ep2", "one recomputed"),
+    "muse_glimmer": ("tp2 pp2 sp recomputed", *_DENSE),
+    **dict.fromkeys(("gpt_oss", "deepseek_v3", "glm4_moe_lite", "gemma4_moe"), (*_SPARSE, "cp2")),
+    "nemotron_h": _SPARSE,
 }
 """The layouts of further models."""
 _USUAL = [(name, model) for name, (_, models) in LAYOUTS.items() for model in models]
@@ -84,6 +88,12 @@ RESUMING: tuple[Job, ...] = (
     ("qwen2_tied", "bf16", ({"pp": 2, "dp": 2},)),
     (HANDED_OVER, "fp32", ({"dp": 2}, {"tp": 2})),
     ("qwen3_5_moe", "fp32", ({"tp": 2, "ep": 2, "sequence_parallel": True}, {"pp": 2})),
+    # The router's bias is not trained, and the first of two stages has no experts.
+    ("deepseek_v3", "fp32", ({"pp": 2}, {"tp": 2, "ep": 2, "sequence_parallel": True})),
+    *(
+        (name, "fp32", ({"tp": 2, "ep": 2, "sequence_parallel": True}, {"pp": 2}))
+        for name in ("gpt_oss", "gemma4_moe", "nemotron_h")
+    ),
     ("gemma4_shared", "fp32", ({"tp": 2}, {"dp": 2})),
     (
         "qwen3_moe",
@@ -98,6 +108,8 @@ NEWEST = (
     ("tp2 sp ep2", "qwen2_moe"),
     ("tp2 sp", "gemma4_shared"),
     ("pp2", "qwen3_5"),
+    ("pp2", "deepseek_v3"),
+    ("pp2", "nemotron_h"),
 )
 NEWEST_RESUMING: tuple[Job, ...] = (
     ("qwen3_moe", "fp32", ({"dp": 2, "ep": 2}, {"tp": 2, "sequence_parallel": True})),

@@ -14,6 +14,7 @@ import torch
 import transformers
 from torch import Tensor
 
+from megadistill.convert.tensor_names import plain_name
 from megadistill.types import Int32Array, Sample, TokenScores, TokenSpan, TopK
 from megadistill.verify.hugging_face import by_expert, gradients_of
 from megadistill.verify.hugging_face import read_model as read_model  # tests take these from here
@@ -104,6 +105,21 @@ _GRANITE = {
     "attention_multiplier": 0.2,
     "residual_multiplier": 0.6,
     "logits_scaling": 1.5,
+}
+_SIGMOID = {
+    "n_routed_experts": 4,
+    "num_experts_per_tok": 2,
+    "moe_intermediate_size": 32,
+    "routed_scaling_factor": 1.8,
+}
+_LATENT = {
+    **_SIGMOID,
+    "num_hidden_layers": 3,  # Two pipeline stages are uneven, and the first has no experts.
+    "num_key_value_heads": 8,
+    "kv_lora_rank": 32,
+    "qk_rope_head_dim": 16,
+    "qk_nope_head_dim": 8,
+    "v_head_dim": 16,
 }
 
 
@@ -274,6 +290,85 @@ CASES = (
             "pad_token_id": PAD,
         },
     ),
+    Case(  # like the 26B model
+        name="gemma4_moe",
+        config=transformers.Gemma4TextConfig,
+        model="gemma4",
+        settings={
+            **_GEMMA4,
+            "attention_k_eq_v": True,
+            "num_global_key_value_heads": 2,
+            "hidden_size_per_layer_input": 0,
+            "enable_moe_block": True,
+            "pad_token_id": PAD,
+            "num_experts": 4,
+            "top_k_experts": 2,
+            "moe_intermediate_size": 32,
+        },
+    ),
+    Case(
+        name="gpt_oss",
+        config=transformers.GptOssConfig,
+        model=transformers.GptOssForCausalLM,
+        settings={
+            "num_local_experts": 4,
+            "num_experts_per_tok": 2,
+            "intermediate_size": 48,
+            "sliding_window": 20,
+            "swiglu_limit": 0.8,  # low enough to clamp
+            "rope_parameters": {**_YARN, "truncate": False},
+        },
+    ),
+    Case(
+        name="deepseek_v3",
+        config=transformers.DeepseekV3Config,
+        model=transformers.DeepseekV3ForCausalLM,
+        settings={
+            **_LATENT,
+            "q_lora_rank": 48,
+            "first_k_dense_replace": 1,
+            "n_routed_experts": 6,
+            "n_group": 3,
+            "topk_group": 2,
+            "n_shared_experts": 2,
+            "rope_parameters": {**_YARN, "mscale": 0.7, "mscale_all_dim": 1.0},
+        },
+    ),
+    Case(
+        name="glm4_moe_lite",
+        config=transformers.Glm4MoeLiteConfig,
+        model=transformers.Glm4MoeLiteForCausalLM,
+        settings={**_LATENT, "q_lora_rank": None, "v_head_dim": 32, "rms_norm_eps": 1e-3},
+    ),
+    Case(
+        name="muse_glimmer",
+        config=transformers.MuseGlimmerTextConfig,
+        model="muse_glimmer",
+        settings={
+            "sliding_window": 20,
+            "qk_scale_factor": 1.3,
+            "rms_norm_eps": 1e-3,
+            "output_multiplier": 0.7,
+            "final_logit_softcapping": 2.0,
+        },
+    ),
+    Case(
+        name="nemotron_h",
+        config=transformers.NemotronHConfig,
+        model=transformers.NemotronHForCausalLM,
+        settings={
+            **_SIGMOID,
+            "hybrid_override_pattern": "M-*E",
+            "moe_shared_expert_intermediate_size": 96,
+            "mamba_num_heads": 16,
+            "mamba_head_dim": 8,
+            "n_groups": 4,
+            "ssm_state_size": 6,
+            "chunk_size": 16,
+            "time_step_min": 1e-9,  # transformers 5.19, unlike 5.27 and vLLM, clamps steps to it
+            "time_step_floor": 0.2,
+        },
+    ),
 )
 
 TEACHERS = {
@@ -309,7 +404,7 @@ _WHEN_HALVED = {
 def halved(case: Case) -> Case:
     """Return the case with half as many layers, if that leaves two or more, and one of each kind."""
     count = (_SHAPE | case.settings)["num_hidden_layers"] // 2
-    if count < 2 or "num_kv_shared_layers" in case.settings:
+    if count < 2 or case.settings.keys() & {"num_kv_shared_layers", "hybrid_override_pattern"}:
         return case
     settings = case.settings | {"num_hidden_layers": count} | _WHEN_HALVED.get(case.name, {})
     if kinds := settings.get("layer_types"):
@@ -329,13 +424,18 @@ def write_model(
     with torch.no_grad():
         # Norm weights start at one and biases at zero: a wrong mapping would not show.
         for name, tensor in (*model.named_parameters(), *model.named_buffers()):
-            if "norm" in name or name.endswith(("bias", "layer_scalar")):
+            if "norm" in name or name.endswith(("bias", "layer_scalar", "scale", ".D")):
                 tensor.add_(0.1 * torch.randn(tensor.shape, generator=generator))
             if "gemma4" in case.name and "q_norm" in name:  # Its attention has no other scale.
                 tensor.mul_(0.25)
+            if name.endswith("sinks"):
+                tensor.mul_(10.0)
             if name.endswith("A_log"):  # A slow decay lets the state reach the next chunk.
                 tensor.sub_(4.0)
     torch.nn.Module.to(model, dtype=dtype)  # in place; transformers' own method is not typed
+    for router in routers_of(model).values():
+        if hasattr(router, "e_score_correction_bias"):  # It is published in fp32.
+            router.e_score_correction_bias = router.e_score_correction_bias.float()
     model.save_pretrained(directory / case.name)
     return directory / case.name
 
@@ -412,59 +512,67 @@ def reference(model_dir: Path, lengths: Sequence[int], teachers: Mapping[str, Pa
 
 def weights_of(model):
     """The text model's parameters and stored constants, by plain name."""
-    constants = [(name, one) for name, one in model.named_buffers() if "layer_scalar" in name]
+    stored = model.state_dict()
+    constants = [(name, one) for name, one in model.named_buffers() if name in stored]
     return by_expert({n: p.detach().clone() for n, p in (*model.named_parameters(), *constants)})
+
+
+def routers_of(model):
+    """The routers by layer. Each returns its experts `[T, K]` last."""
+    named = ((plain_name(name), one) for name, one in model.named_modules())
+    return {int(n.split(".")[2]): one for n, one in named if type(one).__name__.endswith("Router")}
+
+
+def _routing_sizes(model):
+    """The numbers of layers, of experts, and of experts per token."""
+    text = model.config.get_text_config()
+    top_k = getattr(text, "top_k_experts", None) or text.num_experts_per_tok
+    count = getattr(text, "num_experts", None) or text.num_local_experts
+    return text.num_hidden_layers, count, top_k
 
 
 @torch.no_grad()
 def busiest(model: torch.nn.Module, samples: Sequence[Sample]) -> float:
     """Most tokens of an expert over the mean, in any layer; 0 without experts."""
-    assert isinstance(model, transformers.PreTrainedModel)
-    top_k = model.config.to_dict().get("num_experts_per_tok")
-    if top_k is None or not hasattr(model.config, "moe_intermediate_size"):
-        return 0.0
-    counts = []
-    for sample in samples:
-        ids = torch.from_numpy(sample.span.token_ids_N[:-1].astype(np.int64))
-        routers = model(input_ids=ids[None], output_router_logits=True).router_logits
-        chosen = [logits.topk(top_k).indices.flatten() for logits in routers]
-        counts.append([own.bincount(minlength=routers[0].shape[-1]) for own in chosen])
-    layers = [torch.stack(layer).sum(0).float() for layer in zip(*counts, strict=True)]
-    return max(float(tokens_E.max() / tokens_E.mean()) for tokens_E in layers)
+    chosen = {router: [] for router in routers_of(model).values()}
+    with contextlib.ExitStack() as stack:
+        for router in chosen:
+            hook = router.register_forward_hook(lambda r, _, out: chosen[r].append(out[-1]))
+            stack.enter_context(hook)
+        for sample in samples if chosen else ():
+            model(input_ids=torch.from_numpy(sample.span.token_ids_N[None, :-1].astype(np.int64)))
+    experts = [torch.cat(parts).flatten() for parts in chosen.values()]
+    shares = [float(one.bincount().max()) / len(one) for one in experts]
+    return max(shares) * _routing_sizes(model)[1] if shares else 0.0
 
 
 def replay(model: torch.nn.Module, samples: Sequence[Sample]) -> Replayed:
     """Log-probabilities and gradient where experts are drawn by lot."""
-    assert isinstance(model, transformers.PreTrainedModel)
-    settings = model.config.to_dict()
-    shape = settings["num_hidden_layers"], settings["num_experts_per_tok"]
-    routers = [layer.mlp.gate for layer in model.model.layers]
+    num_layers, num_experts, top_k = _routing_sizes(model)
     rng = np.random.default_rng(7)
     model.zero_grad()
     routings, logprobs = [], []
     for sample in samples:
         num_tokens = len(sample.span.token_ids_N)
-        lots = rng.random((num_tokens, shape[0], routers[0].num_experts)).argsort(-1)
-        routings.append(lots[..., : shape[1]].astype(np.uint16))
-        with contextlib.ExitStack() as stack:
-            for layer, router in enumerate(routers):
-                own = torch.from_numpy(routings[-1][:, layer].astype(np.int64))
-                stack.enter_context(patch.object(router, "forward", partial(_routed, router, own)))
+        lots = rng.random((num_tokens, num_layers, num_experts)).argsort(-1)
+        routings.append(lots[..., :top_k].astype(np.uint16))
+        in_order = (routings[-1][:, layer].astype(np.int64) for layer in routers_of(model))
+        with patch.object(torch, "topk", partial(_chosen, torch.topk, in_order, num_experts)):
             rows = scored(token_logprobs(model, sample.span), sample.span)
-            logprobs.append(rows.detach().numpy())
-            torch.autograd.backward(-(rows * torch.from_numpy(sample.weights_R)).sum())
+        assert next(in_order, None) is None
+        logprobs.append(rows.detach().numpy())
+        torch.autograd.backward(-(rows * torch.from_numpy(sample.weights_R)).sum())
     gradients = gradients_of(model)
     model.zero_grad()
     return Replayed(routings=routings, logprobs=logprobs, gradients=gradients)
 
 
-def _routed(router: Any, experts_TK: Tensor, hidden: Tensor) -> tuple[Tensor, Tensor, Tensor]:
-    """transformers' router with its choice made already."""
-    logits = torch.nn.functional.linear(hidden.flatten(0, -2), router.weight)
-    scores_TK = logits.softmax(-1).gather(1, experts_TK)
-    if getattr(router, "norm_topk_prob", True):
-        scores_TK = scores_TK / scores_TK.sum(-1, keepdim=True)
-    return logits, scores_TK, experts_TK
+def _chosen(topk, routings, num_experts, scores, *args, **kwargs):
+    """`torch.topk` in transformers' routers, with the choice of experts made already."""
+    if scores.shape[-1] != num_experts:  # It ranks groups of experts.
+        return topk(scores, *args, **kwargs)
+    experts_TK = torch.from_numpy(next(routings))
+    return scores.gather(1, experts_TK), experts_TK
 
 
 @torch.no_grad()

@@ -113,11 +113,15 @@ def compare(
 
 
 def _sharing(engine: Engine) -> dict[str, float]:
-    """Two responses each to two prompts that begin alike: with shared prefixes against without."""
+    """Two responses each to two prompts that begin alike: with shared prefixes against without.
+
+    The responses are shorter and longer than their prompt, and one exceeds the sliding windows.
+    """
     samples = []
-    for index, sample in enumerate(random_samples((11, 12, 10, 13))):
-        ids_N = np.concatenate([[5, 6, 7, 8 + index % 2, 9], sample.span.token_ids_N[5:]])
-        span = TokenSpan(token_ids_N=ids_N.astype(np.int32), num_scored=len(ids_N) - 5)
+    for index, sample in enumerate(random_samples((8, 24, 10, 9))):
+        prompt = [*range(5, 15), 20 + index % 2, 9]
+        ids_N = np.concatenate([prompt, sample.span.token_ids_N[5:]])
+        span = TokenSpan(token_ids_N=ids_N.astype(np.int32), num_scored=len(ids_N) - len(prompt))
         samples.append(Sample(span=span, weights_R=np.full(span.num_scored, 0.1, np.float32)))
 
     def computed() -> tuple[FloatArray, FloatArray]:

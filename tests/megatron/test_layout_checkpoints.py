@@ -19,7 +19,7 @@ from tests.shared_jobs import needed_jobs
 from tests.tiers import in_tiers
 
 Measured = Callable[[int], dict[str, Any]]
-EXTENDED = ("qwen3_untied", "qwen3_moe")
+EXTENDED = ("qwen3_untied", "qwen3_moe", "gpt_oss", "gemma4_moe", "nemotron_h")
 
 pytestmark = [
     pytest.mark.megatron,

@@ -126,7 +126,7 @@ def test_no_layout_splits_a_delta_net_too_finely_for_fp8(precision, sizes) -> No
     )
     planned = job(1, 4, precision=precision, rollout={"placement": "colocated"})
     planned = replace(planned, student=replace(planned.student, delta_net=net))
-    assert {one.config.parallel.tp for one in suggest._candidates(planned)} == sizes
+    assert {one.config.parallel.tp for one in suggest._candidates(planned, [1])} == sizes
 
 
 def test_lora_memory_counts_only_adapter_gradients_and_shares_the_base_with_the_teacher() -> None:
@@ -153,11 +153,11 @@ def test_a_shared_prefix_counts_once_per_micro_batch(responses: int, computed: i
     """Eight sequences of 100 tokens, of which 40 are a system prompt and 40 a question."""
 
     def scoring_s(*, shares: bool) -> float:
-        batch = {"micro_batch_tokens": 800, "responses": responses, "share_prefixes": shares}
+        batch = {"micro_batch_tokens": computed, "responses": responses, "share_prefixes": shares}
         lengths = Lengths(prompt=80, response=20, longest=20, prefix=40)
         return step_seconds(replace(job(1, 2, batch=batch), lengths=lengths))["score"]
 
-    # Attention and the head stay.
+    # The head stays.
     assert scoring_s(shares=True) / scoring_s(shares=False) == pytest.approx(
         computed / 800, abs=0.015
     )

@@ -13,6 +13,7 @@ from megadistill import check_run
 from megadistill.config import ConfigError, RunConfig, dump, load
 from megadistill.config.vllm_options import why_reserved
 from megadistill.convert.families import FAMILIES, parse_spec
+from megadistill.convert.standard_config import CLASS_NAMES
 from megadistill.preflight import setting_problems
 from megadistill.rollout.backend import vllm_source
 from megadistill.rollout.backend.long_tail import loop_detection, with_long_tail
@@ -204,7 +205,6 @@ def test_drafts_are_rejected_on_a_cpu():
 
 @pytest.mark.vllm
 def test_eagle3_is_rejected_for_the_families_whose_vllm_class_lacks_it():
-    from transformers.models.auto.modeling_auto import MODEL_FOR_CAUSAL_LM_MAPPING_NAMES
 
     folder = Path(importlib.util.find_spec("vllm").origin).parent / "model_executor/models"
     source = "".join(file.read_text() for file in folder.glob("*.py"))
@@ -214,7 +214,7 @@ def test_eagle3_is_rejected_for_the_families_whose_vllm_class_lacks_it():
         parents = re.findall(r"\w+", bases.get(name, ""))
         return name == "SupportsEagle3" or any(map(has_eagle3, parents))
 
-    classes = {family: MODEL_FOR_CAUSAL_LM_MAPPING_NAMES[family] for family in FAMILIES}
+    classes = {family: CLASS_NAMES[family][0] for family in FAMILIES}
     # The families without a class of their own run in classes that support it.
     lacking = {family for family, name in classes.items() if name in bases and not has_eagle3(name)}
     assert lacking == set(WITHOUT_EAGLE3)

@@ -10,13 +10,13 @@ of one teacher, D hidden size, K top-k IDs, L layers, E routed experts.
 import math
 from collections.abc import Callable, Hashable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
-from functools import partial
 
 import numpy as np
 import numpy.typing as npt
 import torch
 
-from megadistill.data.batching.prefixes import groups, num_computed, share_prefixes
+from megadistill.config.schema import MAX_COPIES
+from megadistill.data.batching.prefixes import groups, num_computed, pack_shared, share_prefixes
 from megadistill.types import (
     ABSENT_ID,
     ABSENT_LOGPROB,
@@ -45,7 +45,13 @@ class PackingRules:
     """Context-parallel size. Above 1, a micro-batch holds one sequence, split in zigzag order."""
     cp_rank: int = 0
     share_prefixes: bool = False
-    """Whether a prefix that several sequences share is computed only once."""
+    """Whether a prefix that several sequences share is computed, and counted, only once."""
+    max_copies: int = MAX_COPIES
+    """The multiple of `max_tokens` that the sequences may have with all copies of prefixes."""
+
+    @property
+    def max_copied(self) -> int:
+        return self.max_copies * self.max_tokens
 
 
 def assign(lengths: Sequence[int], num_ranks: int, loads: Sequence[int] = ()) -> list[list[int]]:
@@ -118,29 +124,13 @@ def shares(spans: Sequence[TokenSpan], num_ranks: int, rules: PackingRules) -> l
         return ungrouped
 
     def max_load(assignment: list[list[int]]) -> int:
-        return max(
-            num_computed([spans[i] for i in indices], rules.max_tokens) for indices in assignment
-        )
+        parts = ([spans[i] for i in indices] for indices in assignment)
+        return max(num_computed(part, rules.max_tokens, rules.max_copied) for part in parts)
 
-    max_group_tokens = min(rules.max_tokens, sum(lengths) // num_ranks)
-    grouped = _partition(spans, max_group_tokens, rules, partial(assign, num_ranks=num_ranks))
+    units = groups(spans, rules.max_tokens, min(rules.max_copied, sum(lengths) // num_ranks))
+    parts = assign([sum(lengths[i] for i in unit) for unit in units], num_ranks)
+    grouped = [sorted(i for unit in part for i in units[unit]) for part in parts]
     return min(grouped, ungrouped, key=max_load)
-
-
-def _partition(
-    spans: Sequence[TokenSpan],
-    max_group_tokens: int,
-    rules: PackingRules,
-    split_by_length: Callable[[Sequence[int]], list[list[int]]],
-) -> list[list[int]]:
-    """Partition span indices by length, treating each prefix-sharing group as a single item."""
-    units = (
-        groups(spans, max_group_tokens)
-        if rules.share_prefixes
-        else [[i] for i in range(len(spans))]
-    )
-    parts = split_by_length([sum(num_inputs(spans[i]) for i in unit) for unit in units])
-    return [sorted(i for unit in part for i in units[unit]) for part in parts]
 
 
 def micro_batches(
@@ -164,10 +154,10 @@ def plan_micro_batches(
     scored = [i for i in indices if spans[i].num_scored]
     if rules.cp > 1:
         return [[i] for i in scored]
-    max_tokens = rules.max_tokens
-    parts = _partition(
-        [spans[i] for i in scored], max_tokens, rules, partial(pack, max_tokens=max_tokens)
-    )
+    if rules.share_prefixes:
+        parts = pack_shared([spans[i] for i in scored], rules.max_tokens, rules.max_copied)
+    else:
+        parts = pack([num_inputs(spans[i]) for i in scored], rules.max_tokens)
     return [[scored[i] for i in members] for members in parts]
 
 

@@ -1,14 +1,16 @@
 """Prefix sharing: computes a prefix that several sequences in a micro-batch share only once.
 
 The shared prefix may be a system prompt or a whole prompt. In a causal model, a token's hidden
-states do not depend on later tokens, so equal prefixes have equal hidden states. Only attention
-sees the expanded sequences (`megatron/layers/self_attention.py`).
+states do not depend on later tokens, so equal prefixes have equal hidden states. Only the keys and
+values of attention, and recurrent layers, see the whole sequences (`megatron/layers/sequences.py`).
 
 Shape legend: A tokens of all sequences, T tokens that are computed, R scored tokens of one.
 """
 
+import math
+from bisect import bisect, insort
 from collections.abc import Sequence
-from dataclasses import replace
+from dataclasses import dataclass, field, replace
 from itertools import pairwise, starmap
 
 import numpy as np
@@ -18,28 +20,94 @@ from torch.nn import functional
 from megadistill.types import Int64Array, MicroBatch, TokenSpan
 
 
-def groups(spans: Sequence[TokenSpan], max_tokens: int) -> list[list[int]]:
-    """Group the indices of spans with the same prompt, up to `max_tokens` inputs per group."""
+def groups(spans: Sequence[TokenSpan], max_tokens: int, max_copied: int) -> list[list[int]]:
+    """Group the indices of spans with the same prompt.
+
+    A group computes at most `max_tokens` inputs, and has at most `max_copied` with all copies.
+    """
     result: list[list[int]] = []
     open_groups: dict[bytes, tuple[list[int], int]] = {}
-    for index, span in enumerate(spans):
-        size = len(span.token_ids_N)
-        prompt = span.token_ids_N[: size - span.num_response_tokens].tobytes()
-        group, load = open_groups.get(prompt, ([], 0))
-        if not group or load + size - 1 > max_tokens:
-            group, load = [], 0
+    for index, (span, prefix) in enumerate(zip(spans, _prefixes(spans), strict=True)):
+        key = prefix.tobytes()
+        group, own = open_groups.get(key, ([], 0))
+        own += span.num_response_tokens
+        computed = len(prefix) + own
+        if not group or computed > max_tokens or computed + len(group) * len(prefix) > max_copied:
+            group, own = [], span.num_response_tokens
             result.append(group)
         group.append(index)
-        open_groups[prompt] = group, load + size - 1
+        open_groups[key] = group, own
     return result
 
 
-def num_computed(spans: Sequence[TokenSpan], max_tokens: int) -> int:
+def num_computed(spans: Sequence[TokenSpan], max_tokens: int, max_copied: int) -> int:
     """Count the tokens that are computed if each of the `groups` computes its prompt once."""
     return sum(
         len(spans[first].token_ids_N) - 1 + sum(spans[i].num_response_tokens for i in others)
-        for first, *others in groups(spans, max_tokens)
+        for first, *others in groups(spans, max_tokens, max_copied)
     )
+
+
+@dataclass(slots=True)
+class _Bin:
+    """A micro-batch that is being filled."""
+
+    ranks: list[int] = field(default_factory=list)
+    """The sorted places of its groups, in the lexicographic order of their prompts."""
+    computed: int = 0
+    copied: int = 0
+
+    def shared(self, rank: int, common: Int64Array) -> int:
+        """Count the tokens that it has of a group's prompt, given those that neighbors share."""
+        place = bisect(self.ranks, rank)
+        nearest = self.ranks[max(place - 1, 0) : place + 1]
+        return max(int(common[min(one, rank) : max(one, rank)].min()) for one in nearest)
+
+
+def pack_shared(spans: Sequence[TokenSpan], max_tokens: int, max_copied: int) -> list[list[int]]:
+    """Pack the `groups` into micro-batches with the same limits, in which a prefix counts once.
+
+    The largest group goes first, each into the micro-batch that has the most of its prompt.
+    """
+    prefixes = _prefixes(spans)
+    units = sorted(groups(spans, max_tokens, max_copied), key=lambda u: prefixes[u[0]].tobytes())
+    prompts = [prefixes[unit[0]] for unit in units]
+    common = np.array([*starmap(_num_common, pairwise(prompts))], dtype=np.int64)
+    own = [sum(spans[index].num_response_tokens for index in unit) for unit in units]
+    sizes = [len(prompt) + tokens for prompt, tokens in zip(prompts, own, strict=True)]
+    bins: list[_Bin] = []
+    for rank in sorted(range(len(units)), key=lambda rank: (-sizes[rank], units[rank])):
+        copied = len(units[rank]) * len(prompts[rank]) + own[rank]
+        least = sizes[rank] - common[max(rank - 1, 0) : rank + 1].max(initial=0)
+        options = [
+            (added, one)
+            for one in bins
+            if one.computed + least <= max_tokens and one.copied + copied <= max_copied
+            if one.computed + (added := sizes[rank] - one.shared(rank, common)) <= max_tokens
+        ]
+        added, chosen = min(options, key=lambda option: option[0], default=(sizes[rank], _Bin()))
+        if not chosen.ranks:
+            bins.append(chosen)
+        insort(chosen.ranks, rank)
+        chosen.computed += added
+        chosen.copied += copied
+    return [sorted(index for rank in one.ranks for index in units[rank]) for one in bins]
+
+
+def _prefixes(spans: Sequence[TokenSpan]) -> list[np.ndarray]:
+    """Return the inputs before each response, as rows of a token and any recorded experts."""
+    routings = (span.routing_NLE for span in spans if span.routing_NLE is not None)
+    width = max((math.prod(routing.shape[1:]) for routing in routings), default=0)
+    prefixes = []
+    for span in spans:
+        token_ids = span.token_ids_N[: -span.num_response_tokens - 1]
+        prefix = np.full((len(token_ids), 1 + width), -1, dtype=np.int32)
+        prefix[:, 0] = token_ids
+        if span.routing_NLE is not None:
+            known = span.routing_NLE[: len(prefix)].reshape(-1, width)
+            prefix[: len(known), 1:] = known
+        prefixes.append(prefix)
+    return prefixes
 
 
 def num_repeated(spans: Sequence[TokenSpan]) -> int:

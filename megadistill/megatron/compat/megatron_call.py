@@ -2,6 +2,7 @@
 
 import functools
 import logging
+import re
 import warnings
 from collections.abc import Callable
 from typing import ParamSpec, TypeVar
@@ -24,17 +25,16 @@ _IGNORED_WARNINGS = (
     "MimoModelConfig is experimental",
 )
 _IGNORED_LOG_MESSAGES = {
-    "megatron.core.models.gpt.gpt_model": "GPTModel IS DEPRECATED",
-    "megatron.core.transformer.transformer_layer": "Rewrapping ModuleSpec",
+    "megatron.core.transformer.transformer_layer": "Rewrapping ModuleSpec|Unknown MLP type",
     "megatron.core.distributed.distributed_data_parallel": "full_param_layout not provided",
     # The directory is new. What Megatron finds there are the pending rollouts.
     "megatron.core.dist_checkpointing.serialization": "Overwriting old incomplete",
 }
-"""Megatron-Core 0.21 warnings that users cannot act on, by logger name."""
+"""Patterns of the warnings that users cannot act on, by logger name."""
 
 
 def _is_for_users(record: logging.LogRecord) -> bool:
-    return _IGNORED_LOG_MESSAGES[record.name] not in record.getMessage()
+    return not re.search(_IGNORED_LOG_MESSAGES[record.name], record.getMessage())
 
 
 for _name in _IGNORED_LOG_MESSAGES:

@@ -15,7 +15,7 @@ from dataclasses import replace
 
 import torch
 from megatron.core.dist_checkpointing import ShardedTensor
-from megatron.core.models.gpt import GPTModel
+from megatron.core.models.common.language_module.language_module import LanguageModule
 from megatron.core.process_groups_config import ProcessGroupCollection
 from megatron.core.tensor_parallel import (
     copy_to_tensor_model_parallel_region,
@@ -57,7 +57,7 @@ EXCHANGES = {
 
 
 def add_adapters(
-    model: GPTModel, spec: ModelSpec, lora: LoraConfig, seed: int, world: World
+    model: LanguageModule, spec: ModelSpec, lora: LoraConfig, seed: int, world: World
 ) -> ModelSpec:
     """Freeze `model`, add adapters that start as a no-op, and return the spec that includes them.
 
@@ -99,7 +99,7 @@ def _pass_through_rows(
 
 
 @contextlib.contextmanager
-def without_adapters(model: GPTModel) -> Iterator[None]:
+def without_adapters(model: LanguageModule) -> Iterator[None]:
     """Disable the model's adapters within this context."""
     adapters = [module for module in model.modules() if isinstance(module, Adapters)]
     for module in adapters:
@@ -111,7 +111,9 @@ def without_adapters(model: GPTModel) -> Iterator[None]:
             module.enabled = True
 
 
-def sharded_adapters(model: GPTModel, groups: ProcessGroupCollection) -> dict[str, ShardedTensor]:
+def sharded_adapters(
+    model: LanguageModule, groups: ProcessGroupCollection
+) -> dict[str, ShardedTensor]:
     """Return the adapters as sharded tensors by name, for a checkpoint that loads in any layout."""
     return {
         f"{path}.{name}": module.sharded(name, groups)

@@ -1,4 +1,4 @@
-"""Causal grouped-query attention in plain PyTorch, with packing and context parallelism.
+"""Causal grouped-query attention in plain PyTorch, with packing, sinks and context parallelism.
 
 Megatron-Core's own PyTorch attention supports neither packed sequences nor context parallelism.
 
@@ -7,6 +7,7 @@ rank, D head size, T packed tokens.
 """
 
 import math
+from collections.abc import Mapping
 from typing import Any
 
 import torch
@@ -19,10 +20,14 @@ from torch import Tensor
 from torch.nn import functional
 from torch.nn.attention import SDPBackend, sdpa_kernel
 
+from megadistill.megatron.layers.norms import ShardedParameters, new_parameter
+
 KERNELS = [SDPBackend.FLASH_ATTENTION, SDPBackend.EFFICIENT_ATTENTION, SDPBackend.MATH]
 """All but cuDNN's, whose backward pass can return NaN if there is a mask (pytorch#196678)."""
 QUERY_BLOCK = 1024
-"""The number of queries that attend to their sliding windows in one call on a GPU."""
+"""The number of queries that attend under a mask in one call on a GPU."""
+ALIGNMENT = 8
+"""The kernels with linear memory need head sizes that are a multiple of this."""
 
 
 def gather_zigzag(local_SBGD: Tensor, group: torch.distributed.ProcessGroup) -> Tensor:
@@ -45,8 +50,10 @@ def zigzag_positions(
     return torch.cat([chunks[group.rank()], chunks[-1 - group.rank()]])
 
 
-class CoreAttention(torch.nn.Module):
+class CoreAttention(ShardedParameters, torch.nn.Module):
     """Scaled dot-product attention with the interface of Megatron's core attention."""
+
+    axes: Mapping[str, int] = {"softmax_offset": 0}
 
     def __init__(
         self,
@@ -68,6 +75,12 @@ class CoreAttention(torch.nn.Module):
             self.window = config.window_size[0] + 1
         groups = pg_collection or ProcessGroupCollection.use_mpu_process_groups(["tp", "cp"])
         self.cp_group = groups.cp
+        self.tp_group = groups.tp
+        self.softmax_offset = None
+        """Each head's sink, under the name that Transformer Engine gives it."""
+        if config.softmax_type == "learnable":
+            num_heads = config.num_attention_heads // groups.tp.size()
+            self.softmax_offset = new_parameter(config, num_heads)
 
     def forward(
         self,
@@ -81,7 +94,8 @@ class CoreAttention(torch.nn.Module):
         """Attend from queries `[S, B, H, D]` to keys and values `[S, B, G, D]`.
 
         Returns `[S, B, H D]`, or `[T, H D]` for packed queries `[T, H, D]`. `attention_mask` is
-        ignored, because attention is always causal within each sequence.
+        ignored, because attention is always causal within each sequence. If a packed sequence has
+        fewer queries than keys, they are those of its last tokens.
         """
         if packed_seq_params is not None:
             return self._packed(query, key, value, packed_seq_params)
@@ -92,9 +106,9 @@ class CoreAttention(torch.nn.Module):
     def _packed(
         self, query_THD: Tensor, key_TGD: Tensor, value_TGD: Tensor, packed: PackedSeqParams
     ) -> Tensor:
-        lengths = packed.cu_seqlens_q.diff().tolist()
+        lengths = packed.cu_seqlens_kv.diff().tolist()
         sequences = zip(
-            torch.split(query_THD[:, None], lengths),
+            torch.split(query_THD[:, None], packed.cu_seqlens_q.diff().tolist()),
             torch.split(key_TGD[:, None], lengths),
             torch.split(value_TGD[:, None], lengths),
             strict=True,
@@ -108,22 +122,24 @@ class CoreAttention(torch.nn.Module):
         return self._attend(query, key, value, self._visible(local_positions, positions))
 
     def _sequence(self, query: Tensor, key: Tensor, value: Tensor) -> Tensor:
-        """Attend within a full sequence.
+        """Attend from the last tokens of a sequence, or from all, to the full sequence.
 
         On a GPU, each block of queries gets only the keys of its sliding windows. One mask for the
         whole sequence would keep 2 GiB per layer for the backward pass at 32K tokens.
         """
-        length = query.size(0)
-        if self.window is None or length <= self.window:
-            return self._attend(query, key, value, None)
+        length = key.size(0)
+        skipped = length - query.size(0)
+        # The causal kernel skips half of the scores, so it is faster even with some dummy queries.
+        if (self.window is None or length <= self.window) and skipped <= query.size(0):
+            return self._attend(_with_dummies(query, skipped), key, value, None)[skipped:]
         positions = torch.arange(length, device=query.device)
         block = QUERY_BLOCK if query.is_cuda else length
         outputs = []
-        for start in range(0, length, block):
-            rows = slice(start, start + block)
-            columns = slice(max(start - self.window + 1, 0), start + block)
-            mask = self._visible(positions[rows], positions[columns])
-            outputs.append(self._attend(query[rows], key[columns], value[columns], mask))
+        for start in range(skipped, length, block):
+            columns = slice(max(start - (self.window or length) + 1, 0), start + block)
+            mask = self._visible(positions[start : start + block], positions[columns])
+            rows = query[start - skipped : start - skipped + block]
+            outputs.append(self._attend(rows, key[columns], value[columns], mask))
         return torch.cat(outputs)
 
     def _visible(self, query_positions: Tensor, key_positions: Tensor) -> Tensor:
@@ -138,7 +154,12 @@ class CoreAttention(torch.nn.Module):
 
         CPUs compute in fp32, because their backward kernel takes twice as long in bf16.
         """
-        q, k, v = (t.permute(1, 2, 0, 3) for t in (query, key, value))
+        inputs = query, key, value
+        if self.softmax_offset is not None:
+            inputs = _with_sinks(*inputs, self.softmax_offset / self.scale, is_causal=mask is None)
+            mask = None if mask is None else functional.pad(mask, (1, 0), value=True)
+        size = max(t.size(-1) for t in inputs)  # The fused kernels need heads of equal size.
+        q, k, v = (_widened(t, size).permute(1, 2, 0, 3) for t in inputs)
         if q.is_cuda:
             # The only fp32 kernel with linear memory does not support grouped queries.
             k, v = (t.repeat_interleave(q.size(1) // t.size(1), dim=1) for t in (k, v))
@@ -154,6 +175,32 @@ class CoreAttention(torch.nn.Module):
                 scale=self.scale,
                 enable_gqa=q.size(1) != k.size(1),
             )
+        out = out[:, :, -query.size(0) :, : value.size(-1)]
         # Flatten to 2D for the reason given in `RMSNormColumnParallelLinear.forward`.
-        rows = out.permute(2, 0, 1, 3).reshape(-1, q.size(1) * q.size(3)).to(value.dtype)
+        rows = out.permute(2, 0, 1, 3).reshape(-1, out.size(1) * out.size(3)).to(value.dtype)
         return rows.view(query.size(0), query.size(1), -1)
+
+
+def _with_sinks(
+    query: Tensor, key: Tensor, value: Tensor, sinks_H: Tensor, *, is_causal: bool
+) -> tuple[Tensor, Tensor, Tensor]:
+    """Prepend a key with a zero value, whose product with each head's queries is that head's sink.
+
+    The sinks get a channel of their own, so that the kernels with linear memory still apply.
+    """
+    size = query.size(-1)
+    sinks_SBH1 = sinks_H[:, None].expand(*query.shape[:-1], 1)
+    query = _widened(torch.cat([query, sinks_SBH1], -1), size + ALIGNMENT)
+    key = _widened(key, size + ALIGNMENT)
+    sink_key = torch.zeros_like(key[:1])
+    sink_key[..., size] = 1
+    return _with_dummies(query, is_causal), torch.cat([sink_key, key]), _with_dummies(value, 1)
+
+
+def _with_dummies(x_SBHD: Tensor, count: int) -> Tensor:
+    """Prepend `count` tokens of zeros."""
+    return torch.cat([x_SBHD.new_zeros(int(count), *x_SBHD.shape[1:]), x_SBHD]) if count else x_SBHD
+
+
+def _widened(x: Tensor, size: int) -> Tensor:
+    return functional.pad(x, (0, size - x.size(-1))) if size > x.size(-1) else x

@@ -7,17 +7,14 @@ Shape legend: T tokens of a micro-batch, A the same with shared prefixes expande
 value heads of this rank, V size of a value head, C channels of the convolution.
 """
 
-from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from collections.abc import Mapping
 from typing import Any
 
 import torch
-from megatron.core.process_groups_config import ProcessGroupCollection
 from megatron.core.tensor_parallel import (
     copy_to_tensor_model_parallel_region,
     set_tensor_model_parallel_attributes,
 )
-from megatron.core.transformer.module import MegatronModule
 from megatron.core.transformer.transformer_config import TransformerConfig
 from torch import Tensor
 from torch.nn import functional
@@ -25,55 +22,8 @@ from torch.nn import functional
 from megadistill.convert.model_spec import DeltaNetSpec
 from megadistill.megatron.layers.delta_rule import delta_rule
 from megadistill.megatron.layers.norms import ShardedParameters, new_parameter
+from megadistill.megatron.layers.recurrent import convolve
 from megadistill.megatron.layers.sequences import Sequences
-
-
-@dataclass(frozen=True, slots=True)
-class DeltaNetLinears:
-    """The classes of the two projections. The first includes the layer's input norm."""
-
-    in_proj: Any
-    out_proj: Any
-
-
-class GatedDeltaNet(MegatronModule):  # type: ignore[misc]
-    """A layer that takes the place of self-attention."""
-
-    def __init__(
-        self,
-        config: TransformerConfig,
-        submodules: DeltaNetLinears,
-        *,
-        net: DeltaNetSpec,
-        pg_collection: ProcessGroupCollection,
-        **unused: Any,  # Megatron also passes the layer's number and name.
-    ) -> None:
-        super().__init__(config)
-        self.tp_group = pg_collection.tp
-        common = {
-            "config": config,
-            "init_method": config.init_method,
-            "bias": False,
-            "skip_bias_add": False,
-            "is_expert": False,
-            "tp_group": self.tp_group,
-        }
-        self.in_proj = submodules.in_proj(
-            config.hidden_size, sum(net.input_sizes), gather_output=False, **common
-        )
-        self.core = DeltaNetCore(config, net, self.tp_group)
-        self.out_proj = submodules.out_proj(
-            net.qkv_sizes[2], config.hidden_size, input_is_parallel=True, **common
-        )
-
-    def forward(
-        self, hidden: Tensor, *, packed_seq_params: Sequences, **unused: Any
-    ) -> tuple[Tensor, Tensor | None]:
-        """Mix the tokens of each packed sequence, and return the output and no bias."""
-        projected, _ = self.in_proj(hidden)
-        mixed = self.core(projected.squeeze(1), packed_seq_params)
-        result: tuple[Tensor, Tensor | None] = self.out_proj(mixed.view(len(mixed), 1, -1))
-        return result
 
 
 class DeltaNetCore(ShardedParameters, torch.nn.Module):
@@ -101,7 +51,9 @@ class DeltaNetCore(ShardedParameters, torch.nn.Module):
         mixed, gate, rate, decay = torch.split(
             by_head, [sum(self._widths[:3]), *self._widths[3:]], 2
         )
-        mixed_AC = self._convolve(sequences.expanded(mixed).flatten(1), sequences.lengths)
+        mixed_AC = convolve(
+            sequences.expanded(mixed).flatten(1), sequences.lengths, self.conv_weight
+        )
         query, key, value = torch.split(mixed_AC.view(-1, *mixed.shape[1:]), self._widths[:3], 2)
         value_AHV = value.reshape(len(value), len(self.A_log), -1)
         rate_TH = rate.flatten(1).sigmoid()
@@ -114,14 +66,3 @@ class DeltaNetCore(ShardedParameters, torch.nn.Module):
         weight_V = copy_to_tensor_model_parallel_region(self.norm_weight, group=self.tp_group)
         normed = functional.rms_norm(output_THV, weight_V.shape, weight_V, self._eps)
         return (normed * functional.silu(gate).reshape(normed.shape)).flatten(1)
-
-    def _convolve(self, x_AC: Tensor, lengths: Sequence[int]) -> Tensor:
-        """Apply the causal convolution and SiLU. Zeros between the sequences keep them apart."""
-        gap = self.conv_weight.size(1) - 1
-        zeros = x_AC.new_zeros(gap, x_AC.size(1))
-        spaced = torch.cat(
-            [part for one in torch.split(x_AC, list(lengths)) for part in (zeros, one)]
-        )
-        result = functional.conv1d(spaced.t()[None], self.conv_weight[:, None], groups=x_AC.size(1))
-        sizes = [size for length in lengths for size in (length, gap)][:-1]
-        return functional.silu(torch.cat(torch.split(result[0].t(), sizes)[::2]))

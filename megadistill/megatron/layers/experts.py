@@ -1,16 +1,13 @@
-"""MoE layers in plain PyTorch, and the MoE settings shared with Transformer Engine's layers.
+"""MoE layers, and Megatron's settings for them.
 
 Expert parallelism distributes whole experts over ranks. Tensor parallelism never shards an expert.
 
-Shape legend: T tokens routed to this rank's experts, sorted by expert, D input size, F output size.
+Shape legend: T tokens of this rank, E experts.
 """
 
 from typing import Any
 
 import torch
-from megatron.core.dist_checkpointing.mapping import ShardedTensor
-from megatron.core.process_groups_config import ProcessGroupCollection
-from megatron.core.tensor_parallel.layers import ColumnParallelLinear, RowParallelLinear
 from megatron.core.transformer.mlp import MLPSubmodules
 from megatron.core.transformer.moe.experts import TEGroupedMLP
 from megatron.core.transformer.moe.moe_layer import MoELayer, MoESubmodules
@@ -21,71 +18,48 @@ from torch import Tensor
 
 from megadistill.config.schema import ParallelConfig
 from megadistill.convert.families import ModelSpec
+from megadistill.convert.mixtures import MixtureSpec
+from megadistill.megatron.layers.linears import Modules
+from megadistill.megatron.layers.norms import new_parameter, normalised
 
 
-class GroupedLinear(torch.nn.Module):
-    """One linear layer per local expert: the PyTorch twin of Transformer Engine's grouped GEMM."""
+class ScaledMoELayer(MoELayer):  # type: ignore[misc]
+    """Gemma 4's MoE block. Its router, experts and shared expert each normalize its input."""
 
-    def __init__(
-        self,
-        num_gemms: int,
-        input_size: int,
-        output_size: int,
-        *,
-        config: TransformerConfig,
-        pg_collection: ProcessGroupCollection,
-        **unused: Any,  # Megatron's options for biases and tensor parallelism.
-    ) -> None:
-        super().__init__()
-        self.groups = pg_collection
-        for expert in range(num_gemms):
-            weight_FD = torch.empty(
-                output_size,
-                input_size,
-                dtype=config.params_dtype,
-                device=torch.cuda.current_device(),
-            )
-            self.register_parameter(f"weight{expert}", torch.nn.Parameter(weight_FD))
+    def __init__(self, config: TransformerConfig, *args: Any, **kwargs: Any) -> None:
+        super().__init__(config, *args, **kwargs)
+        self.router_scale = new_parameter(config, config.hidden_size, by_token=True)
+        self.expert_scale = new_parameter(config, config.num_moe_experts, by_token=True)
+        self.routed_input_norm = new_parameter(config, config.hidden_size, by_token=True)
+        self.routed_output_norm = new_parameter(config, config.hidden_size, by_token=True)
+        self.shared_output_norm = new_parameter(config, config.hidden_size, by_token=True)
 
-    def forward(self, rows_TD: Tensor, lengths: list[int]) -> tuple[Tensor, None]:
-        """Apply each expert to its `lengths[i]` consecutive rows; return `[T, F]` and no bias."""
-        pairs = zip(torch.split(rows_TD, lengths), self.parameters(), strict=True)
-        outputs = [self._forward_impl(input=rows, weight=weight_FD) for rows, weight_FD in pairs]
-        return torch.cat(outputs), None
+    def route(self, hidden: Tensor, *args: Any, **kwargs: Any) -> tuple[Tensor, Tensor]:
+        """Return the experts' weights and the mask of the selected ones, both `[T, E]`."""
+        scaled = normalised(hidden, self.router_scale, self.config) * hidden.size(-1) ** -0.5
+        weights_TE, selected_TE = super().route(scaled, *args, **kwargs)
+        return weights_TE * self.expert_scale, selected_TE
 
-    def _forward_impl(self, input: Tensor, weight: Tensor) -> Tensor:
-        """Compute the matmul. FP8 emulation wraps this method, as in Megatron's linear layers."""
-        return torch.matmul(input, weight.t())
+    def preprocess(self, hidden: Tensor, *args: Any, **kwargs: Any) -> Any:
+        """Normalize the routed experts' input, and prepare it for dispatch."""
+        normed = normalised(hidden, self.routed_input_norm, self.config)
+        return super().preprocess(normed, *args, **kwargs)
 
-    def sharded_state_dict(
-        self,
-        prefix: str = "",
-        sharded_offsets: tuple[tuple[int, int, int], ...] = (),
-        metadata: dict[str, Any] | None = None,
-    ) -> dict[str, ShardedTensor]:
-        """Describe all ranks' experts as one tensor, with its axis after `sharded_offsets`."""
-        weights = dict(self.named_parameters())
-        first = len(weights) * self.groups.ep.rank()
-        total = len(weights) * self.groups.ep.size()
-        return {
-            f"{prefix}{name}": ShardedTensor.from_rank_offsets(
-                f"{prefix}weight",
-                weight_FD,
-                *sharded_offsets,
-                (len(sharded_offsets), first + expert, total),
-                replica_id=(0, 0, self.groups.expt_dp.rank()),
-                prepend_axis_num=len(sharded_offsets) + 1,
-            )
-            for expert, (name, weight_FD) in enumerate(weights.items())
-        }
+    def postprocess(self, routed: Tensor, shared: Tensor) -> Tensor:
+        """Combine the routed experts' outputs, and add the shared expert's, each normalized."""
+        routed = normalised(super().postprocess(routed, None), self.routed_output_norm, self.config)
+        return normalised(shared, self.shared_output_norm, self.config) + routed
 
 
-def torch_moe_spec() -> ModuleSpec:
+def moe_spec(mixture: MixtureSpec, modules: Modules) -> ModuleSpec:
     """Return the spec of an MoE block, including the shared expert if the model has one."""
-    grouped = MLPSubmodules(linear_fc1=GroupedLinear, linear_fc2=GroupedLinear)
-    shared = MLPSubmodules(linear_fc1=ColumnParallelLinear, linear_fc2=RowParallelLinear)
+    is_scaled = mixture.router == "scaled"
+    grouped = MLPSubmodules(linear_fc1=modules.grouped_column, linear_fc2=modules.grouped_row)
+    shared = MLPSubmodules(
+        linear_fc1=modules.normed_column if is_scaled else modules.column, linear_fc2=modules.row
+    )
     return ModuleSpec(
-        module=MoELayer,
+        module=ScaledMoELayer if is_scaled else MoELayer,
         submodules=MoESubmodules(
             experts=ModuleSpec(module=TEGroupedMLP, submodules=grouped),
             shared_experts=ModuleSpec(module=SharedExpertMLP, submodules=shared),
@@ -101,10 +75,12 @@ def mixture_settings(spec: ModelSpec, parallel: ParallelConfig, *, fused: bool) 
         "num_moe_experts": mixture.num_experts,
         "moe_ffn_hidden_size": mixture.ffn_size,
         "moe_shared_expert_intermediate_size": spec.ffn_size or None,
-        "moe_shared_expert_gate": spec.ffn_size > 0,
+        "moe_shared_expert_gate": spec.ffn_size > 0 and mixture.shared_gate,
         "moe_router_topk": mixture.top_k,
         # A softmax over only the chosen experts equals the full softmax, renormalized.
         "moe_router_pre_softmax": not mixture.renormalized,
+        "moe_router_score_function": "sigmoid" if mixture.router == "sigmoid" else "softmax",
+        "moe_router_topk_scaling_factor": None if mixture.scale == 1 else mixture.scale,
         "moe_router_load_balancing_type": "none",
         "moe_router_dtype": "fp32",
         "moe_grouped_gemm": True,

@@ -14,13 +14,13 @@ from typing import Any
 
 import torch
 import torch.distributed as dist
-from megatron.core.models.gpt import GPTModel
+from megatron.core.models.common.language_module.language_module import LanguageModule
 from megatron.core.tensor_parallel.layers import ColumnParallelLinear, RowParallelLinear
 from torch import Tensor
 from torch.nn import functional
 
 from megadistill.config.schema import Precision
-from megadistill.megatron.layers.experts import GroupedLinear
+from megadistill.megatron.layers.linears import GroupedLinear, ReplicatedLinear
 
 RECIPES: Mapping[Precision, str] = {"fp8_current": "tensorwise", "fp8_blockwise": "blockwise"}
 """Megatron's name for the Transformer Engine recipe of each precision."""
@@ -99,17 +99,18 @@ class Emulation:
         return multiply(input=input, weight=weight, **layout)
 
 
-def emulate(model: GPTModel, recipe: str) -> None:
+def emulate(model: LanguageModule, recipe: str) -> None:
     """Make all linear layers of `model`, which must be plain PyTorch, round their operands."""
     model.fp8_emulation = emulation = Emulation(blockwise=recipe == "blockwise")
+    linear = ColumnParallelLinear | RowParallelLinear | GroupedLinear | ReplicatedLinear
     for module in model.modules():
-        if isinstance(module, ColumnParallelLinear | RowParallelLinear | GroupedLinear):
+        if isinstance(module, linear):
             matmul = partial(emulation.product, module._forward_impl)
             module._forward_impl = matmul  # type: ignore[method-assign]
 
 
 @contextlib.contextmanager
-def without_fp8(model: GPTModel) -> Iterator[None]:
+def without_fp8(model: LanguageModule) -> Iterator[None]:
     """Run the model's matmuls in the dtype of its weights within this context."""
     emulation: Emulation | None = getattr(model, "fp8_emulation", None)
     recipe, model.config.fp8 = model.config.fp8, None

@@ -1,6 +1,5 @@
 """A transformer layer with sizes of its own, and with Gemma 4's additions at its end."""
 
-import copy
 from typing import Any
 
 from megatron.core.transformer.transformer_config import TransformerConfig
@@ -9,21 +8,19 @@ from torch import Tensor
 
 from megadistill.convert.model_spec import ModelSpec
 from megadistill.megatron.layers.layer_inputs import LayerInput
-from megadistill.megatron.layers.norms import new_parameter
+from megadistill.megatron.layers.norms import changed, new_parameter
 
 
 def layer_config(config: TransformerConfig, own: ModelSpec) -> TransformerConfig:
     """Return the config of a layer with the sizes of `own`, which is a copy only if they differ."""
-    sizes = {
+    sizes: dict[str, Any] = {
         "kv_channels": own.head_dim,
         "num_query_groups": own.num_kv_heads,
         "ffn_hidden_size": own.ffn_size,
     }
-    if all(getattr(config, name) == size for name, size in sizes.items()):
-        return config
-    changed = copy.copy(config)
-    vars(changed).update(sizes)
-    return changed
+    if own.mixture and own.ffn_size:
+        sizes["moe_shared_expert_intermediate_size"] = own.ffn_size
+    return changed(config, **sizes)
 
 
 class Layer(TransformerLayer):  # type: ignore[misc]
@@ -32,6 +29,8 @@ class Layer(TransformerLayer):  # type: ignore[misc]
     def __init__(self, config: TransformerConfig, *, own: ModelSpec, **kwargs: Any) -> None:
         """Build the layer that `own`, a result of `ModelSpec.of_layer`, describes."""
         super().__init__(layer_config(config, own), **kwargs)
+        if not own.ffn_size and not own.mixture:
+            self.recompute_mlp = False
         size = own.layer_input_size
         self.layer_input = LayerInput(config, size, self.tp_group) if size else None
         # A frozen parameter, unlike a buffer, is loaded, offloaded and exported with the others.

@@ -13,9 +13,11 @@ from pathlib import Path
 from typing import Any
 
 import torch
+from megatron.core.activations import squared_relu
+from megatron.core.fusions.fused_bias_geglu import quick_gelu
 from megatron.core.models.common.embeddings.rope_utils import get_pos_emb_on_this_cp_rank
 from megatron.core.models.common.embeddings.rotary_pos_embedding import RotaryEmbedding
-from megatron.core.models.gpt import GPTModel
+from megatron.core.models.common.language_module.language_module import LanguageModule
 from megatron.core.tensor_parallel.layers import ColumnParallelLinear
 from megatron.core.transformer.transformer_config import TransformerConfig
 from torch import Tensor
@@ -27,12 +29,15 @@ from megadistill.convert.families import Activation, ModelSpec, padded_vocab
 from megadistill.convert.mapping import load_shard
 from megadistill.convert.parallel_checks import parallel_problems, precision_problems
 from megadistill.convert.text_model import TextModelReader
+from megadistill.megatron.compat.language_model import language_model
 from megadistill.megatron.compat.megatron_call import calls_megatron
 from megadistill.megatron.layers.experts import mark_experts, mixture_settings
 from megadistill.megatron.layers.fp8 import EMULATED, FORMATS, RECIPES, emulate
 from megadistill.megatron.layers.layer_inputs import LayerInputs
-from megadistill.megatron.layers.norms import add_output_norms
+from megadistill.megatron.layers.linears import modules
+from megadistill.megatron.layers.norms import add_output_norms, changed, without_weight
 from megadistill.megatron.layers.rotary import frequencies
+from megadistill.megatron.layers.routing import configure_routers
 from megadistill.megatron.layers.spec import block_spec
 from megadistill.megatron.world import World
 
@@ -42,6 +47,8 @@ ATTENTION_SWITCHES = ("NVTE_FLASH_ATTN", "NVTE_FUSED_ATTN", "NVTE_UNFUSED_ATTN")
 ACTIVATIONS: Mapping[Activation, Callable[[Tensor], Tensor]] = {
     "silu": functional.silu,
     "gelu_pytorch_tanh": partial(functional.gelu, approximate="tanh"),
+    "clamped_swiglu": quick_gelu,
+    "relu2": squared_relu,
 }
 
 
@@ -54,6 +61,11 @@ class OutputWeight(ColumnParallelLinear):  # type: ignore[misc]
     def forward(self, hidden: Tensor, **unused: Any) -> tuple[Tensor, None]:
         """Return the hidden states, and no bias."""
         return hidden if self.scale == 1 else hidden * self.scale, None
+
+    def sharded_state_dict(self, *args: Any, **kwargs: Any) -> dict[str, Any]:
+        """Leave out the empty FP8 state, which `HybridModel` would store but `GPTModel` not."""
+        state = super().sharded_state_dict(*args, **kwargs)
+        return {name: entry for name, entry in state.items() if not name.endswith("_extra_state")}
 
 
 def uses_transformer_engine(precision: Precision, device: torch.device) -> bool:
@@ -86,7 +98,7 @@ def check_model(
         raise ValueError(problem)
     for problem in precision_problems(spec, precision, parallel.tp):
         raise ValueError(problem)
-    if spec.delta_net and device.type == "cuda" and not importlib.util.find_spec("fla"):
+    if spec.recurrent and device.type == "cuda" and not importlib.util.find_spec("fla"):
         raise ValueError(
             f"device: on GPUs, {spec.family} models need flash-linear-attention (fla-core), which "
             "is not installed. Install megadistill's 'gpu' extra."
@@ -96,7 +108,7 @@ def check_model(
 @calls_megatron
 def build_model(
     spec: ModelSpec, parallel: ParallelConfig, precision: Precision, world: World
-) -> GPTModel:
+) -> LanguageModule:
     """Build this rank's shard of the model, with uninitialized parameters.
 
     Parameters are bf16, or fp32 with `precision: fp32`. FP8 keeps bf16 parameters and runs only the
@@ -107,37 +119,53 @@ def build_model(
     fused = uses_transformer_engine(precision, world.device)
     config = transformer_config(spec, parallel, precision, fused=fused)
     _allow_all_attention_backends()
-    model = GPTModel(
+    model = language_model(
         config,
-        block_spec(spec, config, transformer_engine=fused),
+        block_spec(spec, config, stage_layers(spec, world), transformer_engine=fused),
+        spec.stages(parallel.pp),
         vocab_size=padded_vocab(spec, parallel.tp),
         max_sequence_length=spec.max_positions,
         pre_process=world.is_first_stage,
         post_process=world.is_last_stage,
         share_embeddings_and_output_weights=spec.tied_embeddings,
-        position_embedding_type="rope",
+        position_embedding_type="rope" if spec.rotaries else "none",
         pg_collection=world.groups,
     )
     if spec.mixture:
         mark_experts(model)
+        configure_routers(model, spec.mixture)
     if world.is_last_stage:
         _return_hidden_states(model)
         model.output_layer.scale = spec.logit_scale
-    _configure_rope(model, spec)
+    if world.is_last_stage and spec.plain_final_norm:
+        model.decoder.final_layernorm = modules(transformer_engine=fused).norm(
+            changed(config, layernorm_zero_centered_gamma=False),
+            spec.hidden_size,
+            spec.rms_norm_eps,
+        )
+    if spec.rotaries:
+        _configure_rope(model, spec)
+    _add_hooks(model, spec, world)
+    if precision in EMULATED:
+        emulate(model, EMULATED[precision])
+    return model.to(world.device)  # Megatron leaves an MoE's gates on the host.
+
+
+def _add_hooks(model: LanguageModule, spec: ModelSpec, world: World) -> None:
+    """Add the norms, multipliers and per-layer embeddings that Megatron's modules lack."""
     if spec.norms != "before":
-        add_output_norms(model, world.device)
+        add_output_norms(model, spec.output_norm_eps or spec.rms_norm_eps, world.device)
     if spec.residual_scale != 1:
         for layer in model.decoder.layers:
             for block in (layer.self_attention, layer.mlp):
                 block.register_forward_hook(partial(_scale_output, spec.residual_scale))
     if spec.layer_input_size:
-        model.layer_inputs = LayerInputs(config, spec, world.groups.tp)
+        model.layer_inputs = LayerInputs(model.config, spec, world.groups.tp)
         model.decoder.register_forward_pre_hook(model.layer_inputs, with_kwargs=True)
     if spec.embedding_scale != 1 and world.is_first_stage:
         model.embedding.register_forward_hook(partial(_scale_embeddings, spec.embedding_scale))
-    if precision in EMULATED:
-        emulate(model, EMULATED[precision])
-    return model.to(world.device)  # Megatron leaves an MoE's gates on the host.
+    if spec.embedding_norm and world.is_first_stage:
+        model.embedding.register_forward_hook(lambda *call: without_weight(call[-1], model.config))
 
 
 def _allow_all_attention_backends() -> None:
@@ -158,7 +186,7 @@ def transformer_config(
     dtype = torch.float32 if precision == "fp32" else torch.bfloat16
     return TransformerConfig(
         **_shape(spec),
-        **_layout(parallel),
+        **_layout(spec, parallel),
         **(mixture_settings(spec, parallel, fused=fused) if spec.mixture else {}),
         **_recompute(parallel.recompute, spec),
         params_dtype=dtype,
@@ -178,8 +206,9 @@ def transformer_config(
         # Fused gradient accumulation would need apex.
         gradient_accumulation_fusion=False,
         persist_layer_norm=False,
-        bias_activation_fusion=fused and spec.activation == "silu",
-        bias_dropout_fusion=fused,
+        bias_activation_fusion=fused and spec.activation in ("silu", "clamped_swiglu"),
+        use_fused_weighted_squared_relu=fused and spec.activation == "relu2",
+        bias_dropout_fusion=fused and not spec.linear_bias,  # Experts with biases reject it.
         masked_softmax_fusion=fused,
         apply_rope_fusion=fused,
     )
@@ -187,7 +216,7 @@ def transformer_config(
 
 @torch.no_grad()
 def load_hf(
-    model: GPTModel, spec: ModelSpec, model_dir: Path, parallel: ParallelConfig, world: World
+    model: LanguageModule, spec: ModelSpec, model_dir: Path, parallel: ParallelConfig, world: World
 ) -> None:
     """Load this rank's parameters from the safetensors files in `model_dir`, one at a time."""
     missing = dict(model.named_parameters())
@@ -210,9 +239,7 @@ def load_hf(
 
 def stage_layers(spec: ModelSpec, world: World) -> range:
     """Return the global indices of the layers on this pipeline stage."""
-    per_stage = spec.num_layers // world.groups.pp.size()
-    first = world.groups.pp.rank() * per_stage
-    return range(first, first + per_stage)
+    return spec.stages(world.groups.pp.size())[world.groups.pp.rank()]
 
 
 def own_experts(spec: ModelSpec, world: World) -> range:
@@ -222,7 +249,7 @@ def own_experts(spec: ModelSpec, world: World) -> range:
     return range(first, first + per_rank)
 
 
-def output_weight(model: GPTModel) -> torch.nn.Parameter:
+def output_weight(model: LanguageModule) -> torch.nn.Parameter:
     """Return the last stage's LM head weight `[V / tp, hidden_size]`, whether or not it is tied."""
     tied = model.share_embeddings_and_output_weights
     weight: torch.nn.Parameter = (
@@ -231,11 +258,18 @@ def output_weight(model: GPTModel) -> torch.nn.Parameter:
     return weight
 
 
-def _configure_rope(model: GPTModel, spec: ModelSpec) -> None:
+def _configure_rope(model: LanguageModule, spec: ModelSpec) -> None:
     """Concatenate the frequencies of all rotary embeddings. Each layer selects its own."""
     rope = model.rotary_pos_emb
     rope.inv_freq = torch.cat([frequencies(rotary, spec.max_positions) for rotary in spec.rotaries])
     rope.forward = partial(_uncached_angles, rope)
+    model.decoder.register_forward_pre_hook(_angles_by_token, with_kwargs=True)
+
+
+def _angles_by_token(_decoder: torch.nn.Module, _args: Any, kwargs: dict[str, Any]) -> None:
+    """Replace the angles of each position by those of each packed token."""
+    if (sequences := kwargs["packed_seq_params"]) is not None:
+        kwargs["rotary_pos_emb"] = kwargs["rotary_pos_emb"][sequences.position_ids_T]
 
 
 def _uncached_angles(
@@ -283,11 +317,14 @@ def _shape(spec: ModelSpec) -> dict[str, Any]:
         "layernorm_epsilon": spec.rms_norm_eps,
         "qk_layernorm": spec.qk_norm,
         "add_qkv_bias": spec.qkv_bias,
-        "add_bias_linear": False,
+        "add_bias_linear": spec.linear_bias,
+        "softmax_type": "learnable" if spec.attention_sinks else "vanilla",
         "attention_output_gate": spec.output_gate,
         "hetereogenous_dist_checkpoint": bool(spec.layers),  # Megatron's spelling.
-        **_positions(spec),
-        "gated_linear_unit": True,
+        **_windows(spec),
+        "gated_linear_unit": spec.gated_mlp,
+        "activation_func_clamp_value": spec.swiglu_limit,
+        "glu_linear_offset": float(spec.activation == "clamped_swiglu"),
         "activation_func": ACTIVATIONS[spec.activation],
         "softmax_scale": spec.softmax_scale,
         "layernorm_zero_centered_gamma": spec.zero_centred_norms,
@@ -296,11 +333,9 @@ def _shape(spec: ModelSpec) -> dict[str, Any]:
     }
 
 
-def _positions(spec: ModelSpec) -> dict[str, Any]:
-    """Return Megatron's per-layer options for layers without RoPE or with a sliding window."""
+def _windows(spec: ModelSpec) -> dict[str, Any]:
+    """Return Megatron's options for the layers with a sliding window."""
     options: dict[str, Any] = {}
-    if any(layer.rotary is None for layer in spec.attention):
-        options["no_rope_freq"] = [int(layer.rotary is None) for layer in spec.attention]
     if windows := {layer.window for layer in spec.attention if layer.window}:
         (window,) = windows
         options["window_size"] = (window - 1, 0)
@@ -310,8 +345,11 @@ def _positions(spec: ModelSpec) -> dict[str, Any]:
     return options
 
 
-def _layout(parallel: ParallelConfig) -> dict[str, Any]:
+def _layout(spec: ModelSpec, parallel: ParallelConfig) -> dict[str, Any]:
+    stages = "|".join("t" * len(stage) for stage in spec.stages(parallel.pp))
     return {
+        # The embedding, each stage's layers and the loss. The default is stages of equal depth.
+        "pipeline_model_parallel_layout": f"E{stages}L" if spec.num_layers % parallel.pp else None,
         "tensor_model_parallel_size": parallel.tp,
         "pipeline_model_parallel_size": parallel.pp,
         "context_parallel_size": parallel.cp,
@@ -336,7 +374,7 @@ def _recompute(mode: str, spec: ModelSpec) -> dict[str, Any]:
     }
 
 
-def _return_hidden_states(model: GPTModel) -> None:
+def _return_hidden_states(model: LanguageModule) -> None:
     """Replace the output layer with one that holds the same weight but skips the matmul."""
     stock = model.output_layer
     output = OutputWeight(

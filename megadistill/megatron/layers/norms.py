@@ -1,10 +1,11 @@
 """RMSNorm variants that Megatron lacks, for both CPUs and GPUs."""
 
+import copy
 from collections.abc import Mapping
 from typing import Any
 
 import torch
-from megatron.core.models.gpt import GPTModel
+from megatron.core.models.common.language_module.language_module import LanguageModule
 from megatron.core.tensor_parallel import (
     copy_to_tensor_model_parallel_region,
     reduce_from_tensor_model_parallel_region,
@@ -25,6 +26,20 @@ def normalised(x: Tensor, weight: Tensor, config: TransformerConfig) -> Tensor:
         )
         return normed.to(x.dtype)
     return functional.rms_norm(x, weight.shape, weight, config.layernorm_epsilon)
+
+
+def without_weight(x: Tensor, config: TransformerConfig) -> Tensor:
+    """Apply an RMSNorm that has no weight to the last dimension."""
+    return functional.rms_norm(x, x.shape[-1:], eps=config.layernorm_epsilon)
+
+
+def changed(config: TransformerConfig, **settings: Any) -> TransformerConfig:
+    """Return the config with these settings, which is a copy only if they differ."""
+    if all(getattr(config, name) == value for name, value in settings.items()):
+        return config
+    result = copy.copy(config)
+    vars(result).update(settings)
+    return result
 
 
 def new_parameter(
@@ -91,11 +106,12 @@ class OutputNorm(_Norm):
         return normalised(output, self.weight, self.config), None
 
 
-def add_output_norms(model: GPTModel, device: torch.device) -> None:
+def add_output_norms(model: LanguageModule, eps: float, device: torch.device) -> None:
     """Add an `output_norm` to the attention and the MLP of every layer on this pipeline stage."""
+    config = changed(model.config, layernorm_epsilon=eps)
     for layer in model.decoder.layers:
         for block in (layer.self_attention, layer.mlp):
-            norm = OutputNorm(model.config, layer.tp_group, device)
+            norm = OutputNorm(config, layer.tp_group, device)
             block.add_module("output_norm", norm)
             block.register_forward_hook(norm)
 

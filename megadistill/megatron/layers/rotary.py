@@ -1,8 +1,10 @@
-"""RoPE frequencies and attention scales, in fp32 and with transformers' order of operations."""
+"""RoPE. Its frequencies and scales are in fp32, with transformers' order of operations."""
 
 import math
 
 import torch
+from megatron.core.models.common.embeddings.rope_utils import apply_rotary_pos_emb
+from megatron.core.transformer.transformer_config import TransformerConfig
 from torch import Tensor
 
 from megadistill.convert.positions import (
@@ -12,7 +14,31 @@ from megadistill.convert.positions import (
     ProportionalScaling,
     Rotary,
     YarnScaling,
+    yarn_mscale,
 )
+from megadistill.megatron.layers.norms import changed
+
+FUSED_ROPE_ELEMENTS = 2**31
+"""The most elements that a tensor may span in Transformer Engine's RoPE, with its int32 offsets."""
+
+
+def rotate(x_SBHD: Tensor, angles_S11R: Tensor, config: TransformerConfig) -> Tensor:
+    """Rotate the first R channels of each head by its token's angles."""
+    if len(x_SBHD) * x_SBHD.stride(0) > FUSED_ROPE_ELEMENTS:
+        config = changed(config, apply_rope_fusion=False)
+    rotated: Tensor = apply_rotary_pos_emb(x_SBHD, angles_S11R, config=config)
+    return rotated
+
+
+def scale_rotated(query: Tensor, rotary: Rotary) -> Tensor:
+    """Apply the scale of the rotated queries and keys, to the queries alone.
+
+    Megatron scales the cosines and sines instead, but not in its fused kernel.
+    """
+    if (scale := attention_scale(rotary) ** 2) == 1:
+        return query
+    rotated, rest = query.tensor_split([rotary.dim], -1)
+    return torch.cat([rotated * scale, rest], -1)
 
 
 def frequencies(rotary: Rotary, longest: int) -> Tensor:
@@ -48,14 +74,10 @@ def attention_scale(rotary: Rotary) -> float:
         original = scaling.original_max_position_embeddings
         return math.sqrt(1 + math.log(max(scaling.factor, 1.0)) / math.log(original))
     if scaling.mscale and scaling.mscale_all_dim:
-        return _mscale(scaling.factor, scaling.mscale) / _mscale(
+        return yarn_mscale(scaling.factor, scaling.mscale) / yarn_mscale(
             scaling.factor, scaling.mscale_all_dim
         )
-    return _mscale(scaling.factor, 1.0)
-
-
-def _mscale(factor: float, weight: float) -> float:
-    return 0.1 * weight * math.log(factor) + 1.0 if factor > 1 else 1.0
+    return yarn_mscale(scaling.factor, 1.0)
 
 
 def _llama3(inv_freq: Tensor, scaling: Llama3Scaling) -> Tensor:
@@ -81,8 +103,10 @@ def _yarn(wavelengths: Tensor, rotary: Rotary, scaling: YarnScaling) -> Tensor:
         context = scaling.original_max_position_embeddings
         return rotary.dim * math.log(context / (turns * 2 * math.pi)) / (2 * math.log(rotary.theta))
 
-    first = max(math.floor(channel(scaling.beta_fast)), 0)
-    last = min(math.ceil(channel(scaling.beta_slow)), rotary.dim - 1)
+    first, last = channel(scaling.beta_fast), channel(scaling.beta_slow)
+    if scaling.truncate:
+        first, last = math.floor(first), math.ceil(last)
+    first, last = max(first, 0), min(last, rotary.dim - 1)
     channels = torch.arange(rotary.dim // 2, dtype=torch.float32)
     ramp = ((channels - first) / (last - first or 0.001)).clamp(0, 1)
     unscaled = 1 - ramp

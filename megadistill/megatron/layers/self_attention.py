@@ -9,17 +9,13 @@ from typing import Any
 import torch
 from megatron.core.transformer import attention
 from torch import Tensor
-from torch.nn import functional
 
 from megadistill.convert.model_spec import ModelSpec
 from megadistill.convert.shapes import projections
 from megadistill.megatron.layers.attention import zigzag_positions
-from megadistill.megatron.layers.norms import JointNorm
-from megadistill.megatron.layers.rotary import attention_scale
+from megadistill.megatron.layers.norms import JointNorm, without_weight
+from megadistill.megatron.layers.rotary import rotate, scale_rotated
 from megadistill.megatron.layers.sequences import Sequences as Sequences
-
-FUSED_ROPE_ELEMENTS = 2**31
-"""The most elements that a tensor may span in Transformer Engine's RoPE, with its int32 offsets."""
 
 
 class SelfAttention(attention.SelfAttention):  # type: ignore[misc]
@@ -39,7 +35,6 @@ class SelfAttention(attention.SelfAttention):  # type: ignore[misc]
         submodules = _with_projections(submodules, own)
         super().__init__(*args, submodules=submodules, layer_number=layer_number, **kwargs)
         self._own = own
-        self._may_fuse_rope = self.config.apply_rope_fusion
         self._key_source = model.key_source(layer) if own.mixer == "shared_keys" else None
         if self._key_source is not None:
             self.k_layernorm: Any = None
@@ -47,16 +42,12 @@ class SelfAttention(attention.SelfAttention):  # type: ignore[misc]
             other.mixer == "shared_keys" and model.key_source(number) == layer
             for number, other in enumerate(model.layers)
         )
-        rotary = model.attention[layer].rotary
+        rotary = self._rotary = model.attention[layer].rotary
         self._frequencies = None
         """This layer's part of the model's concatenated frequencies, if there are several."""
         if rotary and len(model.rotaries) > 1:
             first = sum(other.dim // 2 for other in model.rotaries[: model.rotaries.index(rotary)])
             self._frequencies = slice(first, first + rotary.dim // 2)
-        self.rotary_dim = rotary.dim if rotary else 0
-        # Megatron scales the cosines and sines, but not in its fused kernel for packed sequences.
-        # Multiplying only the queries by the squared scale is equivalent and works everywhere.
-        self.query_scale = attention_scale(rotary) ** 2 if rotary else 1.0
         self._query_growth = model.attention[layer].query_growth
         self.query_norm = self.key_norm = None
         if model.joint_qk_norm:
@@ -65,70 +56,74 @@ class SelfAttention(attention.SelfAttention):  # type: ignore[misc]
                 JointNorm(size, self.config, self.tp_group, self.linear_qkv.weight.device)
                 for size in sizes
             )
-        self._sequences = Sequences()
-        """The current forward pass's sequences, which Megatron does not pass to every method."""
-        self.core_attention.register_forward_hook(self._drop_prefix_copies)
+        if model.attention_sinks:  # Transformer Engine makes them fp32, and marks them as copies.
+            sinks_H = self.core_attention.softmax_offset
+            sinks_H.data = sinks_H.data.to(self.config.params_dtype)
+            sinks_H.tensor_model_parallel = True
 
     def forward(
-        self, *args: Any, rotary_pos_emb: Tensor | None = None, **kwargs: Any
+        self,
+        hidden: Tensor,
+        *,
+        rotary_pos_emb: Tensor | None,
+        packed_seq_params: Sequences | None,
+        **unused: Any,  # Megatron also passes its options for inference.
     ) -> tuple[Tensor, Tensor | None]:
-        """Select this layer's RoPE from the concatenated angles, then attend."""
-        if rotary_pos_emb is not None and self._frequencies is not None:
-            halves = torch.unflatten(rotary_pos_emb, -1, (2, -1))
-            rotary_pos_emb = halves[..., self._frequencies].flatten(-2)
-        self._sequences = kwargs.get("packed_seq_params") or Sequences()
-        result: tuple[Tensor, Tensor | None] = super().forward(
-            *args, rotary_pos_emb=rotary_pos_emb, **kwargs
-        )
-        self._sequences = Sequences()  # It may hold activations, which must not outlive the pass.
+        """Attend, given each token's angles. Return the output and any bias that it still lacks."""
+        sequences = packed_seq_params or Sequences()
+        query, key, value, *gate = self._project(hidden, sequences)
+        if growth := self._query_growth:
+            periods_S = self._positions(query, sequences) // growth.period
+            factors_S = 1 + growth.beta * torch.log1p(periods_S)
+            query = query * factors_S.to(query.dtype)[:, None, None, None]
+        if self._rotary and (angles := rotary_pos_emb) is not None:
+            if self._frequencies is not None:
+                angles = torch.unflatten(angles, -1, (2, -1))[..., self._frequencies].flatten(-2)
+            query, key = rotate(query, angles, self.config), rotate(key, angles, self.config)
+        attended = sequences.attend(self.core_attention, query, key, value)
+        if gate:
+            attended = self._apply_output_gate(attended, *gate)
+        result: tuple[Tensor, Tensor | None] = self.linear_proj(attended)
         return result
 
-    def get_query_key_value_tensors(
-        self, hidden: Tensor, *args: Any, **kwargs: Any
-    ) -> tuple[Tensor, ...]:
-        """Return queries, keys and values, with shared prefixes expanded, and any output gate."""
+    def _project(self, hidden: Tensor, sequences: Sequences) -> tuple[Tensor, ...]:
+        """Return the normalized queries, keys and values, and any output gate."""
+        own = self._own
         gate: list[Tensor] = []
-        if self._own.mixer == "attention":
-            query, key, value, *gate = super().get_query_key_value_tensors(hidden, *args, **kwargs)
+        if own.mixer == "attention":
+            query, key, value, *gate = self.get_query_key_value_tensors(
+                hidden, output_gate=own.output_gate
+            )
         else:
-            query, key, value = self._without_value_projection(hidden)
-        if self._own.value_norm and self._key_source is None:
-            value = functional.rms_norm(value, value.shape[-1:], eps=self.config.layernorm_epsilon)
+            query, key, value = self._without_value_projection(hidden, sequences)
+        if own.value_norm and self._key_source is None:
+            value = without_weight(value, self.config)
         if self._lends_keys:
-            self._sequences.shared_keys[self.layer_number - 1] = key, value
+            sequences.shared_keys[self.layer_number - 1] = key, value
+        if own.weightless_qk_norm:
+            query, key = without_weight(query, self.config), without_weight(key, self.config)
         if self.query_norm is not None and self.key_norm is not None:
             query, key = self.query_norm(query), self.key_norm(key)
-        if self.query_scale != 1:
-            rotated, rest = query.tensor_split([self.rotary_dim], -1)
-            query = torch.cat([rotated * self.query_scale, rest], -1)
-        if growth := self._query_growth:
-            factors_S = 1 + growth.beta * torch.log1p(self._positions(query) // growth.period)
-            query = query * factors_S.to(query.dtype)[:, None, None, None]
-        query, key, value = map(self._sequences.expanded, (query, key, value))
-        span = len(query) * max(query.stride(0), key.stride(0))
-        # Megatron reads this setting next, when it rotates these queries and keys.
-        self.config.apply_rope_fusion = self._may_fuse_rope and span <= FUSED_ROPE_ELEMENTS
-        return query, key, value, *gate
+        return scale_rotated(query, self._rotary) if self._rotary else query, key, value, *gate
 
-    def _without_value_projection(self, hidden: Tensor) -> tuple[Tensor, Tensor, Tensor]:
+    def _without_value_projection(
+        self, hidden: Tensor, sequences: Sequences
+    ) -> tuple[Tensor, Tensor, Tensor]:
         """Take the values from the key projection, or keys and values from an earlier layer."""
         head_dim = self._own.head_dim
         mixed, _ = self.linear_qkv(hidden)
         heads = mixed.unflatten(-1, (self.num_query_groups_per_partition, -1, head_dim))
         if self._key_source is not None:
             # The keys are not rotated yet, but both layers have the same rotary embedding.
-            key, value = self._sequences.shared_keys[self._key_source]
+            key, value = sequences.shared_keys[self._key_source]
             return self.q_layernorm(heads.flatten(2, 3)), key, value
         query, key = heads[..., :-1, :].flatten(2, 3), heads[..., -1, :]
         return self.q_layernorm(query), self.k_layernorm(key), key
 
-    def _positions(self, query: Tensor) -> Tensor:
-        if (positions_T := self._sequences.position_ids_T) is not None:
-            return positions_T
+    def _positions(self, query: Tensor, sequences: Sequences) -> Tensor:
+        if sequences.position_ids_T is not None:
+            return sequences.position_ids_T
         return zigzag_positions(len(query), self.pg_collection.cp, query.device)
-
-    def _drop_prefix_copies(self, _core: torch.nn.Module, _inputs: Any, attended: Tensor) -> Tensor:
-        return self._sequences.reduced(attended)
 
 
 def _with_projections(

@@ -6,6 +6,7 @@ from megadistill.config.pipelines import RecoverConfig
 from megadistill.convert.adjusted import SOURCE_FILE
 from megadistill.convert.embedding_rows import with_common_rows
 from megadistill.convert.model_spec import ModelSpec
+from megadistill.fitting.supported import architecture_problem
 from megadistill.pipelines.inputs.prompting import (
     PROMPTING,
     Prompting,
@@ -53,7 +54,7 @@ def fit_problem(specialist: ModelSpec, base: ModelSpec) -> str | None:
         base, vocab_size=specialist.vocab_size, tied_embeddings=specialist.tied_embeddings
     )
     if alike.num_parameters == specialist.num_parameters:
-        return None
+        return architecture_problem(base)
     return (
         f"The specialist has {specialist.num_parameters:,} parameters, and the base model has "
         f"{base.num_parameters:,}."

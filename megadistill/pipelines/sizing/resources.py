@@ -10,6 +10,7 @@ from megadistill.config.lora import LoraConfig
 from megadistill.config.pipelines import RecoverConfig
 from megadistill.fitting import estimate
 from megadistill.fitting.scratch import scratch_problem
+from megadistill.fitting.supported import architecture_problem
 from megadistill.pipelines.hardware.machine import ADAPTERS, Machine, gpu_of
 from megadistill.pipelines.hardware.sites import PLAN
 from megadistill.pipelines.mixture.recipe import ABILITIES, THINKING
@@ -52,6 +53,8 @@ def check_feasibility(context: Context, preset: Preset, before_s: float = 0.0) -
 
     `before_s` is the duration of the phases that precede the plan's.
     """
+    if preset.needs_fit and (problem := architecture_problem(context.machine.base)):
+        raise ValueError(f"method: {problem} Use another method.")
     workspace = context.workspace
     if (stored := workspace.decision(PLAN, Plan)) is not None:
         plan = moved_plan(context, preset, stored, 0.0)

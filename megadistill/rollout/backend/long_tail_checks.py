@@ -23,7 +23,7 @@ SET_ON_CPU = (
     "max_num_batched_tokens",
 )
 """The vLLM arguments that megadistill sets in CPU runs. In GPU runs, the user may set them."""
-WITHOUT_EAGLE3 = ("gemma3_text", "granitemoehybrid", "qwen2_moe")
+WITHOUT_EAGLE3 = ("gemma3_text", "glm4_moe_lite", "granitemoehybrid", "qwen2_moe")
 """The model families whose vLLM implementations do not return the hidden states for EAGLE-3."""
 SLOW_TOP_K = 4
 """The top-K size from which the formatting of its replies may limit an endpoint's speed."""

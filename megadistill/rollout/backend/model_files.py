@@ -67,14 +67,19 @@ def kv_cache_bytes(path: Path, num_tokens: int, bytes_per_value: int) -> int:
     # vLLM gives all layers pages of the same size.
     per_layer = max(2 * own.num_kv_heads * own.head_dim for own in spec.layer_specs)
     per_layer *= num_tokens * bytes_per_value
-    if spec.delta_net:  # A page holds at least a whole fp32 state, and the last is partly empty.
-        per_layer += 2 * 4 * spec.delta_net.state_size
+    if spec.recurrent:  # A page holds at least a whole fp32 state, and the last is partly empty.
+        per_layer += 2 * 4 * spec.recurrent.state_size
     return spec.num_layers * per_layer
 
 
 def has_delta_net(path: Path) -> bool:
     """Return whether the model has Gated DeltaNet layers."""
     return "linear_num_key_heads" in read_model_config(path)
+
+
+def is_recurrent(path: Path) -> bool:
+    """Return whether the model has Gated DeltaNet or Mamba-2 layers."""
+    return has_delta_net(path) or read_model_config(path).get("model_type") == "nemotron_h"
 
 
 def has_multimodal_class(path: Path) -> bool:

@@ -16,6 +16,7 @@ from megadistill.resolve import resolve
 from megadistill.rollout.backend.model_files import (
     has_delta_net,
     has_multimodal_class,
+    is_recurrent,
     kv_cache_bytes,
 )
 from megadistill.rollout.wire import EPISODES_PER_SLOT
@@ -41,6 +42,11 @@ IN_PROCESS = {
     "use_tqdm_on_load": False,
 }
 """Additional arguments for an engine that runs in this process, without vLLM's server."""
+IMPLIED_SETTINGS: dict[str, dict[str, Any]] = {
+    "deepseek_v3": {"topk_method": "noaux_tc", "scoring_func": "sigmoid"},
+    "glm4_moe_lite": {"first_k_dense_replace": 1},
+}
+"""Settings of the published configs that vLLM needs, but that transformers does not write."""
 FLASHINFER_ALL_REDUCE = "VLLM_ALLREDUCE_USE_FLASHINFER"
 FLASHINFER_SAMPLER = "VLLM_USE_FLASHINFER_SAMPLER"
 FLASHINFER_FP8 = "VLLM_BLOCKSCALE_FP8_GEMM_FLASHINFER"
@@ -73,9 +79,7 @@ class EngineSettings:
     def with_prefix_cache(self) -> Self:
         """Turn the prefix cache on, if a CPU engine supports it for this model."""
         # vLLM caches recurrent layers only with chunked prefill, which our CPU engines turn off.
-        return replace(
-            self, prefix_cache=is_supported(self.model) and not has_delta_net(self.model)
-        )
+        return replace(self, prefix_cache=is_supported(self.model) and not is_recurrent(self.model))
 
 
 def vllm_arguments(settings: EngineSettings) -> dict[str, Any]:
@@ -108,6 +112,9 @@ def vllm_arguments(settings: EngineSettings) -> dict[str, Any]:
             # This fusion calls FlashInfer's all-reduce regardless of the variable.
             arguments["compilation_config"] = {"pass_config": {"fuse_allreduce_rms": False}}
         return arguments
+    if "kv_lora_rank" in text_config(read_settings(settings.model / "config.json")):
+        # The CPU kernel ignores the stride between the heads of latent attention's rotated part.
+        arguments["compilation_config"] = {"custom_ops": ["-rotary_embedding"]}
     if settings.prefix_cache:  # Only full blocks are cached, and most shared prefixes are short.
         arguments["block_size"] = MIN_CPU_BLOCK
     # Reserve no more KV cache than the running sequences can fill.
@@ -130,7 +137,7 @@ def multi_turn_arguments(settings: EngineSettings) -> dict[str, Any]:
     """Return the changes to `vllm_arguments` that keep earlier turns in the prefix cache."""
     if settings.gpu:
         return {"enable_prefix_caching": True}
-    if has_delta_net(settings.model):
+    if is_recurrent(settings.model):
         return {}  # Caching these layers' states needs chunked prefill.
     needed = EPISODES_PER_SLOT * vllm_arguments(settings)["kv_cache_memory_bytes"]
     return {
@@ -161,6 +168,9 @@ def _text_model_arguments(model: Path) -> dict[str, Any]:
         key = "original_max_position_embeddings"
         override = {"llama_4_scaling": {"beta": beta, key: rope[key]}}
         arguments["hf_overrides"] = {TEXT_CONFIG: override} if is_wrapper(config) else override
+    implied = IMPLIED_SETTINGS.get(str(config.get("model_type")), {})
+    if missing := {key: value for key, value in implied.items() if key not in config}:
+        arguments["hf_overrides"] = missing
     return arguments
 
 

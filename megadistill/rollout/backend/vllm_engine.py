@@ -16,6 +16,7 @@ from vllm.outputs import RequestOutput
 from vllm.sampling_params import RepetitionDetectionParams, RequestOutputKind
 
 from megadistill.config import RunConfig
+from megadistill.convert.dequantize import dequantized
 from megadistill.convert.embedding_rows import num_shared_ids
 from megadistill.resolve import resolve
 from megadistill.rollout import wire
@@ -260,7 +261,7 @@ def engine_settings(config: RunConfig, *, gpu: bool) -> EngineSettings:
     assert rollout is not None, "an engine needs config.rollout"
     precision = config.student.precision or config.precision
     return EngineSettings(
-        model=resolve("model", config.student.path),
+        model=dequantized(resolve("model", config.student.path)),
         precision="fp32" if precision == "fp32" else "bf16",
         max_model_len=config.context,
         gpu=gpu,

@@ -22,6 +22,7 @@ from vllm.model_executor.model_loader.reload.layerwise import (
 
 from megadistill.convert.tensor_names import is_encoder, plain_name
 from megadistill.rollout.backend.vllm_experts import repack_experts_on_reload
+from megadistill.rollout.backend.vllm_loaders import LoaderInputs
 from megadistill.rollout.wire import Meeting
 from megadistill.weight_sync.broadcast import Link, receive
 from megadistill.weight_sync.checksum import Checksum, read_tensors
@@ -61,6 +62,7 @@ class PublishedTransfer(WeightTransferEngine[PublishedInit, PublishedUpdate]):  
         self._expected: set[str] = set()
         self._loaded: set[str] = set()
         self._link: Link | None = None
+        self._inputs: LoaderInputs
 
     @property
     def checksum(self) -> str:
@@ -82,11 +84,14 @@ class PublishedTransfer(WeightTransferEngine[PublishedInit, PublishedUpdate]):  
         self._loaded = set()
         # List the parameters now, because a tied LM head is deduplicated only while it shares the
         # embedding's tensor. Layers that support LoRA keep their weights in `base_layer`.
-        names = (name for name, _ in self._text_model.named_parameters())
-        self._expected = {name.replace(".base_layer.", ".") for name in names}
+        names = {name for name, _ in self._text_model.named_parameters()}
         if torch.device(self.device).type == "cpu":
             repack_experts_on_reload(self._text_model)
+        self._inputs = LoaderInputs(self._text_model, self.model_config.hf_text_config.model_type)
         initialize_layerwise_reload(self._text_model)
+        # That removes what vLLM derives after loading, such as the matrices of latent attention.
+        names &= {name for name, _ in self._text_model.named_parameters(remove_duplicate=False)}
+        self._expected = {name.replace(".base_layer.", ".") for name in names}
 
     def receive_weights(self, update_info: PublishedUpdate) -> None:
         self._loaded |= self._text_model.load_weights(self._tensors(update_info))
@@ -115,7 +120,7 @@ class PublishedTransfer(WeightTransferEngine[PublishedInit, PublishedUpdate]):  
         for name, tensor in tensors:
             self._checksum.add(name, tensor)
             if not is_encoder(name):  # A teacher's own files have them.
-                yield plain_name(name), tensor
+                yield from self._inputs.of(plain_name(name), tensor)
 
 
 WeightTransferEngineFactory.register_engine(BACKEND, PublishedTransfer)

@@ -26,6 +26,7 @@ __all__ = [
 THD = NVTE_QKV_Format.NVTE_THD
 SBHD = NVTE_QKV_Format.NVTE_SBHD
 HOPPER = (9, 0)
+F32 = torch.float32
 
 
 def get_fused_attn_backend(fused_attn_params):
@@ -54,6 +55,9 @@ def fused_attn_fwd(
 ):  # fmt: skip
     """Return the output, each row's log-sum-exp, and the dropout state."""
     _check_options(p_dropout, bias_type, softmax_type)
+    has_sinks = softmax_type == NVTE_Softmax_Type.NVTE_LEARNABLE_SOFTMAX
+    if has_sinks and (SoftmaxOffset.dtype, SoftmaxOffset.shape) != (F32, (1, Q.shape[-2], 1, 1)):
+        raise RuntimeError(f"SoftmaxOffset must be fp32 [1, h, 1, 1], not {SoftmaxOffset.shape}")
     output = torch.zeros(*Q.shape[:-1], V.shape[-1], dtype=Q.dtype)
     logsumexp = _empty_logsumexp(Q, o_format)
     queries = _sequences(Q, o_format, cu_seqlens_q, max_seqlen_q)
@@ -61,9 +65,14 @@ def fused_attn_fwd(
     for rows, columns in zip(queries, keys, strict=True):
         scores_HQK = _scores(Q[rows], K[columns], attn_scale, attn_mask_type, window_size)
         value_KHD = _expand_heads(V[columns], Q)
-        output[rows] = torch.einsum("hqk,khd->qhd", scores_HQK.softmax(-1), value_KHD).to(Q.dtype)
-        _by_token(logsumexp, o_format)[rows] = scores_HQK.logsumexp(-1).t()
-    return [output, logsumexp, torch.zeros(2, dtype=torch.int64)]
+        total_HQ = scores_HQK.logsumexp(-1)
+        if has_sinks:
+            total_HQ = torch.logaddexp(total_HQ, SoftmaxOffset.view(-1, 1))
+        weights_HQK = (scores_HQK - total_HQ[..., None]).exp()
+        output[rows] = torch.einsum("hqk,khd->qhd", weights_HQK, value_KHD).to(Q.dtype)
+        _by_token(logsumexp, o_format)[rows] = total_HQ.t()
+    sinks = [SoftmaxOffset] if has_sinks else []
+    return [output, logsumexp, torch.zeros(2, dtype=torch.int64), *sinks]
 
 
 @kernel
@@ -78,6 +87,8 @@ def fused_attn_bwd(
     _check_options(p_dropout, bias_type, softmax_type)
     dQ, dK, dV = (torch.zeros(tensor.shape, dtype=tensor.dtype) for tensor in (Q, K, V))
     logsumexp = _by_token(aux_tensors[0], o_format)
+    has_sinks = softmax_type == NVTE_Softmax_Type.NVTE_LEARNABLE_SOFTMAX
+    dsinks = torch.zeros(aux_tensors[-1].shape) if has_sinks else None
     queries = _sequences(Q, o_format, cu_seqlens_q, max_seqlen_q)
     keys = _sequences(K, o_format, cu_seqlens_kv, max_seqlen_kv)
     for rows, columns in zip(queries, keys, strict=True):
@@ -91,13 +102,16 @@ def fused_attn_bwd(
         dQ[rows] = torch.einsum("hqk,khd->qhd", dscores_HQK, key_KHD).to(Q.dtype)
         dK[columns] = _sum_heads(torch.einsum("hqk,qhd->khd", dscores_HQK, Q[rows].float()), K)
         dV[columns] = _sum_heads(torch.einsum("hqk,qhd->khd", weights_HQK, incoming_QHD), V)
-    return [dQ, dK, dV, None, None]
+        if has_sinks:
+            sink_weights_HQ = (aux_tensors[-1].view(-1, 1) - logsumexp[rows].t()).exp()
+            dsinks -= (sink_weights_HQ * mean_HQ1[..., 0]).sum(1).view(dsinks.shape)
+    return [dQ, dK, dV, None, dsinks]
 
 
 def _check_options(p_dropout, bias_type, softmax_type):
-    plain = NVTE_Bias_Type.NVTE_NO_BIAS, NVTE_Softmax_Type.NVTE_VANILLA_SOFTMAX
-    if p_dropout or (bias_type, softmax_type) != plain:
-        raise NotImplementedError("The emulator's attention has no dropout, bias or sinks.")
+    is_off_by_one = softmax_type == NVTE_Softmax_Type.NVTE_OFF_BY_ONE_SOFTMAX
+    if p_dropout or bias_type != NVTE_Bias_Type.NVTE_NO_BIAS or is_off_by_one:
+        raise NotImplementedError("The emulator's attention has no dropout, bias or fixed sinks.")
 
 
 def _sequences(tensor, format, cu_seqlens, max_seqlen):

@@ -31,12 +31,14 @@ def te_general_grouped_gemm(
     A, transa, B, transb, D, D_type, m_splits, bias, bias_type, single_output, pre_gelu_out, grad,
     workspace, workspace_size, accumulate, use_split_accumulator, math_sm_count,
 ):  # fmt: skip
-    if any(one.numel() for one in bias):
-        raise NotImplementedError("The emulator's grouped GEMM has no bias.")
     outputs = D[0].split(list(m_splits)) if single_output else D
-    for left, right, out in zip(A, B, outputs, strict=True):
+    for left, right, out, own_bias in zip(A, B, outputs, bias, strict=True):
         left, right = _operands(left, transa, right, transb)
-        _gemm(left, transa, right, transb, out, out.dtype, None, grad, accumulate, 1.0)
+        _, gradient = _gemm(
+            left, transa, right, transb, out, out.dtype, own_bias, grad, accumulate, 1.0
+        )
+        if gradient is not None:
+            own_bias.copy_(gradient)
     return bias
 
 
