@@ -444,7 +444,8 @@ def _lora_problems(specs: Mapping[str, ModelSpec], config: RunConfig) -> list[st
     if config.student.lora is None or "student" not in specs:
         return []
     try:
-        check_lora(specs["student"], config.student.lora.modules, config.parallel.tp)
+        parallel = config.parallel
+        check_lora(specs["student"], config.student.lora.modules, parallel.tp, parallel.pp)
     except ValueError as error:
         return [str(error)]
     return []

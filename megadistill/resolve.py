@@ -25,7 +25,12 @@ from megadistill.config import cache_dir, resolve_path
 from megadistill.config.schema import TeacherConfig
 from megadistill.support.hub_pins import pinned_commit, remember_snapshot
 from megadistill.support.locks import held_lock
-from megadistill.support.model_files import ADAPTER_CONFIG, ADAPTER_WEIGHTS, read_settings
+from megadistill.support.model_files import (
+    ADAPTER_CONFIG,
+    ADAPTER_WEIGHTS,
+    is_quantized_release,
+    read_settings,
+)
 from megadistill.support.tokenizer_location import has_tokenizer, tokenizer_home
 from megadistill.support.training_outputs import TINKER_DOWNLOAD, VERL_ADAPTER, output_problem
 
@@ -191,7 +196,8 @@ def split_adapter_name(name: str) -> tuple[str, str | None]:
 def looks_quantized(name: str, *, download: bool = True) -> bool:
     """Judge a model by its config, or by its Hub name if that is out of reach.
 
-    With `download`, a config that is not cached is downloaded. Weights never are.
+    With `download`, a config that is not cached is downloaded. Weights never are. The quantized
+    releases that we dequantize do not count.
     """
     if split_adapter_name(name)[1] is not None:
         return False
@@ -201,7 +207,8 @@ def looks_quantized(name: str, *, download: bool = True) -> bool:
             config = read_settings(path / "config.json")
             # An adapter has no such config, and is often named after its quantized base.
             if config or may_download or (path / ADAPTER_CONFIG).exists():
-                return bool(config.get("quantization_config") or config.get("quantization"))
+                is_quantized = config.get("quantization_config") or config.get("quantization")
+                return bool(is_quantized) and not is_quantized_release(config)
     repository, _ = split_hub_name(name)
     return bool(HUB_NAME.fullmatch(repository) and _QUANTIZED_NAME.search(repository))
 

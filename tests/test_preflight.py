@@ -142,8 +142,8 @@ def test_a_model_in_the_cache_of_the_hub_is_checked(
     (folder / "refs" / "main").write_text("a" * 40)
     shutil.copytree(models / "domain", folder / "snapshots" / ("a" * 40))
     assert not problems(tree_on(models, student={"path": "Qwen/Qwen3-8B"}))
-    lines = problems(tree_on(models, student={"path": "Qwen/Qwen3-8B"}, parallel={"pp": 3}))
-    assert re.match(r"parallel\.pp: \D*3\D+4 layers.*\(student\)", lines[0])
+    lines = problems(tree_on(models, student={"path": "Qwen/Qwen3-8B"}, parallel={"pp": 5}))
+    assert re.match(r"parallel\.pp: \D*5\D+4 layers.*\(student\)", lines[0])
 
 
 def test_missing_prompt_files_are_reported(models: Path) -> None:
@@ -351,14 +351,14 @@ def test_a_directory_without_a_model_is_reported(models: Path) -> None:
 
 def test_parallel_sizes_must_divide_the_model(models: Path) -> None:
     write_model(models / "general", num_key_value_heads=1, num_attention_heads=3)
-    lines = problems(tree_on(models, parallel={"tp": 2, "pp": 3}))
+    lines = problems(tree_on(models, parallel={"tp": 2, "pp": 5}))
     assert_messages(
         lines,
-        r"^parallel\.pp: \D*3\D+4 layers.*\(student\)",
+        r"^parallel\.pp: \D*5\D+4 layers.*\(student\)",
         r"^parallel\.tp: \D*2\D+3 attention.*\(teachers\.general\)",
         r"^parallel\.tp: \D*2\D+1 key/value.*\(teachers\.general\)",
-        r"^parallel\.pp: \D*3\D+4 layers.*\(teachers\.general\)",
-        r"^parallel\.pp: \D*3\D+4 layers.*\(teachers\.domain\)",
+        r"^parallel\.pp: \D*5\D+4 layers.*\(teachers\.general\)",
+        r"^parallel\.pp: \D*5\D+4 layers.*\(teachers\.domain\)",
     )
 
 
@@ -463,7 +463,7 @@ def test_the_disk_estimate_subtracts_existing_run_files(
 def test_all_problems_are_reported_at_once(models: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     free_space(monkeypatch, 0)
     write_model(models / "domain", num_hidden_layers=6)
-    tree = tree_on(models, parallel={"pp": 4})
+    tree = tree_on(models, parallel={"pp": 7})
     tree["teachers"]["general"] = {"path": "cache:gone"}
     tree |= {"rollout": {"max_model_len": 10, "max_tokens": 16}}
     keys = [line.split(":")[0] for line in problems(tree)]

@@ -25,6 +25,7 @@ LIBRARIES = (
     "flashinfer",
     "tilelang",
     "fla.ops.gated_delta_rule",
+    "fla.ops.simple_gla",
     "vllm.v1.engine.llm_engine",
     "vllm.v1.worker.gpu_worker",
     "torchvision",

@@ -6,7 +6,6 @@ MXFP4 values are exact in bf16. FP8 values are rounded to the nearest, after the
 Shape legend: E experts, O outputs, I inputs, G groups of 32 inputs.
 """
 
-import errno
 import logging
 import math
 import shutil
@@ -27,9 +26,8 @@ from megadistill.convert.adjusted import (
     write_json,
     write_weights,
 )
-from megadistill.convert.families import is_quantized_release
 from megadistill.convert.weight_files import INDEX_FILE, StoredTensor, stored_tensors
-from megadistill.support.model_files import read_settings
+from megadistill.support.model_files import is_quantized_release, read_settings
 
 log = logging.getLogger(__name__)
 
@@ -43,7 +41,7 @@ def _e4m3_values() -> npt.NDArray[np.float32]:
     exponent, mantissa = np.divmod(np.arange(128), 8)
     values = np.ldexp(mantissa + 8.0 * (exponent > 0), np.maximum(exponent, 1) - 10)
     values[-1] = np.nan
-    return np.concatenate([values, -values]).astype(np.float32)
+    return np.array([*values, *-values], dtype=np.float32)
 
 
 _E4M3 = _e4m3_values()
@@ -71,7 +69,7 @@ class _Decoded:
 def dequantized(directory: Path) -> Path:
     """Return the model, or its bf16 copy if `is_quantized_release`, which is cached on first use.
 
-    Raises `ValueError` if a quantized tensor and its scales do not belong together.
+    Raises `ValueError` if a tensor lacks its scales, or if the cache has too little room.
     """
     if not is_quantized_release(read_settings(directory / "config.json")):
         return directory
@@ -95,11 +93,9 @@ def _write_copy(directory: Path, target: Path) -> None:
         files.setdefault(tensor.file.name, {})[name] = new
     total = sum(tensor.num_bytes for tensors in files.values() for tensor in tensors.values())
     if total > shutil.disk_usage(target).free:
-        raise OSError(
-            errno.ENOSPC,
-            f"{directory} is quantized, and its bf16 copy needs {total / 1e9:.1f} GB. Set "
-            "MEGADISTILL_CACHE to a shared directory with that much room",
-            str(target.parent),
+        raise ValueError(
+            f"{directory}: its bf16 copy needs {total / 1e9:.1f} GB, which {target.parent} lacks. "
+            "Set MEGADISTILL_CACHE to a directory with that much room that all nodes share."
         )
     log.warning("%s: writing a bf16 copy of %.1f GB to %s", directory, total / 1e9, target.parent)
     for file, tensors in files.items():

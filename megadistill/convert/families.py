@@ -29,7 +29,7 @@ from megadistill.convert.positions import (
     read_attention,
 )
 from megadistill.convert.quantization import QuantizedModelError, declared_quantization
-from megadistill.support.model_files import read_settings
+from megadistill.support.model_files import is_quantized_release, read_settings
 from megadistill.support.text_config import TEXT_CONFIG, TIED, is_wrapper, text_config
 
 _QWEN = {"use_sliding_window": False, "sliding_window": 4096, "max_window_layers": 28}
@@ -229,15 +229,6 @@ def read_spec(model_dir: str | Path) -> ModelSpec:
         raise ValueError(
             f"{file}: a setting has an invalid type or value ({error!r}). Download the file again."
         ) from error
-
-
-def is_quantized_release(config: Json) -> bool:
-    """Return whether a model is quantized like its family's only release. See `dequantized`."""
-    family = FAMILIES.get(str(config.get("model_type")))
-    settings = config.get("quantization_config")
-    if family is None or family.quantization is None or not isinstance(settings, dict):
-        return False
-    return settings.get("quant_method") == family.quantization
 
 
 def is_supported(directory: Path) -> bool:

@@ -55,14 +55,18 @@ def _unsplittable_attention(spec: ModelSpec) -> str | None:
 
 def precision_problems(spec: ModelSpec, precision: Precision, tp: int) -> Iterator[str]:
     """Yield an error message if Transformer Engine cannot run a layer in this precision."""
-    if spec.recurrent is None or precision not in ("fp8_current", "fp8_blockwise"):
+    if precision not in ("fp8_current", "fp8_blockwise") or spec.recurrent is None:
         return
-    if (rows := sum(spec.recurrent.input_sizes)) % (FP8_MULTIPLE * tp):
-        yield (
-            f"precision: {precision!r} needs a multiple of {FP8_MULTIPLE} outputs per rank, but "
-            f"parallel.tp = {tp} divides the {rows} of the {spec.recurrent.name} input "
-            "projection. Use 'bf16', or a lower parallel.tp."
-        )
+    sizes = {sum(spec.recurrent.input_sizes): f"{spec.recurrent.name} input projection"}
+    sizes |= {layer.ffn_size: "MLP" for layer in spec.layers}
+    for rows, name in sizes.items():
+        if rows % (FP8_MULTIPLE * tp):
+            yield (
+                f"precision: {precision!r} needs a multiple of {FP8_MULTIPLE} outputs per rank, "
+                f"but parallel.tp = {tp} divides the {rows} of the {name}. Use 'bf16', or a lower "
+                "parallel.tp."
+            )
+            return
 
 
 def _shared_state_problems(spec: ModelSpec, parallel: ParallelConfig) -> Iterator[str]:

@@ -17,6 +17,7 @@ from torch import Tensor
 
 from megadistill.config.lora import LoraConfig
 from megadistill.convert.adapters import PEFT_PREFIX, merged
+from megadistill.convert.dequantize import dequantized
 from megadistill.convert.families import declares_tied, read_spec
 from megadistill.convert.hf_files import SafetensorsReader, SafetensorsWriter, writing_model
 from megadistill.convert.model_card import Origin
@@ -351,7 +352,7 @@ def _names_in_adapter(
 
 def _open_base(adapter: Path, base: str | None) -> SafetensorsReader:
     try:
-        reader = SafetensorsReader(base_of_adapter(adapter, base=base))
+        reader = SafetensorsReader(dequantized(base_of_adapter(adapter, base=base)))
     except QuantizedModelError as error:
         raise ValueError(
             f"{adapter}: its base model is quantized ({error.evidence}), and an adapter can be "

@@ -233,8 +233,8 @@ def describe_mismatch(spec: ModelSpec, missing: list[str], unexpected: list[str]
     )
 
 
-def check_lora(spec: ModelSpec, modules: Collection[str], tp: int = 1) -> None:
-    """Raise `ValueError` unless these layers can be adapted, at the tensor-parallel size `tp`."""
+def check_lora(spec: ModelSpec, modules: Collection[str], tp: int = 1, pp: int = 1) -> None:
+    """Raise `ValueError` unless these layers can be adapted, at these parallel sizes."""
     if spec.fused_projections and tp > 1:
         raise ValueError(
             f"parallel.tp: found {tp}, but student.lora needs 1 for a {spec.family} model, because "
@@ -246,6 +246,19 @@ def check_lora(spec: ModelSpec, modules: Collection[str], tp: int = 1) -> None:
             f"student.lora.targets: {missing} cannot be adapted in {spec.family} models. "
             f"Choose from {sorted(known)}."
         )
+    for stage in spec.stages(pp) if spec.mamba else ():
+        if stage and not {*modules} & {module for module, _ in _adaptable(spec, stage)}:
+            raise ValueError(
+                f"parallel.pp: found {pp}, with which layers {stage[0]} to {stage[-1]} form a "
+                "stage that has no adapter to train. Lower it, or add out_proj to "
+                "student.lora.targets."
+            )
+
+
+def lora_targets(spec: ModelSpec) -> tuple[str, ...]:
+    """Return `all` if the model has every layer of that group, and otherwise those that it has."""
+    known = {module for module, _ in _adaptable(spec)}
+    return ("all",) if known >= {*GROUPS["all"]} else tuple(sorted(known))
 
 
 def lora_modules(spec: ModelSpec, lora: LoraConfig) -> tuple[str, ...]:
@@ -264,9 +277,9 @@ def _parameters_per_rank(spec: ModelSpec, modules: tuple[str, ...]) -> int:
     return sum(sum(shape) for module, shape in _adaptable(spec) if module in modules)
 
 
-def _adaptable(spec: ModelSpec) -> Iterator[tuple[str, Shape]]:
+def _adaptable(spec: ModelSpec, layers: range | None = None) -> Iterator[tuple[str, Shape]]:
     """Yield the last name component and the shape of each linear layer that can have an adapter."""
-    for own in spec.layer_specs:
+    for own in spec.layer_specs if layers is None else map(spec.of_layer, layers):
         for name, shape in (_mixer_shapes if spec.mixture else _layer_shapes)(own).items():
             module = name.removesuffix(".weight").rpartition(".")[2]
             if module in (*GROUPS["all"], *DELTA_NET):

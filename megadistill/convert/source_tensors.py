@@ -14,7 +14,7 @@ from megadistill.convert.checkpoint import CheckpointReader
 from megadistill.convert.families import ModelSpec, read_spec
 from megadistill.convert.mapping import Entry, entries, merged
 from megadistill.convert.model_spec import AdapterSpec
-from megadistill.convert.shapes import lora_modules
+from megadistill.convert.shapes import ROUTER_BIAS, lora_modules
 from megadistill.convert.tensor_names import plain_name
 from megadistill.convert.text_model import TextModelReader
 from megadistill.support.model_files import ADAPTER_WEIGHTS
@@ -44,9 +44,12 @@ def model_tensors(directory: Path, dtype: torch.dtype | None = None) -> Tensors:
     def items() -> Iterator[tuple[str, Tensor]]:
         for entry in entries(spec):
             full = merged(spec, entry, reader)
-            yield from entry.split(spec, full.to(dtype or full.dtype)).items()
+            yield from entry.split(spec, full.to(dtype_of(entry) or full.dtype)).items()
 
-    sizes = (num_bytes(spec, entry, dtype or reader.dtype(entry.hf[0])) for entry in entries(spec))
+    def dtype_of(entry: Entry) -> torch.dtype | None:
+        return torch.float32 if dtype and entry.hf[0].endswith(ROUTER_BIAS) else dtype
+
+    sizes = (num_bytes(spec, e, dtype_of(e) or reader.dtype(e.hf[0])) for e in entries(spec))
     return Tensors(items=items(), num_bytes=sum(sizes))
 
 

@@ -22,8 +22,11 @@ from megadistill.support.text_config import TEXT_CONFIG, TIED, is_wrapper, text_
 if TYPE_CHECKING:
     from transformers import PreTrainedConfig
 
-_UNDECLARED = ("model_type", "head_dim", "per_layer_config", "is_causal")
-"""The settings that the models of transformers read although a config may not declare them."""
+_UNDECLARED = (
+    *("model_type", "head_dim", "per_layer_config", "is_causal"),
+    *("num_nextn_predict_layers", "first_k_dense_replace"),
+)
+"""The settings that the models of transformers or vLLM read, but that a config may not declare."""
 
 
 def reading_differences(directory: Path) -> Iterator[str]:

@@ -56,7 +56,7 @@ def load_student(config: RunConfig, vocab_size: int, world: World) -> tuple[Scor
     """Load the initial student, add adapters if it trains them, and return it with its spec."""
     student, spec = _load(config, config.student, vocab_size, world)
     if (lora := config.student.lora) is not None:
-        check_lora(spec, lora.modules, config.parallel.tp)
+        check_lora(spec, lora.modules, config.parallel.tp, config.parallel.pp)
         spec = add_adapters(student.model, spec, lora, config.seed, world)
     return student, spec
 

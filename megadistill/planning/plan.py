@@ -12,6 +12,7 @@ from rich.table import Table
 from megadistill.config import RunConfig
 from megadistill.convert.families import ModelSpec, read_spec
 from megadistill.convert.parallel_checks import parallel_problems
+from megadistill.convert.quantization import declared_quantization
 from megadistill.data.pools import answer_ids, make_pools
 from megadistill.data.tokens.tokenizer import load_tokenizer
 from megadistill.launch.layout import layout
@@ -105,7 +106,8 @@ def _served_specs(config: RunConfig) -> dict[str, ModelSpec]:
         key = f"teachers.{name}.path"
         directory = resolve("model", config.teachers[name].path, key=key, files=["config.json"])
         with suppress(ValueError):
-            specs[name] = read_spec(directory)
+            if not declared_quantization(directory):  # A spec would imply 16-bit weights.
+                specs[name] = read_spec(directory)
     return specs
 
 

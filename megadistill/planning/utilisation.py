@@ -85,7 +85,7 @@ class Utilisation:
 
         Padding and activation recomputation are not counted. Causal attention counts as half of
         full attention, the LM head counts at scored tokens only, and an MoE counts its active
-        experts. With `batch.share_prefixes`, a shared prefix counts once.
+        experts. With `batch.share_prefixes`, the matmuls of a shared prefix count once.
         """
         spans = [sample.span for sample in samples]
         flops = sum(forward_flops(self._spec, num_inputs(span), span.num_scored) for span in spans)

@@ -1,5 +1,6 @@
 """Reads the settings and other text files of a model directory."""
 
+from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
@@ -10,6 +11,15 @@ ADAPTER_CONFIG, ADAPTER_WEIGHTS = "adapter_config.json", "adapter_model.safetens
 GIVEN_CONFIG = ".given/config.json"
 """The file in which an adjusted copy keeps its config as it was before `standard_config`."""
 LFS_POINTER = b"version https://git-lfs"
+QUANTIZED_RELEASES = {"gpt_oss": "mxfp4", "deepseek_v3": "fp8"}
+"""The `quant_method` of the families whose only official release is quantized, by `model_type`."""
+
+
+def is_quantized_release(config: Mapping[str, Any]) -> bool:
+    """Return whether a model is quantized like its family's only release, which we dequantize."""
+    method = QUANTIZED_RELEASES.get(str(config.get("model_type")))
+    settings = config.get("quantization_config")
+    return bool(method) and isinstance(settings, dict) and settings.get("quant_method") == method
 
 
 def check_content(file: Path, what: str) -> None:

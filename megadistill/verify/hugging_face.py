@@ -48,7 +48,7 @@ def by_expert(tensors: Mapping[str, Tensor]) -> dict[str, Tensor]:
     """
     plain = {plain_name(name): tensor for name, tensor in tensors.items() if not is_encoder(name)}
     naming = Naming(splits_gate_up=not any(name.endswith("gate_up_proj_bias") for name in plain))
-    unstacked = {}
+    unstacked: dict[str, Tensor] = {}
     for name, tensor in plain.items():
         if parts := naming.parts(name, len(tensor) if tensor.dim() else 0):
             unstacked |= dict(zip(parts, tensor.flatten(0, 1).chunk(len(parts)), strict=True))

@@ -9,16 +9,21 @@ import transformers
 from safetensors.torch import load_file, save_file
 from transformers.integrations.mxfp4 import convert_moe_packed_tensors
 
+from megadistill.config.lora import LoraConfig
 from megadistill.config.schema import ParallelConfig
 from megadistill.convert.conversion import hf_to_megatron, megatron_to_hf
 from megadistill.convert.dequantize import dequantized
 from megadistill.convert.families import parse_spec, read_spec
 from megadistill.convert.parallel_checks import parallel_problems
+from megadistill.convert.peft_files import write_adapter
 from megadistill.convert.quantization import QuantizedModelError
+from megadistill.convert.shapes import check_lora, lora_targets
+from megadistill.convert.source_tensors import model_tensors
 from megadistill.convert.tensor_names import is_encoder
 from megadistill.convert.text_model import TextModelReader
 from megadistill.convert.weight_checks import check_model_weights, check_served_weights
 from megadistill.fitting.supported import architecture_problem
+from megadistill.resolve import looks_quantized, resolve
 from tests.convert.conftest import assert_same, read_all
 from tests.convert.test_wrappers import CASES, rewritten, round_trip
 from tests.megatron import oracle
@@ -78,6 +83,33 @@ def test_the_mxfp4_release_is_trained_from_an_exact_bf16_copy(saved, tmp_path, c
     back = megatron_to_hf(tmp_path / "megatron", tmp_path / "back")
     assert_same(read_all(back), expected)
     assert "quantization_config" not in (back / "config.json").read_text()
+
+
+def test_an_adapter_is_merged_into_the_copy_of_the_release(saved, tmp_path):
+    expected = in_mxfp4(saved["gpt_oss"], tmp_path / "release")
+    assert not looks_quantized(str(tmp_path / "release"))
+    stem = "model.layers.0.self_attn.o_proj"
+    names = [f"base_model.model.model.layers.{n}.self_attn.o_proj.lora_" for n in range(4)]
+    tensors = {f"{name}A.weight": torch.ones(1, 128) for name in names}
+    tensors |= {f"{name}B.weight": torch.ones(64, 1) for name in names}
+    lora = LoraConfig(rank=1, alpha=1, targets="o_proj")
+    (tmp_path / "adapter").mkdir()
+    write_adapter(tmp_path / "adapter", tensors.items(), lora, str(tmp_path / "release"))
+    merged = read_all(resolve("model", str(tmp_path / "adapter")))
+    assert merged.keys() == expected.keys()
+    assert merged[f"{stem}.weight"].equal(expected[f"{stem}.weight"] + 1)
+
+
+def test_a_merged_checkpoint_keeps_the_routers_bias_in_fp32(saved):
+    tensors = dict(model_tensors(saved["deepseek_v3"], torch.bfloat16).items)
+    assert tensors["model.layers.1.mlp.gate.e_score_correction_bias"].dtype == torch.float32
+
+
+def test_a_stage_without_any_adapter_is_refused():
+    spec = parse_spec(PUBLISHED["Nemotron-3-Nano"])
+    check_lora(spec, lora_targets(spec), pp=8)
+    with pytest.raises(ValueError, match=r"parallel\.pp.*13 to 18"):
+        check_lora(spec, ["q_proj"], pp=8)
 
 
 def test_missing_scales_are_named(saved, tmp_path):

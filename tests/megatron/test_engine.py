@@ -242,8 +242,8 @@ def test_wrong_input_is_rejected_with_the_rank(engine: Engine, call: Any, messag
 
 def test_models_that_the_layout_does_not_divide_are_rejected(models: Path) -> None:
     spec = read_spec(models / MODEL)
-    for parallel in (ParallelConfig(pp=3), ParallelConfig(tp=3)):
-        with pytest.raises(ValueError, match=r"parallel\.[pt]p: .*3"):
+    for parallel in (ParallelConfig(pp=5), ParallelConfig(tp=3)):
+        with pytest.raises(ValueError, match=r"parallel\.[pt]p: .*[35]"):
             check_model(spec, parallel, "fp32", torch.device("cpu"))
 
 

@@ -67,7 +67,6 @@ DEEPSEEK_V3 = Family(
     name="deepseek_v3",
     layers=_complete,
     derived=lambda config: {"head_dim": config.get("qk_rope_head_dim")},  # The part that rotates.
-    quantization="fp8",
     allowed={
         "rope_interleave": (None, True),
         "moe_layer_freq": (None, 1),
@@ -87,7 +86,6 @@ DEEPSEEK_V3 = Family(
 GLM4_MOE_LITE = replace(
     DEEPSEEK_V3,
     name="glm4_moe_lite",
-    quantization=None,
     defaults={
         **DEEPSEEK_V3.defaults,
         "q_lora_rank": 768,

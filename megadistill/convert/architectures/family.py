@@ -42,8 +42,6 @@ class Family:
     """A function that adds what the other fields cannot express, such as each layer's shape."""
     derived: Callable[[Json], Json] | None = None
     """A function that returns the common settings that this family expresses in other ways."""
-    quantization: str | None = None
-    """The `quant_method` of the family's only official release, which is dequantized to train."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -39,7 +39,6 @@ GPT_OSS = Family(
     qkv_bias=True,
     positions=Positions(windows=True, untruncated_yarn=True),
     layers=_complete,
-    quantization="mxfp4",
     allowed={"attention_bias": (None, True), "swiglu_alpha": (None, 1.702)},
     defaults={
         "head_dim": 64,

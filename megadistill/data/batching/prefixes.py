@@ -7,7 +7,6 @@ values of attention, and recurrent layers, see the whole sequences (`megatron/la
 Shape legend: A tokens of all sequences, T tokens that are computed, R scored tokens of one.
 """
 
-import math
 from bisect import bisect, insort
 from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
@@ -58,7 +57,10 @@ class _Bin:
     copied: int = 0
 
     def shared(self, rank: int, common: Int64Array) -> int:
-        """Count the tokens that it has of a group's prompt, given those that neighbors share."""
+        """Count the tokens of a group's prompt that this micro-batch already holds.
+
+        `common[i]` is the length of the common prefix of the groups at the places i and i + 1.
+        """
         place = bisect(self.ranks, rank)
         nearest = self.ranks[max(place - 1, 0) : place + 1]
         return max(int(common[min(one, rank) : max(one, rank)].min()) for one in nearest)
@@ -94,18 +96,17 @@ def pack_shared(spans: Sequence[TokenSpan], max_tokens: int, max_copied: int) ->
     return [sorted(index for rank in one.ranks for index in units[rank]) for one in bins]
 
 
-def _prefixes(spans: Sequence[TokenSpan]) -> list[np.ndarray]:
-    """Return the inputs before each response, as rows of a token and any recorded experts."""
-    routings = (span.routing_NLE for span in spans if span.routing_NLE is not None)
-    width = max((math.prod(routing.shape[1:]) for routing in routings), default=0)
+def _prefixes(spans: Sequence[TokenSpan]) -> list[Int64Array]:
+    """Return the inputs before each response, as rows of a token and a hash of recorded experts."""
     prefixes = []
     for span in spans:
         token_ids = span.token_ids_N[: -span.num_response_tokens - 1]
-        prefix = np.full((len(token_ids), 1 + width), -1, dtype=np.int32)
+        prefix = np.zeros((len(token_ids), 2), dtype=np.int64)
         prefix[:, 0] = token_ids
         if span.routing_NLE is not None:
-            known = span.routing_NLE[: len(prefix)].reshape(-1, width)
-            prefix[: len(known), 1:] = known
+            known_NLE = span.routing_NLE[: len(prefix)].astype(np.int64) + 1
+            factors_LE = np.random.default_rng(0).integers(2**40, size=known_NLE.shape[1:])
+            prefix[: len(known_NLE), 1] = (known_NLE * factors_LE).sum((1, 2))
         prefixes.append(prefix)
     return prefixes
 

@@ -106,7 +106,7 @@ def emulate(model: LanguageModule, recipe: str) -> None:
     for module in model.modules():
         if isinstance(module, linear):
             matmul = partial(emulation.product, module._forward_impl)
-            module._forward_impl = matmul  # type: ignore[method-assign]
+            module._forward_impl = matmul
 
 
 @contextlib.contextmanager

@@ -20,14 +20,14 @@ from megatron.core.transformer.transformer_config import TransformerConfig
 from torch import Tensor
 
 from megadistill.convert.model_spec import ModelSpec
+from megadistill.megatron.layers.configs import changed
 from megadistill.megatron.layers.linears import Modules
-from megadistill.megatron.layers.norms import changed
 from megadistill.megatron.layers.rotary import rotate, scale_rotated
 from megadistill.megatron.layers.sequences import Sequences
 
 
 class LatentAttention(MegatronModule):  # type: ignore[misc]
-    """Attention with compressed keys and values. Every rank compresses, and expands its heads."""
+    """Attention with compressed keys and values. Only the up-projections are sharded."""
 
     def __init__(
         self,
@@ -50,14 +50,20 @@ class LatentAttention(MegatronModule):  # type: ignore[misc]
         queries = model.num_heads * model.head_dim
         inner = changed(config, layernorm_epsilon=latent.norm_eps)
         if latent.query_rank:
-            self.linear_q_down_proj = submodules.whole(hidden, latent.query_rank, config, group)
-            self.linear_q_up_proj = submodules.after_norm(latent.query_rank, queries, inner, group)
+            self.linear_q_down_proj = submodules.duplicated(
+                hidden, latent.query_rank, config, group
+            )
+            self.linear_q_up_proj = submodules.norm_and_column_parallel(
+                latent.query_rank, queries, inner, group
+            )
         else:
-            self.linear_q_proj = submodules.by_outputs(hidden, queries, config, group)
+            self.linear_q_proj = submodules.column_parallel(hidden, queries, config, group)
         compressed = latent.kv_rank + latent.rotary_dim
         expanded = model.num_heads * (model.head_dim - latent.rotary_dim + latent.value_dim)
-        self.linear_kv_down_proj = submodules.whole(hidden, compressed, config, group)
-        self.linear_kv_up_proj = submodules.after_norm(latent.kv_rank, expanded, inner, group)
+        self.linear_kv_down_proj = submodules.duplicated(hidden, compressed, config, group)
+        self.linear_kv_up_proj = submodules.norm_and_column_parallel(
+            latent.kv_rank, expanded, inner, group
+        )
         self.core_attention = core(
             config=config,
             layer_number=layer_number,
@@ -69,7 +75,7 @@ class LatentAttention(MegatronModule):  # type: ignore[misc]
             pg_collection=pg_collection,
         )
         values = model.num_heads * latent.value_dim
-        self.linear_proj = submodules.by_inputs(values, hidden, config, group)
+        self.linear_proj = submodules.row_parallel(values, hidden, config, group)
 
     def forward(
         self,

@@ -7,8 +7,9 @@ from megatron.core.transformer.transformer_layer import TransformerLayer
 from torch import Tensor
 
 from megadistill.convert.model_spec import ModelSpec
+from megadistill.megatron.layers.configs import changed
 from megadistill.megatron.layers.layer_inputs import LayerInput
-from megadistill.megatron.layers.norms import changed, new_parameter
+from megadistill.megatron.layers.norms import new_parameter
 
 
 def layer_config(config: TransformerConfig, own: ModelSpec) -> TransformerConfig:

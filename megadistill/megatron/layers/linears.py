@@ -78,7 +78,7 @@ class ReplicatedLinear(ShardedParameters, torch.nn.Module):
     _tp_group: Any
 
     @property
-    def tp_group(self) -> Any:  # type: ignore[override]
+    def tp_group(self) -> Any:
         return self._tp_group
 
     def __init__(
@@ -124,7 +124,7 @@ class GroupedLinear(torch.nn.Module):
     def forward(self, rows_TD: Tensor, lengths: list[int]) -> tuple[Tensor, list[Tensor] | None]:
         """Apply each expert to its `lengths[i]` consecutive rows.
 
-        Returns `[T, F]`, and the experts' biases if it lacks them.
+        Returns `[T, F]`, and the experts' biases if the caller must add them.
         """
         pairs = zip(torch.split(rows_TD, lengths), self._each("weight"), strict=True)
         outputs = [self._forward_impl(input=rows, weight=weight_FD) for rows, weight_FD in pairs]
@@ -174,17 +174,21 @@ class Modules:
     grouped_column: Any
     grouped_row: Any
 
-    def after_norm(self, inputs: int, outputs: int, config: TransformerConfig, group: Any) -> Any:
+    def norm_and_column_parallel(
+        self, inputs: int, outputs: int, config: TransformerConfig, group: Any
+    ) -> Any:
         """Build a norm and a layer whose outputs are sharded over `group`."""
         return self.normed_column(inputs, outputs, gather_output=False, **_options(config, group))
 
-    def by_outputs(self, inputs: int, outputs: int, config: TransformerConfig, group: Any) -> Any:
+    def column_parallel(
+        self, inputs: int, outputs: int, config: TransformerConfig, group: Any
+    ) -> Any:
         return self.column(inputs, outputs, gather_output=False, **_options(config, group))
 
-    def by_inputs(self, inputs: int, outputs: int, config: TransformerConfig, group: Any) -> Any:
+    def row_parallel(self, inputs: int, outputs: int, config: TransformerConfig, group: Any) -> Any:
         return self.row(inputs, outputs, input_is_parallel=True, **_options(config, group))
 
-    def whole(self, inputs: int, outputs: int, config: TransformerConfig, group: Any) -> Any:
+    def duplicated(self, inputs: int, outputs: int, config: TransformerConfig, group: Any) -> Any:
         """Build a layer of which every rank in `group` has a copy."""
         options = {"parallel_mode": "duplicated", "skip_weight_param_allocation": False}
         layer = self.replicated(inputs, outputs, **options, **_options(config, None))

@@ -31,11 +31,12 @@ from megadistill.convert.parallel_checks import parallel_problems, precision_pro
 from megadistill.convert.text_model import TextModelReader
 from megadistill.megatron.compat.language_model import language_model
 from megadistill.megatron.compat.megatron_call import calls_megatron
+from megadistill.megatron.layers.configs import changed
 from megadistill.megatron.layers.experts import mark_experts, mixture_settings
 from megadistill.megatron.layers.fp8 import EMULATED, FORMATS, RECIPES, emulate
 from megadistill.megatron.layers.layer_inputs import LayerInputs
 from megadistill.megatron.layers.linears import modules
-from megadistill.megatron.layers.norms import add_output_norms, changed, without_weight
+from megadistill.megatron.layers.norms import add_output_norms, without_weight
 from megadistill.megatron.layers.rotary import frequencies
 from megadistill.megatron.layers.routing import configure_routers
 from megadistill.megatron.layers.spec import block_spec
@@ -239,7 +240,8 @@ def load_hf(
 
 def stage_layers(spec: ModelSpec, world: World) -> range:
     """Return the global indices of the layers on this pipeline stage."""
-    return spec.stages(world.groups.pp.size())[world.groups.pp.rank()]
+    stage: int = world.groups.pp.rank()
+    return spec.stages(world.groups.pp.size())[stage]
 
 
 def own_experts(spec: ModelSpec, world: World) -> range:

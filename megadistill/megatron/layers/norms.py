@@ -1,6 +1,5 @@
 """RMSNorm variants that Megatron lacks, for both CPUs and GPUs."""
 
-import copy
 from collections.abc import Mapping
 from typing import Any
 
@@ -15,6 +14,8 @@ from megatron.core.transformer.transformer_config import TransformerConfig
 from megatron.core.transformer.utils import make_sharded_tensors_for_checkpoint
 from torch import Tensor
 from torch.nn import functional
+
+from megadistill.megatron.layers.configs import changed
 
 
 def normalised(x: Tensor, weight: Tensor, config: TransformerConfig) -> Tensor:
@@ -31,15 +32,6 @@ def normalised(x: Tensor, weight: Tensor, config: TransformerConfig) -> Tensor:
 def without_weight(x: Tensor, config: TransformerConfig) -> Tensor:
     """Apply an RMSNorm that has no weight to the last dimension."""
     return functional.rms_norm(x, x.shape[-1:], eps=config.layernorm_epsilon)
-
-
-def changed(config: TransformerConfig, **settings: Any) -> TransformerConfig:
-    """Return the config with these settings, which is a copy only if they differ."""
-    if all(getattr(config, name) == value for name, value in settings.items()):
-        return config
-    result = copy.copy(config)
-    vars(result).update(settings)
-    return result
 
 
 def new_parameter(

@@ -35,9 +35,11 @@ class Recurrent(MegatronModule):  # type: ignore[misc]
         super().__init__(config)
         self.tp_group = group = pg_collection.tp
         hidden = config.hidden_size
-        self.in_proj = submodules.after_norm(hidden, sum(sizes.input_sizes), config, group)
+        self.in_proj = submodules.norm_and_column_parallel(
+            hidden, sum(sizes.input_sizes), config, group
+        )
         self.core = core(config, sizes, group)
-        self.out_proj = submodules.by_inputs(sizes.output_size, hidden, config, group)
+        self.out_proj = submodules.row_parallel(sizes.output_size, hidden, config, group)
 
     def forward(
         self, hidden: Tensor, *, packed_seq_params: Sequences, **unused: Any

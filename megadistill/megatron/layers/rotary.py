@@ -16,7 +16,7 @@ from megadistill.convert.positions import (
     YarnScaling,
     yarn_mscale,
 )
-from megadistill.megatron.layers.norms import changed
+from megadistill.megatron.layers.configs import changed
 
 FUSED_ROPE_ELEMENTS = 2**31
 """The most elements that a tensor may span in Transformer Engine's RoPE, with its int32 offsets."""
@@ -103,10 +103,11 @@ def _yarn(wavelengths: Tensor, rotary: Rotary, scaling: YarnScaling) -> Tensor:
         context = scaling.original_max_position_embeddings
         return rotary.dim * math.log(context / (turns * 2 * math.pi)) / (2 * math.log(rotary.theta))
 
-    first, last = channel(scaling.beta_fast), channel(scaling.beta_slow)
+    first = max(channel(scaling.beta_fast), 0)
+    last = min(channel(scaling.beta_slow), rotary.dim - 1)
     if scaling.truncate:
-        first, last = math.floor(first), math.ceil(last)
-    first, last = max(first, 0), min(last, rotary.dim - 1)
+        first = math.floor(first)
+        last = math.ceil(last)
     channels = torch.arange(rotary.dim // 2, dtype=torch.float32)
     ramp = ((channels - first) / (last - first or 0.001)).clamp(0, 1)
     unscaled = 1 - ramp

@@ -2,6 +2,7 @@
 
 import math
 from collections.abc import Iterator, Mapping
+from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import cached_property, lru_cache
 from pathlib import Path
@@ -12,6 +13,8 @@ from megadistill.config.inference import EngineConfig, ServedConfig
 from megadistill.config.loading import apply_overrides
 from megadistill.config.pipelines import PipelineConfig
 from megadistill.convert.families import ModelSpec, read_spec
+from megadistill.convert.quantization import declared_quantization
+from megadistill.convert.shapes import lora_targets
 from megadistill.fitting.scratch import usable_memory
 from megadistill.inference.model_argument import ModelArgument
 from megadistill.inference.staging import ShardMaker
@@ -386,7 +389,10 @@ class Machine:
         if may_adapt and self.config.train_lora:
             students = [one for one in students if "student.lora" in one]
         for student in students:
-            yield [size | student | placement for placement in placements]
+            own = dict(student)
+            if "student.lora" in own and (targets := lora_targets(self.student)) != ("all",):
+                own["student.lora"] = own["student.lora"] | {"targets": [*targets]}
+            yield [size | own | placement for placement in placements]
 
     def _job(self, config: RunConfig, lengths: Lengths, hardware: Hardware) -> PlannedJob:
         teachers = {
@@ -407,10 +413,11 @@ class Machine:
 
 def machine_for(machine: Machine, model: str) -> Machine:
     """Return the machine with another model as its only one."""
-    try:
-        spec = spec_of(model)
-    except ValueError:  # vLLM serves more architectures than we can read.
-        spec = _of_same_size(machine.base, resolve("model", model))
+    spec = None
+    with suppress(ValueError):  # vLLM serves more architectures than we can read.
+        if not declared_quantization(resolve("model", model, files=["config.json"])):
+            spec = spec_of(model)
+    spec = spec or _of_same_size(machine.base, resolve("model", model))
     return replace(machine, student=spec, base=spec)
 
 
