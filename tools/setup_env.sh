@@ -119,7 +119,7 @@ install_transformer_engine() { # Install its PyTorch extension, compiling it unl
     echo "compiling Transformer Engine's PyTorch extension (about 20 CPU-minutes) ..."
     nvidia=$("$venv/bin/python" -c 'import sysconfig; print(sysconfig.get_path("purelib"))')/nvidia
     # The build searches only the toolkit for headers, but cuDNN and NCCL come from pip, and so may cuBLAS.
-    # NCCL's expert parallelism needs NCCL 2.30.4, which is newer than torch's. FORCE_BUILD keeps the build from
+    # Its expert parallelism over NCCL is left out, because megadistill does not use it. FORCE_BUILD keeps the build from
     # downloading a wheel that was compiled with other options. ninja must be on PATH for MAX_JOBS to apply.
     CPATH=$nvidia/cudnn/include:$nvidia/nccl/include:$nvidia/cu13/include${CPATH:+:$CPATH} \
       CUDA_HOME=$CUDA_HOME MAX_JOBS=${MAX_JOBS:-4} PATH=$venv/bin:$PATH \
@@ -176,8 +176,8 @@ command -v bwrap >/dev/null || install_system bubblewrap ||
 
 echo "installing Python packages into $venv (a few minutes the first time) ..."
 if [[ $kind == gpu ]]; then
-  # The GPU lock includes torch's dependencies.
-  "${pip[@]}" install --no-compile --no-deps -r "${torch[0]}" "${torch[@]:1}"
+  # The GPU lock has its own torch, and includes its dependencies.
+  "${pip[@]}" install --no-compile --no-deps "$(sed -n '/^torch==/p' "${lists[0]}")" "${torch[@]:1}"
   "${pip[@]}" install --no-compile --no-deps -r "$temporary/list.txt"
   install_transformer_engine
 else

@@ -25,9 +25,16 @@ class GlooOfOneDevice(ProcessGroupGloo):
     opens about 30 groups and vLLM about 12, which made an idle trainer use 4% of a core.
     """
 
-    def __init__(self, store: Any, rank: int, size: int, timeout: timedelta) -> None:
-        """Create the group, with the same arguments as `ProcessGroupGloo`."""
+    def __init__(
+        self, store: Any, rank: int, size: int, timeout: timedelta, **settings: Any
+    ) -> None:
+        """Create the group, with the same arguments as `ProcessGroupGloo`.
+
+        `settings` are further options, such as torch 2.14's `enable_reconfigure`.
+        """
         options = ProcessGroupGloo._Options()  # type: ignore[attr-defined]
+        for name, value in settings.items():
+            setattr(options, name, value)
         options._devices = [_device()]
         options._timeout = timeout
         super().__init__(store, rank, size, options)

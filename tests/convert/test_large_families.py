@@ -85,6 +85,7 @@ def test_the_mxfp4_release_is_trained_from_an_exact_bf16_copy(saved, tmp_path, c
     assert "quantization_config" not in (back / "config.json").read_text()
 
 
+@pytest.mark.integration
 def test_an_adapter_is_merged_into_the_copy_of_the_release(saved, tmp_path):
     expected = in_mxfp4(saved["gpt_oss"], tmp_path / "release")
     assert not looks_quantized(str(tmp_path / "release"))

@@ -78,7 +78,7 @@ def test_more_minutes_continue_the_run_and_a_failure_keeps_its_steps(simulate_re
     assert (returned_path(failed), len(failed.failures)) == (returned_path(before), 1)
 
     second, after = simulate_recover({"minutes": 55})
-    assert second.started[:2] == ["conversations", "measure-models"]
+    assert second.built == ["conversations"]
     old, new = (one.runs["conversations"] for one in (first, second))
     assert new.minutes == pytest.approx(old.minutes + 15)
     assert new.steps / new.minutes >= old.steps / old.minutes

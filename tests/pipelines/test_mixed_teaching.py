@@ -81,7 +81,7 @@ def test_each_way_is_a_candidate_and_no_asked_fact_is_taught(recover_settings, t
     assert len(findings.failures) == 1
     rerun = Taught(settings, results)
     assert not rerun.run().failures
-    assert rerun.started[0] == "conversations-camopd"
+    assert rerun.built == ["conversations-camopd"]
 
     fixed, on_policy, camopd = rerun.runs.values()
     for run in (fixed, on_policy, camopd):
@@ -197,6 +197,6 @@ def test_mixed_use_and_an_adapter_need_no_fit(recover_settings, tmp_path):
     simulation = Taught(settings)
     assert simulation.run().adapter is not None
     assert "mixed" in simulation.runs["conversations"].algorithm.branches
-    assert "fit" not in simulation.started
+    assert not simulation.fitted
     with pytest.raises(ValueError, match=r"mixed_use: .*camopd"):
         parse(RecoverConfig, settings | {"method": "camopd"})

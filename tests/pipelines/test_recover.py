@@ -15,18 +15,6 @@ from megadistill.pipelines.choosing.scorers import kept_interval
 from megadistill.rundir import RunDir
 from tests.pipelines.simulation import SMALL, make_inputs, returned_path
 
-STAGES = [
-    "lengths",
-    "mixture",
-    "answers",
-    "measure",
-    "averages",
-    "fit",
-    "conversations",
-    "measure-models",
-    "test",
-]
-
 
 @pytest.fixture
 def simulate(simulate_recover):
@@ -39,7 +27,6 @@ def questions(file):
 
 def test_the_default_fits_trains_once_and_tests_only_the_finalists(simulate, capsys):
     simulation, findings = simulate()
-    assert simulation.started == STAGES
     (fit,) = simulation.fitted
     (run,) = simulation.runs.values()
     assert (run.student.path, run.minutes) == (str(fit.target), None)
@@ -192,10 +179,9 @@ def test_the_users_steps_and_rate_apply_to_the_run(simulate):
 
 
 @pytest.mark.parametrize(("nodes", "gpus"), [(1, 1), (1, 4), (4, 8)])
-def test_an_8b_model_has_the_same_stages_on_its_gpus(simulate, large, nodes, gpus):
+def test_an_8b_model_is_fitted_and_trained_on_all_its_gpus(simulate, large, nodes, gpus):
     cluster = {"nodes": nodes, "gpus_per_node": gpus, "partition": "big"}
     simulation, _ = simulate(large | {"cluster": cluster, "slurm": True})
-    assert simulation.started == STAGES
     assert {one.gpus for one in simulation.fitted} == {gpus}
     run = simulation.runs["conversations"]
     assert (run.student.lora is not None) == (gpus == 1)

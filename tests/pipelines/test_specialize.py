@@ -68,7 +68,7 @@ class Bench(Taught):
         tree |= {"ifeval": 0, "cluster": {"gpus_per_node": 0}, "date": "2026-01-01"}
         self.workspace = Workspace(parse(SpecializeConfig, tree | changes))
         self.settings = {"specialist": self.base}  # Every export is a copy of it.
-        self.started = []
+        self.started, self.built = [], []
         self.seconds = 0.0
         return drive(specialize.specialize_program(self.workspace, self), self._phase)
 
@@ -188,18 +188,19 @@ def test_the_mixture_has_sfts_targets_for_as_many_epochs(bench):
 
 
 @pytest.mark.parametrize(
-    ("method", "stages", "tested"),
+    ("method", "built", "tested"),
     [
-        ("auto", ["mixture", "answers", "measure", "conversations"], ["specialized"]),
-        ("fit", ["mixture", "answers", "measure", "sft", "fit"], ["sft", "fit"]),
-        ("raft", ["answers", "measure", "raft"], ["raft"]),
-        ("sft", ["answers", "measure", "sft"], ["sft"]),
+        ("auto", ["conversations"], ["specialized"]),
+        ("fit", ["sft", "fit"], ["sft", "fit"]),
+        ("raft", ["raft"], ["raft"]),
+        ("sft", ["sft"], ["sft"]),
     ],
 )
-def test_a_method_does_only_its_own_work(bench, method, stages, tested):
+def test_a_method_does_only_its_own_work(bench, method, built, tested):
     bench.write_rows(row | {"privileged_context": "a tree"} for row in ROWS)
     findings = bench.run(method=method)
-    assert bench.started == ["lengths", *stages, "measure-models", "test"]
+    assert bench.built == built
+    assert ("mixture" in bench.started) == (method in ("auto", "fit"))
     ((name, run),) = bench.runs.items()
     assert (run.student.path, run.data.keep_thinking) == (str(bench.base), True)
     check_run(bench.file(name))
@@ -351,7 +352,7 @@ def test_a_rewriter_without_an_encoder_fails_before_any_measurement(bench, monke
     monkeypatch.setattr(specialize_refining, "DEFAULT_ENCODER", "/missing/encoder")
     with pytest.raises(ValueError, match=r"(?s)filter\.encoder.*/missing/encoder.*refine\.yaml"):
         bench.run(rewriter=str(bench.base))
-    assert bench.started == ["lengths"]
+    assert not bench.measured
 
 
 def test_the_sft_step_with_the_lowest_validation_loss_is_fitted(bench):
@@ -479,7 +480,7 @@ def test_a_gpu_that_cannot_train_may_fit_a_finished_run(bench):
     small = {"gpus_per_node": 1, "gpu_memory_gb": 21.8}
     again = bench.run(method="fit", cluster=small, slurm=True)
     assert again.tested["fit"].path == first.tested["fit"].path
-    assert "sft" not in bench.started
+    assert not bench.built
 
 
 def test_on_other_hardware_an_unfinished_run_is_planned_again(bench):

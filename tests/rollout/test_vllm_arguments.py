@@ -123,6 +123,7 @@ def test_a_step_has_as_many_tokens_as_suit_the_gpu(tmp_path, monkeypatch, gib, s
     gpu = SimpleNamespace(
         get_device_total_memory=lambda: gib << 30,
         get_device_name=lambda: "GPU",
+        is_device_capability=lambda capability: capability == (9, 0),
         is_tpu=lambda: False,
         is_cpu=lambda: False,
     )

@@ -9,10 +9,18 @@ import functools
 import mmap
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
+from importlib import import_module
+from importlib.util import find_spec
 from typing import Any
 
 import torch
 from torch.overrides import TorchFunctionMode
+
+ALLOCATORS = (
+    ("vllm.v1.worker.gpu_model_runner", "allocate_kv_cache"),
+    ("vllm.v1.worker.utils", "_allocate_kv_cache_buffer"),
+)
+"""The module and the function that allocate a CPU engine's cache, in vLLM 0.32 and in 0.36."""
 
 
 class _LazyZeros(TorchFunctionMode):
@@ -37,15 +45,16 @@ class _LazyZeros(TorchFunctionMode):
 @functools.cache
 def allocate_kv_cache_lazily() -> None:
     """Make the CPU engines that this process starts from now on allocate their cache on demand."""
-    # vLLM's CPU runner inherits from this module's. On a GPU, only vLLM's workers may import it.
-    from vllm.v1.worker import gpu_model_runner  # noqa: PLC0415
+    # On a GPU, only vLLM's workers may import these modules.
+    for module_name, name in ALLOCATORS:
+        module = import_module(module_name) if find_spec(module_name) else None
+        if allocate := getattr(module, name, None):  # Any other release keeps its own way.
+            setattr(module, name, _lazily(allocate))
 
-    if not hasattr(gpu_model_runner, "allocate_kv_cache"):  # Another version keeps its own way.
-        return
-    allocate = gpu_model_runner.allocate_kv_cache
 
+def _lazily(allocate: Callable[..., Any]) -> Callable[..., Any]:
     def allocate_lazily(*args: Any, **kwargs: Any) -> Any:  # vLLM's arguments, passed through.
         with _LazyZeros():
             return allocate(*args, **kwargs)
 
-    gpu_model_runner.allocate_kv_cache = allocate_lazily
+    return allocate_lazily
