@@ -13,7 +13,6 @@ Triton. This script compiles the kernels that vLLM uses on Apple Silicon, which 
 import argparse
 import os
 import re
-import shutil
 import subprocess
 import sys
 import sysconfig
@@ -27,7 +26,10 @@ import httpx2
 
 ROOT = Path(__file__).resolve().parents[1]
 INDEX = os.environ.get("UV_DEFAULT_INDEX", "https://pypi.org/simple").rstrip("/")
-TESTS = ("--full", "-m", "vllm", "tests/rollout", "tests/inference", "tests/gpu/test_colocated.py")
+TESTS = (
+    *("--full", "-m", "vllm", "tests/rollout", "tests/inference", "tests/gpu/test_verify.py"),
+    *("tests/e2e/test_run.py", "tests/e2e/test_teachers.py", "tests/e2e/test_families.py"),
+)
 FOLLOWING_VLLM = ("torch", "transformers", "huggingface_hub", "numba")
 """Packages for which vLLM's requirement replaces ours."""
 FLAGS = (
@@ -35,8 +37,7 @@ FLAGS = (
     *("-DVLLM_CPU_EXTENSION", "-DVLLM_STANDALONE_CPU_MRV2", "-DVLLM_NUMA_DISABLED"),
     "-DTORCH_EXTENSION_NAME=_C",
 )
-LIBRARIES = ("_C_AVX2", "_C_AVX512")
-"""The extension modules that vLLM imports on x86 CPUs, except on those with bf16 instructions."""
+WIDER_THAN_AVX2 = r"torch\.cpu\._is_(avx512\w*|amx_tile)_supported\(\)"
 
 
 def run(*command: str | Path, cwd: Path = ROOT) -> None:
@@ -92,7 +93,7 @@ def install(version: str, source: Path, environment: Path) -> None:
     locks = (ROOT / "requirements" / name for name in ("cpu.txt", "dev.txt"))
     pins.write_text("".join(lock.read_text() for lock in locks))
     python = f"--python={environment / 'bin' / 'python'}"
-    uv("venv", "--clear", f"--python={sys.executable}", environment)
+    uv("venv", "--clear", "--seed", f"--python={sys.executable}", environment)
     uv(
         *("pip", "compile", python, "pyproject.toml", common, wanted, f"--overrides={wanted}"),
         *("--extra=dev", "--extra=eval", "--upgrade-package=transformers", f"--output-file={pins}"),
@@ -129,12 +130,16 @@ def compile_kernels(source: Path, packages: Path) -> None:
 
     with ThreadPoolExecutor(len(os.sched_getaffinity(0))) as pool:
         objects = list(pool.map(compile_file, files))
-    library = packages / "vllm" / "_C.abi3.so"
-    library.unlink(missing_ok=True)
+    library = packages / "vllm" / "_C_AVX2.abi3.so"
     linked = (f"-L{torch / 'lib'}", "-lc10", "-ltorch_cpu")
     run("g++", "-shared", "-fopenmp", *objects, *linked, "-o", library, cwd=source)
-    for name in LIBRARIES:
-        shutil.copy(library, library.with_name(f"{name}.abi3.so"))
+
+
+def use_only_avx2(packages: Path) -> None:
+    """Keep vLLM from calling the kernels for wider instructions, which need oneDNN."""
+    for file in (packages / "vllm").rglob("*.py"):
+        if re.search(WIDER_THAN_AVX2, file.read_text()):
+            replace(file, WIDER_THAN_AVX2, "False")
 
 
 def use_runner_without_triton(packages: Path) -> None:
@@ -149,12 +154,13 @@ def use_runner_without_triton(packages: Path) -> None:
 
 def build(version: str, environment: Path) -> None:
     """Create the environment, replacing an unfinished one."""
-    print(f"Building {environment}, which takes about ten CPU minutes.", flush=True)
+    print(f"Building {environment}, which takes five to ten CPU minutes.", flush=True)
     with tempfile.TemporaryDirectory() as folder:
         source = download_source(version, Path(folder))
         install(version, source, environment)
         (packages,) = environment.glob("lib/python*/site-packages")
         use_runner_without_triton(packages)
+        use_only_avx2(packages)
         compile_kernels(source, packages)
 
 

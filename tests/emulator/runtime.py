@@ -154,6 +154,8 @@ def get_device_properties(device=None):
         minor=0,
         total_memory=devices.TOTAL_BYTES,
         multi_processor_count=132,
+        memory_clock_rate=2_619_000,  # kHz
+        memory_bus_width=5120,
         uuid=devices.uuid_of(_gpu(device)),
     )
 
@@ -208,6 +210,8 @@ def install(_torch):
             if hasattr(module, name):
                 setattr(module, name, replacement)
     torch.cuda.random.current_device = lambda: memory.current.device  # seeding is lazy in torch
+    # As in torch's CPU build. In its CUDA build, `torch.accelerator` would call the driver.
+    torch.accelerator.is_available = lambda: False
     torch.cuda.nvtx.range_push = lambda message: 0
     torch.cuda.nvtx.range_pop = lambda: 0
     torch.cuda.nccl.version = lambda: NCCL_VERSION

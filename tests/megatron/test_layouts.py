@@ -71,7 +71,8 @@ LIMITS = {
 LOOSER = {
     # These two include the second step, after Adam has amplified the rounding of tiny gradients.
     "qwen3_5": {"loss": 1e-4, "grad norm": 1e-3},
-    "gemma4_shared": dict.fromkeys(("gradient", "jsd gradient", "sketch"), 1e-4),
+    # Ill-conditioned: transformers' own gradient norm differs by 8e-6 between fp32 and float64.
+    "gemma4_shared": dict.fromkeys(("gradient", "grad norm", "jsd gradient", "sketch"), 1e-4),
 }
 """Limits for the models whose rounding errors, which vary with the layout, exceed the usual ones."""
 ADAPTED_LIMITS = {

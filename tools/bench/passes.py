@@ -39,6 +39,8 @@ MODES: Mapping[str, tuple[str, str, bool]] = {
 """Name -> configuration, selection, and whether the student is scored before the step."""
 SHARING = {"a system prompt of 24 tokens": (24, 24), "4 responses a prompt": (4, PROMPT)}
 """Name -> the number of sequences that share a prefix, and the prefix's length in tokens."""
+LONG_PREFIX = 512
+"""The length of a long system prompt, which is put before the first eight prompts."""
 
 
 def responses(engine: Engine, tokenizer: PreTrainedTokenizerBase, count: int) -> list[Rollout]:
@@ -68,7 +70,7 @@ def as_sampled(engine: Engine, made: Sequence[Rollout]) -> list[Rollout]:
 def measure(
     engine: Engine, tokenizer: PreTrainedTokenizerBase, rollouts: Sequence[Rollout], mode: str
 ) -> tuple[float, float, float]:
-    """Return the scoring time, the training time and the loss, which no mode may change."""
+    """Return the CPU time of scoring and of training, and the loss, which no mode may change."""
     name, selection, scores = MODES[mode]
     config = load(RunConfig, CONFIGS / f"{name}.yaml", (*SMALL, f"algorithm.selection={selection}"))
     algorithm = make_algorithm(config, tokenizer, {"_steps": 1})
@@ -79,12 +81,12 @@ def measure(
     if name == "mopd/medical":
         half = len(rollouts) // 2
         parts = {"general": rollouts[:half], "domain": rollouts[half:]}
-    begun = time.perf_counter()
+    begun = time.process_time()
     scored = collector.score(parts)
-    middle = time.perf_counter()
+    middle = time.process_time()
     samples = algorithm.select(scored).samples
     result = engine.step(samples, algorithm.loss(lambda loss: {}), learning_rate=1e-9)
-    return middle - begun, time.perf_counter() - middle, result.loss
+    return middle - begun, time.process_time() - middle, result.loss
 
 
 def begin_alike(rollouts: Sequence[Rollout], count: int, num_tokens: int) -> list[Rollout]:
@@ -101,8 +103,14 @@ def compare_prefixes(
     engine: Engine, tokenizer: PreTrainedTokenizerBase, rollouts: Sequence[Rollout]
 ) -> Iterator[tuple[str, tuple[float, float, float]]]:
     """Time vanilla MOPD without and with shared prefixes."""
-    for name, alike in SHARING.items():
-        own = as_sampled(engine, begin_alike(rollouts, *alike))
+    batches = {name: begin_alike(rollouts, *alike) for name, alike in SHARING.items()}
+    system = tokenizer.encode(TEXTS[1] * LONG_PREFIX)[:LONG_PREFIX]
+    batches[f"a system prompt of {LONG_PREFIX} tokens"] = [
+        replace(own, prompt=replace(own.prompt, token_ids=(*system, *own.prompt.token_ids)))
+        for own in rollouts[:8]
+    ]
+    for name, made in batches.items():
+        own = as_sampled(engine, made)
         for shares in (False, True):
             batch = engine.config.batch.model_copy(update={"share_prefixes": shares})
             engine.config = engine.config.model_copy(update={"batch": batch})
@@ -113,8 +121,9 @@ def main() -> None:
     """Interleave the modes, so that load affects them equally. Round 0 is a warmup."""
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("comparison", nargs="?", choices=("passes", "prefixes"), default="passes")
+    parser.add_argument("overrides", nargs="*", help="such as batch.micro_batch_tokens=1024")
     options = parser.parse_args()
-    config = load(RunConfig, CONFIGS / "mopd" / "medical.yaml", SMALL)
+    config = load(RunConfig, CONFIGS / "mopd" / "medical.yaml", (*SMALL, *options.overrides))
     engine = Engine(config)
     tokenizer = load_tokenizer(config.student.path)
     rollouts = responses(engine, tokenizer, config.batch.size)
