@@ -27,8 +27,8 @@ from megadistill.pipelines.recover import adapter as recover_adapter
 from megadistill.rollout.backend.vllm_arguments import vllm_environment
 from megadistill.verify.hugging_face import read_model
 from megadistill.verify.small_run import word_settings
-from tests.e2e.test_families import MODELS as FAMILY_MODELS
-from tests.e2e.test_families import make as make_family
+from tests.family_models import MODELS as FAMILY_MODELS
+from tests.family_models import make as make_family
 from tests.fitting.chat_models import SINGLE_PROMPTS
 from tests.fitting.dense import dense_fit
 from tests.fitting.models import (
