@@ -7,7 +7,6 @@ import time
 import pytest
 from sklearn.metrics import f1_score
 from sklearn.preprocessing import MultiLabelBinarizer
-from transformers.data.metrics.squad_metrics import compute_f1
 
 from megadistill.config.matching import MatchConfig
 from megadistill.evaluate.matching import choose_metric, reference_problem, score_answer
@@ -61,6 +60,7 @@ def test_a_wrong_answer_scores_zero(answer):
 
 @pytest.mark.parametrize("answer", ["Kingston upon Hull", "in Hull", "port of Kingston", "Oslo"])
 def test_the_best_of_several_references_counts(answer):
+    compute_f1 = pytest.importorskip("transformers.data.metrics.squad_metrics").compute_f1
     references = ["Hull", "Kingston upon Hull", "the port of Hull"]
     expected = max(compute_f1(reference, answer) for reference in references)
     assert score_answer(MatchConfig(kind="token_f1"), answer, references) == pytest.approx(expected)

@@ -5,7 +5,6 @@ import random
 
 import pytest
 from pydantic import ValidationError
-from transformers.data.metrics.squad_metrics import compute_f1
 
 from megadistill.config.matching import MATCH_KINDS, MatchConfig
 from megadistill.evaluate.matching import choose_metric, reference_problem, score_answer
@@ -60,6 +59,7 @@ def test_an_empty_answer_or_a_thought_alone_scores_zero(kind, answer):
 def test_token_f1_equals_squads_on_plain_english():
     text = """The ship, an old (and well-known) ferry, didn't sail in 1998; "A storm" closed the
     U.S. port. It's 1,200 miles to THE other port: another ship sails at noon - or does it?"""
+    compute_f1 = pytest.importorskip("transformers.data.metrics.squad_metrics").compute_f1
     words = text.split()
     rng = random.Random(0)
     for _ in range(200):
