@@ -199,7 +199,7 @@ def assert_both_kinds_of_steps_teach_the_answers(outcome, output):
         *("train", output / "configs" / "conversations.yaml", "name=again"),
         f"student.path={paths['average-50']}",
         *(f"algorithm.branches.{part}.fixed=null" for part in SAMPLED_PARTS),
-        *("algorithm.loss.kind=jsd", "checks.max_mean_log_ratio=0.08"),
+        *("algorithm.loss.kind=jsd", "checks.max_mean_log_ratio=0.08", "optimizer.lr=3e-4"),
         *("steps=8", "parallel.dp=1", "rollout.engines=1", "rollout.max_tokens=16"),
     )
     trained = answer_loss(output / "runs" / "again" / "export", output)
@@ -227,6 +227,7 @@ def test_the_defaults_keep_the_domain_and_recover_the_base_models_answers(tmp_pa
         *("recover", tmp_path / "sft"),
         *("--base", tmp_path / "base", "--domain", data, "--output", output),
         "ifeval=0",  # The model knows none of its words.
+        "learning_rate=1e-4",  # At the default, this toy model oscillates between its two teachers.
         *(f"steps={STEPS}", "probes=8"),
     )
 
