@@ -69,6 +69,7 @@ def test_libraries_whose_internals_we_use_are_limited_to_tested_releases(python:
     gpu = pins("3.12", "gpu")
     if python == "3.11":
         del gpu["megatron-core"]
+        locks.append({"triton": pins("3.12", "cpu")["triton"]})
     lines = [*PROJECT["dependencies"], *(line for extra in EXTRAS.values() for line in extra)]
     limited = set()
     for requirement in requirements(lines, python):
@@ -297,6 +298,20 @@ def test_transformer_engine_is_compiled_with_pips_headers_once_for_each_torch(
     assert headers <= set(variables["CPATH"].split(":"))
     assert variables["NVTE_WITH_NCCL_EP"] == "0"
     assert variables["CUDA_HOME"] == str(tmp_path / "cuda")
+
+
+@pytest.mark.integration
+def test_a_gpu_upgrade_installs_the_locks_torch_and_removes_outdated_kernels(tmp_path, pip_log):
+    gpu = pins("3.12", "gpu")
+    for name in ("cubin-0.7.0.post1", f"jit_cache-{gpu['flashinfer-python']}+cu130"):
+        folder = tmp_path / f".venv/lib/python3.12/site-packages/flashinfer_{name}.dist-info"
+        folder.mkdir(parents=True)
+    index = "https://index.example/cu130"
+    done = set_up(tmp_path, tmp_path / "bin", "--gpu", MEGADISTILL_TORCH_INDEX=index)
+    assert "vllm download-kernels" in done.stdout
+    log = pip_log.read_text()
+    assert log.splitlines()[0].endswith(f"torch=={gpu['torch']} --index-url={index}")
+    assert re.findall(r"uninstall --yes (.*)", log) == ["flashinfer_cubin"]
 
 
 @pytest.mark.integration

@@ -105,7 +105,7 @@ def resolve_all(options: Sequence[str]) -> dict[str, list[str]]:
 def with_triton(resolved: Sequence[str]) -> list[str]:
     """Return the CPU lock, with Triton for the Pythons whose Megatron-Core imports it.
 
-    Torch's CPU build does not bring Triton. The pin is the release that its CUDA build requires.
+    Torch's CPU build does not bring Triton. The pin is what the same torch needs on CUDA.
     """
     pins = []
     for pin in resolved:

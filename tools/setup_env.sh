@@ -129,6 +129,17 @@ install_transformer_engine() { # Install its PyTorch extension, compiling it unl
   "${pip[@]}" install --no-compile --no-deps --force-reinstall --no-index --find-links="$wheels" "$pin"
 }
 
+remove_outdated_kernels() { # FlashInfer cannot be imported beside the kernels of another release.
+  local pin folder name
+  pin=$(sed -n 's/^flashinfer-python==//p' "$root/requirements/gpu.txt")
+  for folder in "$venv"/lib/python*/site-packages/flashinfer_{cubin,jit_cache}*.dist-info; do
+    [[ -d $folder && $folder != *-"$pin".dist-info && $folder != *-"$pin"+* ]] || continue
+    name=${folder##*/}
+    "${pip[@]}" uninstall --yes "${name%%-*}"
+    echo "setup_env: removed the outdated ${name%%-*}. To get it back, run: vllm download-kernels"
+  done
+}
+
 [[ -x $venv/bin/pip ]] || make_venv
 if [[ $kind == gpu ]]; then
   "$venv/bin/python" -c "import sys; sys.exit(not $supported)" ||
@@ -179,6 +190,7 @@ if [[ $kind == gpu ]]; then
   # The GPU lock has its own torch, and includes its dependencies.
   "${pip[@]}" install --no-compile --no-deps "$(sed -n '/^torch==/p' "${lists[0]}")" "${torch[@]:1}"
   "${pip[@]}" install --no-compile --no-deps -r "$temporary/list.txt"
+  remove_outdated_kernels
   install_transformer_engine
 else
   "$venv/bin/python" -c "import torch" 2>/dev/null ||

@@ -46,6 +46,7 @@ def translate_arguments(arg_utils):
         os.environ[SLEEP_MODE] = str(int(arguments.enable_sleep_mode))
         arguments.enable_sleep_mode = False
         arguments.enforce_eager = True
+        arguments.moe_backend = "auto"
         arguments.enable_chunked_prefill = arguments.max_num_batched_tokens is not None
         arguments.max_num_batched_tokens = arguments.max_num_batched_tokens or max(
             arguments.max_model_len, arguments.max_num_seqs, 2048

@@ -425,5 +425,5 @@ def test_a_cpu_engine_is_planned_in_the_dtype_that_vllm_gets(
     assert (
         1.1 < weights / (planned.student.num_parameters * value_bytes) < 1.2
     )  # With packed copies.
-    assert weights < engine_memory(planned) < weights + 3 * GIB
+    assert 0 < engine_memory(planned) - weights - cpu.process_bytes <= 2 * GIB  # The KV cache.
     assert cache_bytes(planned) == 64 * 1024 * value_bytes

@@ -2,6 +2,7 @@
 
 import importlib.util
 import json
+import os
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -66,7 +67,31 @@ def test_with_precompiled_kernels_vllm_keeps_its_defaults(
     write_package(tmp_path, "flashinfer_jit_cache", "")
     monkeypatch.syspath_prepend(tmp_path)
     assert not set(SWITCHES) & vllm_environment(1, gpu=True).keys()
-    assert "compilation_config" not in arguments(tmp_path, tp=2)
+    found = arguments(tmp_path, {"num_experts": 8}, tp=2)
+    assert not {"compilation_config", "moe_backend"} & found.keys()
+
+
+def test_without_precompiled_kernels_unquantized_experts_run_in_triton(tmp_path):
+    assert "moe_backend" not in arguments(tmp_path, {"num_local_experts": 0})
+    assert arguments(tmp_path, {"n_routed_experts": 8})["moe_backend"] == "triton"
+    quantized = {"num_local_experts": 8, "quantization_config": {"quant_method": "mxfp4"}}
+    assert "moe_backend" not in arguments(tmp_path, quantized)
+
+
+@pytest.mark.vllm
+def test_a_newer_vllm_reloads_by_layer_and_keeps_the_planned_cache(tmp_path, monkeypatch):
+    from megadistill.rollout.backend import vllm_start
+
+    class EngineArgs(SimpleNamespace):
+        enable_extensible_kv_cache = None
+
+    monkeypatch.setenv("VLLM_RELOAD_MODE", "other")
+    monkeypatch.setattr(vllm_start, "envs", SimpleNamespace(VLLM_RELOAD_MODE="other"))
+    monkeypatch.setattr(vllm_start, "EngineArgs", EngineArgs)
+    monkeypatch.setattr(vllm_start.LLMEngine, "from_engine_args", lambda given, **_: given)
+    started = vllm_start.start_vllm({"model": str(write_model_config(tmp_path))})
+    assert started.enable_extensible_kv_cache is False
+    assert os.environ["VLLM_RELOAD_MODE"] == "layerwise"
 
 
 def test_the_user_can_have_the_kernels_compiled(

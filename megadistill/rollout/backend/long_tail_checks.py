@@ -105,8 +105,8 @@ def draft_vocabulary_problems(
         return []
     return [
         f"rollout.speculative: {teacher} has {size} token ids and the student has {student_size}. "
-        "Engines ban the others with a logit bias, which vLLM does not support with speculative "
-        "decoding. Remove this section."
+        "Engines ban the others with a logit bias, which vLLM 0.32 does not support with "
+        "speculative decoding. Remove this section."
     ]
 
 

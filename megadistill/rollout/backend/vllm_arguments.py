@@ -111,6 +111,9 @@ def vllm_arguments(settings: EngineSettings) -> dict[str, Any]:
         if limits.tp > 1 and flashinfer_switches().get(FLASHINFER_ALL_REDUCE) == "0":
             # This fusion calls FlashInfer's all-reduce regardless of the variable.
             arguments["compilation_config"] = {"pass_config": {"fuse_allreduce_rms": False}}
+        if _has_unquantized_experts(settings.model) and not has_flashinfer_kernels():
+            # On an H100, vLLM 0.36 would otherwise compile FlashInfer's kernels for them.
+            arguments["moe_backend"] = "triton"
         return arguments
     if "kv_lora_rank" in text_config(read_settings(settings.model / "config.json")):
         # The CPU kernel ignores the stride between the heads of latent attention's rotated part.
@@ -156,6 +159,12 @@ def step_tokens(limits: EngineConfig) -> int | None:
     if limits.max_num_seqs <= MIN_DEFAULT_STEP_TOKENS:
         return None
     return max(limits.max_num_seqs, MAX_DEFAULT_STEP_TOKENS)
+
+
+def _has_unquantized_experts(model: Path) -> bool:
+    config = read_settings(model / "config.json")
+    counts = map(text_config(config).get, ("num_experts", "num_local_experts", "n_routed_experts"))
+    return any(counts) and not config.get("quantization_config")
 
 
 def _text_model_arguments(model: Path) -> dict[str, Any]:
