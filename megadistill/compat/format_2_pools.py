@@ -25,6 +25,7 @@ from megadistill.data.rows.choices import read_options
 from megadistill.data.rows.conversion import FORMATS, Parts
 from megadistill.data.sources import read_pool, source_rows
 from megadistill.data.split import is_heldout, stable_hash
+from megadistill.data.tokens.template_date import on_date
 from megadistill.data.tokens.tokenizer import answer_end
 from megadistill.support.hashing import hash_of
 
@@ -202,7 +203,7 @@ class _Encoder:
         if config.enable_thinking is not None:
             self._variables["enable_thinking"] = config.enable_thinking
         if config.date is not None:
-            self._variables["strftime_now"] = config.date.strftime
+            self._variables["chat_template"] = on_date(tokenizer.get_chat_template(), config.date)
 
     def shortened(self, turns: Sequence[Message]) -> tuple[list[Message], list[int]]:
         """Drop the oldest turns until the prompt fits, if it can. Return it and its token IDs."""

@@ -3,6 +3,8 @@
 import datetime
 import json
 from dataclasses import replace
+from types import SimpleNamespace
+from unittest.mock import patch
 
 import pytest
 from transformers import PreTrainedTokenizerFast
@@ -27,6 +29,12 @@ CALL = {"type": "function", "function": TIDE.as_json()}
 RESULT = {"role": "tool", "name": "tide", "content": "noon"}
 QUESTION = [user("When?")]
 DAY = datetime.date(2020, 2, 3)
+
+
+def rendered_on_the_day(chat, tokenizer):
+    clock = SimpleNamespace(now=lambda: DAY)
+    with patch("transformers.utils.chat_template_utils.datetime", clock):
+        return tokenizer.apply_chat_template(chat, tokenize=False)
 
 
 @pytest.fixture
@@ -133,7 +141,7 @@ def test_a_prefill_starts_in_its_channel(name, prefill, fields, last):
     tokenizer = published_tokenizer(name)
     ids = generation_ids(QUESTION, tokenizer, with_prefill(ChatOptions(date=DAY), prefill))
     chat = [*QUESTION, {"role": "assistant", **fields}]
-    whole = tokenizer.apply_chat_template(chat, tokenize=False, strftime_now=DAY.strftime)
+    whole = rendered_on_the_day(chat, tokenizer)
     assert tokenizer.decode(ids) == whole.rpartition(last)[0] + last
 
 
@@ -193,9 +201,7 @@ def test_a_teacher_with_channels_reads_a_plain_response_as_its_answer(name):
     prompt = Prompt(
         id="1", pool="p", messages=tuple(QUESTION), token_ids=(1,), chat=ChatOptions(date=DAY)
     )
-    whole = teacher.apply_chat_template(
-        [*QUESTION, assistant("Noon.")], tokenize=False, strftime_now=DAY.strftime
-    )
+    whole = rendered_on_the_day([*QUESTION, assistant("Noon.")], teacher)
     views = TeacherViews({"big": teacher}, published_tokenizer("llama3"))
     assert teacher.decode(views.prompt("big", prompt).token_ids) == whole.partition("Noon.")[0]
     alike = replace(views, student=teacher).prompt("big", prompt)

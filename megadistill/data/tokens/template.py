@@ -21,6 +21,7 @@ from megadistill.data.tokens.controls import (
     listed_stop_ids,
 )
 from megadistill.data.tokens.prefills import prefill_of
+from megadistill.data.tokens.template_date import on_date
 from megadistill.types import ChatOptions
 
 if TYPE_CHECKING:
@@ -133,7 +134,8 @@ class ChatTemplate:
         if options.tools:
             arguments["tools"] = self.controls.escape([dict(tool) for tool in options.tools])
         if options.date is not None:
-            arguments["strftime_now"] = options.date.strftime
+            source = self.tokenizer.get_chat_template(tools=arguments.get("tools"))
+            arguments["chat_template"] = on_date(source, options.date)
         return arguments
 
     def answer_after(self, prompt: str, turn: dict[str, Any]) -> dict[str, Any]:
