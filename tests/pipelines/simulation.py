@@ -237,7 +237,7 @@ class Simulation:
     started: list = field(default_factory=list)
     """The names of the stages that had work left."""
     built: list = field(default_factory=list)
-    """Those of them that fit or train a model, or that sample and measure the two inputs."""
+    """Those of them that fit or train a model."""
     titles: list = field(default_factory=list)
     runs: dict = field(default_factory=dict)
     fitted: list = field(default_factory=list)
@@ -273,8 +273,7 @@ class Simulation:
         is_run = isinstance(stage, Gang)
         if not all(path.exists() for path in ([stage.run.export] if is_run else stage.outputs)):
             self.started.append(stage.name)
-            is_fit = not is_run and any(one.function is fits.fit_round for one in stage.shards)
-            if is_run or is_fit or stage.name in ("answers", "measure"):
+            if is_run or any(shard.function is fits.fit_round for shard in stage.shards):
                 self.built.append(stage.name)
             if self.on_stage:
                 self.on_stage(stage)

@@ -25,6 +25,7 @@ def test_an_adapter_is_added_to_finished_work_and_withholds_nothing(simulate_rec
     assert (simulation.started, outcome.adapter_dir, outcome.is_complete) == ([], None, False)
     simulation, outcome, findings = recover()
     assert (simulation.built, outcome.is_complete) == ([], True)
+    assert not {"answers", "measure"} & {*simulation.started}
     assert (root / "adapter/adapter_model.safetensors").read_text() == f"8 {returned_path(plain)}"
     assert Outcome.read(root).adapter_dir == root / "adapter"
     assert outcome.metrics["domain"].figures["adapter"].value == pytest.approx(0.6)

@@ -390,6 +390,7 @@ def test_a_gpu_that_cannot_train_may_validate_finished_runs(simulate_recover, la
     interrupt(simulate_recover, settings | on(1, 8), "measure-models")
     simulation, findings = simulate_recover(settings | on(1, 1, 24))
     assert (simulation.built, findings.returned) == ([], "recovered")
+    assert not {"answers", "measure"} & {*simulation.started}
 
 
 def test_a_smaller_gpu_that_would_truncate_the_prompts_is_rejected(simulate_recover, large):
@@ -456,6 +457,7 @@ def test_the_fit_is_returned_if_a_begun_run_moves_to_a_gpu_that_cannot_train(
     interrupt(simulate_recover, large | on(1, 8), RUN)
     simulation, findings = simulate_recover(large | on(1, 1, 22))
     assert not simulation.built
+    assert not {"answers", "measure"} & {*simulation.started}
     assert returned_path(findings) == str(simulation.fitted[0].target)
     assert any("left out" in caveat and "22 GB" in caveat for caveat in findings.caveats)
 

@@ -230,6 +230,7 @@ def test_a_rerun_probes_no_model_twice_and_other_probes_train_nothing(simulate_r
     assert [one.model.path for one in resumed.probed] == [returned_path(findings)]
     larger, findings = simulate_recover({"probes": 16}, abilities=SCORES)
     assert not larger.built
+    assert not {"answers", "measure"} & {*larger.started}
     assert len(findings.abilities.base["code"].answers) == 16
 
 
