@@ -4,6 +4,8 @@ CI runs the two MoE models, of which the fp32 one shows that synced experts are 
 `--all` runs the others too, and also kills and resumes each run.
 """
 
+import re
+
 import pytest
 import torch
 from safetensors.torch import load_file, save_file
@@ -57,10 +59,10 @@ def test_a_model_is_sampled_trained_and_exported(name, tmp_path):
     assert max(errors) < (0.03 if "qwen3_5" in name else 1e-4)  # Only bf16 runs Gated DeltaNet.
     exported = load_file(run.export / "model.safetensors")
     assert exported.keys() == weights.keys()
-    for key, tensor in weights.items():
-        frozen = ("vis", "mtp", "modal", "layer_scalar", "e_score_correction_bias")
-        is_trained = not any(part in key for part in frozen)
-        assert torch.equal(exported[key], tensor) != is_trained, key
+    kinds = {key: re.sub(r"experts\.\d+", "experts", key) for key in weights}  # One may be idle.
+    changed = {kinds[key] for key in weights if not torch.equal(exported[key], weights[key])}
+    frozen = ("vis", "mtp", "modal", "layer_scalar", "e_score_correction_bias")
+    assert changed == {kind for kind in kinds.values() if not any(part in kind for part in frozen)}
     assert type(read_model(run.export)) is type(read_model(source))
     card = (run.export / "README.md").read_text()
     assert ("neither trained nor measured" in card) == (MODELS[name][0] is not None)
