@@ -145,9 +145,9 @@ def show_plan(job: PlannedJob, price: float | None = None, run: RunDir | None = 
     for problem in unsupported:
         console.print(f"Not supported: {problem}", soft_wrap=True)
     best = quickest(job)
-    if best is None:
+    if best is None and (memory_problems or unsupported):
         console.print("No layout fits on these nodes. Increase cluster.nodes or shorten responses.")
-    elif changes := differences(job, best):
+    elif best is not None and (changes := differences(job, best)):
         step_s = sum(step_seconds(best).values())
         if memory_problems or unsupported or step_s < 0.95 * sum(seconds.values()):
             suggestion = f"Suggested overrides ({step_s:.1f} s per step): {' '.join(changes)}"

@@ -34,10 +34,11 @@ ADVICE = {
     "rollouts": "Lower batch.size or rollout.max_tokens.",
 }
 """How to reduce a trainer's memory, by its largest part."""
-DEFAULT_ADVICE = "Raise parallel.tp or parallel.pp."
 SIZES = (1, 2, 4, 8)
 WIDE_SIZES = (16, 32, 64)
 """The expert-parallel sizes for a model that fits in no other way. Their traffic is not modeled."""
+OTHER_DEPTHS = (3, 6, 12, 16)
+"""The pipeline sizes that are tried last. Most suit trainers on three quarters of the nodes."""
 RECOMPUTE: tuple[Literal["none", "selective", "full"], ...] = ("none", "selective", "full")
 MICRO_BATCHES = (32768, 8192, 2048)
 CONTEXT = 8192
@@ -82,9 +83,11 @@ def problems(job: PlannedJob) -> list[str]:
         available /= job.layout.trainer_world
     if needed > available:
         largest = max(parts, key=lambda part: parts[part])
+        sizes = "parallel.ep, parallel.tp" if job.student.mixture else "parallel.tp"
+        advice = ADVICE.get(largest, f"Raise {sizes} or parallel.pp.")
         messages.append(
             f"A trainer needs {needed / GIB:.1f} GiB but has {available / GIB:.1f} GiB, and the "
-            f"largest part is {largest}. {ADVICE.get(largest, DEFAULT_ADVICE)}"
+            f"largest part is {largest}. {advice}"
         )
     return messages
 
@@ -92,8 +95,9 @@ def problems(job: PlannedJob) -> list[str]:
 def quickest(job: PlannedJob) -> PlannedJob | None:
     """Return the run in the layout with the shortest estimated step, or None if no layout fits."""
     has_experts = any(spec.mixture for spec in job.specs.values())
-    for eps in (SIZES, *zip(WIDE_SIZES)) if has_experts else [(1,)]:
-        options = _candidates(job, eps)
+    expert_sizes = (SIZES, *zip(WIDE_SIZES)) if has_experts else [(1,)]
+    for pps, eps in product((SIZES, OTHER_DEPTHS), expert_sizes):
+        options = _candidates(job, pps, eps)
         if fitting := [one for one in options if not (problems(one) or host_problems(one))]:
             return min(fitting, key=lambda other: sum(step_seconds(other).values()))
     return None
@@ -105,12 +109,12 @@ def differences(job: PlannedJob, other: PlannedJob) -> list[str]:
     return [f"{key}={json.dumps(value)}" for key, value in new.items() if value != old[key]]
 
 
-def _candidates(job: PlannedJob, eps: Sequence[int]) -> Iterator[PlannedJob]:
+def _candidates(job: PlannedJob, pps: Sequence[int], eps: Sequence[int]) -> Iterator[PlannedJob]:
     """Yield every plausible layout, simplest first, so that the simplest wins a tie."""
     nodes = job.config.cluster.nodes
     gpus = 0 if job.hardware.cores else job.config.cluster.gpus_per_node
     for placed in _placements(job.config, nodes * job.hardware.cores, gpus):
-        for parallel in _parallel_configs(job, eps):
+        for parallel in _parallel_configs(job, pps, eps):
             config = placed.model_copy(update={"parallel": parallel})
             if any(_model_problems(job, parallel, gpu=gpus > 0)):
                 continue
@@ -186,7 +190,9 @@ def process_counts(cores: int) -> list[int]:
     return sorted({size for size in SIZES if size <= cores} | eighths - {0})
 
 
-def _parallel_configs(job: PlannedJob, eps: Sequence[int]) -> Iterator[ParallelConfig]:
+def _parallel_configs(
+    job: PlannedJob, pps: Sequence[int], eps: Sequence[int]
+) -> Iterator[ParallelConfig]:
     unchanged = job.config.parallel.model_dump(include={"threads", "keep_heap"})
     if cores := job.hardware.cores * job.config.cluster.nodes:
         yield from (
@@ -195,7 +201,7 @@ def _parallel_configs(job: PlannedJob, eps: Sequence[int]) -> Iterator[ParallelC
         return
     longest = job.lengths.longest_row
     cps = [size for size in SIZES if size == 1 or size * CONTEXT <= longest]
-    for recompute, cp, pp, tp, ep in product(RECOMPUTE, cps, SIZES, SIZES, eps):
+    for recompute, cp, pp, tp, ep in product(RECOMPUTE, cps, pps, SIZES, eps):
         yield ParallelConfig(
             tp=tp, pp=pp, cp=cp, ep=ep, sequence_parallel=tp > 1, recompute=recompute, **unchanged
         )

@@ -37,6 +37,13 @@ def test_camopd_fits(name):
     assert quickest(planned) is not None
 
 
+def test_a_pipeline_that_is_no_power_of_two_is_found_if_nothing_else_fits():
+    teachers = dict.fromkeys(("general", "domain"), {"path": "./one"})
+    planned = with_model(job(8, 8, teachers=teachers), "gpt-oss-120b")
+    assert "parallel.ep" in problems(planned)[-1]
+    assert quickest(planned).config.parallel.pp % 3 == 0
+
+
 def test_deepseek_v3_fits_without_engines_which_would_need_more_than_a_node():
     planned = with_model(job(64, 8), "DeepSeek-V3")
     assert "KV cache holds 0 tokens" in problems(planned)[0]

@@ -126,7 +126,7 @@ def test_no_layout_splits_a_delta_net_too_finely_for_fp8(precision, sizes) -> No
     )
     planned = job(1, 4, precision=precision, rollout={"placement": "colocated"})
     planned = replace(planned, student=replace(planned.student, delta_net=net))
-    assert {one.config.parallel.tp for one in suggest._candidates(planned, [1])} == sizes
+    assert {one.config.parallel.tp for one in suggest._candidates(planned, [1], [1])} == sizes
 
 
 def test_lora_memory_counts_only_adapter_gradients_and_shares_the_base_with_the_teacher() -> None:
