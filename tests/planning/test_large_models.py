@@ -38,7 +38,7 @@ def test_camopd_fits(name):
 
 
 def test_a_pipeline_that_is_no_power_of_two_is_found_if_nothing_else_fits():
-    teachers = dict.fromkeys(("general", "domain"), {"path": "./one"})
+    teachers = {name: {"path": "./one"} for name in ("general", "domain")}
     planned = with_model(job(8, 8, teachers=teachers), "gpt-oss-120b")
     assert "parallel.ep" in problems(planned)[-1]
     assert quickest(planned).config.parallel.pp % 3 == 0
