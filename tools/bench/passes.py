@@ -104,7 +104,7 @@ def compare_prefixes(
 ) -> Iterator[tuple[str, tuple[float, float, float]]]:
     """Time vanilla MOPD without and with shared prefixes."""
     batches = {name: begin_alike(rollouts, *alike) for name, alike in SHARING.items()}
-    system = tokenizer.encode(TEXTS[1] * LONG_PREFIX)[:LONG_PREFIX]
+    system = tokenizer.encode(TEXTS[1] * (LONG_PREFIX // 8))[:LONG_PREFIX]
     batches[f"a system prompt of {LONG_PREFIX} tokens"] = [
         replace(own, prompt=replace(own.prompt, token_ids=(*system, *own.prompt.token_ids)))
         for own in rollouts[:8]
