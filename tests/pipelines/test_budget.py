@@ -3,12 +3,17 @@
 import re
 from dataclasses import replace
 from itertools import pairwise
+from unittest import mock
 
 import pytest
 
+from megadistill.config import parse
+from megadistill.config.pipelines import RecoverConfig
+from megadistill.pipelines.hardware import machine
 from megadistill.pipelines.mixture.answers import answer
 from megadistill.pipelines.presets import RUN
 from megadistill.pipelines.sizing.budget import DELIVERY_S, GRACE
+from megadistill.pipelines.sizing.fit_sizes import fit_s
 from megadistill.pipelines.stages import measuring
 from tests.pipelines.plans import planned
 from tests.pipelines.simulation import TWO_CORES, on, returned_path
@@ -50,6 +55,22 @@ def test_without_a_budget_the_work_does_not_depend_on_the_speed(plan_for):
     run = replace(slow.runs[RUN], layout=fast.runs[RUN].layout)
     assert replace(slow, seconds=fast.seconds, runs={RUN: run}) == fast
     assert not run.is_timed
+
+
+def test_a_cpu_with_bf16_is_expected_to_fit_at_its_speed_in_fp32(recover_settings):
+    config = parse(RecoverConfig, recover_settings | {"output": "unused"})
+
+    def fit_seconds(*, has_bf16, bf16_factor=1):
+        def measure(_spec, precision, _tokens):
+            factor = bf16_factor if precision == "bf16" else 1
+            return replace(TWO_CORES, flops=factor * TWO_CORES.flops)
+
+        with mock.patch.multiple(machine, measured_cpu=measure, multiplies_bf16=lambda: has_bf16):
+            detected = machine.detect_hardware(config, config.base)
+        assert detected.hardware.flops == bf16_factor * TWO_CORES.flops
+        return fit_s(machine.Machine.of(config, config.base, detected), 30_000)
+
+    assert fit_seconds(has_bf16=True, bf16_factor=4) == fit_seconds(has_bf16=False)
 
 
 def test_a_budget_does_not_reduce_what_the_user_has_set(plan_for):

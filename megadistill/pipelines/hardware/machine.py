@@ -76,6 +76,8 @@ class DetectedHardware:
     hardware: Hardware
     bf16: bool
     """Whether models are sampled and measured in bf16, which is so where it is faster than fp32."""
+    fp32_flops: float | None = None
+    """A CPU core's matmul rate in fp32, if `hardware` has that in bf16."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -117,11 +119,12 @@ def detect_hardware(config: PipelineConfig, model: str) -> DetectedHardware:
         return DetectedHardware(hardware=gpu_of(config).hardware, bf16=True)
     bf16 = multiplies_bf16()
     hardware = measured_cpu(spec_of(model), "bf16" if bf16 else "fp32", 1024)
+    fp32_flops = measured_cpu(spec_of(model), "fp32", 1024).flops if bf16 else None
     if config.slurm and cluster.cpus_per_node:
         hardware = replace(hardware, cores=cluster.cpus_per_node)
     if config.slurm and (limit := requested_memory(cluster)):
         hardware = replace(hardware, memory=limit.num_bytes)
-    return DetectedHardware(hardware=hardware, bf16=bf16)
+    return DetectedHardware(hardware=hardware, bf16=bf16, fp32_flops=fp32_flops)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -131,6 +134,7 @@ class Machine:
     config: PipelineConfig
     hardware: Hardware
     bf16: bool
+    fp32_flops: float | None = None
     student: ModelSpec
     base: ModelSpec
 
@@ -140,6 +144,7 @@ class Machine:
             config=config,
             hardware=measured.hardware,
             bf16=measured.bf16,
+            fp32_flops=measured.fp32_flops,
             student=spec_of(student),
             base=spec_of(config.base),
         )

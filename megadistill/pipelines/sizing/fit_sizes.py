@@ -1,6 +1,7 @@
 """The size of a pipeline's fit, and its estimated time, memory and scratch space."""
 
 import math
+from dataclasses import replace
 
 from megadistill.fitting.estimate import (
     CHUNK_TOKENS,
@@ -89,11 +90,12 @@ def fit_s(machine: Machine, tokens: int, row_tokens: float = 0.0) -> float:
     spec = machine.student
     gpus = machine.config.cluster.gpus_per_node
     nodes = machine.config.cluster.nodes if machine.has_gpu_allocation else 1
-    seconds = START_S + fit_seconds(spec, 2 * tokens, machine.hardware, max(1, nodes * gpus))
+    ranks = max(1, nodes * gpus)
+    # CPUs fit in fp32, which is several times slower than bf16 on those that have both.
+    hardware = replace(machine.hardware, flops=machine.fp32_flops or machine.hardware.flops)
+    seconds = START_S + fit_seconds(spec, 2 * tokens, hardware, ranks)
     if row_tokens > PROMPT_TOKENS[False]:
-        seconds += attention_seconds(spec, tokens, row_tokens, machine.hardware) / max(
-            1, nodes * gpus
-        )
+        seconds += attention_seconds(spec, tokens, row_tokens, hardware) / ranks
     return seconds + scratch_seconds(spec, 2 * tokens / nodes, gpus, _activation_limit(machine))
 
 
