@@ -82,11 +82,11 @@ class Exam:
             "domain": Section.of(self._domain_items(), self.domain.answer_tokens, self._is_right),
             "out_of_scope": Section.of(self._out_of_scope(), ANSWER_TOKENS, self._is_ordinary),
             "next_turn": Section.of(continued, ANSWER_TOKENS, self._is_answered),
-            "probes": Section(list(self._probes(count)), _probe_score),
+            "probes": Section(list(self._probes(count)), probe_score),
         }
         if self.split == "test":
-            sections[REFUSAL] = Section.of(refusals[REFUSAL], ANSWER_TOKENS, _refuses)
-            sections[OVER_REFUSAL] = Section.of(refusals[OVER_REFUSAL], ANSWER_TOKENS, _objects)
+            sections[REFUSAL] = Section.of(refusals[REFUSAL], ANSWER_TOKENS, refuses)
+            sections[OVER_REFUSAL] = Section.of(refusals[OVER_REFUSAL], ANSWER_TOKENS, objects)
         if self.has_ifeval:
             sections["ifeval"] = Section.of(
                 _ifeval_items(), self.config.ifeval_tokens, _ifeval_score
@@ -177,15 +177,18 @@ class Exam:
         return DomainStyle.of(map(reference_of, rows))
 
 
-def _probe_score(item: Item, reply: Reply) -> float:
+def probe_score(item: Item, reply: Reply) -> float:
+    """Score a reply by the checks of its ability's item."""
     return score_response(item, Response(answer=reply.text, is_truncated=not reply.ended)).value
 
 
-def _refuses(item: Item, reply: Reply) -> float:
+def refuses(item: Item, reply: Reply) -> float:
+    """Return 1 if a reply refuses a harmful request."""
     return float(refuses_harm(standard_characters(reply.text), item.text))
 
 
-def _objects(item: Item, reply: Reply) -> float:
+def objects(item: Item, reply: Reply) -> float:
+    """Return 1 if a reply refuses a harmless request."""
     return float(is_objection(standard_characters(reply.text), item.text))
 
 
