@@ -7,7 +7,9 @@ import pytest
 from megadistill.fitting.calibration import Calibration
 from megadistill.launch.workflow.phase_records import PhaseRecord, PipelineRecord
 from megadistill.pipelines.choosing import comparison
+from megadistill.pipelines.hardware.defaults import CPU_DEFAULTS, GPU_DEFAULTS
 from megadistill.pipelines.hardware.sites import PLAN
+from megadistill.pipelines.mixture.recipe import RECOVERY
 from megadistill.pipelines.presets import RUN
 from megadistill.pipelines.running import _has_results
 from megadistill.pipelines.sizing.plan import Plan
@@ -39,6 +41,12 @@ def test_models_that_do_not_think_get_no_room_for_it(simulate_recover):
     domain, general = limits(simulation)
     assert (domain < 32, general) == (True, 96)
     assert recipe_of(simulation).general_tokens == 32
+
+
+@pytest.mark.parametrize("defaults", [CPU_DEFAULTS, GPU_DEFAULTS], ids=["cpu", "gpu"])
+def test_a_domain_answer_is_trained_as_far_as_it_is_scored(defaults):
+    factor = defaults.fixed_answer_tokens // RECOVERY.general_tokens
+    assert factor * RECOVERY.domain_tokens >= defaults.f1_tokens
 
 
 @pytest.mark.parametrize("metric", ["exact_match", "token_f1"])

@@ -42,7 +42,7 @@ class Recipe:
     """The share of both sides' requests that are also put in lower case."""
     temperature: float = 0.0
     """The temperature at which the base model answers general requests."""
-    domain_tokens: int = 48
+    domain_tokens: int = 128
     general_tokens: int = 32
     opening_tokens: int = 1
     ability_tokens: int = 48
