@@ -8,7 +8,6 @@ refusals, recall and obedience, and more ability items. Long answers are scored 
 
 import argparse
 import json
-from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from functools import cached_property
 from pathlib import Path
@@ -96,17 +95,18 @@ def exam_of(study: ComparisonConfig, domain: str, split: Split) -> Exam:
     return LongAnswerExam(config, study.scoring, split)
 
 
-def score(model: Respondent, sections: dict[str, Section], log: Path) -> dict[str, Sequence[float]]:
+def score(model: Respondent, sections: dict[str, Section], log: Path) -> dict[str, list[float]]:
     """Score greedy answers to all sections in one batch, and write the answers to `log`."""
     cases = [(name, one) for name, section in sections.items() for one in section.questions]
     replies = model.replies([question for _, question in cases], 0)
-    rows = [
-        {"section": name, "score": sections[name].score(item, reply)}
-        | {"request": item.text, "answer": reply.text}
-        for (name, (item, _)), reply in zip(cases, replies, strict=True)
-    ]
-    log.write_text("".join(f"{json.dumps(row)}\n" for row in rows), encoding="utf-8")
-    return {name: [row["score"] for row in rows if row["section"] == name] for name in sections}
+    scores: dict[str, list[float]] = {name: [] for name in sections}
+    with log.open("w", encoding="utf-8") as file:
+        for (name, (item, _)), reply in zip(cases, replies, strict=True):
+            value = sections[name].score(item, reply)
+            scores[name].append(value)
+            row = {"section": name, "score": value, "request": item.text, "answer": reply.text}
+            print(json.dumps(row), file=file)
+    return scores
 
 
 def main() -> None:
