@@ -34,6 +34,8 @@ ADVICE = {
     "rollouts": "Lower batch.size or rollout.max_tokens.",
 }
 """How to reduce a trainer's memory, by its largest part."""
+DEFAULT_ADVICE = "Raise parallel.tp or parallel.pp."
+EXPERT_ADVICE = "Raise parallel.ep, parallel.tp or parallel.pp."
 SIZES = (1, 2, 4, 8)
 WIDE_SIZES = (16, 32, 64)
 """The expert-parallel sizes for a model that fits in no other way. Their traffic is not modeled."""
@@ -83,8 +85,7 @@ def problems(job: PlannedJob) -> list[str]:
         available /= job.layout.trainer_world
     if needed > available:
         largest = max(parts, key=lambda part: parts[part])
-        sizes = "parallel.ep, parallel.tp" if job.student.mixture else "parallel.tp"
-        advice = ADVICE.get(largest, f"Raise {sizes} or parallel.pp.")
+        advice = ADVICE.get(largest, EXPERT_ADVICE if job.student.mixture else DEFAULT_ADVICE)
         messages.append(
             f"A trainer needs {needed / GIB:.1f} GiB but has {available / GIB:.1f} GiB, and the "
             f"largest part is {largest}. {advice}"
