@@ -280,7 +280,8 @@ def disagreement_advice(rollout: RolloutConfig | None) -> str:
         )
     return (
         "The rollout engine is not sampling from the student being trained; check its weights, "
-        "tokenizer and precision."
+        "tokenizer and precision. In bf16, however, a mean difference of about 0.03 can be "
+        "rounding, which checks.max_mean_log_ratio=0.08 allows."
     )
 
 
