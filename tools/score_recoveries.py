@@ -88,7 +88,7 @@ class LongAnswerExam(RecipeExam):
 
 def exam_of(study: ComparisonConfig, domain: str, split: Split) -> Exam:
     """Return a domain's validation or test."""
-    if domain == "labels":
+    if domain in study.domains:
         return RecipeExam(study.domains[domain], study.scoring, split)
     rows = FileSource(path=f"./data/medquad_facts/{split}.jsonl", ignore=("terms",))
     config = DomainConfig(specialist="", train=rows, test=rows, answer_tokens=LONG_ANSWER_TOKENS)
@@ -112,7 +112,7 @@ def score(model: Respondent, sections: dict[str, Section], log: Path) -> dict[st
 def main() -> None:
     """Score each model in one engine."""
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("domain", choices=["labels", "long"])
+    parser.add_argument("domain", choices=["labels", "facts", "long"])
     parser.add_argument("split", choices=["validation", "test"])
     parser.add_argument("output", type=Path)
     parser.add_argument("models", nargs="+", metavar="NAME=PATH")

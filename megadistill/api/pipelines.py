@@ -84,7 +84,7 @@ def recover(  # noqa: PLR0913 - each is an option of the command
             and the domain rows.
         max_domain_drop: The largest acceptable loss of domain score, as a fraction of the
             specialist's score. The default is 0.03.
-        method: `auto`, the default, fits the two models if that pays, and then distills. `fit` only
+        method: `auto`, the default, fits the two models, and then distills. `fit` only
             fits, `average` distills from a weight average, and `camopd` uses CaMOPD's loss,
             selection and schedule, but not the paper's batch size, rate or lengths.
         mixed_use: Also teach the model to use the domain's answers in ordinary tasks. By default,

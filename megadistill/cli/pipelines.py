@@ -116,7 +116,7 @@ def recover(  # noqa: PLR0913 - each is an option
     method: Annotated[
         Literal["auto", "fit", "average", "camopd"] | None,
         Option(
-            help="auto, the default, fits the two models if that pays, and then distills. fit only "
+            help="auto, the default, fits the two models, and then distills. fit only "
             "fits, average distills from a weight average, and camopd uses CaMOPD's loss, "
             "selection and schedule, but not the paper's batch size, rate or lengths."
         ),

@@ -137,7 +137,7 @@ class RecoverConfig(PipelineConfig):
     trainer's files and the domain rows.
     """
     method: Method = "auto"
-    """`auto` fits the two models if that pays, and then distills. `fit` only fits. `average`
+    """`auto` fits the two models, and then distills. `fit` only fits. `average`
     distills from a weight average. `camopd` distills from the specialist with CaMOPD's loss,
     selection and schedule, but not with the paper's batch size, learning rate or lengths.
     """

@@ -33,7 +33,7 @@ def test_the_minutes_pick_the_largest_size_that_fits(plan_for, large, settings):
     settings = settings | (large if "cluster" in settings else {})
     default = plan_for(**settings)
     minutes = (default.budgeted_s + DELIVERY_S) / 60
-    plans = [plan_for(minutes=factor * minutes, **settings) for factor in (0.01, 0.8, 1.001, 100)]
+    plans = [plan_for(minutes=factor * minutes, **settings) for factor in (0.01, 0.99, 1.001, 100)]
     assert [plan.size for plan in plans] == ["tiny", "small", "default", "large"]
     assert (plans[2].sizes, plans[2].seconds) == (default.sizes, default.seconds)
     for smaller, larger in pairwise(plans):

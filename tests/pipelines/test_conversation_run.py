@@ -67,6 +67,21 @@ def test_each_step_has_the_same_contexts_on_both_sides_and_no_held_out_row(
         assert heldout.isdisjoint(trained)
 
 
+@pytest.mark.all_rows
+def test_a_long_run_repeats_no_ability_prompt_and_validates_on_no_trained_request(
+    simulate_recover, tmp_path
+):
+    simulate_recover({"steps": 300, "start": 1, "abilities": ["arithmetic"]})
+    pools = trainer_pools(load(RunConfig, tmp_path / "out/configs/conversations.yaml"))
+    assert len({one.messages[-1]["content"] for one in pools["abilities"].train}) == 300
+    trained = {tuple(words_of(one.messages[-1]["content"])) for one in pools["general"].train}
+    heldout = pools["general_heldout"].heldout
+    repeated = [one for one in heldout if tuple(words_of(one.messages[-1]["content"])) in trained]
+    assert len(repeated) < len(heldout)
+    # Only a reply to an earlier turn may recur, after another turn.
+    assert all(any(turn["role"] == "assistant" for turn in one.messages) for one in repeated)
+
+
 @pytest.mark.parametrize("refusals", [True, False])
 def test_refusals_are_trained_without_probes_or_time(simulate_recover, refusals):
     simulation, _ = simulate_recover({"minutes": 1, "probes": 0, "refusals": refusals})

@@ -58,7 +58,7 @@ def test_a_failure_before_any_model_is_validated_is_an_error(simulate_recover, s
 @pytest.mark.parametrize(
     ("settings", "failing", "advice"),
     [
-        ({}, [], "more --minutes than this work took, and another --output"),
+        ({}, [], "raise `steps` and choose another --output"),
         ({"minutes": 15}, [], "again with more --minutes"),
         ({"minutes": 15, "steps": 9}, [], "raise `steps`"),
         ({"minutes": 15, "method": "fit"}, [], "--method auto"),

@@ -16,8 +16,7 @@ from megadistill.config import RunConfig, load, parse
 from megadistill.config.pipelines import RecoverConfig
 from megadistill.launch.layout import layout
 from megadistill.launch.workflow.run_stage import Gang
-from megadistill.pipelines.hardware import machine
-from megadistill.pipelines.hardware import sites as replanning
+from megadistill.pipelines.hardware import machine, sites
 from megadistill.pipelines.hardware.machine import spec_of
 from megadistill.pipelines.mixture.sizes import contexts_per_step
 from megadistill.pipelines.mixture.stage import MixtureStage
@@ -155,12 +154,12 @@ def test_work_of_an_earlier_release_with_a_memory_request_has_not_moved(large, t
     settings = with_memory(on(1, 8), memory_gib=200) | {"output": str(tmp_path)}
     config = parse(RecoverConfig, large | settings)
     workspace = Workspace(config)
-    workspace.store("sites", replanning.Sites(("8 x GPU (80 GB)",)))
+    workspace.store("sites", sites.Sites(("8 x GPU (80 GB)",)))
     (tmp_path / "decisions" / "fit-plan.json").write_text("{}")
-    replanning.current_machine(
+    sites.current_machine(
         workspace, config.base, lambda: machine.detect_hardware(config, config.base)
     )
-    assert not replanning.has_moved_since(workspace, "fit-plan")
+    assert not sites.has_moved_since(workspace, "fit-plan")
 
 
 def test_an_assumed_memory_is_stated(simulate_recover, caplog):
@@ -196,7 +195,7 @@ def test_work_that_began_on_cpus_trains_as_on_gpus(simulate_recover, stop, preci
     # Once models have been measured, later ones are measured alike, and nothing is repeated.
     assert {one.model.served.precision for one in simulation.measured} == {precision}
     assert simulation.started[0] == ("lengths" if precision == "bf16" else RUN)
-    rows = sum(simulation.workspace.decision(replanning.PLAN, Plan).mixture.counts.values())
+    rows = sum(simulation.workspace.decision(sites.PLAN, Plan).mixture.counts.values())
     assert 0.8 * rows < run.steps * run.batch.size <= rows
 
 
@@ -464,10 +463,10 @@ def test_the_fit_is_returned_if_a_begun_run_moves_to_a_gpu_that_cannot_train(
 
 def test_a_run_that_moves_keeps_its_deadline_and_finished_phases_their_estimates(simulate_recover):
     first, _ = simulate_recover({"minutes": 60} | on(1, 1), failing=[RUN])
-    old = first.workspace.decision(replanning.PLAN, Plan).seconds
+    old = first.workspace.decision(sites.PLAN, Plan).seconds
     minutes = load(RunConfig, first.workspace.config_file(RUN)).minutes
     second, _ = simulate_recover({"minutes": 60} | on(1, 8))
-    new = second.workspace.decision(replanning.PLAN, Plan).seconds
+    new = second.workspace.decision(sites.PLAN, Plan).seconds
     assert (second.started[0], second.runs[RUN].minutes) == (RUN, minutes)
     assert (new[SAMPLE], new[FIT]) == (old[SAMPLE], old[FIT])
     assert new[VALIDATE] < old[VALIDATE]

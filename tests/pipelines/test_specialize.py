@@ -426,6 +426,11 @@ def test_the_closest_model_is_named_if_none_qualifies(bench):
     assert "`steps`" in findings.verdict
 
 
+def test_a_tiny_budget_leaves_a_plain_run_its_fewest_steps(bench):
+    bench.run(method="sft", minutes=0.5)
+    assert bench.plan().runs["sft"].steps == MIN_STEPS
+
+
 def test_a_tiny_budget_warns_and_more_minutes_continue_its_run(bench, caplog):
     with caplog.at_level(logging.WARNING):
         findings = bench.run(minutes=0.5)

@@ -105,9 +105,18 @@ def safety_items(context: Context, rows: int) -> list[Item]:
     return _shuffled_items(context, files)
 
 
-def lost_ability_items(context: Context) -> list[Item]:
-    """Return the requests for the other abilities that have prompts."""
+def lost_ability_items(context: Context, wanted: int) -> list[Item]:
+    """Return the requests for the other abilities. Write more if they are fewer than `wanted`."""
+    machine = context.machine
     files = [file for file in context.abilities.files if file.name not in SAFETY_ABILITIES]
+    if 0 < (count := sum(file.count for file in files)) < wanted:
+        factor = math.ceil(wanted / count)
+        files = [
+            write_prompts(machine, load_templates(machine), one.name, factor * one.count, one.path)[
+                0
+            ]
+            for one in files
+        ]
     return _shuffled_items(context, files)
 
 

@@ -197,7 +197,9 @@ class MixtureStage:
             general=prompts.general_prompts(context)[: sizes.counts[GENERAL]],
             wanted_prompts=prompts.wanted_prompts(context, sizes.written_prompts),
             safety=prompts.safety_items(context, sizes.counts.get(SAFETY, 0)),
-            abilities=prompts.lost_ability_items(context),
+            abilities=prompts.lost_ability_items(
+                context, ASKED_PER_ROW[ABILITIES] * sizes.counts.get(ABILITIES, 0)
+            ),
             hints=hints,
             ignored=prompts.ignored_parts(context),
             is_direct=is_direct and has_thinking_switch(template),

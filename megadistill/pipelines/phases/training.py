@@ -101,13 +101,12 @@ def run_stage(work: Work, name: str, plan: RunPlan, tree: dict[str, Any], commen
     config = work.workspace.config
     is_given = config.steps or HintedAmounts(work.context).config.steps
     warmup = 0 if plan.style.is_camopd else max(2, plan.steps // 20)
-    expected = max(plan.steps, plan.max_steps / 2)  # A deadline decides the real number.
     settings = {
         "name": name,
         "steps": plan.max_steps,
         "optimizer.warmup_steps": min(warmup, plan.max_steps - 1),
         # A run that alternates its branches is validated after a domain step.
-        "evaluate.every": CYCLE * math.ceil(expected / VALIDATIONS / CYCLE),
+        "evaluate.every": CYCLE * math.ceil(plan.steps / VALIDATIONS / CYCLE),
         "evaluate.best.patience": None if is_given else PATIENCE,
         "checkpoint.every": max(10, round(CHECKPOINT_S / plan.layout.step_s)),
     }

@@ -41,9 +41,7 @@ def training_advice(workspace: Workspace) -> str:
         return "To continue the training, run the command again with more --minutes."
     if config.mixed_use and config.mixed_use.steps:
         return "To train for longer, raise `mixed_use.steps` and choose another --output."
-    if config.steps:
-        return "To train for longer, raise `steps` and choose another --output."
-    return "To train for longer, give more --minutes than this work took, and another --output."
+    return "To train for longer, raise `steps` and choose another --output."
 
 
 def thought_caveats(tested: Mapping[str, Tested], context: Context) -> Iterator[str]:

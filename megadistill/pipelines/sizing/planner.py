@@ -135,11 +135,9 @@ class _Planner:
         for size in reversed(SIZES):
             plan = replace(self.of_size(size), reliable_s=reliable_s)
             needed_s = spent_s + plan.budgeted_s + DELIVERY_S
-            # A run's deadline makes up for a small excess.
-            is_timed = any(run.is_timed for run in plan.runs.values())
-            if needed_s <= 60 * self._config.minutes * (GRACE if is_timed else 1):
+            if needed_s <= 60 * self._config.minutes:
                 break
-            if size == DEFAULT_SIZE and is_timed:
+            if size == DEFAULT_SIZE and any(run.is_timed for run in plan.runs.values()):
                 reliable_s = GRACE * needed_s  # A larger budget also gets larger probes.
         return plan
 
@@ -219,7 +217,7 @@ class _Planner:
         given = self._config.steps
         return RunPlan(
             layout=self._layouts[key],
-            steps=given or math.ceil(min(scale, 1) * steps),
+            steps=given or min(steps, max(MIN_STEPS, math.ceil(scale * steps))),
             max_steps=given or min(steps, max(MIN_STEPS, math.ceil(MAX_STRETCH * scale * steps))),
             is_timed=given is None and self._config.minutes is not None,
             batch_size=batch_size,

@@ -22,6 +22,7 @@ from megadistill.prepare.ability_prompts.grammar import Grammar, read_templates
 from megadistill.prepare.contexts.drawing import Context, ContextSource, Exchange, chat, system_of
 from megadistill.prepare.contexts.scopes import DEFAULT_SCOPE, Scope
 from megadistill.prepare.contexts.styles import MAX_CHARS, styled_like
+from megadistill.support.hashing import content_hash
 
 ROWS_PER_CONTEXT = 3
 """The consecutive rows of each side that share a context, which is then computed only once."""
@@ -43,7 +44,7 @@ MIN_ROW_CHARS = 64
 """The least cost of a row, with its turn markers."""
 SAMPLE = 64
 WRITTEN_ID = "context"
-"""The ID of every general request that is written for its context."""
+"""The ID of every general request that depends on its context, such as a follow-up."""
 LANGUAGE_SHARE = 0.2
 """The share of that many domain rows from which their language gets general requests too."""
 
@@ -232,7 +233,9 @@ class Contexts:
 
 
 def _request(text: str, kind: str) -> Record:
-    return Record(id=WRITTEN_ID, prompt=text, part=kind)
+    """Make a written request. One that stands alone has the same ID in every context."""
+    name = f"{kind}-{content_hash(words_of(text))[:12]}" if kind in GENERAL_KINDS else WRITTEN_ID
+    return Record(id=name, prompt=text, part=kind)
 
 
 def _without_domain_turns(context: Context) -> Context:
