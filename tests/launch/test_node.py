@@ -174,6 +174,7 @@ def test_a_run_ends_when_its_trainers_are_done(job: Job) -> None:
     assert "trainer 0-1 on CPU (3 threads each)" in output
     assert "trim_threshold" in str(first["GLIBC_TUNABLES"])
     assert "trim_threshold" not in str(engine["GLIBC_TUNABLES"])
+    assert first["ONEDNN_PRIMITIVE_CACHE_CAPACITY"] == "64"
     assert first["CUDA_VISIBLE_DEVICES"] == engine["CUDA_VISIBLE_DEVICES"] == ""
     assert not is_alive(job.pid("engine-0"))
 
