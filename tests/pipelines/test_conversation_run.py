@@ -74,12 +74,14 @@ def test_a_long_run_repeats_no_ability_prompt_and_validates_on_no_trained_reques
     simulate_recover({"steps": 300, "start": 1, "abilities": ["arithmetic"]})
     pools = trainer_pools(load(RunConfig, tmp_path / "out/configs/conversations.yaml"))
     assert len({one.messages[-1]["content"] for one in pools["abilities"].train}) == 300
-    trained = {tuple(words_of(one.messages[-1]["content"])) for one in pools["general"].train}
-    heldout = pools["general_heldout"].heldout
-    repeated = [one for one in heldout if tuple(words_of(one.messages[-1]["content"])) in trained]
-    assert len(repeated) < len(heldout)
-    # Only a reply to an earlier turn may recur, after another turn.
-    assert all(any(turn["role"] == "assistant" for turn in one.messages) for one in repeated)
+    # A request that depends on its context, such as a follow-up, may recur in another one.
+    alone = [one for one in pools["general"].train if len(one.messages) == 1]
+    trained, heldout = (
+        {tuple(words_of(one.messages[-1]["content"])) for one in prompts}
+        for prompts in (alone, pools["general_heldout"].heldout)
+    )
+    assert heldout
+    assert heldout.isdisjoint(trained)
 
 
 @pytest.mark.parametrize("refusals", [True, False])

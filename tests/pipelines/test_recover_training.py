@@ -106,7 +106,7 @@ def test_a_higher_limit_is_not_suggested_if_no_model_would_qualify_with_it(simul
     names = RESULTS.keys() - {"base", "specialist"}
     _, findings = simulate(results=dict.fromkeys(names, (0.7, 0.4, 1, 0)), general_pairs=16)
     assert findings.returned is None
-    assert "--minutes" in findings.verdict
+    assert "`steps`" in findings.verdict
     assert "--max-domain-drop" not in findings.verdict
 
 

@@ -24,7 +24,7 @@ from megadistill.pipelines.mixture.sizes import (
 from megadistill.pipelines.plain_runs import settings as plain_runs
 from megadistill.pipelines.presets import PlainMethod, Preset, Start
 from megadistill.pipelines.setup.context import Context
-from megadistill.pipelines.sizing.budget import DELIVERY_S, GRACE
+from megadistill.pipelines.sizing.budget import DELIVERY_S
 from megadistill.pipelines.sizing.durations import with_durations
 from megadistill.pipelines.sizing.fit_sizes import fit_tokens, with_long_rows
 from megadistill.pipelines.sizing.plan import (
@@ -44,6 +44,8 @@ MAX_CONTEXTS = 16_384
 """The maximum size of a mixture, which one process must hold. A longer run repeats it."""
 SAMPLING_STAGES = ("domain-answers", "mixed-rewrites", "mixture")
 """The stages whose work would be lost if the mixture's size changed."""
+NAMED_MARGIN = 1.2
+"""The margin on the budget that a warning names, which also pays for probes and their prompts."""
 BASELINE_SHARE = 0.5
 """The specialist's share of the weight average that the report compares a recovery with."""
 
@@ -138,7 +140,7 @@ class _Planner:
             if needed_s <= 60 * self._config.minutes:
                 break
             if size == DEFAULT_SIZE and any(run.is_timed for run in plan.runs.values()):
-                reliable_s = GRACE * needed_s  # A larger budget also gets larger probes.
+                reliable_s = NAMED_MARGIN * needed_s
         return plan
 
     def of_size(self, size: str) -> Plan:
