@@ -24,7 +24,7 @@ from megadistill.pipelines.sizing.durations import input_comparison
 from megadistill.pipelines.sizing.plan import ASK_SPECIALIST, REWRITE, SAMPLE, VALIDATE
 
 FALLING_BACK = (
-    "None of the preferred models qualifies, so the other saved ones are candidates "
+    "The models that were measured first are all rejected, so the other saved ones are candidates "
     "too. This choice is made on the {} rows."
 )
 
@@ -116,7 +116,8 @@ def _measure_models(work: Work, candidates: Candidates) -> Generator[Phase, None
     yield from _measure(work, candidates, models, "measure-models", title)
     earlier = {name: model for name, model in work.fallbacks.items() if name not in models}
     if earlier and all(one.rejection for one in candidates.measured if one.name in models):
-        work.warn(FALLING_BACK.format(work.plan.split))
+        tell = work.warnings.append if work.plan.split == "test" else work.warn
+        tell(FALLING_BACK.format(work.plan.split))
         title = "Measuring the other saved models"
         yield from _measure(work, candidates, earlier, "measure-earlier", title)
 

@@ -5,6 +5,7 @@ from types import SimpleNamespace
 import pytest
 
 from megadistill.pipelines.hardware.sites import PLAN
+from megadistill.pipelines.report.figures import all_series
 from megadistill.pipelines.sizing.budget import DELIVERY_S
 from megadistill.pipelines.sizing.plan import FIT, MIN_STEPS, TEST, Plan, train_key
 from megadistill.pipelines.sizing.timeline import Timeline
@@ -67,7 +68,8 @@ def test_without_validation_the_fit_is_measured_if_the_run_is_rejected(simulate_
     results = {"conversations": (0.2, 0.01), "fit": (0.8, 0.01)}
     _, findings = simulate_recover({"minutes": 20}, results=results)
     assert "models/fit-" in returned_path(findings)
-    assert any("made on the test rows" in caveat for caveat in findings.caveats)
+    assert any("made on the test rows" in warning for warning in findings.warnings)
+    assert "any choice" not in str(all_series(findings)["domain"])
 
 
 def test_more_minutes_continue_the_run_and_a_failure_keeps_its_steps(simulate_recover):

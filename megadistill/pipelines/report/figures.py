@@ -88,7 +88,8 @@ def all_series(findings: Findings) -> dict[str, MetricSeries]:
     measured = {key: tested.measurement for key, tested in findings.tested.items()}
     base = measured["base"]
     rows = f"{len(base.domain):,} {findings.split} rows"
-    unseen = "this training or in any choice" if findings.split == "test" else "this training"
+    is_apart = findings.split != findings.candidate_split
+    unseen = "this training or in any choice" if is_apart else "this training"
     asked = f"{findings.split} rows that played no part in {unseen}"
     if findings.fact_questions:
         rows = f"{len(base.domain):,} {findings.fact_questions}"

@@ -50,7 +50,7 @@ def size_warning(minutes: float | None, reliable_s: float) -> str | None:
         return None
     return (
         f"--minutes {minutes:g} is too short for a reliable model, which needs about --minutes "
-        f"{math.ceil(reliable_s / 60)} from the start."
+        f"{math.ceil(reliable_s / 60)} and a new --output."
     )
 
 
