@@ -94,7 +94,7 @@ def test_more_minutes_do_not_take_away_the_model(simulate_recover):
     results = {"conversations/best": (0.2, 0.01)}
     _, after = simulate_recover({"minutes": 30}, results=results)
     assert "conversations/exports/" in returned_path(after)
-    assert any("other saved ones" in caveat for caveat in after.caveats)
+    assert any("other saved ones" in warning for warning in after.warnings)
 
 
 def test_minutes_that_are_added_before_the_run_also_raise_its_steps(simulate_recover):

@@ -58,7 +58,10 @@ class Defaults:
     mixed_answer_tokens: int
     """The number of tokens by which such an answer may be longer than its reference."""
     training_tokens: int
-    """The tokens that a recovery's run computes, for each context in a step."""
+    """The tokens that a recovery's run computes, for each context in a step.
+
+    On CPUs, this is about 200 steps on labels. results/recipe/README.md compares 50 and 800.
+    """
     camopd_steps: int
 
 
