@@ -46,10 +46,10 @@ KEPT_HEAP = "glibc.malloc.mmap_threshold=4294967296:glibc.malloc.trim_threshold=
 With SmolLM2-135M this is about 10% faster and costs 0.7 GiB per trainer.
 """
 KERNEL_CACHES = {"ONEDNN_PRIMITIVE_CACHE_CAPACITY": "64", "LRU_CACHE_CAPACITY": "64"}
-"""The sizes of oneDNN's and PyTorch's caches of bf16 kernels for CPUs, which default to 1,024.
+"""The sizes of oneDNN's and PyTorch's caches of bf16 kernels for CPUs.
 
-Packed batches keep bringing new shapes. With SmolLM2-135M, the default grew a trainer from 6 to
-12 GiB in 200 steps.
+Packed batches keep bringing new shapes. With SmolLM2-135M, the default sizes grew a trainer from
+6 to 12 GiB in 200 steps.
 """
 EXACT_PINNED_SIZES = "pinned_max_round_threshold_mb:1"
 """Do not round pinned tensors up to a power of two, which adds 37% to an offloaded Qwen3-8B."""

@@ -105,7 +105,7 @@ def safety_items(context: Context, rows: int) -> list[Item]:
     return _shuffled_items(context, files)
 
 
-def lost_ability_items(context: Context, wanted: int) -> list[Item]:
+def lost_ability_items(context: Context, wanted: int = 0) -> list[Item]:
     """Return the requests for the other abilities. Write more if they are fewer than `wanted`."""
     machine = context.machine
     files = [file for file in context.abilities.files if file.name not in SAFETY_ABILITIES]
