@@ -18,6 +18,7 @@ import sys
 import tarfile
 import tempfile
 import time
+import zlib
 from decimal import Decimal
 from pathlib import Path
 
@@ -31,6 +32,7 @@ WORDS = [f"word{index}" for index in range(24)]
 DROPPED = ("*.log", "*.png", "*.html", "*.svg", "*.pdf", "token", "lock", "running", "weights/*")
 """Files that no command reads back, or that are recreated on demand."""
 
+LONG_RUN = ["steps=30", "checkpoint.keep=1"]
 
 LIVEBENCH = """mkdir -p data/math
 echo '{"question_id": "a", "category": "math", "task": "sums", "score": 0.5, "model": "remote"}' \\
@@ -88,6 +90,15 @@ def write_data(work):
     files = {
         "pairs": pairs,
         "prompts": [{"id": p["id"], "prompt": p["question"], "answer": p["answer"]} for p in pairs],
+        "chats": [
+            {
+                "messages": [
+                    {"role": role, "content": text(n + 7 * place, 3)}
+                    for place, role in enumerate(["user", "assistant"] * 2)
+                ]
+            }
+            for n in range(20)
+        ],
         "choices": [
             p | {"options": options, "answer_idx": "AB"[n % 2]} for n, p in enumerate(pairs)
         ],
@@ -196,6 +207,10 @@ def write_configs(work, url):
             "trade": ["words/nll", "words/nll"],
         },
     }
+    stages = configs["campaign"]["stages"]
+    longer = {"train": stages["train"] | {"args": ["name=stopped_stage", *LONG_RUN]}}
+    configs["stopped_campaign"] = configs["campaign"] | {"stages": stages | longer}
+    configs["stopped_study"] = configs["study"] | {"args": configs["study"]["args"] + LONG_RUN}
     for name, tree in configs.items():
         (work / f"{name}.yaml").write_text(yaml.safe_dump({"name": name} | tree, sort_keys=False))
 
@@ -211,18 +226,43 @@ def run_release(source, work, *arguments):
     assert code == 0, arguments
 
 
+def interrupt_release(source, work, words, is_halfway):
+    """Run a command, and press Ctrl-C as soon as `is_halfway()` is true."""
+    with start_release(source, work, "-m", "megadistill", *words) as process:
+        while not is_halfway():
+            assert process.poll() is None, words
+            time.sleep(0.01)
+        process.send_signal(signal.SIGINT)
+
+
+def write_stopped_work(source, work):
+    """Interrupt a campaign and a study in training, and the other kinds amid their requests."""
+    for command, run in (("campaign", "stopped_stage"), ("study", "stopped_study/**")):
+        words = [command, f"stopped_{command}.yaml", "--local"]
+        files = f"runs/{run}/checkpoints/*/WHOLE"
+        interrupt_release(source, work, words, lambda files=files: any(work.glob(files)))
+    requests = {
+        "refine": (5, "models.strong"),
+        "eval": (3, "systems.remote", "models.judge"),
+    }
+    for command, (max_replies, *models) in requests.items():
+        with ScriptedEndpoint() as endpoint:
+            endpoint.max_replies = max_replies
+            words = [command, f"{command}.yaml", f"name=stopped_{command}"]
+            words += [f"{key}={{base_url: '{endpoint.url}', concurrency: 1}}" for key in models]
+            interrupt_release(
+                source, work, words, lambda one=endpoint: len(one.prompts) > one.max_replies
+            )
+
+
 def write_stopped_run(version, source, work):
     """Interrupt a run, and also store the metrics with which the release then finishes it."""
     run = work / "runs" / "stopped"
-    command = ("-m", "megadistill", *STOPPED_RUNS[version])
-    with start_release(source, work, *command) as process:
-        while process.poll() is None and not any(run.glob("checkpoints/*")):
-            time.sleep(0.01)
-        process.send_signal(signal.SIGINT)
+    interrupt_release(source, work, STOPPED_RUNS[version], lambda: any(run.glob("checkpoints/*")))
     assert any(run.glob("checkpoints/*/WHOLE"))
     assert not (run / "export").exists(), "the run ended before the signal"
     copy = shutil.copytree(run, work / "copy")
-    run_release(source, work, *command)
+    run_release(source, work, "-m", "megadistill", *STOPPED_RUNS[version])
     (run / "metrics.jsonl").rename(work / "resumed_metrics.jsonl")
     shutil.rmtree(run)
     copy.rename(run)
@@ -245,6 +285,18 @@ def write_directories(version, source, work):
         write_configs(work, endpoint.url)
         for words in commands:
             run_release(source, work, "-m", "megadistill", *words)
+
+
+def relocate_checkpoints(work):
+    """Replace `work` in the path that checkpoints record for the student, and in their checksums."""
+    for file in work.rglob("checkpoints/*/student.json"):
+        whole = file.with_name("WHOLE")
+        content = file.read_bytes().replace(str(work).encode(), HERE.encode())
+        file.write_bytes(content)
+        manifest = json.loads(whole.read_text())
+        manifest["sizes"][file.name] = len(content)
+        manifest["crc32"][file.name] = f"{zlib.crc32(content):08x}"
+        whole.write_text(json.dumps(manifest))
 
 
 def pack(work, archive):
@@ -285,6 +337,9 @@ def write_interface(version, source, work):
     scripts = Path(__file__).parent
     outputs = (FIXTURES / f"{version}-interface.json", work / "resolved_configs.json")
     run_release(source, source, scripts / "interface.py", *outputs)
+    if version >= "0.7":
+        names = FIXTURES / f"{version}-names.json"
+        run_release(source, source, scripts / "documented_names.py", names)
     if version == "0.1":
         run_release(source, source, scripts / "known_values.py", FIXTURES / "0.1-known_values.json")
     if version == "0.2":
@@ -311,8 +366,7 @@ def write_commands(version, source, work):
 def regenerate(version, scratch):
     source, work = scratch / "source", scratch / "work"
     work.mkdir()
-    paths = ("megadistill", "configs", "slurm", "tests", "docs", "README.md")
-    command = ["git", "archive", RELEASES[version], *paths]
+    command = ["git", "archive", RELEASES[version]]
     archive = subprocess.run(command, cwd=REPOSITORY, check=True, capture_output=True).stdout
     with tarfile.open(fileobj=io.BytesIO(archive)) as tar:
         tar.extractall(source)
@@ -321,6 +375,9 @@ def regenerate(version, scratch):
     write_directories(version, source, work)
     if version in STOPPED_RUNS:
         write_stopped_run(version, source, work)
+    if version >= "0.7":
+        write_stopped_work(source, work)
+        relocate_checkpoints(work)
     pack(work, FIXTURES / f"{version}-directories.tar.xz")
     if version not in ("0.1", "0.2"):
         write_pipelines(version, source, scratch / "pipelines")

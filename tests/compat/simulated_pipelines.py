@@ -181,6 +181,22 @@ SCENARIOS = {
         ),
         "specialize-all": Scenario(f"{SPECIALIZE} --method all", ("sft", "raft", "fit")),
     },
+    "0.7": {
+        "recover": LOST_ABILITIES,
+        "recover-budget": Scenario(f"{RECOVER} --minutes 15", ("fit", "conversations")),
+        "recover-prompts": Scenario(
+            f"{RECOVER.partition(' --domain')[0]} probes=0",
+            ("domain_prompts-score", "conversations"),
+        ),
+        "recover-failed": Scenario(f"{RECOVER} probes=0", ("failed",), failing="conversations"),
+        "adapter": Scenario(f"{RECOVER} --method fit adapter_rank=8 probes=0", ("adapter",)),
+        "mixed": Scenario(
+            f"{RECOVER_FACTS} mixed_use.prompts=144", ("conversations",), inputs=FACTS
+        ),
+        "camopd": Scenario(f"{RECOVER} --method camopd probes=0", ("conversations",)),
+        "specialize": Scenario(SPECIALIZE),
+        "specialize-all": Scenario(f"{SPECIALIZE} --method all", ("sft", "raft", "fit")),
+    },
 }
 
 

@@ -17,6 +17,7 @@ RELEASES = {
     "0.4": "018c36f4",
     "0.5": "13fcd257",
     "0.6": "fe339e27",
+    "0.7": "cb5a172e",
 }
 """Version -> commit."""
 FIXTURES = Path(__file__).with_name("releases")
@@ -31,6 +32,7 @@ STOPPED_RUNS = {
         "evaluate={every: 2, answers: {words: {pool: words, prompts: 2}}}",
         "evaluate.best={metrics: {words/nll: 1}, keep: 1, patience: null}",
     ),
+    "0.7": (*_STOPPED_RUN, f"data.pools.words.sources=[{{kind: file, path: {HERE}/chats.jsonl}}]"),
 }
 """Version -> the command of the run that is stored as Ctrl-C left it."""
 
@@ -115,9 +117,13 @@ class ScriptedEndpoint(ThreadingHTTPServer):
         super().__init__(("127.0.0.1", 0), _Handler)
         self.url = f"http://127.0.0.1:{self.server_port}/v1"
         self.prompts = []
+        self.max_replies = math.inf
+        """Later requests wait until `resumed` is set."""
+        self.resumed = threading.Event()
         threading.Thread(target=self.serve_forever, args=(0.02,), daemon=True).start()
 
     def __exit__(self, *_):
+        self.resumed.set()
         self.shutdown()
         self.server_close()
 
@@ -135,6 +141,9 @@ class _Handler(BaseHTTPRequestHandler):
         request = json.loads(self.rfile.read(int(self.headers["Content-Length"])))
         prompt = "\n".join(turn["content"] for turn in request["messages"])
         self.server.prompts.append(prompt)
+        if len(self.server.prompts) > self.server.max_replies:
+            self.server.resumed.wait()
+            return
         message = {"role": "assistant", "content": _reply(prompt)}
         completion = {
             "id": "scripted",

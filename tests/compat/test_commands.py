@@ -15,7 +15,9 @@ from tests.tiers import in_tiers
 
 pytestmark = [
     pytest.mark.integration,
-    pytest.mark.parametrize("version", in_tiers(["0.4", "0.5", "0.6"], extended=["0.5"])),
+    pytest.mark.parametrize(
+        "version", in_tiers(["0.4", "0.5", "0.6", "0.7"], extended=["0.5", "0.6"])
+    ),
 ]
 
 FINISHED = Path("finished", "out")
@@ -58,7 +60,7 @@ def test_a_diagnosis_opens_from_its_stored_config(version, restore, started):
     restore("diagnose", "finished")
     assert run_cli(f"diagnose {OUTPUT}") == 1
     # Both models' stored answers are scored again if the rules have changed, as they did in 0.6.
-    assert started == ([] if version == "0.6" else ["probes"] * 2)
+    assert started == ([] if version >= "0.6" else ["probes"] * 2)
     assert "refusal" in read_json(OUTPUT / "results.json")["lost"]
 
 

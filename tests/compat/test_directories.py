@@ -102,7 +102,8 @@ def test_a_finished_run_opens_and_is_not_trained_again(work, capsys):
         pytest.param("0.3", "sft", marks=pytest.mark.extended),
         pytest.param("0.4", "sft", marks=pytest.mark.extended),
         pytest.param("0.5", "camopd", marks=[pytest.mark.vllm, pytest.mark.extended]),
-        pytest.param("0.6", "camopd", marks=pytest.mark.vllm),
+        pytest.param("0.6", "camopd", marks=[pytest.mark.vllm, pytest.mark.extended]),
+        pytest.param("0.7", "camopd", marks=pytest.mark.vllm),
     ],
 )
 def test_an_interrupted_run_continues_as_the_release_would_have(work, name):
@@ -286,7 +287,7 @@ def test_a_campaign_still_rejects_a_run_whose_inputs_have_changed(
     assert "stages.train: " in capsys.readouterr().err
 
 
-@pytest.mark.parametrize("version", ["0.2", "0.3", "0.4", "0.5", "0.6"])
+@pytest.mark.parametrize("version", ["0.2", "0.3", "0.4", "0.5", "0.6", "0.7"])
 def test_a_study_is_resumed_without_training(work, started):
     assert run_cli("study study.yaml --local") == 0
     assert started == []

@@ -152,7 +152,7 @@ def test_every_command_line_still_parses(version, monkeypatch):
         check_words(line, line.split())
 
 
-@pytest.mark.parametrize("version", ["0.3", "0.4", "0.5", "0.6"])
+@pytest.mark.parametrize("version", ["0.3", "0.4", "0.5", "0.6", "0.7"])
 def test_every_config_key_keeps_its_default_and_its_choices(version):
     old = set(snapshot(version, "interface")["config_keys"])
     new = set(interface.config_keys())

@@ -84,6 +84,13 @@ IN_CI = {
         "specialize": ("conversations",),
         "specialize-all": ("fit",),
     },
+    "0.7": {
+        "recover": ("mixture", "conversations", "test"),
+        "recover-failed": ("failed",),
+        "mixed": ("conversations",),
+        "specialize": ("conversations",),
+        "specialize-all": ("raft",),
+    },
 }
 """One stop of each release for each kind of state. Its other stops are variations of these."""
 STARTS = {

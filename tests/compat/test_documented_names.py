@@ -1,0 +1,32 @@
+"""Every name that the last release's README and manual show still exists."""
+
+import pytest
+
+from tests.compat.documented_names import ROOT, exists
+from tests.compat.support import snapshot
+
+REMOVED = {}
+"""A name that no longer exists -> its spelling in the changelog, which has the upgrade step."""
+
+
+def test_every_documented_name_exists_unless_the_changelog_explains_it():
+    missing = {name for name in snapshot("0.7", "names") if not exists(name)}
+    assert missing == REMOVED.keys()
+    newest = (ROOT / "CHANGELOG.md").read_text().split("\n## ")[1]
+    assert [spelling for spelling in REMOVED.values() if f"`{spelling}`" not in newest] == []
+
+
+@pytest.mark.parametrize(
+    "name",
+    [
+        "command eval run --wait",
+        "setting run:data.pools.*.turns=all",
+        "python megadistill.Run.wait",
+        "python megadistill.Outcome.model_dir",
+        "file slurm/camopd_medical.sh",
+        "word MEGADISTILL_CACHE",
+    ],
+)
+def test_each_kind_of_name_is_recorded_and_its_loss_would_be_noticed(name):
+    assert name in snapshot("0.7", "names")
+    assert not exists(f"{name}x")
