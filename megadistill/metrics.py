@@ -7,9 +7,10 @@ import secrets
 from collections.abc import Mapping
 from functools import partial
 from pathlib import Path
-from typing import Any, Literal
+from typing import Any
 
-from megadistill.config.schema import LogConfig
+from megadistill.config.credentials import shareable
+from megadistill.config.schema import LogConfig, RunConfig
 from megadistill.support.atomic import write_atomic
 from megadistill.support.background import BackgroundCalls
 from megadistill.support.json_files import parse_json_lines, read_json_lines
@@ -37,7 +38,14 @@ class MetricWriter:
     are made in a background thread, so that an outage cannot stall the job.
     """
 
-    def __init__(self, file: Path, config: LogConfig, name: str, steps_taken: int) -> None:
+    def __init__(
+        self,
+        file: Path,
+        config: LogConfig,
+        name: str,
+        steps_taken: int,
+        run_config: RunConfig | None = None,
+    ) -> None:
         """Open the log. As usual with wandb, `WANDB_MODE` overrides the mode in `log.wandb`."""
         self._file = file
         rows = [row for row in read_metrics(file) if row["step"] <= steps_taken and steps_taken]
@@ -49,7 +57,7 @@ class MetricWriter:
         if config.wandb != "off":
             run_id = wandb_id(file.parent / "state" / "wandb-id", anew=steps_taken == 0)
             self._calls = BackgroundCalls("wandb", on_error=_report_wandb_failure)
-            self._calls.submit(partial(self._start_wandb, config, name, run_id))
+            self._calls.submit(partial(self._start_wandb, config, name, run_id, run_config))
             if not self._calls.wait(START_WAIT_S):
                 log.warning("Weights & Biases has not answered yet. Training starts without it.")
 
@@ -85,18 +93,20 @@ class MetricWriter:
             self._report_missing_upload()
         calls.close()
 
-    def _start_wandb(self, config: LogConfig, name: str, run_id: str) -> None:
+    def _start_wandb(
+        self, config: LogConfig, name: str, run_id: str, run_config: RunConfig | None
+    ) -> None:
         import wandb  # noqa: PLC0415 - slow to import, and most runs do not need it
 
         os.environ.setdefault("WANDB_SILENT", "true")
-        mode: Literal["online", "offline"] = "online" if config.wandb == "online" else "offline"
-        self._wandb = wandb.init(
+        start = partial(
+            wandb.init,
             project=config.project,
             name=name,
             id=run_id,
             resume="allow",
             dir=str(self._file.parent),
-            mode=None if "WANDB_MODE" in os.environ else mode,
+            config=run_config and shareable(run_config.model_dump(mode="json")),
             settings=wandb.Settings(
                 console="off",
                 x_disable_stats=True,
@@ -104,6 +114,16 @@ class MetricWriter:
                 finish_timeout_raises=True,
             ),
         )
+        try:
+            self._wandb = start(mode=None if "WANDB_MODE" in os.environ else config.wandb)
+        except wandb.Error as error:  # There is no login, or the server is out of reach.
+            self._wandb = start(mode="offline")
+            log.warning(
+                "Weights & Biases is logging offline. Upload the run with `wandb sync %s`. It "
+                "could not start online: %s",
+                self._wandb.settings.sync_dir,
+                error,
+            )
         self._wandb.define_metric("*", step_metric="step")
 
     def _send_warnings(self, warnings: Mapping[str, str], earlier: Mapping[str, str]) -> None:

@@ -210,7 +210,7 @@ FAULTS = {
     "down during an alert": "wandb sync",
     "down at the start": "has not answered",
     "frozen service": "wandb sync",
-    "no login": "Weights & Biases failed",
+    "no login": "wandb sync",
 }
 
 
@@ -228,6 +228,45 @@ def test_a_wandb_fault_neither_stalls_nor_stops_a_run(fault, file, wandb_environ
     assert done.returncode == 0, done.stderr
     assert FAULTS[fault] in done.stderr
     assert steps_in(file) == [0, 1, 2]
+
+
+@pytest.mark.integration
+@pytest.mark.parametrize("variables", [{}, {"WANDB_MODE": "online"}], ids=["config", "variable"])
+def test_without_a_login_a_run_and_its_settings_are_recorded_offline(
+    variables, file, wandb_environment
+):
+    code = (
+        "import sys, pathlib\n"
+        "from megadistill import metrics\n"
+        "from megadistill.config import RunConfig, load\n"
+        "metrics.START_WAIT_S = metrics.FINISH_WAIT_S = 600\n"
+        "config = load(RunConfig, sys.argv[2], sys.argv[3:])\n"
+        "writer = metrics.MetricWriter(pathlib.Path(sys.argv[1]), config.log, 'tiny', 0, config)\n"
+        "writer.write(1, {'my_metric': 0.5})\n"
+        "writer.close()\n"
+    )
+    arguments = [
+        str(file),
+        str(Path(__file__).parents[1] / "configs/camopd/medical.yaml"),
+        "log.wandb=online",
+    ]
+    private = file.with_name("private.yaml")  # wandb records the command line.
+    private.write_text("cluster: {environment: {SITE: hush-hush}}")
+    del wandb_environment["WANDB_API_KEY"]
+    done = subprocess.run(
+        [sys.executable, "-c", code, *arguments, str(private)],
+        stdin=subprocess.DEVNULL,
+        capture_output=True,
+        text=True,
+        env=wandb_environment | variables,
+    )
+    assert done.returncode == 0, done.stderr
+    (record,) = file.parent.glob("wandb/offline-run-*/run-*.wandb")
+    assert f"wandb sync {record.parent}" in done.stderr
+    content = record.read_bytes()
+    assert b"my_metric" in content
+    assert b"II-Medical-8B" in content
+    assert b"hush-hush" not in content
 
 
 def test_background_calls_stop_at_the_first_failure():

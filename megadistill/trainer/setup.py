@@ -96,7 +96,7 @@ def _build(  # noqa: PLR0913 - everything that `assemble` has loaded
     config = engine.config
     metrics = None
     if engine.is_writer:
-        metrics = MetricWriter(run.metrics_file, config.log, config.name, state.step)
+        metrics = MetricWriter(run.metrics_file, config.log, config.name, state.step, config)
         for line in startup.describe_run(run, pools):
             logging.info(line)
     algorithm = make_algorithm(config, tokenizer, state.algorithm)
