@@ -78,7 +78,6 @@ class FakeRolloutEngine:
         )
 
     def publish(self, version: int, files: Sequence[Path], checksum: str) -> None:
-        assert not self.asleep
         self.published.append((version, tuple(files), checksum))
         self.version = version
 

@@ -22,7 +22,6 @@ from megadistill.api.checks import check_run
 from megadistill.cli.check import problem_of
 from megadistill.config import ConfigError, RunConfig
 from megadistill.config.distillation import BranchConfig
-from megadistill.config.schema import ChecksConfig
 from megadistill.convert.families import read_spec
 from megadistill.data.pools import PromptPool
 from megadistill.data.pools import make_pools as build_pools
@@ -703,7 +702,9 @@ def test_models_of_two_precisions_are_not_compared(
     assert re.search("student .*bf16.*teacher .*fp8_current", caplog.text)
 
 
-LIMITS = ChecksConfig(max_mean_log_ratio=0.02, max_masked_fraction=0.005)
+LIMITS = make_config(
+    camopd_tree(precision="bf16", checks={"max_mean_log_ratio": 0.02, "max_masked_fraction": 0.005})
+)
 GOOD = {"general/log_ratio_absolute": 0.02, "general/masked_fraction": 0.005, "loss": 99.0}
 
 

@@ -18,11 +18,6 @@ rollout:
   max_num_seqs: 256
   timeout_s: 5400
 parallel: {recompute: full}
-checks:
-  # vLLM and Megatron-Core round differently in bf16. On SmolLM2-135M their log-probs differ by 0.03 nats on
-  # average, while wrong weights or a wrong tokenizer give 1 or more.
-  max_mean_log_ratio: 0.08
-  max_masked_fraction: 0.02
 evaluate: {every: 20}
 checkpoint: {every: 10, keep: 2}
 cluster: {nodes: 4, gpus_per_node: 8, time_minutes: 1440}

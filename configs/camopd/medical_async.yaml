@@ -27,7 +27,7 @@ rollout:
 # If a trainer runs out of memory, set recompute: selective.
 parallel: {recompute: none}
 checks:
-  # The first batch is on-policy, so medical.yaml's limits on its mismatch still apply. Later batches are not, so skip
+  # The first batch is on-policy, so the usual limits on its mismatch still apply. Later batches are not, so skip
   # a step whose loss or gradient spikes, and stop at a branch's third in a row unless they settle at a new level.
   max_spike: 20
   max_skipped_steps: 2

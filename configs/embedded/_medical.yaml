@@ -28,8 +28,4 @@ evaluate:
     general: {pool: general, teacher: general, prompts: 20, max_tokens: 40}
     domain: {pool: medical, teacher: domain, prompts: 12, max_tokens: 40}
 checkpoint: {every: 5, keep: 2}
-checks:
-  # In bf16, the engine's and the trainer's log-probs differ by about 0.03 nats on this model.
-  max_mean_log_ratio: 0.08
-  max_masked_fraction: 0.02
 cluster: {nodes: 1, gpus_per_node: 0, rollout_nodes: 0, time_minutes: 720}

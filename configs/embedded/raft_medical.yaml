@@ -17,6 +17,3 @@ evaluate:
   heldout:
     general: {pool: general, teacher: original, prompts: 20, max_tokens: 40}
 checkpoint: {every: 6, keep: 2}
-checks:
-  # In bf16, the engine's and the trainer's log-probs differ by about 0.03 nats on this model.
-  max_mean_log_ratio: 0.08

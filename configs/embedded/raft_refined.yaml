@@ -26,7 +26,4 @@ evaluate:
     refined: {pool: filtered, prompts: 17}
     original: {pool: original, prompts: 17}
 checkpoint: {every: 9, keep: 1}
-checks:
-  # In bf16, the engine's and the trainer's log-probs differ by about 0.03 nats on this model.
-  max_mean_log_ratio: 0.08
 log: {wandb: "off"}

@@ -23,7 +23,7 @@ def score_errors(
 ) -> dict[str, float]:
     """Compare the FP8 and bf16 scores of the same responses, given in the same order.
 
-    Returns the errors of the gaps in nats, and the fraction of pairs of responses within a branch
+    Returns the errors of the gaps in nats, and the largest fraction of a branch's response pairs
     that `select` ranks in the opposite order. If the responses are sharded over `peers`, `indices`
     are the positions of this replica's.
     """
@@ -32,6 +32,15 @@ def score_errors(
     branches = merge(peers, {index: item.branch for index, item in numbered})
     flips = rank_flips(list(branches.values()), select(fp8).scores, select(exact).scores)
     return errors | {f"{PREFIX}rank_flips": flips}
+
+
+def has_gaps(scored: Sequence[Scored], peers: Replicas = ALONE) -> bool:
+    """Return whether the teacher's scores differ from the student's in every branch."""
+    local = {
+        (one.branch, (one.teacher.logprobs_R != one.student.logprobs_R).any()) for one in scored
+    }
+    found = {pair for share in peers.gather(local) for pair in share}
+    return all((branch, True) in found for branch, _ in found)
 
 
 def gap_errors(
@@ -49,10 +58,12 @@ def gap_errors(
 def rank_flips(
     branches: Sequence[str], fp8: Mapping[int, float], exact: Mapping[int, float]
 ) -> float:
-    """Return the fraction of pairs within a branch whose order differs, or 0 without any pair."""
-    pairs = [(i, j) for i, j in combinations(range(len(branches)), 2) if branches[i] == branches[j]]
-    flips = [(fp8[i] - fp8[j]) * (exact[i] - exact[j]) < 0 for i, j in pairs]
-    return float(np.mean(flips)) if flips else 0.0
+    """Return the largest fraction of a branch's pairs whose order differs, or 0 without a pair."""
+    flips: dict[str, list[bool]] = {}
+    for i, j in combinations(range(len(branches)), 2):
+        if branches[i] == branches[j]:
+            flips.setdefault(branches[i], []).append((fp8[i] - fp8[j]) * (exact[i] - exact[j]) < 0)
+    return max((float(np.mean(pairs)) for pairs in flips.values()), default=0.0)
 
 
 def over_budget(errors: Mapping[str, float], limits: ChecksConfig) -> list[str]:

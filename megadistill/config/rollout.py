@@ -8,6 +8,9 @@ from pydantic import Field
 from megadistill.config.fields import Config, Fraction, NaturalInt, PositiveFloat, PositiveInt
 from megadistill.config.long_tail import LongTailConfig
 
+UNTEMPERED = {"temperature": 1.0, "top_p": 1.0, "top_k": 0}
+"""The sampling settings that leave a model's distribution unchanged."""
+
 
 class CarryConfig(Config):
     """Settings for partial rollouts (`rollout.tail: carry`)."""
@@ -47,7 +50,8 @@ class RolloutConfig(LongTailConfig):
     temperature: PositiveFloat = 1.0
     """Sampling temperature. The trainer scores the student at temperature 1 and over the whole
     vocabulary. Another temperature, `top_p` or `top_k` therefore makes the rollouts off-policy,
-    which `algorithm.importance` corrects and the `checks` of the first batch must allow.
+    which `algorithm.importance` corrects. The engines are then checked in a trial at startup with
+    the default settings, instead of on the first batch.
     """
     top_p: Fraction = 1.0
     """Nucleus sampling threshold. 1 disables it."""
@@ -100,10 +104,9 @@ class RolloutConfig(LongTailConfig):
         """The settings that make the engines sample from another distribution than the student's,
         as text for a message. It is empty if there are none.
         """
-        neutral = {"temperature": 1, "top_p": 1, "top_k": 0}
         return ", ".join(
             f"rollout.{name}={getattr(self, name):g}"
-            for name, value in neutral.items()
+            for name, value in UNTEMPERED.items()
             if getattr(self, name) != value
         )
 

@@ -45,8 +45,8 @@ class ModelConfig(Config):
     `cache:NAME` for a model in the megadistill cache.
     """
     precision: Precision | None = None
-    """Precision of this model, for example to run a teacher in FP8. Defaults to the run's
-    `precision`.
+    """Precision of this model. Defaults to the run's `precision`. A teacher uses FP8 only with
+    `checks.fp8_scores`.
     """
 
 
@@ -364,19 +364,26 @@ class CheckpointConfig(Config):
 class ChecksConfig(Config):
     """Limits for the startup checks, the FP8 error budget, and the guard against bad steps."""
 
-    max_mean_log_ratio: PositiveFloat = 0.02
+    max_mean_log_ratio: PositiveFloat | None = None
     """Maximum mean absolute difference between the trainer's and the engines' log-probs on
-    the first batch, in nats.
+    the first batch, in nats. Defaults to 0.02 if both compute in fp32, and to 0.08 otherwise.
     """
-    max_masked_fraction: Fraction = 0.005
-    """Maximum fraction of the first batch's tokens that the importance ratio bounds may mask."""
+    max_masked_fraction: Fraction | None = None
+    """Maximum fraction of the first batch's tokens that the importance ratio bounds may mask.
+    Defaults to 0.005 if the trainer and the engines compute in fp32, and to 0.02 otherwise.
+    """
     min_aligned_fraction: Annotated[float, Field(ge=0, le=1)] = added_setting(0.5)
     """Minimum fraction of a branch's tokens that a teacher with its own tokenizer must score. A
     batch below it stops the run.
     """
+    fp8_scores: bool = added_setting(False)
+    """Let FP8 models also score in FP8, for as long as they stay within the `fp8_*` limits. By
+    default, only the training pass uses FP8, because its rounding can exceed the gaps.
+    """
     fp8_every: NaturalInt = 50
-    """Steps between comparisons of FP8 scores with bf16 scores from the same weights. The first
-    comparison runs before the first step. 0 disables them.
+    """With `fp8_scores`, the steps between comparisons of FP8 scores with bf16 scores from the same
+    weights. They also run before every step until the student differs from all of its teachers. 0
+    disables them.
     """
     fp8_prompts: PositiveInt = 4
     """Prompts per branch for the FP8 comparison. They do not affect the training data order."""
@@ -621,7 +628,7 @@ def kept_graph_problems(config: RunConfig) -> Iterator[str]:
             f"parallel.recompute: found {parallel.recompute} with selection kept_graph and "
             "rollout.replay_routing, expected none"
         )
-    if _is_fp8(config):  # FP8 scoring may fall back to bf16 while training stays in FP8.
+    if _is_fp8(config):  # Its scoring pass is in bf16, and its training pass in FP8.
         yield "precision: found FP8 with selection kept_graph, expected fp32 or bf16"
 
 

@@ -89,7 +89,7 @@ class Engine:
         teachers = load_teachers(config, student, self._offloader)
         self._scorables: dict[str, Scorable] = {STUDENT: student, **teachers}
         self._saving: Saving | None = None
-        self.scores_fp8 = any(
+        self.scores_fp8 = config.checks.fp8_scores and any(
             precision_of(config, model).startswith("fp8")
             for model in (config.student, *config.trainer_teachers.values())
         )

@@ -178,7 +178,10 @@ class RolloutEngine(Protocol):
         """Load new weights from this process's memory, with the same confirmation."""
 
     def sleep(self) -> None:
-        """Release the GPU memory of colocated engines for the trainer. Does nothing on a CPU."""
+        """Release the GPU memory of colocated engines for the trainer. Does nothing on a CPU.
+
+        A sleeping engine still accepts new weights.
+        """
 
     def wake(self) -> None:
         """Reclaim the GPU memory that `sleep` released."""

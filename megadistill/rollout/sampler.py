@@ -21,7 +21,7 @@ from statistics import fmean
 
 import torch
 
-from megadistill.config.rollout import RolloutConfig
+from megadistill.config.rollout import UNTEMPERED, RolloutConfig
 from megadistill.rollout import wire
 from megadistill.rollout.pool.client import EnginePool
 from megadistill.rollout.pool.connection import EngineError, EngineTimeoutError
@@ -74,7 +74,7 @@ class Sampler:
         group_sizes: Mapping[str, int] | None = None,
         environments: Mapping[str, int] | None = None,
     ) -> None:
-        """Create a sampler. Colocated engines sleep unless they are sampling or loading weights.
+        """Create a sampler. Colocated engines sleep unless they are sampling.
 
         `take` returns at least `part_tokens` tokens at a time, or a whole step by default. In the
         pools of `group_sizes`, that many consecutive responses always join the same step. The
@@ -218,25 +218,34 @@ class Sampler:
         return self.fetcher.fetch([tickets[index] for index in range(len(orders))])
 
     def generate(
-        self, prompts: Sequence[Prompt], seeds: Sequence[int], max_tokens: int | None = None
+        self,
+        prompts: Sequence[Prompt],
+        seeds: Sequence[int],
+        max_tokens: int | None = None,
+        *,
+        untempered: bool = False,
     ) -> list[Rollout]:
-        """Generate rollouts that are not used for training, with the engines' current weights."""
+        """Generate rollouts that are not used for training, with the engines' current weights.
+
+        With `untempered`, they ignore the run's temperature, `top_p` and `top_k`.
+        """
+        engines = self._engines
+        if untempered and self._pool is not None:
+            engines = replace(self._pool, config=self._pool.config.model_copy(update=UNTEMPERED))
         self.wait_for_round()
         with self._awake():
-            return self._engines.generate(
+            return engines.generate(
                 prompts, seeds, max_tokens=max_tokens, expected_version=self.version
             )
 
     def publish(self, version: int, published: Published) -> None:
         """Sync weights from files to every engine. The engines confirm the version and checksum."""
-        with self._awake():
-            self._engines.publish(version, published.files, published.checksum)
+        self._engines.publish(version, published.files, published.checksum)
         self.version = version
 
     def stream(self, version: int, tensors: Iterable[tuple[str, torch.Tensor]]) -> Sent:
         """Sync weights from this process's memory to every engine."""
-        with self._awake():
-            sent = self._engines.stream(version, tensors)
+        sent = self._engines.stream(version, tensors)
         self.version = version
         return sent
 

@@ -16,7 +16,7 @@ from transformers import PreTrainedTokenizerBase
 
 from megadistill.algorithms import Mopd, OnPolicy, Selection, Sft, Supervised
 from megadistill.algorithms.fixed import fixed_rollout, num_fixed
-from megadistill.algorithms.fp8_budget import score_errors
+from megadistill.algorithms.fp8_budget import has_gaps, score_errors
 from megadistill.algorithms.peers import merge, shared_errors
 from megadistill.algorithms.sharding import branch_shard, select
 from megadistill.data.pools import PromptPool, answer_counts, token_counts
@@ -248,8 +248,11 @@ class OnPolicyCollector:
         metrics = {**batch.metrics, **selection.metrics}
         return replace(batch, selection=selection, scored=list(shard.values()), metrics=metrics)
 
-    def fp8_errors(self, step: int, count: int) -> dict[str, float]:
-        """Score `shard_aside` in FP8 and again in bf16, and return the differences as metrics."""
+    def fp8_errors(self, step: int, count: int) -> tuple[dict[str, float], bool]:
+        """Score `shard_aside` in FP8 and again in bf16.
+
+        Returns the differences as metrics, and whether the student differs from every teacher.
+        """
         rollouts = self._rollouts_aside(step, count)
         fp8 = self._score_shared(rollouts)
         self._engine.scores_fp8 = False
@@ -259,7 +262,8 @@ class OnPolicyCollector:
         def select_among(scored: Sequence[Scored]) -> Selection:
             return select(self._algorithm, dict(zip(fp8, scored, strict=True)), self.replica)
 
-        return score_errors(list(fp8.values()), bf16, select_among, list(fp8), self.replica)
+        errors = score_errors(list(fp8.values()), bf16, select_among, list(fp8), self.replica)
+        return errors, has_gaps(bf16, self.replica)
 
     def _start_sampling(self, step: int) -> None:
         """Queue this step's rollouts on rank 0, and later steps' if rollouts are asynchronous."""

@@ -1,4 +1,4 @@
-"""The checks of FP8 scores against bf16 and the rollout engines, and the fallback to bf16."""
+"""The checks of a run with `checks.fp8_scores`, and its fallback to scoring in bf16."""
 
 import logging
 from collections.abc import Iterator
@@ -32,6 +32,9 @@ def bf16_scores(engine: TrainingEngine) -> Iterator[None]:
 def check_fp8_scores(parts: TrainerParts, state: RunState) -> tuple[RunState, dict[str, float]]:
     """Compare FP8 scores with bf16 scores every `checks.fp8_every` steps.
 
+    A student that equals a teacher has gaps of exactly zero in any precision, which shows nothing.
+    The comparison is therefore repeated before every step until the student differs from them all.
+
     Returns the run state and the measured errors. If an error exceeds its budget, all models score
     in bf16 for the rest of the run, which the returned state records. With
     `checks.fp8_over_budget: refuse`, this raises `CheckError` instead.
@@ -40,16 +43,19 @@ def check_fp8_scores(parts: TrainerParts, state: RunState) -> tuple[RunState, di
     """
     checks = parts.config.checks
     metrics: dict[str, float] = {}
-    if not (parts.engine.scores_fp8 and checks.fp8_every) or state.step % checks.fp8_every:
+    if not (parts.engine.scores_fp8 and checks.fp8_every):
+        return state, metrics
+    if state.is_fp8_tested and state.step % checks.fp8_every:
         return state, metrics
     if not isinstance(parts.collector, OnPolicyCollector):
         return state, metrics
     make_room(parts)
     with timed(metrics, "time/fp8"):
-        metrics |= parts.collector.fp8_errors(state.step, checks.fp8_prompts)
+        errors, has_gaps = parts.collector.fp8_errors(state.step, checks.fp8_prompts)
+    metrics |= errors
     problems = over_budget(metrics, checks)
     if not problems:
-        return state, metrics
+        return replace(state, is_fp8_tested=has_gaps), metrics
     message = f"FP8 scores differ too much from bf16 at step {state.step}: {'; '.join(problems)}"
     return _fall_back(parts, state, message), metrics
 
@@ -68,17 +74,17 @@ def check_first_scores(
     if state.step and not batch.checks_engines:
         return state, batch
     config = parts.config
-    problem = first_batch_problem(batch.selection.metrics, config.checks)
+    problem = first_batch_problem(batch.selection.metrics, config)
     is_fp8 = parts.engine.scores_fp8 and precision_of(config, config.student).startswith("fp8")
     if problem is None or not is_fp8:
-        check_first_batch(batch.selection.metrics, config.checks, config.rollout)
+        check_first_batch(batch.selection.metrics, config)
         return state, batch
     message = f"FP8 scores differ too much from the rollout engines'. {problem}"
     if not isinstance(parts.collector, OnPolicyCollector):
-        raise CheckError(f"{message}. Raise that limit, or set the student's precision to bf16.")
+        raise CheckError(f"{message}. Raise that limit, or set checks.fp8_scores=false.")
     parts.engine.scores_fp8 = False
     batch = parts.collector.score_again(batch)
-    check_first_batch(batch.selection.metrics, config.checks, config.rollout)
+    check_first_batch(batch.selection.metrics, config)
     return _fall_back(parts, state, message), batch
 
 

@@ -71,8 +71,8 @@ def train(parts: TrainerParts, state: RunState) -> None:
         times: dict[str, float] = {}
         with timed(times, "time/step"):
             # 1. Collect. Sample rollouts from the student, score them with the teachers, and let
-            # the algorithm turn the scores into token weights. If FP8 scores have become too
-            # inaccurate, fall back to bf16 first.
+            # the algorithm turn the scores into token weights. A run that has chosen to score in
+            # FP8 first falls back to bf16 if that has become too inaccurate.
             state, metrics = check_fp8_scores(parts, state)
             state, batch = check_first_scores(parts, state, collect(parts, step))
 
@@ -259,7 +259,7 @@ def fill_student_logprobs(
     shard |= with_trained_logprobs(batch, result)
     selection = select(algorithm, shard, parts.replica)
     if first or batch.checks_engines:
-        startup.check_first_batch(selection.metrics, parts.config.checks, parts.config.rollout)
+        startup.check_first_batch(selection.metrics, parts.config)
     metrics = {**batch.metrics, **selection.metrics}
     return replace(batch, selection=selection, scored=list(shard.values()), metrics=metrics)
 

@@ -3,7 +3,6 @@
 A fault of the site then costs minutes instead of the whole run. None of this changes a result.
 """
 
-import logging
 import os
 import re
 import shutil
@@ -27,18 +26,16 @@ from megadistill.trainer.first_rank import from_first_rank
 from megadistill.trainer.fp8_check import bf16_scores
 from megadistill.trainer.pace import Pace
 from megadistill.trainer.parts import TrainerParts, make_room
-from megadistill.trainer.startup import disagreement_advice
+from megadistill.trainer.startup import disagreement_advice, first_batch_limits
 from megadistill.trainer.state import RunState
 from megadistill.trainer.weight_sync import are_idle, is_last_idle_step, is_sync_due, send_student
-
-log = logging.getLogger(__name__)
 
 FIRST_CHECKPOINT_STEPS = 10
 FIRST_CHECKPOINT_S = 120.0
 """A new run saves after this many steps or seconds of training, unless it has already saved."""
 TRIAL_PROMPTS = 4
 TRIAL_TOKENS = 16
-"""The number and the length of the responses with which idle engines are tried."""
+"""The number and the length of the responses with which the engines are tried."""
 STANDARD_ERRORS = 3.0
 """The margin by which so few tokens must exceed `checks.max_mean_log_ratio` to stop a run."""
 LATER_LAYER = re.compile(r"\.layers\.[1-9]")
@@ -91,13 +88,13 @@ def start_engines(parts: TrainerParts, state: RunState, pools: Mapping[str, Prom
             advice = f"The trainer writes to {parts.run.weights}, where the engines must read it."
         with _explained("The weight sync at startup failed.", advice):
             send_student(parts, state.step)
-    if is_idle:
+    if is_idle or (state.step == 0 and config.rollout.off_policy_settings):
         with _explained("The engines failed in a trial at startup.", "See their logs."):
             _try_sampling(parts, pools)
 
 
 def _try_sampling(parts: TrainerParts, pools: Mapping[str, PromptPool]) -> None:
-    """Sample a few short responses, and compare their log-probs with the trainer's."""
+    """Sample a few short responses at temperature 1, and compare with the trainer's log-probs."""
     config = parts.config
     assert config.rollout is not None
     branch = next(one for one in config.algorithm.all_branches().values() if one.samples)
@@ -106,27 +103,23 @@ def _try_sampling(parts: TrainerParts, pools: Mapping[str, PromptPool]) -> None:
     limit = min(TRIAL_TOKENS, config.rollout.max_tokens)
     sampler = parts.sampler
     make_room(parts)
+    seeds = range(len(prompts))
     rollouts = from_first_rank(
         parts.engine,
-        lambda: sampler.generate(prompts, range(len(prompts)), limit) if sampler else [],
+        lambda: sampler.generate(prompts, seeds, limit, untempered=True) if sampler else [],
     )
     with bf16_scores(parts.engine):
         scores = parts.engine.score("student", [rollout.span for rollout in rollouts])
     sampled = [rollout.sampled_logprobs_R for rollout in rollouts]
     errors = np.abs(np.concatenate(scores) - np.concatenate(sampled))
     margin = STANDARD_ERRORS * errors.std() / np.sqrt(len(errors))
-    if errors.mean() - margin <= config.checks.max_mean_log_ratio:  # NaN fails.
-        return
-    message = (
-        f"In a trial at startup, the engines' log-probs differ from the trainer's by "
-        f"{errors.mean():.4f} on average, but checks.max_mean_log_ratio allows "
-        f"{config.checks.max_mean_log_ratio}. {disagreement_advice(config.rollout)}"
-    )
-    # Stale responses are never checked, so an asynchronous run would not stop later either.
-    if not config.rollout.max_staleness:
-        raise CheckError(message)
-    if parts.engine.is_writer:
-        log.warning("%s", message)
+    allowed = first_batch_limits(config)["max_mean_log_ratio"]
+    if not errors.mean() - margin <= allowed:  # NaN also fails.
+        raise CheckError(
+            f"In a trial at startup, the engines' log-probs differ from the trainer's by "
+            f"{errors.mean():.4f} on average, but checks.max_mean_log_ratio allows {allowed}. "
+            f"{disagreement_advice(config.rollout)}"
+        )
 
 
 @contextmanager

@@ -10,7 +10,6 @@ from transformers import PreTrainedTokenizerBase
 from megadistill.config import ConfigError, RunConfig
 from megadistill.config.distillation import BranchConfig
 from megadistill.config.rollout import RolloutConfig
-from megadistill.config.schema import ChecksConfig
 from megadistill.convert.config_checks import also_comparing
 from megadistill.convert.embedding_rows import num_shared_ids, vocabulary_size
 from megadistill.convert.transformers_checks import reading_differences
@@ -24,6 +23,7 @@ from megadistill.launch.runtime.final_errors import CheckError, KernelError
 from megadistill.preflight import check_heldout_sizes, check_teacher_ids, model_problems
 from megadistill.resolve import resolve, teacher_directory
 from megadistill.rewards.checks import check_rewards
+from megadistill.rollout.backend.model_files import has_delta_net
 from megadistill.rundir import RunDir, changed_values
 from megadistill.support.atomic import write_atomic
 from megadistill.support.json_files import read_json
@@ -43,6 +43,12 @@ MASS_TOLERANCE = 1e-3
 PACKING_LIMITS = {True: (1e-3, 1e-3), False: (0.05, 0.5)}
 """The mean change of a log-prob, in nats, that `check_packing` allows in fp32 and otherwise. The
 first limit is for another neighbor, and the second for having none, which changes the rounding.
+"""
+
+FP32_LIMITS = {"max_mean_log_ratio": 0.02, "max_masked_fraction": 0.005}
+BF16_LIMITS = {"max_mean_log_ratio": 0.08, "max_masked_fraction": 0.02}
+"""The default limits of the first batch. In bf16, vLLM's and Megatron-Core's log-probs differ by
+0.03 nats on SmolLM2-135M. Wrong weights or a wrong tokenizer give 1 or more.
 """
 
 
@@ -238,41 +244,41 @@ def check_equal_start(
         )
 
 
-def first_batch_problem(metrics: Mapping[str, float], limits: ChecksConfig) -> str | None:
+def first_batch_limits(config: RunConfig) -> dict[str, float]:
+    """Return the limits of the first batch by their keys in `checks`, with defaults filled in."""
+    is_fp32 = (
+        (config.student.precision or config.precision) == "fp32"
+        and (config.rollout is None or config.rollout.kv_cache_dtype == "auto")
+        and not has_delta_net(resolve("model", config.student.path))  # vLLM runs it in bf16.
+    )
+    defaults = FP32_LIMITS if is_fp32 else BF16_LIMITS
+    return defaults | config.checks.model_dump(include=set(defaults), exclude_none=True)
+
+
+def first_batch_problem(metrics: Mapping[str, float], config: RunConfig) -> str | None:
     """Describe how the rollout and training engines disagree on the student, or return None."""
-    allowed = {
-        "log_ratio_absolute": ("max_mean_log_ratio", limits.max_mean_log_ratio),
-        "masked_fraction": ("max_masked_fraction", limits.max_masked_fraction),
-    }
+    if config.rollout is None or config.rollout.off_policy_settings:
+        return None  # Their distributions are meant to differ, so `rehearsal.py` tests the engines.
+    limits = first_batch_limits(config)
+    keys = {"log_ratio_absolute": "max_mean_log_ratio", "masked_fraction": "max_masked_fraction"}
     for name, value in metrics.items():
         branch, _, quantity = name.partition("/")
-        if quantity not in allowed:
-            continue
-        key, limit = allowed[quantity]
-        if not value <= limit:  # NaN also fails.
+        if (key := keys.get(quantity)) and not value <= limits[key]:  # NaN also fails.
             return (
                 f"In the first batch of branch {branch!r}, {quantity} is {value:.4f}, but "
-                f"checks.{key} allows {limit}"
+                f"checks.{key} allows {limits[key]}"
             )
     return None
 
 
-def check_first_batch(
-    metrics: Mapping[str, float], limits: ChecksConfig, rollout: RolloutConfig | None = None
-) -> None:
+def check_first_batch(metrics: Mapping[str, float], config: RunConfig) -> None:
     """Raise `CheckError` if the rollout and training engines disagree on the student's policy."""
-    if problem := first_batch_problem(metrics, limits):
-        raise CheckError(f"{problem}. {disagreement_advice(rollout)}")
+    if problem := first_batch_problem(metrics, config):
+        raise CheckError(f"{problem}. {disagreement_advice(config.rollout)}")
 
 
 def disagreement_advice(rollout: RolloutConfig | None) -> str:
     """Name the likely reason that the engines' log-probs differ from the trainer's, and its fix."""
-    if rollout is not None and (settings := rollout.off_policy_settings):
-        return (
-            f"With {settings}, the engines do not sample from the distribution that is trained. "
-            "Sample with the defaults, or raise checks.max_mean_log_ratio and "
-            "checks.max_masked_fraction to train on such rollouts."
-        )
     if rollout is not None and rollout.kv_cache_dtype == "fp8":
         return (
             "The engines' FP8 KV cache changes their log-probs. Set rollout.kv_cache_dtype=auto, "
@@ -280,8 +286,8 @@ def disagreement_advice(rollout: RolloutConfig | None) -> str:
         )
     return (
         "The rollout engine is not sampling from the student being trained; check its weights, "
-        "tokenizer and precision. In bf16, however, a mean difference of about 0.03 can be "
-        "rounding, which checks.max_mean_log_ratio=0.08 allows."
+        "tokenizer and precision. Such a fault gives a difference of 1 or more, so raise the limit "
+        "if this model's rounding only just exceeds it."
     )
 
 
@@ -324,9 +330,10 @@ def check_data(run: RunDir, config: RunConfig, marks: Mapping[str, str], *, writ
         run.note_event("data reread", {key: differences[key] for key in reread})
     if writes and corrected:
         log.warning(
-            "%s: the files are unchanged, but the version that began this run misread their masks, "
-            "prefills, ground truths or requests. The run continues with the corrected prompts. A "
-            "row whose user or system turns have changed may move into or out of the held-out set.",
+            "%s: the files are unchanged, but the version that began this run misread some rows, "
+            "such as their masks, prefills or repeated headers. The run continues with the "
+            "corrected prompts. A row whose user or system turns have changed may move into or out "
+            "of the held-out set.",
             ", ".join(corrected),
         )
         run.note_event("data reread", {key: differences[key] for key in corrected})

@@ -33,6 +33,8 @@ class RunState:
     """The fingerprints of the initial student and of each teacher, by dotted config key."""
     scores_fp8: bool = True
     """False once FP8 scores have exceeded their error budget. FP8 models then score in bf16."""
+    is_fp8_tested: bool = False
+    """Whether FP8 scores have met their budget with a student that differs from every teacher."""
     guard: Mapping[str, Any] = field(default_factory=dict)
     """The JSON state of `Guard`."""
     validations: tuple[Validation, ...] = ()

@@ -17,7 +17,6 @@ import torch
 
 from megadistill.config import RunConfig, load
 from megadistill.config.auto_layout import COLOCATED_TP
-from megadistill.config.schema import ChecksConfig
 from megadistill.convert.families import read_spec
 from megadistill.launch.foreign_launchers import without_launcher
 from megadistill.launch.runtime.node_context import LOCALHOST, free_port
@@ -46,7 +45,8 @@ MEMORY_FRACTION = 0.3
 LARGE_STEP = 1e-2
 """A learning rate high enough that stale weights fail the comparison."""
 EXACT = 1e-4
-"""Maximum mean log-prob difference in fp32, in nats."""
+ROUNDED = 0.02
+"""Maximum mean log-prob difference of the small test model in fp32 and in bf16, in nats."""
 ADVICE = (
     "runs would fail their startup checks; check the vLLM and Megatron versions with "
     "`--only environment`"
@@ -167,7 +167,7 @@ def serving(run: RunDir, role: str, gpus: tuple[int, ...]) -> Iterator[None]:
 
 def tolerance(config: RunConfig) -> float:
     """Return the mean log-prob difference that rounding can explain, in nats."""
-    return EXACT if config.precision == "fp32" else ChecksConfig().max_mean_log_ratio
+    return EXACT if config.precision == "fp32" else ROUNDED
 
 
 def compare(run: RunDir, placement: EngineGpus) -> Iterator[Finding]:

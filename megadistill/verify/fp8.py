@@ -35,7 +35,8 @@ LENGTH = 48
 NUM_IDS = 200
 MIN_COSINE = 0.9
 """Minimum cosine similarity between the FP8 and bf16 gradients."""
-ADVICE = "use `precision: bf16`; FP8 runs would score in bf16 or stop (checks.fp8_over_budget)"
+ADVICE = "use `precision: bf16`"
+SCORE_ADVICE = "leave `checks.fp8_scores` off, so that FP8 runs score in bf16"
 UNEQUAL = (
     "identical models must have identical scores; use the same precision for the student and "
     "teachers, and report this as a bug"
@@ -74,7 +75,9 @@ def findings(context: StageContext) -> Iterator[Finding]:
             "general": ModelConfig(path=str(context.folder / "general")),
         }
         settings = {"device": context.device, "precision": precision, "teachers": teachers}
-        return run_passes(run_config(context.folder / "domain", {}, **settings), samples)
+        checks = ChecksConfig(fp8_scores=True)
+        config = run_config(context.folder / "domain", {}, checks=checks, **settings)
+        return run_passes(config, samples)
 
     exact = measured("bf16")
     for precision in precisions:
@@ -116,7 +119,8 @@ def judged(fp8: Passes, exact: Passes, limits: ChecksConfig) -> Iterator[Finding
     for name, value in errors.items():
         key = name.removeprefix(PREFIX)
         limit = float(getattr(limits, f"fp8_{key}"))
-        yield at_most(key.replace("_", " "), abs(value), limit, ADVICE)
+        finding = at_most(key.replace("_", " "), abs(value), limit, SCORE_ADVICE)
+        yield replace(finding, verdict="warn") if finding.verdict == "fail" else finding
     yield at_most("gap between equal models", fp8.equal, 0.0, UNEQUAL)
     actual = np.concatenate([fp8.gradient[name].ravel() for name in exact.gradient])
     expected = np.concatenate([gradient.ravel() for gradient in exact.gradient.values()])

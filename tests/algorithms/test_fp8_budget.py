@@ -22,8 +22,8 @@ def test_rank_flips_are_counted_within_a_branch() -> None:
     branches = ["a", "a", "a", "b", "b"]
     exact = dict(enumerate([3.0, 2.0, 1.0, 5.0, 9.0]))
     assert rank_flips(branches, exact, exact) == 0
-    # Of four pairs the first of "a" has turned round; "b" is beyond "a" and does not matter.
-    assert rank_flips(branches, dict(enumerate([2.0, 3.0, 1.0, 0.0, 0.5])), exact) == 0.25
+    # One of the three pairs of "a" is flipped, which the correct pair of "b" must not dilute.
+    assert rank_flips(branches, dict(enumerate([2.0, 3.0, 1.0, 0.0, 0.5])), exact) == 1 / 3
     assert rank_flips(["a", "b"], {0: 1.0, 1: 2.0}, {0: 2.0, 1: 1.0}) == 0
 
 

@@ -154,8 +154,6 @@ checkpoint:
   keep_exports: 4
   on_export: null
 checks:
-  max_mean_log_ratio: 0.08
-  max_masked_fraction: 0.02
   fp8_every: 50
   fp8_prompts: 4
   fp8_mean_gap_error: 0.02

@@ -150,7 +150,7 @@ def test_the_run_follows_the_schedule_in_fp8_on_gpus(run):
         enumerate(["start", "general", "general", "general", "domain"])
     )
     assert all(row["grad_norm"] > 0 and row["publish/gb"] > 0 for row in rows[1:])
-    assert rows[1]["fp8/p99_gap_error"] > 0
+    assert "fp8/p99_gap_error" not in rows[1]  # Scores are in bf16.
     config = run.load_config()
     assert (config.on_gpu, config.precision) == (True, "fp8_blockwise")
     assert run.read_progress().done
@@ -161,7 +161,8 @@ def test_each_node_has_one_engine_that_takes_turns_with_its_trainers(run, direct
     assert (config.rollout.engines, config.rollout.tp, config.parallel.tp) == (2, 2, 2)
     assert not config.publishes_files
     events = (directory / "gpus" / EVENTS).read_text().split()
-    assert events.count("wake") >= 2 * 2 * 4  # Two engines sample and load weights in four steps.
+    # Two engines sample and load weights in four steps.
+    assert min(events.count("wake"), events.count("wake-weights")) >= 2 * 4
     assert events[-1] == "sleep"
 
 

@@ -160,12 +160,14 @@ def _reserve(worker):
 def _sleep(worker, level=1):
     if os.environ[SLEEP_MODE] == "1":  # otherwise its memory is not in the pool that sleep frees
         worker.reservation.resize(0)
+        worker.lacks_kv_cache = True
         _record("sleep")
 
 
 def _wake_up(worker, tags=None):
     _reserve(worker)
-    _record("wake")
+    worker.lacks_kv_cache = tags is not None and "kv_cache" not in tags
+    _record("wake-weights" if worker.lacks_kv_cache else "wake")
 
 
 def _record(event):
@@ -191,6 +193,8 @@ def _only_undisturbed(execute_model):
     def checked(worker, scheduler_output):
         if hasattr(worker, "reservation") and scheduler_output.total_num_scheduled_tokens:
             check_no_rank_waits(worker.local_rank)
+            if getattr(worker, "lacks_kv_cache", False):
+                raise RuntimeError("CUDA error: an illegal memory access: the KV cache is asleep")
         return execute_model(worker, scheduler_output)
 
     return checked

@@ -104,7 +104,8 @@ def measure_all(directory, cases):
 
 
 def measure(directory, name, layout, settings, samples):
-    config = run_config(directory / name, layout, **{"precision": "bf16", **settings})
+    defaults = {"precision": "bf16", "checks": {"fp8_scores": True}}
+    config = run_config(directory / name, layout, **(defaults | settings))
     with warnings.catch_warnings():
         warnings.filterwarnings("error", "Cannot quantize input tensor")  # it would gather in bf16
         measured = measure_engine(config, samples)
@@ -120,7 +121,9 @@ def train_on_trajectories(directory):
         ("cp2", {"cp": 2}, {"precision": "bf16"}, (900,)),
         ("fp8, Triton head", SP, {"precision": "fp8_current", "head": "auto"}, (9, 20)),
     ):
-        with opened(directory / "shallow", layout, teachers=teachers, **settings) as engine:
+        model = directory / "shallow"
+        checks = {"fp8_scores": True}
+        with opened(model, layout, teachers=teachers, checks=checks, **settings) as engine:
             errors[name] = masked_gradient_error(engine, "wide", random_samples(lengths))
     return errors
 

@@ -35,10 +35,6 @@ RECOVERY = [
         for setting in ("prompts=1", "max_tokens=4")
     ),
     "checkpoint.export=false",
-    # FP8 in the trainer alone moves this small model further from the engine than bf16 does.
-    "checks.max_mean_log_ratio=0.5",
-    "checks.max_masked_fraction=0.2",
-    "checks.fp8_every=0",
 ]
 ON_GPUS = ["device=cuda", "cluster.gpus_per_node=2", "rollout.placement=split"]
 

@@ -180,7 +180,8 @@ def test_fp8_is_about_as_far_from_fp32_as_rounding_in_plain_torch(name, measured
     model, layout, settings, samples = FP8[name]
     model_dir = models_for(models, layout) / model
     exact = measure_oracle(model_dir, samples, torch.float32, "cpu")
-    config = run_config(model_dir, {}, precision=ON_CPU[settings["precision"]])
+    precision = ON_CPU[settings["precision"]]
+    config = run_config(model_dir, {}, precision=precision, checks={"fp8_scores": True})
     expected = gaps(measure_engine(config, samples), exact, samples)
     ours = gaps(measured["fp8"][name], exact, samples)
     for what in ("log-probs", "gradient"):

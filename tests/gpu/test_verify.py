@@ -93,5 +93,5 @@ def test_speeds_are_measured_but_the_planner_rejects_them_as_emulated(directory,
 
 def test_the_colocated_engine_wakes_for_every_step_and_ends_asleep(directory):
     events = (directory / EVENTS).read_text().split()
-    assert events.count("wake") >= 2 * 4  # to sample and to load weights, in each of four steps
+    assert min(events.count("wake"), events.count("wake-weights")) >= 4  # in each of four steps
     assert events[-1] == "sleep"

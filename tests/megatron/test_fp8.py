@@ -95,7 +95,7 @@ def test_student_and_teacher_match_in_fp8_and_match_bf16_with_fp8_disabled(
     scores: dict[str, list[FloatArray]] = {}
     norms: dict[str, float] = {}
     for chosen in ("bf16", precision):
-        with opened(models, model=model, precision=chosen) as engine:
+        with opened(models, model=model, precision=chosen, checks={"fp8_scores": True}) as engine:
             assert engine.scores_fp8 == (chosen != "bf16")
             scores[chosen] = engine.score(STUDENT, spans)
             assert largest(scores[chosen], engine.score("same", spans)) == 0.0

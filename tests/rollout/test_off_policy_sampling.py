@@ -3,35 +3,32 @@
 import pytest
 
 from megadistill.launch.runtime.final_errors import CheckError
-from megadistill.rollout.backend.long_tail_checks import sampling_warnings
+from megadistill.rollout.sampler import Sampler
 from megadistill.trainer.startup import check_first_batch
-from tests.tiny import camopd_tree, make_config, sft_tree
+from tests.rollout.fakes import EchoEngine, pool_of, serving
+from tests.tiny import camopd_tree, make_config, make_prompt
 
 
-def config_with(sampling, **changes):
-    tree = camopd_tree() | changes
+def config_with(sampling):
+    tree = camopd_tree(precision="bf16")
     tree["rollout"] |= sampling
     return make_config(tree)
 
 
-@pytest.mark.parametrize(("name", "value"), [("temperature", 0.7), ("top_p", 0.9), ("top_k", 20)])
-def test_the_setting_is_named_before_the_run_and_when_the_first_batch_fails(name, value):
-    setting = f"rollout.{name}={value}"
-    config = config_with({name: value})
-    (warning,) = sampling_warnings(config)
-    assert setting in warning
-    with pytest.raises(CheckError, match=setting):
-        check_first_batch({"general/log_ratio_absolute": 0.2}, config.checks, config.rollout)
+@pytest.mark.parametrize("setting", [{"temperature": 0.7}, {"top_p": 0.9}, {"top_k": 20}])
+def test_the_intended_difference_does_not_fail_the_first_batch(setting):
+    metrics = {"general/log_ratio_absolute": 0.3, "general/masked_fraction": 0.1}
+    check_first_batch(metrics, config_with(setting))
+    with pytest.raises(CheckError, match="log_ratio_absolute"):
+        check_first_batch(metrics, config_with({}))
 
 
-def test_there_is_no_warning_with_the_defaults_or_with_limits_that_allow_for_it():
-    assert not list(sampling_warnings(config_with({})))
-    raised = config_with({"temperature": 0.7}, checks={"max_mean_log_ratio": 0.5})
-    assert not list(sampling_warnings(raised))
-
-
-def test_there_is_no_warning_if_the_engines_only_sample_for_an_evaluation():
-    tree = sft_tree(teachers={"base": {"path": "base"}}, rollout={"temperature": 0.7})
-    pool = tree["algorithm"]["pool"]
-    tree["evaluate"] = {"heldout": {"task": {"pool": pool, "teacher": "base", "prompts": 4}}}
-    assert not list(sampling_warnings(make_config(tree)))
+def test_only_a_trial_ignores_the_sampling_settings():
+    engine = EchoEngine()
+    with serving(engine) as port:
+        pool = pool_of(port, temperature=0.7, top_p=0.9, top_k=20)
+        sampler = Sampler(pool, pool.config, seed=0, num_steps=1)
+        for untempered in (True, False):
+            sampler.generate([make_prompt("p")], [0], untempered=untempered)
+    settings = [request.sampling for request in engine.added]
+    assert [(s.temperature, s.top_p, s.top_k) for s in settings] == [(1, 1, 0), (0.7, 0.9, 20)]

@@ -207,7 +207,7 @@ def test_colocated_engines_sleep_while_the_trainer_works() -> None:
         assert engines.asleep
         publish(sampler, step + 1)
         assert engines.asleep
-    assert engines.naps == 5
+    assert engines.naps == 3  # A weight sync does not wake the whole engine.
 
 
 def test_colocated_engines_sleep_again_after_a_failure() -> None:

@@ -1,4 +1,4 @@
-"""A first batch that fails because of FP8 is scored again in bf16, or its error names FP8."""
+"""The first batch's limits, and the checks of a run that scores in FP8."""
 
 from dataclasses import replace
 
@@ -6,7 +6,9 @@ import numpy as np
 import pytest
 
 from megadistill.launch.runtime.final_errors import CheckError
-from megadistill.trainer.fp8_check import check_first_scores
+from megadistill.trainer.fp8_check import check_first_scores, check_fp8_scores
+from megadistill.trainer.startup import first_batch_limits
+from tests.tiny import camopd_tree, make_config
 from tests.trainer.test_loop import FakeTrainer, attempt, numbers
 from tests.trainer.test_sharded import assert_same_run, train_on
 
@@ -90,3 +92,42 @@ def test_a_sharded_run_falls_back_and_its_first_checkpoint_remembers_that(tmp_pa
     assert_same_run(train_on(3, tmp_path / "fp8", use_fp8, **settings)[0].run, bf16.run)
     (resumed,) = train_on(1, tmp_path / "fp8", **settings)
     assert (resumed.state.step, resumed.state.scores_fp8) == (1, False)
+
+
+@pytest.mark.parametrize(
+    ("precision", "error", "passes"),
+    [
+        ("fp32", 0.0305, False),
+        ("bf16", 0.0305, True),
+        ("fp8_emulated", 0.0305, True),
+        ("bf16", 0.125, False),
+    ],
+)
+def test_the_limit_follows_from_the_precision(precision, error, passes, tmp_path):
+    stage = attempt(tmp_path, precision=precision)
+    stage.engines.error = error
+    if passes:
+        _, batch = checked(stage)
+        assert batch.metrics["general/log_ratio_absolute"] == pytest.approx(error, abs=1e-5)
+    else:
+        with pytest.raises(CheckError, match=r"checks\.max_mean_log_ratio"):
+            checked(stage)
+
+
+def test_an_engine_that_cannot_compute_in_fp32_gets_the_limits_of_bf16(tmp_path):
+    (tmp_path / "config.json").write_text('{"linear_num_key_heads": 16}')
+    tree = camopd_tree(precision="fp32", student={"path": str(tmp_path)})
+    config = make_config(tree | {"checks": {"max_masked_fraction": 0.001}})
+    assert first_batch_limits(config) == {"max_mean_log_ratio": 0.08, "max_masked_fraction": 0.001}
+
+
+def test_fp8_is_compared_at_every_step_until_the_student_differs_from_its_teachers(tmp_path):
+    stage = use_fp8(attempt(tmp_path, **FP8))
+    state = stage.state
+    compared = []
+    for step, offset in enumerate([0.0, 0.0, 0.25, 0.25]):
+        stage.trainer.offsets["domain"] = offset
+        state, metrics = check_fp8_scores(stage.parts, replace(state, step=step))
+        compared.append("fp8/rank_flips" in metrics)
+    assert compared == [True, True, True, False]
+    assert state.scores_fp8

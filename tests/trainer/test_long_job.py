@@ -89,20 +89,36 @@ def test_engines_that_disagree_stop_a_warmup_before_its_first_step(
 ):
     monkeypatch.delattr(HonestEngine, "generate")  # Its base class makes up the log-probs.
     rollout = {"max_tokens": 8, "temperature": 0.5}
-    with pytest.raises(CheckError, match=r"trial.*max_mean_log_ratio.*rollout\.temperature=0\.5"):
+    with pytest.raises(CheckError, match=r"trial.*max_mean_log_ratio.*not sampling"):
         start(config_of(files, tmp_path, LATE, steps=6, rollout=rollout))
 
 
-def test_engines_that_disagree_get_a_warning_if_no_batch_will_be_checked(
-    files, start, tmp_path, monkeypatch, caplog
+@pytest.mark.parametrize(
+    ("algorithm", "setting"),
+    [(LATE, {"max_staleness": 1}), ({"branches": {"g": GENERAL}}, {"top_p": 0.9})],
+)
+def test_engines_that_disagree_fail_a_trial_if_no_batch_will_be_checked(
+    algorithm, setting, files, start, tmp_path, monkeypatch
 ):
     monkeypatch.delattr(HonestEngine, "generate")
-    rollout = {"max_tokens": 8, "max_staleness": 1}
-    run = train(
-        start, config_of(files, tmp_path, LATE, steps=6, rollout=rollout, batch={"size": 2})
-    )
-    assert run.read_progress().done
-    assert "checks.max_mean_log_ratio" in caplog.text
+    rollout = {"max_tokens": 8, **setting}
+    with pytest.raises(CheckError, match=r"trial.*checks\.max_mean_log_ratio"):
+        start(config_of(files, tmp_path, algorithm, steps=6, rollout=rollout))
+
+
+def test_an_fp8_run_has_the_token_weights_of_a_bf16_run(files, start, tmp_path):
+    """FP8's rounding changes the gradient, but no gap, importance weight or selection."""
+    algorithm = {"branches": {"g": GENERAL | {"mass": 0.8}}}
+    weights = {}
+    norms = {}
+    for name in ("fp8_emulated_blockwise", "bf16"):
+        parts, state = start(config_of(files, tmp_path / name, algorithm, precision=name))
+        with closing(parts):
+            samples = parts.collector.collect(0).selection.samples
+            weights[name] = [sample.weights_R.tolist() for sample in samples]
+            norms[name] = loop.take_step(parts, samples, 1e-3, lambda *_: True, state).grad_norm
+    assert weights["fp8_emulated_blockwise"] == weights["bf16"]
+    assert norms["fp8_emulated_blockwise"] != norms["bf16"]
 
 
 def test_a_failure_at_the_end_of_a_warmup_loses_one_step(files, start, tmp_path, monkeypatch):
@@ -163,7 +179,8 @@ def test_an_fp8_run_validates_like_a_bf16_run(is_cached, files, start, tmp_path,
     evaluate = {"every": 1, "answers": {"kl": plain | {"teacher": "base"}, "nll": plain}}
     metrics = []
     for name in ("fp8_emulated", "bf16"):
-        config = config_of(files, tmp_path / name, FIXED, precision=name, evaluate=evaluate)
+        settings = {"precision": name, "evaluate": evaluate, "checks": {"fp8_scores": True}}
+        config = config_of(files, tmp_path / name, FIXED, **settings)
         parts, _ = start(config)
         with closing(parts):
             metrics.append(numbers(loop.evaluate(parts, 0)))

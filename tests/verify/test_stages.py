@@ -86,12 +86,12 @@ def test_fp8_scores_over_budget_are_reported_with_the_suggested_setting() -> Non
     passes = fp8.Passes(gaps=exact, equal=0.0, gradient={"w": exact[0]}, seconds=1.0)
     assert {one.verdict for one in fp8.judged(passes, passes, ChecksConfig())} == {"pass"}
     moved = replace(passes, gaps=[gap - 0.05 for gap in exact], equal=1e-3)
-    bad = [one for one in fp8.judged(moved, passes, ChecksConfig()) if one.verdict == "fail"]
-    assert [(one.check, one.found) for one in bad] == [
-        ("mean gap error", "0.05 (at most 0.02)"),
-        ("gap between equal models", "0.001 (at most 0)"),
+    bad = [one for one in fp8.judged(moved, passes, ChecksConfig()) if one.verdict != "pass"]
+    assert [(one.check, one.verdict, one.found) for one in bad] == [
+        ("mean gap error", "warn", "0.05 (at most 0.02)"),
+        ("gap between equal models", "fail", "0.001 (at most 0)"),
     ]
-    assert "checks.fp8_over_budget" in bad[0].advice
+    assert "checks.fp8_scores" in bad[0].advice
 
 
 def test_the_fp8_stage_is_skipped_on_an_a100(
@@ -127,7 +127,7 @@ def test_a_served_teacher_with_shifted_scores_or_wrong_ids_is_noticed(tmp_path: 
         return list(score_errors(tmp_path, [span], [scores]).values())
 
     assert max(errors(0)) < engines.EXACT
-    assert min(errors(1)) > ChecksConfig().max_mean_log_ratio
+    assert min(errors(1)) > engines.ROUNDED
 
 
 def test_the_decoding_speed_is_the_bandwidth_at_which_the_planner_takes_as_long() -> None:

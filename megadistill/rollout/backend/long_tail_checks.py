@@ -27,8 +27,6 @@ WITHOUT_EAGLE3 = ("gemma3_text", "glm4_moe_lite", "granitemoehybrid", "qwen2_moe
 """The model families whose vLLM implementations do not return the hidden states for EAGLE-3."""
 SLOW_TOP_K = 4
 """The top-K size from which the formatting of its replies may limit an endpoint's speed."""
-OFF_POLICY_LOG_RATIO = 0.1
-"""The `checks.max_mean_log_ratio` from which a config seems to allow for more than rounding."""
 OVERSAMPLING = 2
 """The tolerated ratio of sampled tokens to trained tokens in a response."""
 
@@ -140,7 +138,6 @@ def _check_draft_files(draft: SpeculativeConfig, student: ModelSpec) -> None:
 def sampling_warnings(config: RunConfig) -> Iterator[str]:
     """Report engine settings that are valid, but do nothing, waste work or bias the gradient."""
     yield from _endpoint_warnings(config)
-    yield from _off_policy_warnings(config)
     rollout = config.rollout
     algorithm = config.algorithm
     if rollout is None or not isinstance(algorithm, DistillationConfig):
@@ -159,18 +156,6 @@ def sampling_warnings(config: RunConfig) -> Iterator[str]:
         yield (
             "rollout.kv_cache_dtype: with fp8, the engines sample from a slightly different "
             "policy, and algorithm.importance none does not correct for that. Use mask or truncate."
-        )
-
-
-def _off_policy_warnings(config: RunConfig) -> Iterator[str]:
-    if config.rollout is None or not config.algorithm.needs_rollouts:
-        return
-    settings = config.rollout.off_policy_settings
-    if settings and config.checks.max_mean_log_ratio < OFF_POLICY_LOG_RATIO:
-        yield (
-            f"{settings}: the engines do not sample from the distribution that is trained, so the "
-            "run will probably stop at the check of its first batch. Sample with the defaults, or "
-            "raise checks.max_mean_log_ratio and checks.max_masked_fraction."
         )
 
 

@@ -160,6 +160,7 @@ class VllmEngine:
 
         Unfinished sequences keep their KV cache, unless the engine switches between having an
         adapter and having none: vLLM fixes that for each request, so they are prefilled again.
+        A sleeping engine wakes only its weights, and then goes back to sleep.
 
         Raises `RequestError` if a file is missing.
         """
@@ -168,6 +169,9 @@ class VllmEngine:
         if missing := [file for file in files if not Path(file).is_file()]:
             raise RequestError(f"version {body.version}: no such file: {', '.join(missing)}")
         self.batches.before_new_weights()
+        was_asleep = self._engine.is_sleeping()
+        if was_asleep:
+            self._engine.wake_up(["weights"])
         had_adapter = self._adapter is not None
         self._drop_adapter()
         if files and Path(files[0]).name == ADAPTER_WEIGHTS:
@@ -188,6 +192,8 @@ class VllmEngine:
         self.version = body.version
         self.checksum = checksum
         self.batches.after_new_weights(keep_cache=had_adapter == (self._adapter is not None))
+        if was_asleep:
+            self.sleep()
         log.info("version %d: weights loaded in %.2f s", body.version, time.monotonic() - start)
         return wire.Loaded(version=self.version, checksum=checksum)
 

@@ -6,6 +6,7 @@ vLLM imports this module in every worker because `WorkerExtension` is the engine
 
 from collections.abc import Iterator
 from dataclasses import dataclass, field
+from itertools import chain, islice
 from typing import Any
 
 import torch
@@ -19,6 +20,7 @@ from vllm.model_executor.model_loader.reload.layerwise import (
     finalize_layerwise_reload,
     initialize_layerwise_reload,
 )
+from vllm.utils.nccl import unpinned_nccl_env
 
 from megadistill.convert.tensor_names import is_encoder, plain_name
 from megadistill.rollout.backend.vllm_experts import repack_experts_on_reload
@@ -116,7 +118,12 @@ class PublishedTransfer(WeightTransferEngine[PublishedInit, PublishedUpdate]):  
             tensors = read_tensors(update.files)
         else:
             assert self._link is not None, "weights were streamed before the group was created"
-            tensors = receive(self._link)
+            received = receive(self._link)
+            # NCCL connects in the first broadcast. That would hang with the settings that
+            # VLLM_BATCH_INVARIANT pins in the workers, because the trainer lacks them.
+            with unpinned_nccl_env():
+                first = list(islice(received, 1))
+            tensors = chain(first, received)
         for name, tensor in tensors:
             self._checksum.add(name, tensor)
             if not is_encoder(name):  # A teacher's own files have them.
