@@ -12,3 +12,5 @@ data:
       sources: [{kind: file, path: ./runs/raft_phi4_refine/refined.jsonl, prompt: question, answer: answer}]
     original:
       sources: [{kind: file, path: ./runs/raft_phi4_refine/refined.jsonl, prompt: question, answer: original}]
+    fused:
+      sources: [{kind: file, path: ./runs/raft_phi4_refine/refined.jsonl, prompt: question, answer: answer}]

@@ -13,3 +13,5 @@ data:
       sources: [{kind: file, path: ./runs/raft_smollm3_refine/refined.jsonl, prompt: question, answer: answer}]
     original:
       sources: [{kind: file, path: ./runs/raft_smollm3_refine/refined.jsonl, prompt: question, answer: original}]
+    fused:
+      sources: [{kind: file, path: ./runs/raft_smollm3_refine/refined.jsonl, prompt: question, answer: answer}]

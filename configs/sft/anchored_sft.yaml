@@ -2,6 +2,7 @@
 # The role-play SFT as anchored SFT, with the loss and the default coefficient of LLaMA-Factory's `use_asft_loss`:
 # each token's cross-entropy times its own probability, plus 0.1 KL(base || student), averaged over tokens.
 include: roleplay.yaml
+# Each turn of a conversation is a separate example here, so the same steps cover fewer conversations than in that file.
 name: anchored_sft_roleplay
 teachers:
   base: {path: Qwen/Qwen3-4B-Instruct-2507}

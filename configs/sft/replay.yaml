@@ -5,6 +5,7 @@
 #   megadistill data generate Qwen/Qwen3-4B-Instruct-2507 --count 10000 --output runs/prompts
 #   megadistill data answer Qwen/Qwen3-4B-Instruct-2507 runs/prompts/prompts.jsonl --output data/general_answers.jsonl
 include: roleplay.yaml
+# Each turn of a conversation is a separate example here, so the same steps cover fewer conversations than in that file.
 name: replay_roleplay
 algorithm:
   kind: mopd

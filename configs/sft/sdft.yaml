@@ -3,7 +3,7 @@
 # reference answer. The model and the teacher's prompt are the paper's, and the other settings are from its sweep.
 # Our teacher is frozen, while the paper's is a moving average of the student; see docs/methods.md.
 name: sdft
-steps: 250  # 2 epochs of 4,000 rows
+steps: 20  # 2 epochs of the example's rows. For yours, use 2 x rows / batch.size.
 precision: bf16
 student: {path: Qwen/Qwen2.5-7B-Instruct}
 teachers:

@@ -23,6 +23,7 @@ args:
   - configs/embedded/_roleplay_prompts.yaml
   - student.path=./runs/merged_specialists
   - teachers.roleplay.path=cache:smollm2-135m-roleplay
+  - teachers.roleplay.chat_template=null
   - "evaluate.heldout.roleplay={pool: roleplay, teacher: roleplay, prompts: 48, max_tokens: 40}"
   - configs/embedded/_one_core.yaml
   - precision=fp32
