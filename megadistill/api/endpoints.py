@@ -9,10 +9,11 @@ import openai
 
 from megadistill.api.checks import Check
 from megadistill.config import EvaluateConfig, RefineConfig, RunConfig
+from megadistill.config.credentials import hide_in_text
 from megadistill.config.fields import Config
 from megadistill.config.inference import EndpointConfig
 from megadistill.config.teachers import TeacherEndpointConfig
-from megadistill.inference.chat import MAX_QUOTED, ChatError, Usage, open_endpoint
+from megadistill.inference.chat import ChatError, Usage, open_endpoint, quoted_body
 from megadistill.inference.requests import ChatRequest, SamplingParams
 from megadistill.rollout.pool.connection import EngineError
 from megadistill.rollout.teachers.endpoint import TeacherEndpoint
@@ -58,19 +59,20 @@ def _check_chat_model(section: str, name: str, config: EndpointConfig) -> None:
     """Ask for one short reply, with the client and the `extra_body` of real requests."""
     key = f"{section}.{name}"
     limits = {"give_up_after": 2, "give_up_alike": 2}  # Report the failure itself, not a streak.
+    url = hide_in_text(config.base_url)
     try:
         asyncio.run(_ask(name, config.model_copy(update=_one_attempt(config) | limits)))
     except ChatError as error:
         cause = error.__cause__ or error
         why = str(cause.__cause__ or cause)
         if isinstance(cause, openai.APIStatusError):
-            why = f"status {cause.status_code}: {cause.response.text[:MAX_QUOTED]}"
+            why = f"status {cause.status_code}: {quoted_body(cause.response)}"
         raise ValueError(
-            f"{key}: {config.base_url} did not answer a short request ({why}). Check base_url, "
+            f"{key}: {url} did not answer a short request ({why}). Check base_url, "
             "model and extra_body, and that the server is running."
         ) from None
     except httpx2.InvalidURL as error:
-        raise ValueError(f"{key}.base_url: found {config.base_url!r}: {error}") from None
+        raise ValueError(f"{key}.base_url: found {url!r}: {error}") from None
     except ValueError as error:
         raise ValueError(key + str(error).removeprefix(f"models.{name}")) from None
 

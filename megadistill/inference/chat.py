@@ -43,10 +43,12 @@ _UNSUPPORTED = re.compile(r"unsupported (?:parameter|value): \W*(\w+)", re.IGNOR
 """How OpenAI's API, and proxies that quote it, name a field that the model does not accept."""
 RETRIED = (408, 409, 429)
 """Statuses that are retried, along with 5xx. Any other means that the endpoint is unusable."""
-ABORTED = ("abort", "error", "insufficient_system_resource")
+ABORTED = ("abort", "aborted", "error", "network_error", "insufficient_system_resource")
 """Finish reasons with which vLLM, SGLang and hosted APIs return part of a reply with status 200."""
-TRUNCATED = ("length", "model_length", "repetition")
+TRUNCATED = ("length", "max_tokens", "model_length", "model_context_window_exceeded", "repetition")
 """Finish reasons of a reply that the server ended at a limit, or because it was looping."""
+FILTERED = ("content_filter", "refusal", "sensitive", "safety", "recitation", "prohibited_content")
+"""Finish reasons of a reply that the provider has withheld, wholly or in part."""
 MAX_COROUTINES = 1024
 """Maximum number of live coroutines. Far fewer of them have a request in flight."""
 MAX_QUOTED = 200
@@ -58,7 +60,25 @@ CUT_IN_THOUGHT = (
     "or turn its thinking off)"
 )
 BARE_CHANNEL = "thought\n"
-"""What remains of the start of Gemma 4's thought if a server drops special tokens."""
+"""What remains of the start of Gemma 4's or MedGemma's thought if a server drops special tokens."""
+_LEFTOVER_TOKENS = re.compile(
+    r"(?:(?:<\|(?:im_end|eot_id|eom_id|end|endoftext|end_of_text|end_message|END_OF_TURN_TOKEN)\|>"
+    r"|<end_of_turn>|<turn\|>|<eos>|</s>|<\uff5cend\u2581of\u2581sentence\uff5c>"
+    r"|<\|close\|>(?:response|message)<\|sep\|>)\s*){1,8}\Z|<\|(?:begin|end)_of_box\|>"
+)
+"""The tokens that end a turn, which llamafile and TGI leave in the text, and GLM's answer box."""
+UNUSABLE_REPLIES = {
+    "empty_reply": "a reply is empty. Check the server's chat template and stop strings.",
+    "answer_in_reasoning_field": (
+        "a finished reply has text only in its reasoning field. Start the server with this "
+        "model's reasoning parser, or with none if the model does not think."
+    ),
+    "thought_markers_dropped": (
+        "the server drops the markers between a thought and its answer. Start it with a reasoning "
+        "parser, or let it return special tokens."
+    ),
+}
+"""The reason why a reply that the server calls finished has no answer -> the advice to log."""
 NO_KEY = "none"
 """A placeholder, because the client requires a key even if the endpoint does not."""
 
@@ -76,24 +96,60 @@ class _Call:
 
 
 @dataclass(frozen=True, slots=True)
+class _Part:
+    """A part of a message's content, as Mistral's API and Databricks return it."""
+
+    type: str = "text"
+    text: str = ""
+    thinking: "str | list[_Part]" = ""
+    summary: "str | list[_Part]" = ""
+
+
+@dataclass(frozen=True, slots=True)
 class _Message:
-    content: str | None = None
+    content: str | list[_Part] | None = None
     """None if the model wrote only reasoning and the server returns that separately."""
     tool_calls: list[_Call] | None = None
     reasoning: Any = None
     reasoning_content: Any = None
     """The name of `reasoning` in SGLang, llama.cpp, DeepSeek's API and older versions of vLLM."""
+    refusal: Any = None
+
+    @property
+    def text(self) -> str:
+        return _text_of(self.content or "")
+
+    @property
+    def thought(self) -> str | None:
+        """The text of the reasoning field or of the reasoning parts, if there is any."""
+        parts = self.content if isinstance(self.content, list) else []
+        in_parts = "".join(_text_of(part.thinking or part.summary) for part in parts)
+        texts = (self.reasoning, self.reasoning_content, in_parts)
+        return next((text for text in texts if isinstance(text, str) and text.strip()), None)
+
+
+def _text_of(content: str | list[_Part]) -> str:
+    if isinstance(content, str):
+        return content
+    return "".join(part.text for part in content if part.type.endswith("text"))
 
 
 @dataclass(frozen=True, slots=True)
 class _Choice:
-    message: _Message
+    message: _Message = field(default_factory=_Message)
     finish_reason: str | None = None
+    error: Any = None
+    """How OpenRouter reports that a provider failed after the reply had begun."""
 
     def __post_init__(self) -> None:
         is_empty = self.message.content is None and not self.message.tool_calls
         if is_empty and self.finish_reason is None:
             raise ValueError("the choice has neither content nor a finish reason")
+
+    @property
+    def reason(self) -> str:
+        """The finish reason in lower case, without the detail that Gemini adds after a colon."""
+        return "error" if self.error else (self.finish_reason or "").partition(":")[0].lower()
 
 
 @dataclass(frozen=True, slots=True)
@@ -130,6 +186,10 @@ class ContextError(ChatError):
         super().__init__(CONTEXT_EXCEEDED)
         self.partial_reply = partial_reply
         """The text generated before the context filled up."""
+
+
+class UnusableReplyError(ChatError):
+    """A finished reply without an answer. The message is a key of `UNUSABLE_REPLIES`."""
 
 
 @dataclass(slots=True)
@@ -188,11 +248,11 @@ class _CheckedClient(openai.DefaultAsyncHttpxClient):
             reason = None
             if response.is_success:
                 # The openai client does not validate the body of a successful response.
-                reason = _COMPLETION.validate_json(response.content).choices[0].finish_reason
+                reason = _COMPLETION.validate_json(response.content).choices[0].reason
         except TimeoutError:
             problem = f"no response within {self._timeout_s:g} s"
-        except ValidationError as error:
-            problem = f"the response is not a chat completion: {error.errors()[0]['msg']}"
+        except ValidationError:  # Gateways also report errors with status 200.
+            problem = f"the response is not a chat completion: {quoted_body(response)!r}"
         except httpx2.RequestError as error:
             problem = f"{type(error).__name__}: {error}"
         else:
@@ -223,7 +283,9 @@ class ChatModel:
 
     It is set for a served model whose thought can only be found with the help of its tokenizer.
     """
-    _has_warned: bool = field(init=False, default=False)
+    _logged_reasons: set[str] = field(init=False, default_factory=set)
+    _needs_special_tokens: bool = field(init=False, default=False)
+    """Whether a reply has shown that the markers of this model's thoughts are special tokens."""
     _limit_name: str = field(init=False, default="max_tokens")
     """The name under which `max_tokens` is sent."""
     _client: openai.AsyncOpenAI = field(init=False)
@@ -254,7 +316,8 @@ class ChatModel:
         """Send a request, retrying as needed, and return the model's reply.
 
         Raises `ChatError` if this request cannot be answered (`ContextError` if its prompt is too
-        long), and `ValueError` if the endpoint cannot be used at all.
+        long, `UnusableReplyError` if the server has lost the answer), and `ValueError` if the
+        endpoint cannot be used at all. A reply that is truncated inside its thought is returned.
         """
         neutral_fields = await self._defaults.identify()
         reply = await self._ask_once(request, usage)
@@ -280,6 +343,7 @@ class ChatModel:
         self, request: ChatRequest, usage: Usage, *, is_optional: bool = False
     ) -> ChatResponse:
         body = self._body(request)
+        has_special_tokens = self._needs_special_tokens or body.get("skip_special_tokens") is False
         max_tokens = body.get("max_tokens")
         try:
             completion = await self._post(body, usage, is_optional=is_optional)
@@ -298,19 +362,39 @@ class ChatModel:
         usage.prompt_tokens += num_prompt
         usage.completion_tokens += num_written
         choice = completion.choices[0]
-        if choice.finish_reason == "content_filter":
+        if choice.reason in FILTERED or choice.message.refusal:
             usage.failed += 1
             raise ChatError("endpoint_filtered")
-        truncated = choice.finish_reason in TRUNCATED
+        truncated = choice.reason in TRUNCATED
         is_short = num_written < min(max_tokens or num_prompt, num_prompt)
         functions = [call.function for call in choice.message.tool_calls or ()]
-        return ChatResponse(
-            text=self._text(request, choice.message.content or ""),
+        reply = ChatResponse(
+            text=self._text(request, choice.message.text),
             reasoning=_reasoning(choice, tokens),
             cut=truncated,
-            out_of_context=truncated and is_short and choice.finish_reason != "repetition",
+            out_of_context=truncated and is_short and choice.reason != "repetition",
             tool_calls=tuple(ToolCall.of(f.name or "", f.arguments) for f in functions),
         )
+        if reply.text.startswith(BARE_CHANNEL) and not reply.is_thinking:
+            if has_special_tokens:
+                self._reject("thought_markers_dropped", usage)
+            self._needs_special_tokens = True
+            usage.retries += 1
+            return await self._ask_once(request, usage, is_optional=is_optional)
+        if not (reply.text.strip() or reply.tool_calls or reply.cut):
+            if reply.reasoning:
+                self._reject("answer_in_reasoning_field", usage)
+            # From our own server, an empty reply is what the model wrote, as in the offline engine.
+            if isinstance(self.config, EndpointConfig):
+                self._reject("empty_reply", usage)
+        return reply
+
+    def _reject(self, reason: str, usage: Usage) -> NoReturn:
+        usage.failed += 1
+        if reason not in self._logged_reasons:
+            self._logged_reasons.add(reason)
+            log.warning("%s: %s Then rerun the command.", self.name, UNUSABLE_REPLIES[reason])
+        raise UnusableReplyError(reason)
 
     def _text(self, request: ChatRequest, content: str) -> str:
         """Return a reply's text in a form in which `split_thought` finds its thought."""
@@ -319,15 +403,7 @@ class ChatModel:
             opening = self.opening_with(request.template_kwargs)
         if self.decode is not None:
             return self.decode(opening, content)
-        if content.startswith(BARE_CHANNEL) and not self._has_warned:
-            self._has_warned = True
-            log.warning(
-                "%s: a reply starts with a thought whose markers the server has dropped, so it "
-                "counts as part of the answer. Start the server with a reasoning parser, or add "
-                "`skip_special_tokens: false` to the model's `extra_body`.",
-                self.name,
-            )
-        return open_thought(opening, content)
+        return open_thought(opening, without_leftover_tokens(content))
 
     async def _post(
         self, body: Mapping[str, Any], usage: Usage, *, is_optional: bool
@@ -357,8 +433,8 @@ class ChatModel:
                 self._limit_name = COMPLETION_LIMIT
                 usage.retries += 1
                 return await self._post(body, usage, is_optional=is_optional)
-            if _exceeds_context(failure):
-                log.info("%s: request too long: %s", self.name, str(failure)[:MAX_QUOTED])
+            if isinstance(failure, openai.APIStatusError) and _exceeds_context(failure):
+                log.info("%s: request too long: %s", self.name, quoted_body(failure.response))
                 raise ContextError from failure
             usage.failed += 1
             self._give_up(failure, is_optional=is_optional)
@@ -378,11 +454,18 @@ class ChatModel:
 
         With `give_up`, too many consecutive unparsable replies stop the work. Raises `ContextError`
         if a reply ran out of context and cannot be parsed or, with `complete`, whenever a reply ran
-        out of context.
+        out of context, and `UnusableReplyError` if the last reply was unusable.
         """
         text = excerpt = ""
+        failure = None
         for request in requests:
-            reply = await self.ask(request, usage)
+            try:
+                reply = await self.ask(request, usage)
+            except UnusableReplyError as error:
+                failure = error
+                excerpt = UNUSABLE_REPLIES[str(error)].removesuffix(".")
+                continue
+            failure = None
             text = split_thought(reply.text).answer
             is_parsed = parse(text) is not None
             if reply.out_of_context and (complete or not is_parsed):
@@ -397,6 +480,8 @@ class ChatModel:
         if give_up:
             sort = "replies in a row could not be parsed"
             self._unread.go_on(sort, excerpt, self.config.give_up_alike)
+        if failure is not None:
+            raise failure
         return text
 
     def _body(self, request: ChatRequest) -> dict[str, Any]:
@@ -425,7 +510,7 @@ class ChatModel:
             body["top_k"] = sampling.top_k
         if sampling.repetition_penalty != 1.0:
             body["repetition_penalty"] = sampling.repetition_penalty
-        if self.decode is not None:
+        if self.decode is not None or self._needs_special_tokens:
             body |= {"skip_special_tokens": False, "spaces_between_special_tokens": False}
         omitted = {name for name, value in self.config.extra_body.items() if value is None}
         body = {name: value for name, value in body.items() if name not in omitted}
@@ -437,7 +522,7 @@ class ChatModel:
         problem = str(error.__cause__ or error)
         if isinstance(error, openai.APIStatusError):
             status = error.status_code
-            body = error.response.text[:MAX_QUOTED]
+            body = quoted_body(error.response)
             problem = f"status {status}: {body}"
             if status in REFUSED:
                 # Dropping a sampling setting would change the results, so the user must choose it.
@@ -462,21 +547,34 @@ class ChatModel:
         await self._client.close()
 
 
+def quoted_body(response: httpx2.Response) -> str:
+    """Return the start of a response for a message, without the API key that it may echo."""
+    key = response.request.headers.get("Authorization", "").removeprefix("Bearer ")
+    text = response.text if key in ("", NO_KEY) else response.text.replace(key, "***")
+    return text[:MAX_QUOTED]
+
+
+def without_leftover_tokens(text: str) -> str:
+    """Remove the control tokens that a server has left in a reply's text."""
+    if "<s>" in text and text.rstrip().endswith("</s>"):  # An HTML or SSML element
+        return text
+    return _LEFTOVER_TOKENS.sub("", text)
+
+
 def _reasoning(choice: _Choice, tokens: _TokenCounts) -> str | None:
     """Return the thought that a server separated from the reply, or None if there was none."""
     message = choice.message
-    for text in (message.reasoning, message.reasoning_content):
-        if isinstance(text, str) and text.strip():
-            return text
+    if message.thought is not None:
+        return message.thought
     details = tokens.completion_tokens_details or _CompletionCounts()
     # A reply that used up its tokens without any visible text has spent them on a thought.
-    is_spent = choice.finish_reason == "length" and not (message.content or message.tool_calls)
+    is_spent = choice.reason in TRUNCATED and not (message.text or message.tool_calls)
     return "" if details.reasoning_tokens or is_spent else None
 
 
-def _exceeds_context(error: openai.APIError) -> bool:
+def _exceeds_context(error: openai.APIStatusError) -> bool:
     """Return whether the server rejected a request because of its length."""
-    if not isinstance(error, openai.APIStatusError) or error.status_code not in REFUSED:
+    if error.status_code not in REFUSED:
         return False
     return error.status_code == TOO_LARGE or bool(_OVERLONG.search(error.response.text))
 

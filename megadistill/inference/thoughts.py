@@ -51,11 +51,21 @@ class _Markers:
     def find(self, text: str) -> list[str]:
         return re.findall(f"{self.opening}|{self.closing}", text)
 
+    def enclose_start(self, text: str) -> bool:
+        return bool(re.match(self.opening, text) and re.search(self.closing, text))
+
 
 _NAME = r"(?:\w+[:|])?think(?::\w+|_fast(?:er)?)?"
 _MARKERS = (
     _Markers(f"<{_NAME}>", f"</{_NAME}>"),  # Also <seed:think>, MiniMax's <mm:think> and others
     _Markers(r"<\|channel>(?:thought\b)?", r"<channel\|>"),  # Gemma 4
+    # MedGemma. Other Gemma models are trained to write one such token alone as a class label.
+    _Markers(r"<unused94>thought\b", r"(?<!\A)<unused95>"),
+    _Markers(r"<\|im_start\|>think\b", r"<\|im_start\|>answer\b"),  # s1
+    _Markers(  # Inkling
+        r"(?:<\|message_model\|>)?<\|content_thinking\|>",
+        r"<\|end_message\|>(?:<\|message_model\|>)?(?:<\|content_text\|>|(?=<\|content_invoke))",
+    ),
     _Markers(r"\[THINK\]", r"\[/THINK\]"),  # Magistral and Ministral
     _Markers(r"<\|START_THINKING\|>", r"<\|END_THINKING\|>"),  # Command
     _Markers(r"<\|inner_prefix\|>", r"<\|inner_suffix\|>"),  # Apertus
@@ -71,7 +81,16 @@ _ORDINARY_MARKERS = (_GRANITE, _Markers("<thought>", "</thought>"))
 """Those of Granite 3.2 and EXAONE Deep. Any model might write them, so they count only if its chat
 template has them.
 """
+_PLAIN_MARKERS = (
+    _Markers(r"\A<thinking>", "</thinking>"),  # Amazon Nova and many fine-tunes
+    # Gemini's API, and gpt-oss on Bedrock. Before another tag, these are fields of the answer.
+    _Markers(r"\A<thought>", r"</thought>(?=\s*[^<\s])"),
+    _Markers(r"\A<reasoning>", r"</reasoning>(?=\s*[^<\s])"),
+    _Markers(r"\A## Thinking\n", r"\n## Final Response\b"),  # HuatuoGPT-o1
+)
+"""Markers of a thought that a model of any family can be asked or trained to write."""
 _WITHOUT_TEMPLATE = (
+    *_PLAIN_MARKERS,
     _GRANITE,
     _Markers(r"\Aanalysis", "assistantfinal"),
     _Markers(r"\Ato=self", "assistant to=user"),
@@ -170,6 +189,11 @@ def leading_thought(text: str) -> str:
     return re.sub(rf"(?:{wrappers})\s*\Z", "", before)
 
 
+def has_plain_markers(text: str) -> bool:
+    """Return whether a text starts with a thought that is ordinary text to every chat template."""
+    return any(markers.enclose_start(text.lstrip()) for markers in _PLAIN_MARKERS)
+
+
 def may_think(tokenizer: PreTrainedTokenizerBase, enable_thinking: bool | None = None) -> bool:
     """Return whether the chat template or the added tokens provide for a thought."""
     template = str(tokenizer.chat_template)
@@ -178,7 +202,9 @@ def may_think(tokenizer: PreTrainedTokenizerBase, enable_thinking: bool | None =
     if template_of(tokenizer).channels:
         return True
     source = " ".join([template, *tokenizer.get_added_vocab()])
-    return any(m.find(source) for m in (*_MARKERS, *_ORDINARY_MARKERS)) or "<|channel|>" in source
+    # Every Gemma tokenizer has MedGemma's tokens, but only a whole opening marker shows their use.
+    openings = (m.opening for m in (*_MARKERS, *_ORDINARY_MARKERS))
+    return any(re.search(opening, source) for opening in openings) or "<|channel|>" in source
 
 
 def needs_tokenizer(tokenizer: PreTrainedTokenizerBase) -> bool:
@@ -217,7 +243,7 @@ def _with_tags(text: str) -> str:
         if re.search(markers.closing, text) and not re.search(markers.opening, text):
             return markers.as_tags(text)
     for markers in _WITHOUT_TEMPLATE:
-        if re.match(markers.opening, start) and re.search(markers.closing, start):
+        if markers.enclose_start(start):
             return markers.as_tags(start)
     return text
 

@@ -89,16 +89,100 @@ def test_a_served_model_caps_max_tokens_and_detects_an_open_thinking_block(
     assert [without_thinking(answer.text) for answer in found] == [""]
 
 
-@pytest.mark.parametrize("reason", ["length", "stop"])
-def test_reasoning_without_content_is_an_empty_answer(serve: Serve, reason: str) -> None:
-    """As servers say it that keep thoughts apart (`reasoning_content`)."""
-    said = json.loads(completion("", reason))
-    said["choices"][0]["message"] |= {"content": None, "reasoning_content": "It may be"}
-    server, usage = serve(lambda *_: (200, json.dumps(said))), Usage()
-    cut = reason == "length"
-    expected = ChatResponse(text="", cut=cut, out_of_context=cut, reasoning="It may be")
+def reply_with(finish_reason: str | None = "stop", **message: Any) -> tuple[int, str]:
+    said = json.loads(completion(""))
+    said["choices"][0] |= {"message": message, "finish_reason": finish_reason}
+    return 200, json.dumps(said)
+
+
+@pytest.mark.parametrize("reason", ["length", "MAX_TOKENS", "model_context_window_exceeded"])
+def test_a_reply_truncated_in_its_reasoning_field_is_the_models_failure(
+    serve: Serve, reason: str
+) -> None:
+    server = serve(lambda *_: reply_with(reason, content=None, reasoning_content="It may be"))
+    usage = Usage()
+    expected = ChatResponse(text="", cut=True, out_of_context=True, reasoning="It may be")
     assert ask(server, usage) == [expected]
     assert usage == Usage(requests=1, prompt_tokens=10, completion_tokens=5)
+
+
+THINKING_PART = {"type": "thinking", "thinking": [{"type": "text", "text": "Sweet?"}]}
+
+
+@pytest.mark.parametrize(
+    ("reply", "reason"),
+    [
+        (reply_with(content=None, reasoning_content="A fig"), "answer_in_reasoning_field"),
+        (reply_with(content="\n", reasoning="A fig"), "answer_in_reasoning_field"),
+        (reply_with(content=[THINKING_PART]), "answer_in_reasoning_field"),
+        (reply_with(content=""), "empty_reply"),
+        (reply_with(content="<|im_end|>"), "empty_reply"),
+        (reply_with("tool_calls", content=None, tool_calls=[]), "empty_reply"),
+        (reply_with(content="thought\nSweet?A fig"), "thought_markers_dropped"),
+        (reply_with(content=None, refusal="I cannot help with that."), "endpoint_filtered"),
+        (reply_with("sensitive", content="A f"), "endpoint_filtered"),
+        (reply_with("content_filter: RECITATION"), "endpoint_filtered"),
+    ],
+)
+def test_a_finished_reply_without_its_answer_fails_with_the_cause(
+    serve: Serve, reply: tuple[int, str], reason: str
+) -> None:
+    usage = Usage()
+    assert ask(serve(lambda *_: reply), usage) == [reason]
+    assert usage.failed == 1
+
+
+@pytest.mark.parametrize(
+    "part",
+    [
+        THINKING_PART,  # Mistral
+        {"type": "thinking", "thinking": "Sweet?", "signature": "x"},
+        {"type": "reasoning", "summary": [{"type": "summary_text", "text": "Sweet?"}]},
+    ],
+)
+def test_content_parts_are_split_into_thought_and_answer(serve: Serve, part: dict) -> None:
+    content = [part, {"type": "text", "text": "A "}, {"type": "text", "text": "fig"}]
+    server = serve(lambda *_: reply_with(content=content))
+    assert ask(server, Usage()) == [ChatResponse(text="A fig", cut=False, reasoning="Sweet?")]
+
+
+@pytest.mark.parametrize(
+    ("content", "text"),
+    [
+        ("A fig<|im_end|>\n<|endoftext|>", "A fig"),
+        ("A fig<end_of_turn>\n", "A fig"),
+        ("A fig</s>", "A fig"),
+        ("A <|begin_of_box|>fig<|end_of_box|>", "A fig"),
+        ("A fig, not <s>a date</s>", "A fig, not <s>a date</s>"),
+        ("<|im_end|> ends a turn.", "<|im_end|> ends a turn."),
+    ],
+)
+def test_leftover_tokens_are_not_part_of_the_answer(serve: Serve, content: str, text: str) -> None:
+    assert ask(serve(lambda *_: content), Usage()) == [ChatResponse(text=text, cut=False)]
+
+
+def test_a_server_that_drops_thought_markers_is_asked_to_keep_them(serve: Serve) -> None:
+    def script(_: int, body: dict[str, Any]) -> str:
+        if body.get("skip_special_tokens", True):
+            return "thought\nSweet?A fig"
+        return "<unused94>thought\nSweet?<unused95>A fig<end_of_turn>"
+
+    server = serve(script)
+    replies = ask(server, Usage(), count=3)
+    assert [without_thinking(reply.text) for reply in replies] == ["A fig"] * 3
+
+
+def test_a_judge_is_asked_again_after_an_empty_reply(serve: Serve) -> None:
+    replies = iter(["", "8", "no", ""])
+    server = serve(lambda *_: next(replies))
+
+    async def score(model: ChatModel) -> None:
+        assert await model.ask_until_parsed([REQUEST] * 2, {"8": 0}.get, Usage()) == "8"
+        with pytest.raises(ChatError, match="empty_reply"):
+            await model.ask_until_parsed([REQUEST] * 2, {"8": 0}.get, Usage())
+
+    model = open_endpoint("judge", EndpointConfig(**endpoint_tree(server.url)))
+    run_each(score, [model], [model])
 
 
 @pytest.mark.parametrize(
@@ -113,6 +197,9 @@ def test_reasoning_without_content_is_an_empty_answer(serve: Serve, reason: str)
         (200, '{"choices": []}'),
         (200, '{"choices": ["x"]}'),
         (200, '{"choices": [{"message": {"role": "assistant", "content": null}}]}'),
+        (200, '{"error": {"code": 502, "message": "Provider returned error"}}'),
+        (200, '{"choices": [{"message": {"content": "A f"}, "error": {"code": 502}}]}'),
+        reply_with("network_error", content="A f"),
         (200, "[]"),
         (200, ""),
         60.0,
@@ -313,6 +400,17 @@ def test_the_api_key_comes_from_the_environment(
     assert server.headers[0]["authorization"] == "Bearer secret"
     model = open_endpoint("strong", EndpointConfig(base_url=server.url, model="m"))
     assert "none" not in repr(model)
+
+
+@pytest.mark.parametrize("status", [200, 400, 401, 500])
+def test_a_key_that_the_server_echoes_is_hidden(
+    serve: Serve, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture, status: int
+) -> None:
+    monkeypatch.setenv("TEST_KEY", "sk-1234")
+    server = serve(lambda *_: (status, "Incorrect API key provided: sk-1234"))
+    with pytest.raises(ValueError, match=r"provided: \*\*\*"):
+        ask(server, Usage(), api_key_env="TEST_KEY", tries=1, give_up_after=1, give_up_alike=1)
+    assert "sk-1234" not in caplog.text
 
 
 def reasoning_model(_: int, body: dict[str, Any]) -> Any:

@@ -3,7 +3,6 @@
 import copy
 import importlib.util
 import json
-import logging
 import runpy
 
 import pytest
@@ -104,6 +103,14 @@ def test_gemmas_thought_is_split_as_by_vllm():
         "<think>Dawn?</think><response>Noon.</response>",
         "<|begin_of_thought|>Dawn?<|end_of_thought|><|begin_of_solution|>Noon.<|end_of_solution|>",
         "◁think▷Dawn?◁/think▷Noon.",
+        "<unused94>thought\nDawn?<unused95>Noon.",
+        "Dawn?<unused95>Noon.",
+        "<|im_start|>think\nDawn?\n<|im_start|>answer\nNoon.",
+        "<|content_thinking|>Dawn?<|end_message|><|message_model|><|content_text|>Noon.",
+        "<thinking>Dawn?</thinking>\nNoon.",
+        "<thought>Dawn?</thought>Noon.",
+        "<reasoning>Dawn?</reasoning>Noon.",
+        "## Thinking\n\nDawn?\n\n## Final Response\n\nNoon.",
     ],
 )
 def test_a_familys_own_markers_are_recognized_without_a_tokenizer(text):
@@ -118,6 +125,8 @@ def test_a_familys_own_markers_are_recognized_without_a_tokenizer(text):
         "Here is my thought process: add them. The sum is 4.",
         "Mistral's models write [THINK] and then [/THINK].",
         "<thought>Look it up.</thought><action>search</action>",
+        "<reasoning>Add them.</reasoning>\n<answer>4</answer>",
+        "## Thinking\nfast and slow",
         "<think_tank>Brookings</think_tank>",
         "<response>OK</response>",
     ],
@@ -271,11 +280,22 @@ def test_a_thought_that_the_server_separates_gets_the_longer_limit(message, usag
     assert reply.cut
 
 
-def test_a_server_that_drops_gemmas_markers_is_reported(tmp_path, caplog):
-    script = without_parser("gemma4", THOUGHT, "Noon.")
-    with caplog.at_level(logging.WARNING):
-        ask(script, tmp_path, options=["--reasoning-parser=qwen3"], extra_body={"max_tokens": 99})
-    assert "skip_special_tokens: false" in caplog.text
+@pytest.mark.parametrize("is_special", [False, True])
+def test_medgemmas_thought_is_found_whether_or_not_its_markers_are_special(is_special):
+    tokenizer = copy.deepcopy(chat_tokenizer("llama3"))
+    tokenizer.add_tokens(["<unused94>", "<unused95>"], special_tokens=is_special)
+    assert not may_think(tokenizer)  # Gemma 3 has the same tokens.
+
+    def split(response):
+        ids = tokenizer.encode(response, add_special_tokens=False)
+        offline = split_thought(response_text(tokenizer, tokenizer.encode("?"), ids))
+        assert split_thought(reply_text(tokenizer, "?", response)) == offline
+        return offline
+
+    whole = "<unused94>thought\nDawn?<unused95>Noon.<|eot_id|>"
+    assert split(whole) == SplitText("Dawn?", "Noon.", is_unfinished=False)
+    assert split("<unused94>thought\nDawn?") == SplitText("Dawn?", "", is_unfinished=True)
+    assert split("<unused95>") == SplitText(None, "<unused95>", is_unfinished=False)
 
 
 def test_a_label_that_is_a_special_token_stays_in_the_answer():
