@@ -47,7 +47,7 @@ class VerifierReward(BaseReward):
     """A built-in verifier."""
 
     kind: Literal["choice", "math", "ifeval", "reasoning_gym"]
-    """`choice` compares the letter after `Final answer:`, or in a box, with the correct option.
+    """`choice` compares the option that the response states with the correct one.
     `math` compares the response with the reference answer using math-verify. `ifeval` checks the
     row's `instruction_id_list` and `kwargs` with IF-Eval's strict checker. `reasoning_gym` uses the
     scorer of the task that generated the prompt.

@@ -8,9 +8,9 @@ from megadistill.data.pools import PromptPool
 from megadistill.rewards.functions import (
     IFEVAL_COLUMNS,
     STANDARD_ARGUMENTS,
-    correct_letter,
     load_custom,
     named_parameters,
+    stated_letter,
 )
 from megadistill.rewards.rewarder import reward_key
 from megadistill.support.extensions import under_key
@@ -47,7 +47,7 @@ def _problem(reward: RewardConfig, prompts: Sequence[Prompt]) -> str | None:
             f"have no reference answers, which kind {reward.kind} needs. Name their field in the "
             f"source's `answer`; the rows have {sorted(columns)}."
         )
-    elif reward.kind == "choice" and not any(correct_letter(p.answer, p.columns) for p in prompts):
+    elif reward.kind == "choice" and not any(stated_letter(p.answer, p.columns) for p in prompts):
         return "have no answer that names an option, which kind choice needs"
     if missing := sorted(needed - columns):
         return (

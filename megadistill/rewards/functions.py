@@ -16,12 +16,11 @@ from megadistill.config.rewards import CustomReward, MatchReward, RewardConfig
 from megadistill.config.rows import Message
 from megadistill.data.readers.literals import parsed
 from megadistill.data.records import last_question
-from megadistill.data.rows.letters import option_named
 from megadistill.data.sources import OPTIONS, TASK
 from megadistill.evaluate.answers.math_answers import math_reward
-from megadistill.evaluate.answers.numbers import tagged_answer
+from megadistill.evaluate.answers.options import chosen_option
 from megadistill.evaluate.benchmarks import ifeval
-from megadistill.evaluate.benchmarks.letters import ANY, final_letter
+from megadistill.evaluate.benchmarks.letters import ANY
 from megadistill.evaluate.matching import score_answer
 from megadistill.inference.thoughts import split_thought
 from megadistill.support.extensions import ExtensionError, import_object, wrong_object
@@ -157,26 +156,16 @@ def _match(config: MatchReward, response: Response) -> float | None:
     return score_answer(config.metric, response.text, reference, question) if reference else None
 
 
-def correct_letter(answer: str | None, columns: Mapping[str, Any]) -> str | None:
-    """Return the option that a reference answer names, if any."""
-    options = columns.get(OPTIONS) or ANY
-    reference = split_thought(answer or "").answer
-    reference = tagged_answer(reference) or reference
-    return final_letter(reference, options) or option_named(reference, options)
+def stated_letter(answer: str | None, columns: Mapping[str, Any]) -> str | None:
+    """Return the option that a response or a reference answer chooses, if any."""
+    return chosen_option(split_thought(answer or "").answer, columns.get(OPTIONS) or ANY)
 
 
 def _choice(response: Response) -> float | None:
-    options = response.columns.get(OPTIONS) or ANY
-    letter = correct_letter(response.answer, response.columns)
+    letter = stated_letter(response.answer, response.columns)
     if letter is None:
         return None
-    text = split_thought(response.text).answer
-    return float((_tagged_letter(text, options) or final_letter(text, options)) == letter)
-
-
-def _tagged_letter(text: str, options: Mapping[str, str]) -> str | None:
-    tagged = tagged_answer(text)
-    return (final_letter(tagged, options) or option_named(tagged, options)) if tagged else None
+    return float(stated_letter(response.text, response.columns) == letter)
 
 
 def _math(response: Response) -> float | None:

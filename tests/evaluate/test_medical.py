@@ -7,10 +7,10 @@ import pytest
 
 from megadistill.config import EvaluateConfig, RunConfig, load, parse
 from megadistill.data.pools import is_heldout
-from megadistill.data.sources import read_pool
+from megadistill.data.sources import OPTIONS, read_pool
 from megadistill.evaluate.benchmarks import get_benchmark, read_items
 from megadistill.evaluate.benchmarks.letters import final_letter
-from megadistill.evaluate.benchmarks.medical import score
+from megadistill.evaluate.benchmarks.medical import choice_item, score
 from megadistill.evaluate.generating import ItemsArguments
 from megadistill.evaluate.protocol import Score
 from megadistill.evaluate.rescoring import rescore
@@ -18,6 +18,8 @@ from megadistill.evaluate.scoring import COLUMNS, to_row
 from megadistill.inference.blocks import read_rows_of, write_rows
 from megadistill.launch.workflow.shards import KnownFile
 from megadistill.refine.checking import same_final_answer
+from megadistill.rewards.functions import Response, load_reward
+from tests.rewards.test_functions import reward_config
 
 STYLES: list[tuple[str, str | None]] = [
     ("Final answer: A", "A"),
@@ -227,6 +229,48 @@ def test_the_question_prompt_follows_the_protocol(tmp_path: Path) -> None:
     assert lines[-1].endswith("end with a line `Final answer: <letter>`.")
     assert score(item, "Final answer: B").value == 1.0
     assert score(item, "so B").details == {"no_answer": 1.0}
+
+
+DIABETES = {"A": "Aspirin", "B": "Metformin", "C": "Warfarin", "D": "Insulin"}
+
+
+@pytest.mark.parametrize(
+    ("answer", "letter"),
+    [
+        ("It lowers glucose. The answer is B.", "B"),
+        ("The correct answer is **B. Metformin**.", "B"),
+        ("It lowers glucose.\n\n**Answer**: B\n\nThis answer is in every guideline.", "B"),
+        ("## Answer\n\nB. Metformin\n\nIt lowers glucose.", "B"),
+        ("<Answer>\nB\n</Answer>", "B"),
+        ("<answer>It lowers glucose.</answer>\nFinal answer: B", "B"),
+        ('{"reason": "It lowers glucose", "answer": "B"}', "B"),
+        ("\u7b54\u6848\uff1aB", "B"),
+        ("B", "B"),
+        ("Metformin.", "B"),
+        ("Final answer: (b) Metformin", "B"),
+        ("b) Metformin", "B"),
+        ("The most appropriate drug is:\n\n**B. Metformin**\n\nIt lowers glucose.", "B"),
+        ("All things considered, the correct option is (B).", "B"),
+        ("A is incorrect, and option B is correct.", "B"),
+        ("B. Metformin\n\nWhy not the others?\nA. Aspirin thins the blood.\nC. So does it.", "B"),
+        ("A. Aspirin thins the blood.\nB. Metformin lowers glucose.\n\nB", "B"),
+        ("At first, the answer is B. But his kidneys fail, so the answer is D.", "D"),
+        ("The answer is B or D.", None),
+        ("The answer is not B.", None),
+        ("I would not choose B.", None),
+        ("A patient like this needs a drug.", None),
+        ("(a) First, we need his weight.\n(b) Then the dose follows from", None),
+        ("**A. Aspirin**: It thins the blood.\n**B. Metformin**: It", None),
+    ],
+)
+def test_benchmarks_and_rewards_read_the_same_stated_option(answer, letter) -> None:
+    item = choice_item("q", "Which drug?", DIABETES, "B")
+    assert score(item, answer).extracted == letter
+    response = Response(
+        messages=item.messages, text=answer, answer="B", columns={OPTIONS: DIABETES}
+    )
+    for kind in ("choice", "multiple_choice"):
+        assert load_reward(reward_config(kind=kind))(response).value == (letter == "B")
 
 
 @pytest.mark.parametrize(

@@ -137,6 +137,18 @@ def final_number(text: str) -> Number | None:
     return _parse(matches[-1]) if matches else None
 
 
+def numbers_in(text: str) -> list[tuple[Number, str]]:
+    """List the numbers of a text, each with the text up to the next one."""
+    text = _plain(text)
+    matches = list(_NUMBER.finditer(text))
+    ends = [*(match.start() for match in matches[1:]), len(text)]
+    return [
+        (number, text[match.end() : end][:MAX_CHARACTERS])
+        for match, end in zip(matches, ends, strict=False)
+        if (number := _parse(match))
+    ]
+
+
 def reference_number(text: str) -> Number | None:
     """Find the final number of a reference. Return None if there is any doubt, as in `3 or 4`."""
     text = _plain(text)

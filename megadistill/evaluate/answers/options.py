@@ -7,12 +7,29 @@ from megadistill.data.rows.choices import LETTERS
 from megadistill.data.rows.letters import option_named
 from megadistill.evaluate.answers.json_values import whole_value
 from megadistill.evaluate.answers.numbers import ANNOUNCEMENT, tagged_answer
-from megadistill.evaluate.benchmarks.letters import MAX_CHARACTERS, final_letter
+from megadistill.evaluate.benchmarks.letters import MAX_CANDIDATES, MAX_CHARACTERS, final_letter
 
 MAX_LEAD_IN = 25
 """Number of characters that a bare choice may add to its option, as in `The answer is (B)`."""
 _OPTION = re.compile(r"^[ \t]*\(?([A-Ja-j])[.):][ \t]+(.*)", re.MULTILINE)
-_ANNOUNCED = re.compile(rf"(?:{ANNOUNCEMENT})[\s*]*", re.IGNORECASE)
+_ANNOUNCED = re.compile(
+    rf"""(?:{ANNOUNCEMENT}|\banswer(?:_\w+)?["*]+ ?:|^[#* ]*answer[* ]*$)[\s*"]*""",
+    re.IGNORECASE | re.MULTILINE,
+)
+_MENTIONED = re.compile(
+    r"(?i:\bans(?:wer)?\b|\b(?:correct|right|best) (?:option|choice)|\u6545\u9009"
+    r"|(?<!not )(?<!n't )\b(?:choose|pick|go with)"
+    r"|\b(?:most|best|closest|correct)\b[^.\n]{0,80}?(?= is\b| would be))"
+    r"(?i: is| would be| will be| must be)?[\s:=.*-]*(?i:option |choice )?"
+    r"(?=[(\[]?[A-J]\b(?!\)? is (?:not|wrong|incorrect)))"
+    r"|(?=\b[A-J]\)? is (?:the )?(?:correct|right|best|answer)\b)"
+)
+"""Less formal ways to state a letter, as in `The most likely cause is (B)` or `B is correct`."""
+_REJECTED = re.compile(
+    r"\W*(?:Option )?[A-J]\b\W*(?:(?!because|since)[^.,;]){0,80}?\b(?:is|seems) "
+    r"(?:wrong|incorrect|unlikely|not (?:correct|right|the answer))"
+)
+_BULLET = re.compile(r"^[-*# \t]*(?:Option )?|\*", re.MULTILINE)
 _SEVERAL = re.compile(r"\W*[A-J](?:[^\w.):]+[A-J])+\W*")
 """A list of letters, such as `A; C` or `["A", "C"]`."""
 _LETTER = re.compile(r"\(?[A-Za-z][.)]?")
@@ -33,17 +50,40 @@ def options_in(prompt: str) -> dict[str, str]:
 
 
 def chosen_option(text: str, options: Mapping[str, str]) -> str | None:
-    """Return the letter of the option that a text announces, or names on its first or last line."""
-    text = tagged_answer(text) or text
+    """Return the letter of the option that a text states, or names on its first or last line."""
+    if tagged := tagged_answer(text):
+        return _chosen(tagged, options) or final_letter(text, options)
+    return _chosen(text, options)
+
+
+def lines_after(marker: re.Pattern[str], text: str) -> list[str]:
+    """List the rest of the line after each marker, starting with the last."""
+    ends = [match.end() for match in marker.finditer(text)][-MAX_CANDIDATES:]
+    return [text[end : end + MAX_CHARACTERS].partition("\n")[0] for end in reversed(ends)]
+
+
+def _chosen(text: str, options: Mapping[str, str]) -> str | None:
     if _SEVERAL.fullmatch(text) and text not in options.values():
         return None
-    lines = [line for line in text.splitlines() if line.strip()]
-    # Listing the options chooses neither the first nor the last of them.
-    first = [] if options_in("\n".join(lines[:2])) else lines[:1]
-    last = [] if options_in(text) else lines[-1:]
-    announced = [part.partition("\n")[0] for part in _ANNOUNCED.split(text)[1:][-1:]]
-    letters = (_named(line, options) for line in (*announced, *first, *last))
-    return final_letter(text, options) or next(filter(None, letters), None)
+    if letter := final_letter(text, options):
+        return letter
+    lines = [line.strip() for line in text.splitlines() if line.strip()]
+    # Going through the options chooses neither the first nor the last of them.
+    opens_list = options_in(_BULLET.sub("", "\n".join(lines[:2])))
+    ends_list = options_in(_BULLET.sub("", text)) and _OPTION.match(_BULLET.sub("", lines[-1]))
+    first = [] if opens_list else [line for line in lines[:1] if _may_choose(line, options)]
+    last = [] if ends_list else [line for line in lines[-1:] if _may_choose(line, options)]
+    text = text.replace("\uff1a", ":")
+    candidates = (*lines_after(_ANNOUNCED, text), *first, *last, *lines_after(_MENTIONED, text))
+    return next(filter(None, (_named(line, options) for line in candidates)), None)
+
+
+def _may_choose(line: str, options: Mapping[str, str]) -> bool:
+    """Rule out lines such as `A is wrong`, and `(a) First, ...` about a part of the question."""
+    label = _OPTION.match(line)
+    if label and label[1].islower() and (option := options.get(label[1].upper())):
+        return label[2].strip("* ").casefold().startswith(option.rstrip(".").casefold())
+    return not _REJECTED.match(line)
 
 
 def _named(line: str, options: Mapping[str, str]) -> str | None:

@@ -5,9 +5,9 @@ from collections.abc import Sequence
 
 from megadistill.data.rows.structured_answers import MIN_ROWS_PER_LABEL
 from megadistill.evaluate.answers.numbers import ANNOUNCEMENT, tagged_answer
-from megadistill.evaluate.answers.options import chosen_option, options_in
+from megadistill.evaluate.answers.options import chosen_option, lines_after, options_in
 from megadistill.evaluate.answers.text import FULL_STOPS, normalize, standard_characters, tokenize
-from megadistill.evaluate.benchmarks.letters import ANY, MAX_CANDIDATES, MAX_CHARACTERS, unboxed
+from megadistill.evaluate.benchmarks.letters import ANY, MAX_CHARACTERS, unboxed
 
 MAX_TOKENS = 5
 """Length up to which what follows a marker is a verdict."""
@@ -17,12 +17,6 @@ _MARKER = re.compile(
     r"|\b(?:verdict|label|decision|judge?ment|sentiment|classification|prediction)"
     r"(?: is\b:?| ?:))\s*",
     re.IGNORECASE,
-)
-_LETTER_MARKER = re.compile(
-    r"(?i:\bans(?:wer)?\b|\b(?:correct|right|best) (?:option|choice)|\b(?:choose|pick|go with)"
-    r"|\u6545\u9009)(?i: is| would be| will be| must be)?[\s:=.-]*(?i:option |choice )?"
-    r"(?=[(\[]?[A-J]\b(?!\)? is (?:not|wrong|incorrect)))"
-    r"|(?=\b[A-J]\)? is (?:the )?(?:correct|right|best|answer)\b)"
 )
 _LAST_LETTER = re.compile(
     r"(?:(?i:option|choice|so|hence|thus|therefore|is)[ ,:]+|[.:] |\()([A-J])[).]*\Z"
@@ -42,7 +36,7 @@ def marked_verdict(text: str, prompt: str) -> str | None:
     """Read the option that a text chooses, or the verdict after a marker such as `Verdict:`."""
     tagged = tagged_answer(text)
     text = _plain(f"Answer: {tagged}" if tagged else text)
-    phrase = next(filter(None, map(_phrase, _after(_MARKER, text))), "")
+    phrase = next(filter(None, map(_phrase, lines_after(_MARKER, text))), "")
     options = options_in(prompt) or options_in(_INLINE_OPTION.sub(r"\n\1. ", prompt))
     letters = set(re.findall("[A-J]", phrase))
     if _LETTERS.fullmatch(phrase) and letters <= options.keys() and phrase not in options.values():
@@ -67,7 +61,7 @@ def answer_verdict(answer: str, reference: str, prompt: str) -> str | None:
     if answer != reference and not marked_verdict(reference, prompt):
         for name in (name for name, value in _fields(reference).items() if value == expected):
             marker = re.compile(rf"\b{re.escape(name)}(?: is\b:?| ?:)\s*", re.IGNORECASE)
-            if parts := _after(marker, _plain(answer)):
+            if parts := lines_after(marker, _plain(answer)):
                 return _standard(_phrase(parts[0]))
     last_line = _plain(answer).rpartition("\n")[2]
     return reference_verdict(answer, prompt) or _standard(_phrase(last_line))
@@ -100,19 +94,10 @@ def _plain(text: str) -> str:
     return re.sub(r"[*`\r]", "", standard_characters(text)).strip()
 
 
-def _after(marker: re.Pattern[str], text: str) -> list[str]:
-    """List the rest of the line after each marker, starting with the last."""
-    ends = [match.end() for match in marker.finditer(text)][-MAX_CANDIDATES:]
-    return [text[end : end + MAX_CHARACTERS].partition("\n")[0] for end in reversed(ends)]
-
-
 def _letter(text: str, options: dict[str, str]) -> str | None:
     # After an opening choice, other letters are distractors, unless one is announced as the answer.
     opening = _OPENING_LETTER.findall(text) if len(_LISTED_LETTER.findall(text)) == 1 else []
-    mentions = [*_after(_LETTER_MARKER, text), *_LAST_LETTER.findall(text)]
-    parts = [*_after(_MARKER, text), *opening, *mentions]
-    # A text that goes through the letters answers a question with several parts.
-    parts += [] if options_in(text) else [text]
+    parts = [*lines_after(_MARKER, text), *opening, text, *_LAST_LETTER.findall(text)]
     return next(filter(None, (chosen_option(part, options) for part in parts)), None)
 
 

@@ -1,7 +1,7 @@
 """Medical multiple choice: MedQA-USMLE, MedXpertQA-Text and the packaged held-out questions.
 
-Answers must end with `Final answer: <letter>`. The packaged questions are model-written and
-unreviewed.
+The prompt asks for `Final answer: <letter>`, but any stated option counts. The packaged questions
+are model-written and unreviewed.
 """
 
 from collections.abc import Mapping
@@ -12,7 +12,7 @@ from megadistill.data.readers.raw_rows import match_fields
 from megadistill.data.records import Record
 from megadistill.data.rows.conversion import FORMATS
 from megadistill.data.split import is_heldout
-from megadistill.evaluate.benchmarks.letters import final_letter
+from megadistill.evaluate.answers.options import chosen_option
 from megadistill.evaluate.protocol import Benchmark, Fields, Item, PublishedFile, Score, user
 
 INSTRUCTION = "Reason step by step, then end with a line `Final answer: <letter>`."
@@ -22,7 +22,7 @@ HELDOUT_FRACTION = 0.12
 
 def score(item: Item, answer: str) -> Score:
     """Score the chosen letter by exact match."""
-    letter = final_letter(answer, item.choices)
+    letter = chosen_option(answer, item.choices)
     is_correct = letter == item.reference
     return Score(
         value=float(is_correct), extracted=letter, details={"no_answer": float(letter is None)}
