@@ -162,8 +162,8 @@ class SignalConfig(Config):
     """Maximum tokens per response. Longer ones are truncated."""
     chat_template: Literal["shared", "own"] | None = added_setting(None)
     """Whether each system reads the prompts in its `own` chat template, or all read one `shared`
-    template: the teacher's, or without one the first local system's. If unset, it is shared, with a
-    warning for each system whose own template differs.
+    template: the teacher's, or without one the first local system's. If unset, each system that
+    has a template reads its own.
     """
 
     def contradictions(self) -> Iterator[str]:
@@ -198,7 +198,8 @@ class EvaluateConfig(StagedConfig):
     """
     data: DataConfig | None = None
     """The pools of the held-out metrics and of benchmarks with a `pool`. Use the same settings as
-    in training, so that the same prompts are held out."""
+    in training, so that the same prompts are held out. An unset `split` or `heldout_fraction`
+    follows the runs that exported the systems."""
     recorded: dict[Name, dict[Name, str]] = Field(default_factory=dict)
     """Results to import from other evaluators, as system -> benchmark -> file. livebench takes its
     judgments, and livecodebench_v5 and livecodebench_v6 take `*_eval_all.json`. Any other name

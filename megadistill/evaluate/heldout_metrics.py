@@ -7,7 +7,6 @@ by all systems, and the training engine scores them just as it does during train
 from __future__ import annotations
 
 import json
-import logging
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
@@ -47,7 +46,6 @@ if TYPE_CHECKING:
 
     from megadistill.megatron.frozen import FrozenModels
 
-log = logging.getLogger(__name__)
 
 PROMPT = TypeAdapter(Prompt)
 TEXTS = "texts.parquet"
@@ -100,7 +98,7 @@ def text_arguments(
     assert config.data is not None
     signal = config.signals[name]
     signal_overrides: dict[str, str | None] = {"kind": "forward_kl"} if signal.teacher else {}
-    if signal.chat_template == "shared":  # It only silences a warning, so the texts are reused.
+    if signal.chat_template == "shared":  # The texts are the same as if it were unset.
         signal_overrides["chat_template"] = None
     pool = config.data.pools[signal.pool]
     data_overrides: dict[str, object] = {
@@ -192,11 +190,12 @@ def measure(directory: Path, arguments: HeldoutArguments) -> None:
             models.setdefault(writer.name, writer.served)
         texts[name] = read_rows_of(arguments.texts[name].outputs[0] / TEXTS)
         key = f"signals.{name}.chat_template"
-        if signal.chat_template == "own":
-            texts[name] = [_in_own_template(text, signal, tokenizer, key) for text in texts[name]]
-        elif signal.chat_template is None and tokenizer.chat_template:
+        is_own = signal.chat_template == "own"
+        if signal.chat_template is None and tokenizer.chat_template:
             named = (writer.name, writer_tokenizer), (system, tokenizer)
-            _warn_if_templates_differ(texts[name], *named, key)
+            is_own = _templates_differ(texts[name], *named)
+        if is_own:
+            texts[name] = [_in_own_template(text, signal, tokenizer, key) for text in texts[name]]
     lengths = (
         max(len(text["token_ids"]), len(text.get("teacher_ids", ())))
         for rows in texts.values()
@@ -229,27 +228,21 @@ def _in_own_template(
         prompt_ids = generation_ids(prompt.messages, tokenizer, prompt.chat)
     except UnreadableTextError as error:
         raise ValueError(
-            f"{key}: found own, but {tokenizer.name_or_path} cannot read "
+            f"{key}: the chat template of {tokenizer.name_or_path} cannot read "
             f"{describe(prompt.pool, prompt.id)} ({error}). Remove the record, or use shared."
         ) from None
     response = text["token_ids"][-text["num_scored"] :]
     return {**text, "token_ids": [*prompt_ids, *response], "teacher_ids": text["token_ids"]}
 
 
-def _warn_if_templates_differ(
+def _templates_differ(
     texts: Sequence[Row],
     writer: tuple[str, PreTrainedTokenizerBase],
     system: tuple[str, PreTrainedTokenizerBase],
-    key: str,
-) -> None:
-    """Log how the system's own template differs from the one in which it reads the texts."""
+) -> bool:
+    """Return whether the system's template renders the prompts differently from the writer's."""
     prompts = (PROMPT.validate_json(text["prompt"]) for text in texts if "prompt" in text)
-    if difference := first_difference(representatives(prompts), writer, system):
-        log.warning(
-            "%s: %s is measured in the chat template of %s, but its own differs, for example on "
-            "%s\nSet this key to `own`, or to `shared` to silence this warning.",
-            *(key, system[0], writer[0], difference),
-        )
+    return bool(first_difference(representatives(prompts), writer, system))
 
 
 def rows_of(

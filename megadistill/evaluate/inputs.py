@@ -10,10 +10,12 @@ from megadistill.compat.format_2_pools import released_pool
 from megadistill.config import EvaluateConfig
 from megadistill.config.data import FileSource, PoolConfig, RowsSource, Source
 from megadistill.config.inference import ServedConfig
+from megadistill.config.rows import Location
 from megadistill.config.stored_reading import data_as_begun, source_as_begun
+from megadistill.data.readers.files import files_of
 from megadistill.data.records import Record
 from megadistill.data.rows.conversion import extra_columns
-from megadistill.data.sources import read_pool
+from megadistill.data.sources import for_split, read_pool
 from megadistill.data.split import Splitter
 from megadistill.data.tokens.tokenizer import load_tokenizer
 from megadistill.evaluate.benchmarks import get_benchmark, locate_files
@@ -40,8 +42,9 @@ def known_items(benchmark: Benchmark, path: Path) -> KnownFile:
 
     Downloading another split or release into the same directory must not change a shard's key.
     """
-    files = published_in(benchmark, path)
-    if not files:
+    files = data_files(benchmark, path)
+    location = Location("data", str(path))
+    if not published_in(benchmark, path) and files == files_of(location, split="test"):
         return KnownFile.of(path)
     return KnownFile(path=path.absolute(), content=content_hash([fingerprint(f) for f in files]))
 
@@ -66,7 +69,7 @@ def records_file(config: EvaluateConfig, name: str, directory: Path) -> Path:
     if settings.source is None:
         return _write_items(generated_items(config, name), directory, "generated")
     key = f"benchmarks.{name}"
-    source = source_as_begun(settings.source, config.root)
+    source = for_split(source_as_begun(settings.source, config.root), "test")
     metric = settings.metric(name)
     if metric and metric.kind in WHOLE_KINDS and isinstance(source, RowsSource):
         source = source.model_copy(update={"answer_form": source.answer_form or "json"})
@@ -87,7 +90,7 @@ def _episode_records(config: EvaluateConfig, name: str) -> list[Record]:
         sources = [FileSource(path=str(f)) for f in locate_files("environment", settings.path)]
     else:
         sources = [settings.source]
-    sources = [source_as_begun(source, config.root) for source in sources]
+    sources = [for_split(source_as_begun(source, config.root), "test") for source in sources]
     records = list(read_pool(PoolConfig(sources=sources), key, columns=True))
     if not records:
         raise ValueError(f"{key}.{settings.rows_key}: found no rows")

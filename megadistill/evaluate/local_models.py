@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import datetime
-import logging
 from bisect import bisect_left
 from collections.abc import Callable
 from dataclasses import replace
@@ -23,8 +22,6 @@ from megadistill.inference.call_format import call_parser, shows_tools, with_too
 
 if TYPE_CHECKING:
     from transformers import PreTrainedTokenizerBase
-
-log = logging.getLogger(__name__)
 
 
 def prompt_ids(
@@ -72,10 +69,7 @@ def within_limit(item: Item, encode: Callable[[Item], list[int]], limit: int | N
 def check_tool_support(
     system: str, model: ServedConfig, benchmark: Benchmark, *, has_tools: bool
 ) -> None:
-    """Raise `ValueError` if a benchmark's tool calls could only fail because of the model's setup.
-
-    A benchmark that does not score calls only gets a warning if the template omits its tools.
-    """
+    """Raise `ValueError` if a model would not see a benchmark's tools, or could not call them."""
     scores_calls = benchmark.score_calls is not None
     if not (has_tools or scores_calls):
         return
@@ -94,9 +88,6 @@ def check_tool_support(
         if scores_calls and not options:
             call_parser(tokenizer)
     except ValueError as error:
-        if not scores_calls:
-            log.warning("systems.%s: %s, which %s has.", system, error, benchmark.title)
-            return
         raise ValueError(
             f"systems.{system}: {benchmark.title} cannot score {model.path}, because {error}. "
             "Let vLLM handle its tools by adding --enable-auto-tool-choice, --tool-call-parser "

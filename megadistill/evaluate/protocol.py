@@ -9,9 +9,9 @@ from itertools import groupby
 from pathlib import Path
 from typing import Any, Literal, Self
 
-from megadistill.config.rows import Location, Message, Tool
+from megadistill.config.rows import Message, Tool
 from megadistill.data.readers import hub
-from megadistill.data.readers.files import BadRowError, Longest, files_of, read_all
+from megadistill.data.readers.files import BadRowError, Longest, read_all, split_files
 from megadistill.data.readers.files import Row as FileRow
 from megadistill.data.records import Record
 from megadistill.data.rows.unused import UnusedFields
@@ -291,10 +291,9 @@ def published_in(benchmark: Benchmark, directory: Path) -> list[Path]:
 
 
 def data_files(benchmark: Benchmark, path: Path) -> list[Path]:
-    """List the files to read for a file or a directory."""
+    """List the files to read for a file or a directory. Of several splits, that is the test."""
     paths = published_in(benchmark, path) or [path]
-    locations = (Location("data", str(source)) for source in paths)
-    return [file for location in locations for file in files_of(location, split="test")]
+    return [file for source in paths for file in split_files(str(source), "test")]
 
 
 def read_benchmark(

@@ -138,16 +138,14 @@ def test_per_text_metrics_match_transformers(world: World) -> None:
 
 
 @pytest.mark.megatron
-def test_a_system_may_read_the_prompts_in_its_own_template(world: World, caplog) -> None:
+def test_a_system_reads_the_prompts_in_its_own_template(world: World) -> None:
     tokenizers = {name: make_tokenizer(WORDS) for name in SYSTEMS}
     tokenizers["tuned"].chat_template = "word39 " + tokenizers["tuned"].chat_template
     tokenizers["tuned"].save_pretrained(world.path / "tuned")
-    for name in ("kl", "nll"):
-        world.tree["signals"][name] |= {"chat_template": "own", "prompts": 1}
-    world.tree["signals"]["back"]["prompts"] = 1
+    world.tree["signals"]["kl"] |= {"chat_template": "own", "prompts": 1}
+    world.tree["signals"]["nll"]["prompts"] = 1
+    world.tree["signals"]["back"] |= {"chat_template": "shared", "prompts": 1}
     world.run()
-    (warning,) = (message for message in caplog.messages if ".chat_template" in message)
-    assert re.search(r"(?s)signals\.back\.chat_template: tuned.*word39", warning)
 
     (kl,), (nll,) = (world.results("tuned", name) for name in ("kl", "nll"))
 

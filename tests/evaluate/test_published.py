@@ -191,13 +191,15 @@ def test_the_command_for_recorded_results_selects_the_release(tmp_path, name, op
         recorded.read_recorded(name, tmp_path / "missing_eval_all.json")
 
 
-@pytest.mark.parametrize("count", [175, 182])
-def test_recorded_results_that_mix_two_releases_are_pointed_out(tmp_path, caplog, count):
+def test_recorded_results_that_mix_two_releases_are_rejected(tmp_path):
     problem = {"contest_date": "2025-01-04T00:00:00", "graded_list": [True]}
+    problems = [{"question_id": str(n), **problem} for n in range(182)]
     file = tmp_path / "eval_all.json"
-    file.write_text(json.dumps([{"question_id": str(n), **problem} for n in range(count)]))
-    recorded.read_recorded("livecodebench_v6", file)
-    assert ("--release_version v6" in caplog.text) == (count > 175)
+    file.write_text(json.dumps(problems[:175]))
+    assert len(recorded.read_recorded("livecodebench_v6", file).rows) == 175
+    file.write_text(json.dumps(problems))
+    with pytest.raises(ValueError, match=r"182 .*--release_version v6"):
+        recorded.read_recorded("livecodebench_v6", file)
 
 
 def test_a_livebench_score_of_minus_one_is_a_missing_judgment(tmp_path):

@@ -4,7 +4,6 @@ The scores are aggregated again here, so that they appear in the same tables, wi
 intervals and paired tests.
 """
 
-import logging
 import math
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
@@ -18,8 +17,6 @@ from megadistill.evaluate.benchmarks.harness_logs import LONGEST, Log, read_logs
 from megadistill.evaluate.benchmarks.livecodebench import SIZES, WINDOWS
 from megadistill.evaluate.protocol import Benchmark, Fields, Item, PublishedFile, user
 from megadistill.inference.blocks import Row
-
-log = logging.getLogger(__name__)
 
 LIVEBENCH_REPOSITORIES = (
     "livebench/coding@a958549fdd8aa57be0a3fafe7b205ffc160ed5f4",
@@ -112,14 +109,9 @@ def read_recorded(name: str, file: Path) -> Recorded:
         raise ValueError(f"{file}: has no results for {name}")
     num_problems = len({row["item"] for row in rows})
     if num_problems > SIZES.get(name, num_problems):
-        log.warning(
-            "%s: has %d problems in the date range of %s, which has %d, so it includes another "
-            "release's problems. For a comparable score, run %s",
-            file,
-            num_problems,
-            name,
-            SIZES[name],
-            _HINTS[name],
+        raise ValueError(
+            f"{file}: has {num_problems} problems in the date range of {name}, which has "
+            f"{SIZES[name]}, so it includes another release's problems. Run {_HINTS[name]}"
         )
     facts = {"whole_set": num_problems >= LIVEBENCH_SIZE} if name == "livebench" else {}
     return Recorded(kind=name, rows=rows, facts=facts)

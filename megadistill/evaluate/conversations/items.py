@@ -70,7 +70,8 @@ def read_set(split: Split) -> ItemSet:
 
 def read_rows(path: Path, count: int | None = None) -> list[Item]:
     """Read the first rows of a held-out file of chats, with their last turns as references."""
-    source = FileSource(path=str(path), ignore=(PASSAGE,))  # Only teachers see a row's passage.
+    # Only teachers see a row's passage.
+    source = FileSource(path=str(path), ignore=(PASSAGE,), all_splits=True)
     records = islice(source_records(source, str(path)), count)
     return list(map(row_of, records))
 
