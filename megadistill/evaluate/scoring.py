@@ -7,7 +7,7 @@ import logging
 import os
 from collections import Counter
 from collections.abc import Mapping, Sequence
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import ThreadPoolExecutor, as_completed
 from dataclasses import asdict, dataclass, replace
 from pathlib import Path
 
@@ -158,11 +158,17 @@ def by_rules(
         item = items[answer["item"]]
         return to_row(item, answer, rule_score(benchmark, item, answer, tools))
 
-    with ThreadPoolExecutor(len(os.sched_getaffinity(0))) as pool:
-        # Rule-based scoring stays on the main thread because math-verify uses signals for timeouts.
-        rows = map(row_at, positions) if benchmark.run is None else pool.map(row_at, positions)
-        for position, row in zip(positions, rows, strict=True):
-            blocks.add(position, row, failed=row["hole"] is not None)
+    with blocks, ThreadPoolExecutor(len(os.sched_getaffinity(0))) as pool:
+        if benchmark.run is None:  # math-verify needs the main thread, for its timeouts' signals.
+            rows = ((position, row_at(position)) for position in positions)
+        else:
+            futures = {pool.submit(row_at, position): position for position in positions}
+            rows = ((futures[future], future.result()) for future in as_completed(futures))
+        try:
+            for position, row in rows:
+                blocks.add(position, row, failed=row["hole"] is not None)
+        finally:
+            pool.shutdown(cancel_futures=True)
 
 
 def rule_score(benchmark: Benchmark, item: Item, answer: Row, tools: Tools) -> Score:
@@ -195,6 +201,8 @@ def judged_score(judged: Judged, item: Item, text: str, replies: Sequence[Reply]
     """Score an answer from one judge's replies. The score is missing if any request failed."""
     result = judged.score_replies(item, text, [reply.text for reply in replies])
     failures = [reply.failure for reply in replies if reply.failure]
+    if lost := [failure for failure in failures if failure != UNREADABLE]:
+        return replace(result, hole=lost[0], weight=0.0)  # The judge has given no verdict at all.
     return replace(result, hole=failures[0]) if failures else result
 
 
@@ -202,7 +210,7 @@ def majority(scores: Sequence[Score]) -> Score:
     """Combine the judges' scores by majority vote, or return the score of a single judge.
 
     A missing verdict counts as "incorrect". If the missing verdicts could have changed the
-    majority, the combined score is marked as missing.
+    majority, the combined score is marked as missing, and has the least of their weights.
     """
     if len(scores) == 1:
         return scores[0]
@@ -215,6 +223,7 @@ def majority(scores: Sequence[Score]) -> Score:
     return Score(
         value=float(share > 0.5),
         hole=holes[0] if could_flip else None,
+        weight=min(score.weight for score in scores) if could_flip else 1.0,
         extracted=scores[0].extracted,
         details={**details, "share_of_judges": share, "unanimous": float(share in (0.0, 1.0))},
     )

@@ -19,9 +19,10 @@ from megadistill.evaluate.benchmarks import (
 )
 from megadistill.evaluate.benchmarks.coser_gca import Line
 from megadistill.evaluate.benchmarks.recorded import read_recorded
-from megadistill.evaluate.benchmarks.verified import by_mathematics, decision
+from megadistill.evaluate.benchmarks.verified import by_mathematics
 from megadistill.evaluate.protocol import Item, Score
 from megadistill.evaluate.results import summarise
+from megadistill.inference.judgments import read_decision
 
 
 def weighted_mean(scores: Sequence[Score]) -> float:
@@ -125,7 +126,7 @@ def test_the_two_judge_prompts_swap_the_answer_order() -> None:
     ],
 )
 def test_the_last_decision_of_a_verifier_counts(reply: str, expected: bool | None) -> None:
-    assert decision(reply) is expected
+    assert read_decision(reply) is expected
 
 
 @pytest.mark.parametrize(

@@ -26,7 +26,7 @@ def find_json(text: str, kind: type[Json]) -> Json | None:
     if isinstance(whole := whole_json(text), kind):  # Its strings may contain code fences.
         return whole
     for part in (*reversed(_FENCE.findall(text)), text):
-        if values := [value for value in _outer_values(part) if isinstance(value, kind)]:
+        if values := [value for value in outer_values(part) if isinstance(value, kind)]:
             return values[-1]
     return None
 
@@ -63,7 +63,8 @@ def reference_json(text: str) -> Json | None:
     return find_json(text, dict) if whole is None else whole
 
 
-def _outer_values(text: str) -> Iterator[Json]:
+def outer_values(text: str) -> Iterator[Json]:
+    """Yield the complete objects and arrays of a text that are not inside another."""
     position = 0
     while start := _START.search(text, position):
         try:

@@ -1,6 +1,7 @@
 """Arena-Hard v2: a judge compares each answer with a baseline's, once in each order."""
 
 import functools
+import html
 import json
 import re
 from collections.abc import Mapping, Sequence
@@ -29,8 +30,9 @@ ENTRIES = {
 
 def verdict(reply: str) -> str | None:
     """Extract the last verdict from a judge's reply, or return None if there is none."""
+    plain = re.sub(r"[ *\\]", "", html.unescape(reply)).replace("\u226b", ">>").upper()
     for pattern in _VERDICTS:
-        if verdicts := [text for text in pattern.findall(reply.upper()) if text in ENTRIES]:
+        if verdicts := [text for text in pattern.findall(plain) if text in ENTRIES]:
             return str(verdicts[-1])
     return None
 

@@ -96,7 +96,7 @@ def seen_by(name: str, start: Sequence[Message], scene: Sequence[Line]) -> tuple
     for line in scene:
         is_own = line.speaker == name
         role = "assistant" if is_own else "user"
-        text = line.text if is_own else f"{line.speaker}: {line.heard}"
+        text = line.text if is_own else line.with_name
         if chat[-1]["role"] == role:
             chat[-1]["content"] += f"\n\n{text}"
         else:
@@ -201,8 +201,8 @@ def _question(item: Item, dimension: str, lines: Sequence[Line]) -> ChatRequest:
         "scenario": scene["scenario"],
         "major": ", ".join(scene["major"]),
         "profiles": "\n\n".join(f"{who}: {text}" for who, text in scene["profiles"].items()),
-        "original": "\n\n".join(f"{line.speaker}: {line.heard}" for line in original),
-        "simulated": "\n\n".join(f"{line.speaker}: {line.heard}" for line in lines),
+        "original": "\n\n".join(line.with_name for line in original),
+        "simulated": "\n\n".join(line.with_name for line in lines),
     }
     messages = _template("judge").fill(values)
     return ChatRequest(messages=messages, sampling=SamplingParams(max_tokens=4096))

@@ -3,12 +3,13 @@
 Speakers are passed in as callbacks, so any model can play any role.
 """
 
-import json
 import random
 import re
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
+
+from megadistill.evaluate.answers.json_values import outer_values
 
 DIMENSIONS = (
     "Storyline Consistency",
@@ -24,7 +25,6 @@ FIRST_END = 5
 SEED = 42
 _NEXT = re.compile(r"next\s+speaker\W*(?:is\b)?\W*([^\n*]+)", re.IGNORECASE)
 _THOUGHT = re.compile(r"\[[^\[\]]*\]")
-_JSON = re.compile(r"\[.*\]|\{.*\}", re.DOTALL)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -38,6 +38,14 @@ class Line:
     def heard(self) -> str:
         """The text without inner thoughts, as the other characters and the judge see it."""
         return re.sub(r"[ \t]{2,}", " ", _THOUGHT.sub("", self.text)).strip()
+
+    @property
+    def with_name(self) -> str:
+        """The heard text after the speaker's name, which models trained on CoSER write too."""
+        has_name = re.search(
+            rf"^[ *]*{re.escape(self.speaker)}\**[:\uff1a]", self.heard, re.MULTILINE
+        )
+        return self.heard if has_name else f"{self.speaker}: {self.heard}"
 
 
 Speak = Callable[[str, Sequence[Line]], Awaitable[str]]
@@ -81,8 +89,13 @@ def next_speaker(
     name: str, last: str, speakers: Sequence[str], major: Sequence[str], chooser: random.Random
 ) -> str:
     """Return the predicted speaker, or a random one if the name is unknown or just spoke."""
-    if name in (*speakers, ENVIRONMENT) and name != last:
-        return name
+    # The director may add a remark to the name, and one name may begin with another.
+    known = (*speakers, ENVIRONMENT)
+    matches = [
+        one for one in known if re.match(rf"{re.escape(one)}(?! ?\w|')", name, re.IGNORECASE)
+    ]
+    if matches and (speaker := max(matches, key=len)) != last:
+        return speaker
     others = [other for other in dict.fromkeys((*major, ENVIRONMENT)) if other != last]
     return chooser.choice(others)
 
@@ -94,15 +107,10 @@ def severities(reply: str) -> list[int] | None:
     are, the reply is invalid. Unlike the official code, this accepts integers written as "3" or
     3.0.
     """
-    match = _JSON.search(reply)
-    if match is None:
+    lists = [flaws for value in outer_values(reply) if (flaws := _flaws(value)) is not None]
+    if not lists:
         return None
-    try:
-        values = json.loads(match[0])
-    except (json.JSONDecodeError, RecursionError):
-        return None
-    if (flaws := _flaws(values)) is None:
-        return None
+    flaws = max(reversed(lists), key=bool)  # A `[]` in the judge's remarks is not its verdict.
     levels = (re.fullmatch(r"(\d+)(?:\.0*)?", str(flaw.get("severity", 1))) for flaw in flaws)
     parsed = [int(level[1]) for level in levels if level]
     return None if flaws and not parsed else parsed

@@ -20,27 +20,21 @@ from megadistill.evaluate.protocol import (
     user,
 )
 from megadistill.evaluate.shortening import shorten
+from megadistill.inference.judgments import read_decision
 from megadistill.inference.requests import ChatRequest, SamplingParams
 from megadistill.inference.templates import load_template
 from megadistill.inference.transcript import transcript
 
 FIELDS = ("prompt", "response", "reference")
-_DECISION = re.compile(r"<decision>[\s*_`\"']*(yes|no)[\s*_`\"'.!]*</decision>", re.IGNORECASE)
 _EXTRACTED = re.compile(r"<extracted_answer>(.*?)</extracted_answer>", re.DOTALL | re.IGNORECASE)
 BOXED = "Please reason step by step, and put your final answer within \\boxed{}."
-
-
-def decision(reply: str) -> bool | None:
-    """Extract a verifier's last decision, or return None if there is none."""
-    matches = _DECISION.findall(reply)
-    return matches[-1].lower() == "yes" if matches else None
 
 
 def score_replies(item: Item, answer: str, replies: Sequence[str]) -> Score:
     """Score 1 if the verifier says yes. A reply without a decision counts as no."""
     matches = _EXTRACTED.findall(replies[-1])
     extracted = matches[-1].strip() if matches else None
-    return Score(value=float(decision(replies[-1]) is True), extracted=extracted)
+    return Score(value=float(read_decision(replies[-1]) is True), extracted=extracted)
 
 
 def judged_by(template: str, sampling: SamplingParams) -> Judged:
@@ -55,7 +49,7 @@ def judged_by(template: str, sampling: SamplingParams) -> Judged:
         messages = load_template(template, FIELDS).fill(values)
         return [ChatRequest(messages=messages, sampling=sampling)]
 
-    return Judged(requests=requests, parse=decision, score_replies=score_replies, votes=True)
+    return Judged(requests=requests, parse=read_decision, score_replies=score_replies, votes=True)
 
 
 VERIFIER = judged_by("packaged:verifier-v1", SamplingParams(temperature=0.2, max_tokens=512))
