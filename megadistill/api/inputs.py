@@ -6,6 +6,7 @@ from pathlib import Path
 
 from megadistill.config import ConfigError, RunConfig, load, parse
 from megadistill.config.auto_layout import without_layout
+from megadistill.config.credentials import secret_problems
 from megadistill.config.fields import Config
 from megadistill.config.loading import Overrides, apply_overrides, override_strings
 from megadistill.launch.job_shape import load_stored
@@ -24,6 +25,8 @@ def load_run(source: ConfigSource, overrides: Overrides = ()) -> tuple[RunConfig
             hint = "unknown field, set by `model_copy`. Check the name, or pass it in `overrides`."
             raise ConfigError.listing(source_name(source), [f"{key}: {hint}" for key in unknown])
         tree = source.model_dump(mode="json", warnings=False)
+        if problems := secret_problems(tree):
+            raise ConfigError.listing(source_name(source), problems)
         if changes and "auto_layout" in source.model_fields_set:
             # A layout that was derived on loading follows the overrides, as the file's would.
             derived = parse(RunConfig, without_layout(tree), source_name(source))

@@ -10,7 +10,9 @@ from typer import Argument, Option
 from megadistill import recipes as shipped
 from megadistill.cli.application import command, command_group, echo
 from megadistill.cli.arguments import Overrides, Source
-from megadistill.config import KINDS, KindName, dump, json_schema, kind_of, load
+from megadistill.config import KINDS, KindName, json_schema, kind_of, load
+from megadistill.config.core_yaml import write_yaml
+from megadistill.config.credentials import hide_secrets
 
 config = command_group(
     "config",
@@ -25,7 +27,8 @@ recipes = command_group(
 @command(config, example="config show configs/camopd/medical.yaml batch.size=64")
 def show(file: Source, overrides: Overrides = None) -> None:
     """Print a config with its includes, defaults and overrides applied."""
-    print(dump(load(KINDS[kind_of(file)], file, overrides or ())), end="")
+    settings = load(KINDS[kind_of(file)], file, overrides or ()).model_dump(mode="json")
+    print(write_yaml(hide_secrets(settings)), end="")
 
 
 @command(

@@ -6,13 +6,13 @@ A run whose results are in the study's `results_dir` is not trained again.
     RESULTS_DIR/RUN/submitted.json    hash of the run's inputs
 """
 
-import filecmp
 import json
 import re
-import shutil
 from contextlib import suppress
 from pathlib import Path
 
+from megadistill.config.core_yaml import read_yaml, write_yaml
+from megadistill.config.credentials import shareable
 from megadistill.launch.workflow.stages import BEGUN, StageRecord
 from megadistill.rundir import RunDir, drop_checkpoint, is_own_step, step_entries
 from megadistill.study.results import read_heldout
@@ -52,10 +52,13 @@ def keep(stage: StageRecord, folder: Path) -> None:
         saved.mkdir(parents=True, exist_ok=True)
         results = [*run.report.glob("heldout-step-*.json"), *filter(Path.exists, [run.result_file])]
         for file in (run.config_file, run.metrics_file, run.progress_file, *results):
+            text = file.read_text(encoding="utf-8")
+            if file == run.config_file:
+                text = write_yaml(shareable(read_yaml(text)))
             copy = saved / file.name
-            if copy.is_symlink() or (copy.exists() and not filecmp.cmp(file, copy)):
+            if copy.is_symlink() or (copy.exists() and copy.read_bytes() != text.encode()):
                 set_aside(copy)
-            shutil.copyfile(file, copy)
+            write_atomic(copy, text)
         write_atomic(saved / BEGUN, json.dumps({"digest": stage.digest}))
     _drop_heavy(run)
 
@@ -91,7 +94,7 @@ def restore(stage: StageRecord, folder: Path) -> None:
     for file in heldout_files:
         read_heldout(saved / file.name, saved / run.heldout_file(0).name)
     run.make_directories()
-    stage.root.mkdir(mode=0o700, exist_ok=True)
+    stage.root.mkdir(exist_ok=True)
     # Write the progress file last, because it marks the run as done. Skip unchanged files, since a
     # new modification time would cause the run's report to be regenerated.
     for file in (

@@ -39,7 +39,8 @@ def write_study(root: Path, config: StudyConfig) -> str:
     """Write the results so far to `root/report`. Return the Markdown table and the page's path."""
     cells = results.read_cells(root, config)
     folder = root / "report"
-    folder.mkdir(mode=0o700, parents=True, exist_ok=True)
+    root.mkdir(mode=0o700, parents=True, exist_ok=True)
+    folder.mkdir(exist_ok=True)
     values: dict[str, Any] = {"name": config.name, "heads": [], "best": {}, "scores": None}
     quantities: list[str] = []
     text = "No run has finished yet.\n"

@@ -11,6 +11,7 @@ RUNS/NAME/stages...        as in any campaign, so `status` and `cancel` work on 
 
 import time
 from collections.abc import Mapping, Sequence
+from contextlib import nullcontext
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -158,15 +159,17 @@ class Study:
         runs = self.runs
         for run in runs:
             run.check_inputs()
-        if not (keeps_plan and (self.root / FILE).exists()):
-            self.campaign.begin()
-            write_atomic(self.root / FILE, dump(self.config))
+        has_plan = keeps_plan and (self.root / FILE).exists()
+        with nullcontext() if has_plan else self.campaign.writing():
+            if not has_plan:
+                self.campaign.begin()
+                write_atomic(self.root / FILE, dump(self.config))
+            if self.config.kept is not None:
+                for run in runs:
+                    figures.restore(run.record, self.config.kept)
+            evaluations.restore(self.config, self.campaign)
         stages = self.campaign.stages
         page = stages.pop(PAGE)
-        if self.config.kept is not None:
-            for run in runs:
-                figures.restore(run.record, self.config.kept)
-        evaluations.restore(self.config, self.campaign)
         # Each run is followed by its evaluations, so that its results are saved early.
         names = [subject.stage for subject in self.config.subjects() if not subject.is_run]
         for run in runs:
@@ -178,7 +181,8 @@ class Study:
 
     def submit(self) -> dict[str, list[str]]:
         """Submit the stages that are neither done nor queued, and the report after them."""
-        with delete_if_rejected(self.root, is_new=not self.root.exists()):
+        check_trade(self.config)  # Before the lock creates the directory.
+        with delete_if_rejected(self.root, is_new=not self.root.exists()), self.campaign.writing():
             *others, page = self.begin()
             assert isinstance(page, ShardedStage)
             if page.record.state(None).status == "submitted":
@@ -193,6 +197,11 @@ class Study:
         With a time budget of `minutes`, a stage starts only if the longest one so far would still
         fit. A run and its evaluations count as one stage. Calling this again resumes the study.
         """
+        check_trade(self.config)  # Before the lock creates the directory.
+        with self.campaign.writing():
+            return self._run_stages(minutes)
+
+    def _run_stages(self, minutes: float | None) -> bool:
         *stages, page = self.begin()
         start = last = time.monotonic()
         longest = 0.0
