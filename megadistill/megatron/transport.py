@@ -18,6 +18,7 @@ import torch.distributed as dist
 from torch import Tensor
 
 from megadistill.megatron.world import World
+from megadistill.support.signing import load_signed, signed_pickle
 from megadistill.types import Value
 
 SLAB_BYTES = 2**26
@@ -176,15 +177,15 @@ def _tensor(data: Bytes, dtype: torch.dtype, shape: tuple[int, ...]) -> Tensor:
 
 
 def _encode(value: object) -> tuple[bytes, list[Bytes]]:
-    """Return a header that describes `value`, and views of its arrays' memory."""
+    """Return a signed header that describes `value`, and views of its arrays' memory."""
     buffers: list[pickle.PickleBuffer] = []
     pickled = io.BytesIO()
     _Pickler(pickled, protocol=5, buffer_callback=buffers.append).dump(value)
     arrays = [np.frombuffer(buffer.raw(), np.uint8) for buffer in buffers]
-    return pickle.dumps((pickled.getvalue(), [len(array) for array in arrays])), arrays
+    return signed_pickle((pickled.getvalue(), [len(array) for array in arrays])), arrays
 
 
 def _open(header: bytes) -> tuple[bytes, list[Bytes]]:
-    """Return the pickle in a header, and empty arrays for the memory that it refers to."""
-    pickled, sizes = pickle.loads(header)
+    """Verify a header. Return its pickle, and empty arrays for the memory that it refers to."""
+    pickled, sizes = load_signed(header)
     return pickled, [np.empty(size, np.uint8) for size in sizes]

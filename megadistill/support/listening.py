@@ -3,6 +3,9 @@
 import ipaddress
 import os
 
+TOKEN_DIRECTORY = "MEGADISTILL_TOKEN_DIR"
+"""The variable that names a directory in which rank 0 leaves its token for the other ranks."""
+
 
 def listen_address(host: str, *, spans_nodes: bool = False) -> str:
     """Return the address to bind so that clients reach this process as `host`; "" means all.
