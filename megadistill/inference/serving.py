@@ -1,7 +1,7 @@
 """Opens chat models, which are either external endpoints or served by the shard itself.
 
-A served model is a `vllm serve` process that listens on loopback and requires a token. Under Slurm
-it runs as a separate job step.
+A served model is a `vllm serve` process that listens on loopback and requires a token on every
+route but /health (see `vllm_serve`). Under Slurm it runs as a separate job step.
 """
 
 import json

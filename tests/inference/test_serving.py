@@ -4,20 +4,24 @@ import asyncio
 import os
 import subprocess
 import sys
+from argparse import Namespace
 from pathlib import Path
 
 import httpx2
 import pytest
+from fastapi import FastAPI
+from fastapi.testclient import TestClient
 
 from megadistill.config.inference import EngineConfig, ServedConfig
 from megadistill.inference import serving
 from megadistill.inference.chat import Usage
 from megadistill.inference.requests import ChatRequest, SamplingParams
 from megadistill.inference.serving import HOST, open_models, serve_command, serve_environment
+from megadistill.inference.vllm_serve import RequireKey
 from megadistill.rollout.backend import vllm_arguments
 from megadistill.rollout.backend.vllm_arguments import vllm_environment
 from tests.inference.scripted import completion
-from tests.tiny import write_model_config
+from tests.tiny import write_model, write_model_config
 
 SERVER = """
 import os, sys
@@ -112,6 +116,45 @@ def test_serve_commands_contain_no_secrets_and_assign_gpus_per_model(
         assert words[words.index("--dtype") + 1] == dtype
     assert {"--enforce-eager", "--no-enable-chunked-prefill"} < set(words)
     assert "secret" not in os.environ.values()
+
+
+@pytest.mark.parametrize("source", ["environment", "option", None])
+def test_every_route_but_health_requires_the_servers_key(source, monkeypatch):
+    monkeypatch.setenv("VLLM_API_KEY", "right" if source == "environment" else "")
+    app = FastAPI()
+    app.state.args = Namespace(api_key=["right"] if source == "option" else None)
+    app.add_api_route("/{path:path}", lambda path: path, methods=["GET", "POST", "OPTIONS"])
+    app.add_middleware(RequireKey)
+    with TestClient(app) as client:
+        assert client.get("/health").status_code == 200
+        for path in ("/v1/models", "/invocations", "/tokenize", "/metrics", "/health/x", "/docs"):
+            for method in ("GET", "POST", "OPTIONS"):
+                for key in (None, "", "wrong", "right"):
+                    headers = {} if key is None else {"Authorization": f"Bearer {key}"}
+                    status = client.request(method, path, headers=headers).status_code
+                    assert (status == 401) == (source is not None and key != "right")
+
+
+@pytest.mark.vllm
+@pytest.mark.slow
+def test_a_real_server_answers_no_route_without_its_token(tmp_path: Path) -> None:
+    model = write_model(tmp_path / "model", hidden_size=128, num_hidden_layers=1)
+    config = ServedConfig(
+        path=str(model), precision="fp32", max_model_len=128, engine={"max_num_seqs": 1}
+    )
+    with open_models({"judge": config}, gpu=False, logs=tmp_path) as models:
+        key = {"Authorization": f"Bearer {models['judge'].key}"}
+        address = models["judge"].base_url.removesuffix("/v1")
+        with httpx2.Client(base_url=address, trust_env=False, timeout=60) as client:
+            routes = client.get("/openapi.json", headers=key).json()["paths"]
+            assert "/invocations" in routes
+            answered = {
+                path
+                for path, methods in routes.items()
+                for method in methods
+                if client.request(method, path).status_code != 401
+            }
+    assert answered == {"/health"}
 
 
 @pytest.mark.vllm
