@@ -1,6 +1,7 @@
 #!/bin/bash
 # Functions shared by the job scripts. Adapt a job to your site with these variables. Set them in
-# your shell or in slurm/site.sh, which may also load modules and set NCCL variables.
+# your shell or in slurm/site.sh, which may also load modules and set NCCL variables. A training job
+# then applies the modules, environment, scratch, setup and container of its config's `cluster`.
 #
 #   MEGADISTILL_PROJECT       The checkout, or the folder created by `megadistill recipes copy`.
 #                             Needed only if the job script cannot find it.
@@ -163,14 +164,13 @@ prepare_tasks() {
   share_caches
 }
 
-# Mount the model caches and keep the compiler caches in them, as launch/container.py does.
+# Mount the model caches and keep other libraries' caches in them, as launch/container.py does.
 share_caches() {
   export HF_HOME=${HF_HOME:-${XDG_CACHE_HOME:-$HOME/.cache}/huggingface}
   export MEGADISTILL_CACHE=${MEGADISTILL_CACHE:-$HOME/.cache/megadistill}
   local entry name index mounts=
-  for entry in XDG_CACHE_HOME=xdg TRITON_CACHE_DIR=triton TORCHINDUCTOR_CACHE_DIR=inductor VLLM_CACHE_ROOT=vllm \
-    VLLM_CONFIG_ROOT=vllm-config FLASHINFER_WORKSPACE_BASE=flashinfer TILELANG_CACHE_DIR=tilelang \
-    CUDA_CACHE_PATH=cuda; do
+  for entry in XDG_CACHE_HOME=xdg VLLM_CONFIG_ROOT=vllm-config FLASHINFER_WORKSPACE_BASE=flashinfer \
+    TILELANG_CACHE_DIR=tilelang CUDA_CACHE_PATH=cuda; do
     name=${entry%=*}
     export "$name=${!name:-$MEGADISTILL_CACHE/container/${entry#*=}}"
   done
@@ -200,7 +200,8 @@ run_verify() {
         "Run \`megadistill doctor\` to check two nodes." >&2
     step=(srun --nodes=1 --ntasks=1 --cpu-bind=none --export=ALL "${options[@]}" env SLURM_JOB_NUM_NODES=1)
   fi
-  exec ${step[@]+"${step[@]}"} "${interpreter[@]}" -u -m megadistill verify --out "$SLURM_SUBMIT_DIR/verify" "$@"
+  [[ " $* " == *" --out"[\ =]* ]] || set -- --out "$SLURM_SUBMIT_DIR/verify" "$@"
+  exec ${step[@]+"${step[@]}"} "${interpreter[@]}" -u -m megadistill verify "$@"
 }
 
 # Run `megadistill eval`. Takes the same arguments as `choose`.
@@ -259,24 +260,39 @@ keep_config() {
   [[ -f $log ]] || return 0
   kept=${log%/*}/${name//\//-}-$SLURM_JOB_ID.yaml # Several jobs may share a log.
   if ((${SLURM_RESTART_COUNT:-0} == 0)) || [[ ! -s $kept ]]; then
-    "$python" -u -m megadistill job-config "$config" ${overrides[@]+"${overrides[@]}"} >"$kept" ||
+    rm -f "$kept" # Only its owner may read it, like the run directory.
+    (umask 077 && "$python" -u -m megadistill job-config "$config" ${overrides[@]+"${overrides[@]}"} >"$kept") ||
       { rm "$kept"; exit 2; }
   fi
   config=$kept overrides=()
 }
 
+# Apply the config's modules, environment, scratch, setup and container, with the same code as
+# `megadistill submit`. That code also replaces `task` and `has_container`.
+apply_cluster_settings() {
+  local _code
+  _code=$("$python" -u -m megadistill job-setup "$config" ${overrides[@]+"${overrides[@]}"}) || exit 2
+  set +eu +o pipefail
+  eval "$_code"
+  set -eu -o pipefail
+}
+
 # Start the node process on every node. Takes the same arguments as `choose`.
 run_nodes() {
-  local options=() interpreter=()
+  local options=() interpreter=() task=() has_container=
   choose "$@"
   prepare_tasks
-  # A run directory already has its config, and a container's Python may not exist out here.
-  [[ -d $config ]] || in_container || keep_config
+  # Start with USR1 ignored, so that a warning during Python's startup does not kill it.
+  task=(bash -c 'trap "" USR1; exec "$@"' node "${interpreter[@]}")
+  if in_container; then # Its Python may not exist out here, so the tasks apply the config's settings.
+    has_container=yes
+  else
+    [[ -d $config ]] || keep_config # A run directory already has its config.
+    apply_cluster_settings
+  fi
   MEGADISTILL_LAUNCH=$(date +%s%N) # Unique for each start of the job.
   export MEGADISTILL_LAUNCH
   export SLURM_OOM_KILL_STEP=0 # The node processes must survive a role's OOM, to report it.
-  # Start with USR1 ignored, so that a warning during Python's startup does not kill it.
-  local start=(bash -c 'trap "" USR1; exec "$@"' node)
   # In a heterogeneous job, the first component trains and the second hosts the engines.
   if ((${SLURM_HET_SIZE:-1} > 1)); then
     options+=(--het-group=0-$((SLURM_HET_SIZE - 1)))
@@ -286,9 +302,9 @@ run_nodes() {
   # one dies, Slurm must keep the others alive so that they can requeue the job. --export=ALL stops
   # a site's SBATCH_EXPORT=NONE or a user's SRUN_* from hiding the environment from the tasks.
   local command=(srun --ntasks-per-node=1 --kill-on-bad-exit=0 --wait=0 --cpu-bind=none
-    --input=none --export=ALL ${options[@]+"${options[@]}"} "${start[@]}" "${interpreter[@]}" -u
+    --input=none --export=ALL ${options[@]+"${options[@]}"} "${task[@]}" -u
     -m megadistill node "$config" ${overrides[@]+"${overrides[@]}"})
-  in_container || exec "${command[@]}"
+  [[ -n $has_container ]] || exec "${command[@]}"
   run_in_container "${command[@]}"
 }
 

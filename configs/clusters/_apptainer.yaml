@@ -11,5 +11,5 @@ cluster:
     mounts:
       - /shared                  # runs, data and configurations
     python: /opt/megadistill/.venv/bin/python
-    share_caches: true           # HF_HOME, MEGADISTILL_CACHE, and writable compiler caches
+    share_caches: true           # HF_HOME, MEGADISTILL_CACHE, and writable caches of kernel libraries
     options: [--no-home]

@@ -3,8 +3,8 @@
 #
 #   include: [../camopd/medical.yaml, ../clusters/_mysite.yaml]
 #
-# It applies to the jobs that `megadistill` submits, and to `doctor`. For `sbatch slurm/camopd_medical.sh`, set
-# SBATCH_PARTITION, SBATCH_ACCOUNT, ... in your shell, and put modules and variables in slurm/site.sh.
+# It applies to the jobs that `megadistill` submits, and to `doctor`. `sbatch slurm/camopd_medical.sh` also applies its
+# modules, scratch and environment, but takes SBATCH_PARTITION, SBATCH_ACCOUNT, ... from your shell.
 cluster:
   partition: hopper
   account: null

@@ -12,5 +12,5 @@ cluster:
       - /shared                  # runs, data and configurations
       - /local:/local
     python: /opt/megadistill/.venv/bin/python
-    share_caches: true           # HF_HOME, MEGADISTILL_CACHE, and writable compiler caches
+    share_caches: true           # HF_HOME, MEGADISTILL_CACHE, and writable caches of kernel libraries
     options: [--no-container-mount-home]

@@ -11,8 +11,10 @@ from megadistill.api.downloads import download_missing
 from megadistill.api.inputs import ConfigSource, load_run
 from megadistill.api.run import Run
 from megadistill.config import ConfigError, RunConfig
+from megadistill.config.credentials import hide_in_text
 from megadistill.config.loading import Overrides, override_strings
 from megadistill.launch.allowed_paths import check_run_roots
+from megadistill.launch.foreign_jobs import prepare_task
 from megadistill.launch.foreign_launchers import local_run_warning
 from megadistill.launch.gang import submit_gang
 from megadistill.launch.layout import describe, layout
@@ -22,7 +24,6 @@ from megadistill.launch.runtime.node import gpus_per_node, run_node
 from megadistill.launch.runtime.node_context import NodeContext, local_context
 from megadistill.launch.runtime.processes import show
 from megadistill.launch.runtime.stopping import DONE, STOPPED, stop_requests
-from megadistill.launch.sbatch_options import warn_of_unapplied_settings
 from megadistill.launch.slurm import batch_executor, wait_for
 from megadistill.launch.workflow.shards import caller_shard
 from megadistill.report.alarms import closing_lines, read_alarms
@@ -92,7 +93,7 @@ def submit(  # noqa: PLR0913 - two of them are the keywords of earlier releases
     config, run = load_run(source, overrides)
     check_run_roots(config, run.path)
     table = describe(layout(config, config.cluster.nodes, gpus_per_node(config)))
-    script = batch_executor(config.name, config.cluster, run.path).script()
+    script = hide_in_text(batch_executor(config.name, config.cluster, run.path).script())
     if dry_run:
         sys.stdout.write(f"{script}\n{table}\n")
         return Submitted(job_id=None, run_dir=run.path, log=None, script=script, layout=table)
@@ -112,7 +113,9 @@ def run_task(config: ConfigSource, overrides: Overrides = (), *, check: bool = T
     """Train in a job of your own submitit executor, as in `executor.submit(run_task, config)`.
 
     The job needs one task per node, and `cluster.gpus_per_node` GPUs on each. The executor decides
-    everything else about the job, and its number of nodes replaces `cluster.nodes`.
+    the rest of the request, and its number of nodes replaces `cluster.nodes`. Under Slurm, each
+    task applies the `modules`, `environment` and `scratch` of `cluster`. It refuses `container`,
+    and `setup` on several nodes.
 
     On submitit's timeout or preemption signal, the run finishes its step and saves a checkpoint.
     The job then requeues itself and resumes, up to `cluster.max_attempts` times. submitit's
@@ -143,8 +146,8 @@ def run_task(config: ConfigSource, overrides: Overrides = (), *, check: bool = T
         if task.context.job_id is not None and resolved.cluster.nodes != task.context.num_nodes:
             overrides = [*overrides, f"cluster.nodes={task.context.num_nodes}"]
             resolved, run = load_run(config, overrides)
-        if task.context.job_id is not None and task.context.node == 0:
-            warn_of_unapplied_settings(resolved.cluster)
+        if task.context.job_id is not None:
+            prepare_task(resolved.cluster, task.context.num_nodes)
         if check and task.context.restarts == 0:
             check_run(config, overrides, task.context)
         if isinstance(config, RunConfig) or not Path(config).is_dir():

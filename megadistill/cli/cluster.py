@@ -1,5 +1,6 @@
 """Commands that test a cluster and an installation before the first run."""
 
+import os
 from pathlib import Path
 from typing import Annotated, Literal
 
@@ -72,11 +73,13 @@ def verify(
     checks a config's Slurm settings against the site's limits, so run it first.
     """
     from megadistill.launch.node_checks import gpu_lines
+    from megadistill.launch.runtime.compile_caches import compile_caches
     from megadistill.support.terminal import plain_console
     from megadistill.verify.bug_report import BUG_REPORT
     from megadistill.verify.results import table, write_results
     from megadistill.verify.stages import StageResult, chosen_stages, run_stage
 
+    os.environ |= compile_caches(os.environ)
     console = plain_console()
     stages = chosen_stages(only)
     outcomes: list[StageResult] = []

@@ -18,17 +18,28 @@ def node(config: RunOrSource, overrides: Overrides = None) -> int:
     """
     from megadistill.api.checks import check_run
     from megadistill.api.inputs import load_run
+    from megadistill.launch.foreign_jobs import prepare_task
     from megadistill.launch.job_shape import with_job_shape
-    from megadistill.launch.runtime.node import run_under_slurm
+    from megadistill.launch.runtime.node import run_node
     from megadistill.launch.runtime.node_context import slurm_context
-    from megadistill.launch.sbatch_options import warn_of_unapplied_settings
 
     context = slurm_context()
     changes = with_job_shape(config, overrides or (), context.num_nodes, context.second_component)
-    if context.node == 0:
-        warn_of_unapplied_settings(load_run(config, changes)[0].cluster)
+    prepare_task(load_run(config, changes)[0].cluster, context.num_nodes)
     check_run(config, changes, context)
-    return run_under_slurm(config, changes)
+    return run_node(config, changes, context=context)
+
+
+@command(app, "job-setup", hidden=True, example="job-setup configs/camopd/medical.yaml")
+def job_setup(config: RunOrSource, overrides: Overrides = None) -> None:
+    """Print the shell code with which this batch job applies a run's `cluster` settings."""
+    from megadistill.api.inputs import load_run
+    from megadistill.launch.foreign_jobs import script_setup
+    from megadistill.launch.job_shape import batch_shape, with_job_shape
+
+    nodes, second_component = batch_shape(os.environ)
+    changes = with_job_shape(config, overrides or (), nodes, second_component)
+    print(script_setup(load_run(config, changes)[0].cluster.model_copy(update={"nodes": nodes})))
 
 
 @command(app, "job-config", hidden=True, example="job-config configs/camopd/medical.yaml")

@@ -79,8 +79,8 @@ class ContainerConfig(Config):
     options: list[str] = Field(default_factory=list)
     """Additional arguments for the runtime, such as `--container-writable` or `--no-home`."""
     share_caches: bool = False
-    """Mount the submitting user's `HF_HOME` and `MEGADISTILL_CACHE`, and keep the compiler caches
-    of Triton, vLLM and FlashInfer in the latter. Needed when the container has no writable home
+    """Mount the submitting user's `HF_HOME` and `MEGADISTILL_CACHE`, and keep the caches of
+    FlashInfer, TileLang and CUDA in the latter. Needed when the container has no writable home
     directory.
     """
 
@@ -187,7 +187,7 @@ class ClusterConfig(Config):
         default_factory=dict
     )
     """Environment variables for the job, such as NCCL_SOCKET_IFNAME. The job expands variables in
-    the values, as in `/opt/lib:$LD_LIBRARY_PATH`.
+    the values, as in `/opt/lib:$LD_LIBRARY_PATH`. A secret must be such a variable, too.
     """
     scratch: str | None = None
     """A fast node-local directory. TMPDIR is set to `scratch/megadistill-JOB`. The job expands

@@ -9,6 +9,7 @@ from pathlib import Path
 from megadistill.config.cluster import ClusterConfig, ContainerConfig
 from megadistill.config.fields import cache_dir
 from megadistill.config.variables import escape, expand, split_with_home
+from megadistill.launch.runtime.compile_caches import NODE_CACHES
 from megadistill.launch.shell_words import (
     path_word,
     shell_word,
@@ -25,15 +26,16 @@ CLEAN_ENVIRONMENT = re.compile(r"--(cleanenv|containall|compat)(=true)?|-[a-z]*[
 
 COMPILER_CACHES = {
     "XDG_CACHE_HOME": "xdg",
-    "TRITON_CACHE_DIR": "triton",
-    "TORCHINDUCTOR_CACHE_DIR": "inductor",
-    "VLLM_CACHE_ROOT": "vllm",
+    **NODE_CACHES,
     "VLLM_CONFIG_ROOT": "vllm-config",
     "FLASHINFER_WORKSPACE_BASE": "flashinfer",
     "TILELANG_CACHE_DIR": "tilelang",
     "CUDA_CACHE_PATH": "cuda",
 }
-"""Each variable's directory under MEGADISTILL_CACHE/container. slurm/env.sh has the same list."""
+"""Each variable's directory under MEGADISTILL_CACHE/container.
+
+A job leaves `NODE_CACHES` on its nodes. slurm/env.sh has the same list of the others.
+"""
 
 # The image has no Slurm client, so the job script runs Slurm's commands outside the container.
 EXPORT_HOSTS = (
@@ -53,12 +55,13 @@ def container_setup(cluster: ClusterConfig) -> list[str]:
         lines += undefined_warnings(split_with_home(option), f"{KEY}.options")
     if shared := shared_caches(cluster):
         compiled = Path(shared["MEGADISTILL_CACHE"], "container")
-        # Always set these: the submitting shell's values usually point to unmounted directories.
+        # Replace these: the submitting shell's values usually point to unmounted directories.
         caches = shared | {
             name: str(compiled / directory)
             for name, directory in COMPILER_CACHES.items()
-            if name not in cluster.environment
+            if name not in cluster.environment and name not in NODE_CACHES
         }
+        lines += [f"unset {name}" for name in NODE_CACHES if name not in cluster.environment]
         words = {name: path_word(path, f"{KEY}.share_caches") for name, path in caches.items()}
         lines += [f"export {name}={word}" for name, word in words.items()]
         lines.append(" ".join(["mkdir", "-p", *words.values()]))

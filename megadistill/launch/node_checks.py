@@ -12,6 +12,7 @@ import signal
 import socket
 import subprocess
 import sys
+import tempfile
 import time
 from collections.abc import Callable
 from contextlib import ExitStack, suppress
@@ -21,6 +22,7 @@ from types import FrameType
 
 import psutil
 
+from megadistill.launch.runtime.compile_caches import NODE_CACHES
 from megadistill.launch.runtime.network import (
     INTERFACE_VARIABLE,
     NodeAddress,
@@ -36,6 +38,7 @@ from megadistill.launch.runtime.node_context import (
 from megadistill.support.atomic import write_atomic
 from megadistill.support.installation import compiler_problem
 from megadistill.support.json_files import read_json
+from megadistill.support.listening import TOKEN_DIRECTORY
 from megadistill.support.locks import is_locked, try_lock
 
 PATIENCE_S = 120.0
@@ -49,12 +52,11 @@ FUSE_IMAGE = re.compile(r" (/|\S*/session/rootfs) fuse\.squashfuse")
 FUSE_SERVER = re.compile(r"\S*squashfuse\S* .*/session/rootfs$")
 DEFAULT_CACHES = {
     "HF_HOME": "{cache}/huggingface",
-    "TRITON_CACHE_DIR": "~/.triton/cache",
-    "VLLM_CACHE_ROOT": "{cache}/vllm",
+    **dict.fromkeys(NODE_CACHES, "{tmp}"),
     "FLASHINFER_WORKSPACE_BASE": "~",
     "TILELANG_CACHE_DIR": "~/.tilelang/cache",
 }
-"""The default cache directory for each variable; {cache} is XDG_CACHE_HOME."""
+"""The default cache directory for each variable; {cache} is XDG_CACHE_HOME, {tmp} TMPDIR."""
 
 
 @dataclass(slots=True, kw_only=True)
@@ -166,10 +168,10 @@ def has_fuse_image() -> bool:
 
 def unwritable_caches() -> list[str]:
     """List the cache directories that this process cannot write or create, as VARIABLE=path."""
-    cache = os.environ.get("XDG_CACHE_HOME") or "~/.cache"
+    places = {"cache": os.environ.get("XDG_CACHE_HOME") or "~/.cache", "tmp": tempfile.gettempdir()}
     unwritable = []
     for name, default in DEFAULT_CACHES.items():
-        path = Path(os.environ.get(name) or default.format(cache=cache)).expanduser().absolute()
+        path = Path(os.environ.get(name) or default.format(**places)).expanduser().absolute()
         # Unlike Path.exists, os.path.exists never raises PermissionError.
         existing = next(filter(os.path.exists, (path, *path.parents)))
         if not (existing.is_dir() and os.access(existing, os.W_OK)):
@@ -272,6 +274,7 @@ def check_all_reduce(folder: Path, context: NodeContext, report: NodeReport) -> 
         "WORLD_SIZE": str(context.num_nodes),
         "LOCAL_WORLD_SIZE": "1",
         INTERFACE_VARIABLE: address.interface,
+        TOKEN_DIRECTORY: str(folder),
         "OMP_NUM_THREADS": "1",
     }
     command = [sys.executable, "-m", "megadistill.verify.all_reduce"]

@@ -19,7 +19,7 @@ from submitit.local.local import LOCAL_REQUEUE_RETURN_CODE
 from megadistill.config import RunConfig, dump
 from megadistill.launch.runtime.node_context import NodeContext, local_context, slurm_context
 from megadistill.launch.runtime.stopping import STOPPED, StopRequest, warning_reason
-from megadistill.support.atomic import write_atomic
+from megadistill.support.atomic import atomic_file
 
 SIGNAL_OPTION = re.compile(r"^#SBATCH --signal=(?:SIG)?([A-Z]\w+)@(\d+)$", re.MULTILINE)
 
@@ -79,7 +79,10 @@ class Task:
 
     def save_config(self, config: RunConfig) -> None:
         if self.config_file is not None and self.context.node == 0:
-            write_atomic(self.config_file, dump(config))
+            # The executor's folder is not private, unlike the run directory.
+            with atomic_file(self.config_file) as temporary:
+                temporary.touch(mode=0o600)
+                temporary.write_text(dump(config), encoding="utf-8")
 
     def exit_unfinished(self, stop: StopRequest, run: Path) -> NoReturn:
         """End a task whose run has stopped, in a way that lets the job start again.

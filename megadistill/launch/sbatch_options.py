@@ -13,7 +13,6 @@ from pathlib import Path
 from typing import Any
 
 from megadistill.config.cluster import ClusterConfig
-from megadistill.config.notices import warn_once
 from megadistill.config.variables import expand_argument, split_with_home
 from megadistill.launch import job_script
 from megadistill.launch.container import (
@@ -34,7 +33,7 @@ SRUN_ARGS = ("--kill-on-bad-exit=0", "--wait=0", "--cpu-bind=none", "--export=AL
 
 # Start with USR1 ignored, so that a warning that arrives during Python's startup does not kill it.
 IGNORE_WARNING = 'trap "" USR1'
-START = '[[ -z ${TMPDIR-} ]] || mkdir -p -m 700 "$TMPDIR"; exec "$@"'
+MAKE_TMPDIR = '[[ -z ${TMPDIR-} ]] || mkdir -p -m 700 "$TMPDIR"'
 
 CPUS_PER_GPU = 4
 """The default on shared nodes, where Slurm would allocate one CPU for all of a job's GPUs."""
@@ -168,33 +167,27 @@ def setup_lines(cluster: ClusterConfig, folder: Path) -> list[str]:
         lines.append(f"job_folder={shlex.quote(str(folder.absolute()))}")
     if cluster.container is not None:
         lines.append(job_script.RELAY_WARNING)  # Until then, the signal would kill the script.
+    # These variables are hidden from sbatch, but jobs that this job submits must still follow them.
+    choices = {name: os.environ[name] for name in SBATCH_CHOICES if name in os.environ}
+    lines += [f"export {name}={shlex.quote(text)}" for name, text in choices.items()]
+    lines += site_lines(cluster)
+    if cluster.container is not None:
+        lines.append(job_script.INTERRUPTIBLE_SRUN)
+    return [*lines, *requeuing, *JOB_SETUP]
+
+
+def site_lines(cluster: ClusterConfig) -> list[str]:
+    """Build the shell lines for `modules`, `environment`, `scratch`, `setup` and `container`."""
+    lines = []
     if cluster.modules:
         lines.append("type module >/dev/null 2>&1 || source /etc/profile")
         modules = (shell_word(split_with_home(module)) for module in cluster.modules)
         lines.append(" ".join(["module", "load", *modules]))
-    # These variables are hidden from sbatch, but jobs that this job submits must still follow them.
-    choices = {name: os.environ[name] for name in SBATCH_CHOICES if name in os.environ}
-    lines += [f"export {name}={shlex.quote(text)}" for name, text in choices.items()]
     lines += script_exports(cluster)
     lines += cluster.setup
     if cluster.container is not None:
         lines += container_setup(cluster)
-        lines.append(job_script.INTERRUPTIBLE_SRUN)
-    lines += keep_changed_values(cluster)
-    return [*lines, *requeuing, *JOB_SETUP]
-
-
-def warn_of_unapplied_settings(cluster: ClusterConfig) -> None:
-    """Name the settings of `setup_lines` that a job with a script of its own goes without."""
-    keys = [key for key in ("modules", "scratch", "setup", "container") if getattr(cluster, key)]
-    environment = cluster.environment.items()
-    keys += [f"environment.{name}" for name, text in environment if os.environ.get(name) != text]
-    if keys:
-        warn_once(
-            f"this job ignores {', '.join(f'cluster.{key}' for key in keys)}, because megadistill "
-            "did not submit it. Use `megadistill submit`, or move these settings to your job "
-            "script or slurm/site.sh."
-        )
+    return lines + keep_changed_values(cluster)
 
 
 def _requeue_lines(cluster: ClusterConfig) -> list[str]:
@@ -224,7 +217,7 @@ def python_command(cluster: ClusterConfig) -> str:
 
     It begins with `srun_options`, since submitit would quote the variables in its `srun_args`.
     """
-    start = "; ".join([IGNORE_WARNING, *task_exports(cluster), START])
+    start = "; ".join([IGNORE_WARNING, *task_exports(cluster), MAKE_TMPDIR, 'exec "$@"'])
     words = [*srun_options(cluster), shlex.join(["bash", "-c", start, "node"])]
     container = with_cache_mounts(cluster)
     if container is None:

@@ -237,7 +237,7 @@ def test_a_heterogeneous_job_trains_on_its_first_component(
             f"--container-mounts=/a:/a,{hub}:{hub},{cache}:{cache}",
             f"--container-workdir={job.directory}",
         ]
-        assert f'"TRITON_CACHE_DIR": "{cache}/' in seen.read_text()
+        assert "/megadistill-kernels-" in seen.read_text()
     job.cluster.call("scancel", "--signal=USR1", job.id)
     wait_until(lambda: "is requeued" in job.log)
     job.play("trainer-0", f"work {job.run.read_progress().step + 3}")

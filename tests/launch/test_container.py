@@ -9,6 +9,7 @@ import pytest
 from megadistill.config.cluster import ClusterConfig
 from megadistill.launch.container import COMPILER_CACHES
 from megadistill.launch.node_checks import DEFAULT_CACHES, has_fuse_image, unwritable_caches
+from megadistill.launch.runtime.compile_caches import NODE_CACHES
 from megadistill.launch.sbatch_options import setup_lines
 from tests.launch.test_submit import make_command
 
@@ -25,10 +26,11 @@ def test_job_scripts_redirect_every_cache_that_submit_does(tmp_path, monkeypatch
 
     for name in ("HF_HOME", "MEGADISTILL_CACHE"):
         monkeypatch.setenv(name, str(tmp_path))
+    shared = {name: part for name, part in COMPILER_CACHES.items() if name not in NODE_CACHES}
     script = 'source "$1"; shift; options=(); share_caches; printenv "$@"'
-    command = ["bash", "-c", script, "job", ENV_SCRIPT, *COMPILER_CACHES]
+    command = ["bash", "-c", script, "job", ENV_SCRIPT, *shared]
     paths = subprocess.check_output(command, text=True)
-    for (name, directory), path in zip(COMPILER_CACHES.items(), paths.splitlines(), strict=True):
+    for (name, directory), path in zip(shared.items(), paths.splitlines(), strict=True):
         assert Path(path) == tmp_path / "container" / directory
         monkeypatch.setenv(name, path)
     assert not unwritable_caches()

@@ -4,13 +4,9 @@ import os
 
 import pytest
 
-from megadistill.cli import internal
-from megadistill.config.notices import warn_once
 from megadistill.launch.foreign_launchers import local_run_warning
-from megadistill.launch.runtime.node_context import local_context
 from megadistill.launch.runtime.processes import Processes
 from megadistill.launch.workflow.shards import Shard, ShardFolder, Worker
-from tests.launch.configs import write_config
 from tests.launch.fake_shard import LedgerArguments, always_fails
 from tests.launch.test_roles import trainer_environment
 
@@ -63,17 +59,3 @@ def test_a_local_run_warns_if_its_job_expects_it_to_span_tasks_or_nodes(variable
     else:
         assert expected in warning
         assert "megadistill node" in warning
-
-
-def test_a_job_script_names_the_cluster_settings_that_it_ignores(tmp_path, monkeypatch, caplog):
-    warn_once.cache_clear()
-    monkeypatch.setattr("megadistill.launch.runtime.node_context.slurm_context", local_context)
-    monkeypatch.setattr("megadistill.launch.runtime.node.run_under_slurm", lambda *_: 0)
-    monkeypatch.setattr("megadistill.api.checks.check_run", lambda *_: None)
-    monkeypatch.setenv("EXPORTED", "1")
-    internal.node(str(write_config(tmp_path, cluster={"environment": {"EXPORTED": "1"}})))
-    assert not caplog.messages
-    cluster = {"modules": ["cuda"], "environment": {"EXPORTED": "1", "PATH": "/opt/bin:$PATH"}}
-    internal.node(str(write_config(tmp_path, cluster=cluster)))
-    (message,) = caplog.messages
-    assert "cluster.modules, cluster.environment.PATH," in message

@@ -152,7 +152,7 @@ def test_shared_caches_follow_the_variables_of_the_job(run_job, tmp_path):
     for path in (project, project / "hf", tmp_path / "cache/7"):
         assert f"{path}:{path}" in mounts.partition("=")[2].split(",")
         assert path.is_dir()
-    assert tasks[0]["TRITON_CACHE_DIR"] == f"{tmp_path}/cache/7/container/triton"
+    assert tasks[0]["TILELANG_CACHE_DIR"] == f"{tmp_path}/cache/7/container/tilelang"
 
 
 def test_values_that_refer_to_each_other_are_rejected(run_job):

@@ -91,7 +91,8 @@ def test_a_container_finds_the_users_models_and_can_write_its_caches(
     printed = subprocess.check_output(["bash", "-c", script], env=inherited, text=True)
     variables = dict(line.split("=", 1) for line in printed.splitlines())
     assert (Path(variables["HF_HOME"]), Path(variables["MEGADISTILL_CACHE"])) == caches
-    for variable in ("TRITON_CACHE_DIR", "VLLM_CACHE_ROOT", "FLASHINFER_WORKSPACE_BASE"):
+    assert "TRITON_CACHE_DIR" not in variables  # Each node chooses its own.
+    for variable in ("TILELANG_CACHE_DIR", "FLASHINFER_WORKSPACE_BASE"):
         assert Path(variables[variable]).is_relative_to(caches[1])
     assert all(cache.is_dir() for cache in caches)  # the runtimes refuse to mount what is missing
 

@@ -16,6 +16,7 @@ from pathlib import Path
 
 from megadistill.config import RunConfig, load
 from megadistill.launch.allowed_paths import check_run_roots
+from megadistill.launch.foreign_jobs import prepare_task
 from megadistill.launch.job_shape import load_stored
 from megadistill.launch.layout import Layout, NodePlan, describe, layout
 from megadistill.launch.runtime.attempt_log import close_attempts, note_failure
@@ -53,6 +54,7 @@ from megadistill.launch.workflow.on_export import ExportWatch, export_watch
 from megadistill.rundir import RunDir
 from megadistill.support.atomic import write_atomic
 from megadistill.support.escaping import shell_word
+from megadistill.support.listening import TOKEN_DIRECTORY
 
 EXPORTS_WAIT_S = 60.0
 """Time to wait for the evaluation of the last exports to be submitted (not to finish)."""
@@ -145,7 +147,7 @@ def begin_launch(
     """Start an attempt on node 0 and write the launch file for the other nodes."""
     attempt = run.begin_attempt()
     close_attempts(run, attempt)
-    attempt_directory(run, attempt).mkdir(mode=0o700)
+    attempt_directory(run, attempt).mkdir()
     launch = Launch(
         launch_id=context.launch_id,
         attempt=attempt,
@@ -168,8 +170,10 @@ def report_already_done(run: RunDir, context: NodeContext) -> int:
 
 
 def run_under_slurm(source: str | Path, overrides: Sequence[str] = ()) -> int:
-    """Run this node's part of a job started by `srun`, as `megadistill node` does."""
-    return run_node(source, overrides, context=slurm_context())
+    """Run this node's part of a job started by `srun`, like `megadistill node` without checks."""
+    context = slurm_context()
+    prepare_task(open_run(source, overrides)[0].cluster, context.num_nodes)
+    return run_node(source, overrides, context=context)
 
 
 def open_run(source: RunConfig | str | Path, overrides: Sequence[str]) -> tuple[RunConfig, RunDir]:
@@ -283,6 +287,7 @@ class Node:
             environment = role_environment(
                 role, self.config, self.plan, node=self.own, launch=self.launch, address=address
             )
+            environment[TOKEN_DIRECTORY] = str(self.run.path / "control")
             self.processes.start(role.name, command(self.run, role), environment, log, role.cores)
             if role.name == "trainer-0":
                 self.follower = LogFollower(log)

@@ -20,6 +20,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from megadistill.launch.runtime import orphan_killer
+from megadistill.launch.runtime.compile_caches import compile_caches
 from megadistill.support.escaping import terminal_text
 from megadistill.support.logs import without_library_warnings
 
@@ -90,7 +91,7 @@ class Processes:
             with pinned(cores):
                 process = subprocess.Popen(
                     command,
-                    env=environment,
+                    env={**environment, **compile_caches(environment)},
                     stdin=subprocess.DEVNULL,
                     stdout=stream,
                     stderr=subprocess.STDOUT,
