@@ -2,6 +2,7 @@
 
 from collections.abc import Callable
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -10,6 +11,7 @@ from megadistill.config import KINDS, dump, kind_of
 from megadistill.config.staged import StagedConfig
 from megadistill.config.stored_reading import keep_reading
 from megadistill.launch.allowed_paths import check_root
+from megadistill.launch.workflow.ownership import sole_writer
 from megadistill.launch.workflow.shards import Arguments, Shard
 from megadistill.launch.workflow.staged_work import StagedWork
 from megadistill.rollout.backend.vllm_arguments import vllm_environment
@@ -23,7 +25,7 @@ def begin(config: StagedConfig, *verb: str) -> StagedWork:
     """Create the directory and store the resolved config. `verb` is the command that resumes it.
 
     Raises `ValueError` if the directory holds another kind of work, whose config would be
-    overwritten.
+    overwritten, or if another command is working in it.
     """
     check_root("runs_dir", config.root)
     check_format(config.root)
@@ -34,10 +36,11 @@ def begin(config: StagedConfig, *verb: str) -> StagedWork:
         raise ValueError(
             f"{config.root}: holds another kind of work. Change `name` to use a new directory."
         )
-    config.root.mkdir(mode=0o700, parents=True, exist_ok=True)
-    keep_reading(config.root)
-    write_format(config.root)
-    write_atomic(config_file, dump(config))
+    store_config = partial(write_atomic, config_file, dump(config))
+    with sole_writer(config.root):
+        keep_reading(config.root)
+        write_format(config.root)
+        store_config()
     return StagedWork(
         name=config.name,
         root=config.root,
@@ -45,6 +48,7 @@ def begin(config: StagedConfig, *verb: str) -> StagedWork:
         limits=config.shards,
         cluster=config.cluster,
         is_new=is_new,
+        store_config=store_config,
     )
 
 

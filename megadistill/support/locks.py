@@ -13,7 +13,7 @@ import math
 import os
 import time
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from pathlib import Path
 
 POLL_S = 0.1
@@ -47,15 +47,6 @@ def held_lock(
             if time.monotonic() > deadline:
                 raise ValueError(busy() if busy else f"{file}: locked by another process")
             time.sleep(POLL_S)
-        yield
-
-
-@contextmanager
-def shared_lock(file: Path) -> Iterator[None]:
-    """Make `is_locked` true during the block, without excluding other callers of this function."""
-    with file.open("a+") as stream:
-        with suppress(OSError):  # It only shows that a process is there, so it may be missing.
-            fcntl.flock(stream, fcntl.LOCK_SH)
         yield
 
 

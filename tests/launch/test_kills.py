@@ -54,6 +54,7 @@ def test_concurrent_calls_submit_each_job_once(
         return slurm.submit(*words)
 
     monkeypatch.setattr(stages, "submit_array", slowly)
+    monkeypatch.setattr("megadistill.launch.workflow.ownership.LOCK_WAIT_S", 60)
     with ThreadPoolExecutor(2) as calls:
         said = list(calls.map(run_work, [make_work(tmp_path, CLUSTER) for _ in range(2)]))
     assert [name for name, _ in slurm.dependencies()] == [

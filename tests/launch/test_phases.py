@@ -1,5 +1,6 @@
 """Pipelines of toy shards, which run in the test's process. Slurm's queue is a dictionary here."""
 
+import contextvars
 import errno
 import json
 import os
@@ -39,7 +40,7 @@ ALL_ITEMS = {"0 0": 1, "0 1": 1, "1 0": 1, "1 1": 1, "1 2": 1}
 @pytest.fixture(autouse=True)
 def quick(monkeypatch):
     monkeypatch.setattr(local, "POLL_S", 0.01)
-    monkeypatch.setattr(phases, "LOCK_WAIT_S", 0)
+    monkeypatch.setattr("megadistill.launch.workflow.ownership.LOCK_WAIT_S", 0)
     monkeypatch.setattr(slurm, "WAIT_POLL_S", 0.01)
     monkeypatch.setattr("megadistill.launch.workflow.shards.escape_log_messages", lambda: None)
     monkeypatch.setattr("logging.basicConfig", lambda **_: None)
@@ -225,7 +226,7 @@ def test_a_second_driver_is_rejected_and_status_shows_the_first(tmp_path, capsys
     def program():
         yield from one_phase(items_stage(tmp_path, 0))
         with pytest.raises(ValueError, match=f"{tmp_path}: another process"):
-            driver(tmp_path).run(two_phases(tmp_path))
+            contextvars.Context().run(driver(tmp_path).run, two_phases(tmp_path))
         return cli(capsys, "status", tmp_path)
 
     code, text = driver(tmp_path).run(program())

@@ -13,7 +13,8 @@ current hash, so changing a config also reruns everything that depends on it.
 """
 
 import os
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass, field
 from functools import cached_property
 from pathlib import Path
@@ -35,6 +36,7 @@ from megadistill.launch.runtime.processes import say
 from megadistill.launch.slurm import JOBS, delete_if_rejected
 from megadistill.launch.workflow.commands import CommandArguments, with_resources, work_shards
 from megadistill.launch.workflow.driver import WorkflowDriver
+from megadistill.launch.workflow.ownership import sole_writer
 from megadistill.launch.workflow.records import PLAN, Stage, read_plan, write_plan
 from megadistill.launch.workflow.run_stage import Gang, computed
 from megadistill.launch.workflow.shards import Shard
@@ -301,11 +303,9 @@ class Campaign:
         """Return every stage's command lines, so that they can be checked before submission."""
         return {name: plan.commands() for name, plan in self.plans.items()}
 
-    def begin(self) -> None:
-        """Create the directory with mode 0700 and store the configs in it.
-
-        `compat/v0_2.py` first upgrades a directory that version 0.1 wrote.
-        """
+    @contextmanager
+    def writing(self) -> Iterator[None]:
+        """Check that the campaign may use its directory, and keep other commands out of it."""
         check_root("runs_dir", self.root)
         if (self.root / "config.yaml").exists():
             raise ValueError(
@@ -315,18 +315,25 @@ class Campaign:
         for stage in self.stages.values():  # Check all stages before writing anything.
             if isinstance(stage, Gang):
                 stage.check_inputs()
-        self.root.mkdir(mode=0o700, parents=True, exist_ok=True)
-        if self.split == "id":  # The new format number would hide that a release began it.
-            write_atomic(self.root / SPLIT_BY_ID, "")
-        keep_reading(self.root)
-        write_format(self.root)
-        for name in ("configs", "stages"):
-            (self.root / name).mkdir(mode=0o700, exist_ok=True)
-        for name, plan in self.plans.items():
-            (self.root / "stages" / name).mkdir(mode=0o700, exist_ok=True)
-            plan.keep_config()
-        write_atomic(self.root / "campaign.yaml", dump(self.config))
-        write_plan(self.root, list(self.stages.values()))
+        with sole_writer(self.root):
+            yield
+
+    def begin(self) -> None:
+        """Create the directory with mode 0700 and store the configs in it.
+
+        `compat/v0_2.py` first upgrades a directory that version 0.1 wrote.
+        """
+        with self.writing():
+            if self.split == "id":  # The new format number would hide that a release began it.
+                write_atomic(self.root / SPLIT_BY_ID, "")
+            keep_reading(self.root)
+            write_format(self.root)
+            (self.root / "configs").mkdir(exist_ok=True)
+            for name, plan in self.plans.items():
+                (self.root / "stages" / name).mkdir(exist_ok=True)
+                plan.keep_config()
+            write_atomic(self.root / "campaign.yaml", dump(self.config))
+            write_plan(self.root, list(self.stages.values()))
 
     @property
     def stages(self) -> dict[str, Stage]:
@@ -342,14 +349,14 @@ class Campaign:
                 "image needs Slurm's commands. Otherwise, request their GPUs in `resources` and "
                 "add cluster=null to `args`."
             )
-        with delete_if_rejected(self.root, is_new=not self.root.exists()):
+        with delete_if_rejected(self.root, is_new=not self.root.exists()), self.writing():
             self.begin()
             return submit_stages(list(self.stages.values()))
 
     def run_here(self) -> bool:
         """Run the stages in order on this machine, and return whether all succeeded."""
-        self.begin()
-        with self.driver.driving():
+        with self.writing(), self.driver.driving():
+            self.begin()
             return self.driver.run_here(list(self.stages.values()))
 
     @cached_property

@@ -13,7 +13,7 @@ Once jobs are submitted, one of three processes continues the workflow:
 import os
 import sys
 from collections.abc import Iterator, Sequence
-from contextlib import AbstractContextManager, contextmanager
+from contextlib import contextmanager
 from dataclasses import dataclass, field
 from pathlib import Path
 
@@ -23,12 +23,12 @@ from megadistill.launch.runtime.processes import say
 from megadistill.launch.runtime.stopping import STOPPED, StopRequest
 from megadistill.launch.workflow.continuation import Continuation
 from megadistill.launch.workflow.local import AfterStage, run_stages
-from megadistill.launch.workflow.records import CANCELLED, LOCK, Stage, read_plan, write_records
+from megadistill.launch.workflow.ownership import sole_writer
+from megadistill.launch.workflow.records import CANCELLED, Stage, read_plan, write_records
 from megadistill.launch.workflow.shards import MAY_WAIT, caller_shard
 from megadistill.launch.workflow.stages import StageRecord
 from megadistill.launch.workflow.submit import queued_jobs, submit_stages
 from megadistill.support.escaping import shell_word
-from megadistill.support.locks import shared_lock
 
 RESULT = "result"
 
@@ -65,10 +65,11 @@ class WorkflowDriver:
 
     @contextmanager
     def driving(self) -> Iterator[None]:
-        """Let `status` and `cancel` find this process. A user's rerun lifts a cancellation."""
-        self.root.mkdir(mode=0o700, parents=True, exist_ok=True)
-        (self.root / LOCK).parent.mkdir(mode=0o700, exist_ok=True)
-        with self._lock():
+        """Exclude other commands, and let `status` and `cancel` find this process.
+
+        A user's rerun lifts a cancellation.
+        """
+        with sole_writer(self.root):
             if not self.is_continuing:
                 (self.root / CANCELLED).unlink(missing_ok=True)
             yield
@@ -138,10 +139,6 @@ class WorkflowDriver:
             stop.reason = stop.reason or "megadistill cancel"
 
     # Pipelines override the following.
-
-    def _lock(self) -> AbstractContextManager[None]:
-        """Take the lock without excluding other commands, since each shard has its own."""
-        return shared_lock(self.root / LOCK)
 
     def _submissions(self) -> int:
         """Return how often the current stages were submitted since a user last ran the command."""

@@ -19,7 +19,7 @@ workflow, and its continuation submits the next one.
 import os
 import time
 from collections.abc import Generator, Sequence
-from contextlib import AbstractContextManager, ExitStack, closing, suppress
+from contextlib import ExitStack, closing, suppress
 from dataclasses import dataclass, field, replace
 from functools import cached_property
 from typing import TypeVar
@@ -37,7 +37,7 @@ from megadistill.launch.workflow.continuation import Continuation
 from megadistill.launch.workflow.driver import WorkflowDriver
 from megadistill.launch.workflow.local import LocalStages, stage_log, uses_gpus
 from megadistill.launch.workflow.phase_records import NEXT_PHASE, PhaseRecord, PipelineRecord
-from megadistill.launch.workflow.records import LOCK, Stage, write_records
+from megadistill.launch.workflow.records import Stage, write_records
 from megadistill.launch.workflow.run_stage import Gang
 from megadistill.launch.workflow.shards import caller_shard
 from megadistill.launch.workflow.stages import ShardedStage, StageRecord
@@ -49,15 +49,9 @@ from megadistill.launch.workflow.status import (
     no_alarms,
 )
 from megadistill.launch.workflow.submit import queued_jobs
-from megadistill.support.escaping import shell_word
-from megadistill.support.locks import held_lock
 
 T = TypeVar("T")
 
-LOCK_WAIT_S = 2.0
-"""How long to wait for the lock, which `status` takes for a moment to see whether it is free."""
-JOB_LOCK_WAIT_S = 120.0
-"""How long a job waits for the lock, since a rerun of the command may be submitting."""
 SAVE_S = 10.0
 """The interval at which the working time is stored, and so the most that a kill can lose."""
 RESUME = "Run the same command again to resume."
@@ -173,15 +167,6 @@ class Driver(WorkflowDriver):
             finally:
                 with suppress(OSError):  # A full disk must not hide the first error.
                     self._save()
-
-    def _lock(self) -> AbstractContextManager[None]:
-        """Exclude other processes, which would store their own decisions."""
-        busy = (
-            f"{self.root}: another process is running this pipeline. Follow it with `megadistill "
-            f"status {shell_word(self.root)}`, or stop it with `megadistill cancel`."
-        )
-        wait_s = JOB_LOCK_WAIT_S if self.is_continuing else LOCK_WAIT_S
-        return held_lock(self.root / LOCK, wait_s, lambda: busy)
 
     def _advance(self, program: Generator[Phase, None, T], *, wait: bool) -> T | None:
         self._save()

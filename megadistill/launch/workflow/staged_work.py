@@ -36,6 +36,8 @@ class StagedWork:
     """If None, everything runs on this machine."""
     is_new: bool = False
     """Whether this call created the directory."""
+    store_config: Callable[[], None] = lambda: None
+    """Writes the config. Another command may have replaced it before `run` took the lock."""
     stages: list[ShardedStage] = field(default_factory=list)
     """The stages, in dependency order."""
 
@@ -70,6 +72,7 @@ class StagedWork:
         driver = self.driver
         continuation = driver.continuation
         with delete_if_rejected(self.root, is_new=self.is_new), driver.driving():
+            self.store_config()
             result = [continuation.stage()] if continuation.is_this_process else []
             write_plan(self.root, [*self.stages, *result])
             if not driver.is_continuing:

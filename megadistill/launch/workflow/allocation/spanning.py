@@ -3,6 +3,7 @@
 If that fails, the shard still has all of its tries on one node, where it resumes.
 """
 
+import os
 import time
 from collections.abc import Sequence
 from dataclasses import dataclass, fields
@@ -24,6 +25,7 @@ from megadistill.launch.workflow.shards import (
     run_shard,
 )
 from megadistill.launch.workflow.stages import ShardedStage
+from megadistill.support.listening import TOKEN_DIRECTORY
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -45,6 +47,7 @@ class NodeArguments(ShardArguments):
 
 def run_on_node(_directory: Path, arguments: NodeArguments) -> None:
     """Call the spanning shard's function. Node 0 then marks it as done (shard function)."""
+    os.environ[TOKEN_DIRECTORY] = str(arguments.shard)
     NODE_GROUP.set(arguments.group)
     if arguments.group.node == 0:
         run_shard(arguments.shard)
