@@ -25,9 +25,7 @@ class ShardsConfig(LimitsConfig):
     system and benchmark.
     """
     block: PositiveInt = 64
-    """Number of rows that are saved together. An interrupted shard repeats only its unfinished
-    blocks.
-    """
+    """Number of rows per result file. Answers are saved as they arrive, whatever this is."""
 
 
 class StagedConfig(Config):

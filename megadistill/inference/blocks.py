@@ -1,18 +1,23 @@
 """Saves a shard's rows in fixed-size Parquet blocks, so that interrupted work can resume.
 
-Each block is written atomically. Each row has a key, the hash of everything it depends on. A shard
-reuses any saved row with a matching key, whether it wrote the row itself or a shard from an earlier
-invocation of the stage did. Changing the block size or the number of shards, or adding input rows,
-therefore recomputes nothing. A failed row is saved without a key and is retried.
+Each block is written atomically. Until then, its rows are appended to a journal as they arrive, so
+a kill loses none of them.
+
+Each row has a key, the hash of everything it depends on. A shard reuses any saved row with a
+matching key, whether it wrote the row itself or a shard from an earlier invocation of the stage
+did. Changing the block size or the number of shards, or adding input rows, therefore recomputes
+nothing. A failed row is saved without a key and is retried.
 """
 
 import json
 import logging
 import time
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import suppress
 from datetime import timedelta
+from itertools import chain
 from pathlib import Path
-from typing import Any, Self, TypeVar
+from typing import Any, BinaryIO, Self, TypeVar
 
 import pyarrow as pa
 import pyarrow.parquet as pq
@@ -30,6 +35,8 @@ Row = dict[str, Any]
 Columns = Mapping[str, Any]
 """Maps each column name to a pyarrow type, or to the name of a primitive one."""
 KEY = "key"
+JOURNAL = "journal.arrows"
+"""The Arrow stream with the rows whose blocks were incomplete when they arrived."""
 PROGRESS_S = 5.0
 """Minimum number of seconds between two progress lines in a shard's log."""
 EXTENT = {
@@ -62,19 +69,29 @@ class RowNamer:
 class Blocks:
     """The rows of one shard, indexed by position and saved in blocks of `size` rows.
 
-    A block is written as soon as it is complete, so a killed shard loses only its incomplete
-    blocks. Used as a context manager, it also saves those when an exception or a stop request ends
-    the shard.
+    Use it as a context manager, which keeps the journal open.
     """
 
     def __init__(
-        self, directory: Path, columns: Columns, labels: Sequence[Row], *, size: int
+        self,
+        directory: Path,
+        columns: Columns,
+        labels: Sequence[Row],
+        *,
+        size: int,
+        is_final: Callable[[Row], bool] | None = None,
     ) -> None:
-        """Load the saved rows. `labels` holds each row's `key` and other predetermined columns."""
+        """Load the saved rows. `labels` holds each row's `key` and other predetermined columns.
+
+        Saved rows that fail `is_final` are computed again.
+        """
+        self._is_final = is_final
         self.directory = directory
         self.size = size
         self._labels = labels
         self._columns = {**columns, KEY: "string"}
+        self._schema = _schema(self._columns)
+        self._journal: BinaryIO | None = None
         self._pending: dict[int, dict[int, Row]] = {}
         self._saved: set[int] = set()
         remove_incomplete(directory)
@@ -86,13 +103,20 @@ class Blocks:
         self._start_time = self._last_log_time = time.monotonic()
 
     def __enter__(self) -> Self:
+        rows = [row for block in self._pending.values() for row in block.values()]
+        with atomic_file(self.directory / JOURNAL) as temporary:  # A kill may have torn its end.
+            temporary.write_bytes(self._schema.serialize().to_pybytes() + self._serialized(rows))
+        self._journal = (self.directory / JOURNAL).open("ab")
         return self
 
     def __exit__(self, *_: object) -> None:
-        """Save the rows of incomplete blocks, so that the next attempt can find them by key."""
-        rows = [row for block in self._pending.values() for row in block.values() if row[KEY]]
-        if rows:
-            write_rows(self.directory / "rest.parquet", rows, self._columns)
+        assert self._journal is not None
+        self._journal.close()
+        if not self._pending:
+            (self.directory / JOURNAL).unlink()
+
+    def _serialized(self, rows: Sequence[Row]) -> bytes:
+        return bytes(pa.RecordBatch.from_pylist(rows, schema=self._schema).serialize())
 
     def missing(self) -> list[int]:
         """Return the positions that have no row yet, in order."""
@@ -103,6 +127,9 @@ class Blocks:
     def add(self, position: int, row: Row, *, failed: bool = False) -> None:
         """Add the row at `position`, and log progress periodically."""
         self._store(position, row, failed=failed)
+        if self._journal is not None and position // self.size in self._pending and not failed:
+            self._journal.write(self._serialized([self._pending[position // self.size][position]]))
+            self._journal.flush()
         self._num_added += 1
         if (now := time.monotonic()) - self._last_log_time >= PROGRESS_S:
             self._last_log_time = now
@@ -138,33 +165,57 @@ class Blocks:
     def _file(self, number: int) -> Path:
         return self.directory / f"block-{number:06d}.parquet"
 
+    def _is_saved(self, number: int) -> bool:
+        """Return whether a block's file has exactly its rows, none of which needs a retry."""
+        file = self._file(number)
+        labels = self._labels[number * self.size : (number + 1) * self.size]
+        if _keys_in(file) != [label[KEY] for label in labels]:
+            return False
+        return self._is_final is None or all(map(self._is_final, read_rows_of(file)))
+
     def _reuse_saved_rows(self) -> None:
         wanted: dict[str, list[int]] = {}
         for position, label in enumerate(self._labels):
             number = position // self.size
-            if position % self.size == 0 and None not in _keys_in(self._file(number)):
+            if position % self.size == 0 and self._is_saved(number):
                 self._saved.add(number)
             if number not in self._saved:
                 wanted.setdefault(label[KEY], []).append(position)
-        for file in self._sources() if wanted else []:
-            if wanted.keys() & set(_keys_in(file)):
-                for row in read_rows_of(file):
+        for folder in self._folders() if wanted else []:
+            files = sorted(folder.glob("*.parquet"))
+            useful = (file for file in files if wanted.keys() & set(_keys_in(file)))
+            for rows in chain(map(read_rows_of, useful), _read_journal(folder / JOURNAL)):
+                for row in filter(self._is_final, rows):
                     for position in wanted.pop(row[KEY], ()):
                         self._store(position, row)
 
     def _reuse_imported_rows(self) -> None:
         rows = read_json(ShardFolder(self.directory.parent).imported_rows_file) or {}
         for position in self.missing():
-            if str(position) in rows:
-                self._store(position, rows[str(position)])
+            row = rows.get(str(position))
+            if row is not None and (self._is_final is None or self._is_final(row)):
+                self._store(position, row)
 
-    def _sources(self) -> list[Path]:
-        """List the Parquet files of this shard and of the stage's superseded shards."""
+    def _folders(self) -> list[Path]:
+        """List the output directories of this shard and of the stage's superseded shards."""
         folders = [self.directory]
         shards = self.directory.parents[1]
         if (file := shards.parent / EARLIER).exists():
             folders += [ShardFolder(shards / key).output for key in json.loads(file.read_text())]
-        return [file for folder in folders for file in sorted(folder.glob("*.parquet"))]
+        return folders
+
+
+def _read_journal(file: Path) -> Iterator[list[Row]]:
+    """Yield a journal's batches of rows, up to the first that was not written completely."""
+    with suppress(OSError, pa.ArrowInvalid), pa.ipc.open_stream(file.read_bytes()) as reader:
+        for batch in reader:
+            yield batch.to_pylist()
+
+
+def _schema(columns: Columns) -> pa.Schema:
+    return pa.schema(
+        [(name, getattr(pa, t)() if isinstance(t, str) else t) for name, t in columns.items()]
+    )
 
 
 def _keys_in(file: Path) -> list[str | None]:
@@ -195,10 +246,7 @@ def write_rows(file: Path, rows: Sequence[Row], columns: Columns) -> None:
     import datasets  # noqa: PLC0415 - slow to import, and not needed for reading
 
     datasets.disable_progress_bars()
-    schema = pa.schema(
-        [(name, getattr(pa, t)() if isinstance(t, str) else t) for name, t in columns.items()]
-    )
-    table = datasets.Dataset(pa.Table.from_pylist([dict(row) for row in rows], schema=schema))
+    table = datasets.Dataset(pa.Table.from_pylist(list(map(dict, rows)), schema=_schema(columns)))
     with atomic_file(file) as temporary:
         table.to_parquet(temporary)
 
