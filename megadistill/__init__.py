@@ -16,7 +16,7 @@ from megadistill.compat import importer
 from megadistill.support.media_packages import guard_against_broken_packages
 from megadistill.support.openmp import limit_spinning
 
-__version__ = "0.7.0"
+__version__ = "0.8.0"
 
 __all__ = [
     "Cancelled",

@@ -28,10 +28,12 @@ from dataclasses import asdict, dataclass, replace
 from pathlib import Path
 from typing import Any
 
+from megadistill.compat.changed_defaults import has_old_defaults, with_begun_defaults
 from megadistill.compat.formats import CURRENT_FORMAT, check_format, check_number, write_format
 from megadistill.config import RunConfig, dump, first_day, load, parse, read_tree, resolve_path
 from megadistill.config.algorithm import DistillationConfig
-from megadistill.config.loading import with_released_split
+from megadistill.config.credentials import hide_secrets
+from megadistill.config.loading import with_released_settings
 from megadistill.config.stored_reading import keep_reading
 from megadistill.config.stored_split import stored_split, with_split
 from megadistill.run_inputs import KnownInput, content_of, inputs_of, move_advice, name_of, renamed
@@ -161,6 +163,8 @@ class RunDir:
                 self._inputs_file.unlink(missing_ok=True)
             elif changed:
                 self._record_earlier_paths(config)
+            if has_old_defaults(self.path):  # The new format number would hide them.
+                write_atomic(self.config_file, dump(self.load_config()))
         keep_reading(self.path)
         write_format(self.path)
         if self._changes_length(changed, config) and self.read_progress().step:
@@ -168,6 +172,7 @@ class RunDir:
         if changed:
             self.note_event("settings changed", changed)
         if changed or not self.config_file.exists():
+            write_atomic(self._origin_file, json.dumps({"path": str(Path.cwd())}))
             write_atomic(self.config_file, dump(config))
 
     def make_directories(self) -> None:
@@ -181,7 +186,7 @@ class RunDir:
 
     def look_at_config(self) -> RunConfig:
         """Load the config for display, ignoring keys that another version wrote."""
-        tree = with_released_split(read_tree(self.config_file))
+        tree = with_released_settings(read_tree(self.config_file), self.path)
         return parse(RunConfig, tree, str(self.config_file), unknown="ignore", stored=True)
 
     def has_done(self, config: RunConfig) -> bool:
@@ -200,7 +205,9 @@ class RunDir:
             stream.write(json.dumps(line) + "\n")
 
     def as_begun(self, config: RunConfig) -> RunConfig:
-        """Set `data.date` and `data.split` to those the run began with, unless they are set."""
+        """Give the unset date, split and changed defaults the values that the run began with."""
+        if self.metrics_file.exists() and self.config_file.exists():
+            config = with_begun_defaults(config, self.load_config())
         date = config.data.date or first_day(self.config_file, "data", "date")
         data = with_split(config.data, stored_split(self.config_file))
         return config.model_copy(update={"data": data.model_copy(update={"date": date})})
@@ -342,7 +349,7 @@ class RunDir:
         is_same_place = export_dir == self.load_config().checkpoint.export_dir
         # Otherwise, a directory at `export_dir` is someone else's.
         if export.exists() and (not export_dir or (self.has_exported and is_same_place)):
-            self.exports.mkdir(mode=0o700, exist_ok=True)
+            self.exports.mkdir(exist_ok=True)
             target = self.step_export(self.exported_step(progress.steps))
             if record.exists() and not target.exists():
                 write_atomic(self._export_record(target), record.read_text(encoding="utf-8"))
@@ -414,12 +421,17 @@ class RunDir:
         return self.working_directory(config) / resolve_path(config.checkpoint.export_dir)
 
     def working_directory(self, config: RunConfig) -> Path:
-        """Return the directory that the run was started from, as far as `runs_dir` reveals it."""
+        """Return the directory that the run was started from, or this one if that is unknown."""
         relative = Path(config.runs_dir, config.name)
         depth = len(relative.parts)
         if not relative.is_absolute() and self.path.parts[-depth:] == relative.parts:
             return self.path.parents[depth - 1]
-        return Path.cwd()
+        stored = (read_as(dict[str, Path], self._origin_file) or {}).get("path")
+        return stored if stored and os.path.isdir(stored) else Path.cwd()  # noqa: PTH112 - never raises
+
+    @property
+    def _origin_file(self) -> Path:
+        return self.path / "state" / "working_directory.json"
 
     @property
     def exports(self) -> Path:
@@ -455,7 +467,7 @@ class RunDir:
     def record_export(self, export: Path) -> None:
         """Record the files of a new export, so that deleting it spares those that are added."""
         record = self._export_record(export)
-        record.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
+        record.parent.mkdir(parents=True, exist_ok=True)
         write_atomic(record, json.dumps(stamps(export)))
 
     def forget_export(self, export: Path) -> None:
@@ -575,7 +587,7 @@ class RunDir:
         """Create an empty checkpoint directory. Only rank 0 may call this."""
         directory = self.checkpoint(step)
         discard(directory, checkpoint_files(directory))
-        directory.mkdir(mode=0o700, parents=True)
+        directory.mkdir(parents=True)
         return directory
 
     def complete_checkpoint(self, step: int, crc32: Mapping[str, str]) -> None:
@@ -721,7 +733,7 @@ def _effective_settings(config: RunConfig) -> dict[str, Any]:
 def changed_values(old: Mapping[str, Any], new: Mapping[str, Any]) -> dict[str, str]:
     """Return key -> `old -> new` for every value that differs between two mappings."""
     return {
-        key: f"{old.get(key, 'absent')} -> {new.get(key, 'absent')}"
+        key: " -> ".join(str(hide_secrets(one.get(key, "absent"), key)) for one in (old, new))
         for key in {**old, **new}
         if key not in old or key not in new or old[key] != new[key]
     }

@@ -685,7 +685,6 @@ NAMES: dict[str, dict[str, str]] = {
     },
     "refine.fusing": {
         "Candidate": "FusedAnswer",
-        "PASSING": "RETRYABLE_REASONS",
         "chosen_work": "pairs_to_fuse",
     },
     "refine.records": {"OF_CHOICES": "MULTIPLE_CHOICE_KEYS"},

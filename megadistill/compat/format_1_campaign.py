@@ -136,7 +136,7 @@ def _old_digest(plan: StagePlan, needs: list[str]) -> str | None:
         config, run = plan.open_run()
         if not run.config_file.exists():
             return None
-        changed = changed_settings(run.load_config(), config)
+        changed = changed_settings(run.load_config(), run.as_begun(config))
         if not all(f"{key}.".startswith(MAY_CHANGE + PLACES) for key in changed):
             return None
         settings = yaml.safe_load(run.config_file.read_text("utf-8"))

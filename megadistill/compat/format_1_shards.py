@@ -220,6 +220,8 @@ def _rewrite_rows(new: Any, shards: list[_OldShard]) -> Rows:
 def _filter_rows(new: Any, shards: list[_OldShard]) -> Rows:
     from megadistill.inference.blocks import read_blocks
 
+    if new.check_script:  # Version 0.1 never tested whether the encoder reads the text.
+        return iter(())
     rows: dict[tuple[str, str | None], Row] = {}
     for shard in shards:
         old = shard.arguments
@@ -231,7 +233,7 @@ def _filter_rows(new: Any, shards: list[_OldShard]) -> Rows:
 
 
 def _fusion_rows(new: Any, shards: list[_OldShard]) -> Rows:
-    from megadistill.refine.fusing import RETRYABLE_REASONS, pairs_to_fuse
+    from megadistill.refine.fusing import pairs_to_fuse
 
     dumped = new.model_dump(mode="json")
     rows: dict[tuple[str, str | None], Row] = {}
@@ -243,8 +245,7 @@ def _fusion_rows(new: Any, shards: list[_OldShard]) -> Rows:
             and all(_same_model(old["models"][name], model) for name, model in new.models.items())
         ):
             records, rewrites = shard.records(), shard.rewrites()
-            usable = [row for row in shard.rows() if row["reason"] not in RETRYABLE_REASONS]
-            rows |= {(records[row["index"]], rewrites[row["index"]]): row for row in usable}
+            rows |= {(records[row["index"]], rewrites[row["index"]]): row for row in shard.rows()}
     return _lookup(rows, [(_record_id(record), rewrite) for record, rewrite in pairs_to_fuse(new)])
 
 

@@ -7,6 +7,7 @@ of its own, and would replace its phases.
 In format 5, they plan and select their candidates differently, so version 0.4 would do the same.
 Format 6 keeps version 0.5 from resuming work that a later version has planned or migrated.
 Format 7 may have config keys that version 0.6 does not know, and its overrides merge mappings.
+In format 8, a run's unset settings have other defaults (see `changed_defaults`).
 
 Raise `CURRENT_FORMAT` whenever this version would misread a directory that the next one writes.
 """
@@ -15,7 +16,7 @@ import os
 import secrets
 from pathlib import Path
 
-CURRENT_FORMAT = 7
+CURRENT_FORMAT = 8
 FORMAT_FILE = "FORMAT"
 """The file with a directory's format number. It has no suffix, so it is never read as data."""
 STORED_CONFIGS = ("config.yaml", "campaign.yaml", "study.yaml")
@@ -71,6 +72,13 @@ def check_stored_config(file: Path) -> None:
 def is_config_of_run(file: Path) -> bool:
     """Return whether a file is the config that a run directory stores."""
     return file.name == "config.yaml" and (file.parent / "state").is_dir()
+
+
+def is_stored(file: Path) -> bool:
+    """Return whether a config file is inside a directory that megadistill has written."""
+    if file.name in STORED_CONFIGS and any((file.parent / n).is_dir() for n in ("state", "stages")):
+        return True  # Versions 0.1 and 0.2 recorded no format.
+    return any(os.path.isfile(parent / FORMAT_FILE) for parent in file.parents)  # noqa: PTH113 - never raises
 
 
 def overrides_replace(directory: Path) -> bool:

@@ -7,7 +7,8 @@ is 5400 and `1e-6` is a string.
 import copy
 import re
 from functools import lru_cache
-from typing import Any
+from itertools import chain
+from typing import Any, NamedTuple
 
 import yaml
 from ruamel.yaml import YAML
@@ -17,6 +18,10 @@ from ruamel.yaml.nodes import MappingNode, Node, ScalarNode
 
 MAX_VALUES = 100_000
 """Maximum number of values in one file after its aliases are expanded."""
+MAX_CHARACTERS = 4_000_000
+"""Maximum length of one file, and of its keys and values after its aliases are expanded."""
+MAX_DEPTH = 64
+"""Maximum number of nested levels in a file, and of parts in a dotted key."""
 
 _TAG = "tag:yaml.org,2002:"
 _NUMBERS = {
@@ -41,6 +46,7 @@ def read_yaml(text: str) -> Any:
 
 @lru_cache(maxsize=256)  # Every run of a study includes the same files.
 def _parse(text: str) -> Any:
+    _Size(characters=len(text)).check()
     reader = YAML(typ="safe", pure=True)
     reader.Constructor = _Constructor
     reader.composer.warn_double_anchors = False
@@ -68,7 +74,7 @@ class _Constructor(SafeConstructor):
     """Adds limits, and leaves dates and names such as `007` or `2026_11_28` as text."""
 
     def construct_document(self, node: Node) -> Any:
-        _count_values(node, {})
+        _expanded_size(node, {})
         return super().construct_document(node)
 
     def flatten_mapping(self, node: MappingNode) -> None:
@@ -114,13 +120,33 @@ def _reject_duplicate_keys(node: MappingNode) -> None:
         lines[key.value] = line
 
 
-def _count_values(node: Node, counts: dict[int, int]) -> int:
-    """Count the values in a node with its aliases expanded, and reject more than `MAX_VALUES`."""
+class _Size(NamedTuple):
+    """The size of a YAML node."""
+
+    values: int = 1
+    characters: int = 0
+    depth: int = 0
+
+    def check(self) -> None:
+        limits = _Size(MAX_VALUES, MAX_CHARACTERS, MAX_DEPTH)
+        for size, limit, unit in zip(self, limits, ("values", "characters", "levels"), strict=True):
+            if size > limit:
+                raise ValueError(f"it has more than {limit} {unit} after expanding aliases")
+
+
+def _expanded_size(node: Node, sizes: dict[int, _Size]) -> _Size:
+    """Measure a node with its aliases expanded, and reject one that exceeds a limit."""
     if isinstance(node, ScalarNode):
-        return 1
-    if id(node) not in counts:
-        children = [pair[1] for pair in node.value] if isinstance(node, MappingNode) else node.value
-        counts[id(node)] = 1 + sum(_count_values(child, counts) for child in children)
-    if counts[id(node)] > MAX_VALUES:
-        raise ValueError(f"it has more than {MAX_VALUES} values after expanding aliases")
-    return counts[id(node)]
+        return _Size(characters=len(node.value))
+    if id(node) not in sizes:
+        is_mapping = isinstance(node, MappingNode)
+        children = chain.from_iterable(node.value) if is_mapping else node.value
+        parts = [_expanded_size(child, sizes) for child in children]
+        num_keys = len(node.value) if is_mapping else 0
+        sizes[id(node)] = _Size(
+            values=1 + sum(part.values for part in parts) - num_keys,
+            characters=sum(part.characters for part in parts),
+            depth=1 + max((part.depth for part in parts), default=0),
+        )
+        sizes[id(node)].check()
+    return sizes[id(node)]

@@ -1,10 +1,11 @@
 """Loads a configuration from YAML files, their includes and `key.path=value` overrides."""
 
 import datetime
+import itertools
 import json
 import os
 import re
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from difflib import get_close_matches
 from functools import cache
 from pathlib import Path
@@ -15,9 +16,16 @@ import yaml
 from pydantic import ValidationError
 from pydantic_core import to_jsonable_python
 
-from megadistill.compat.formats import ACCEPTED_BY_0_1, check_stored_config, is_config_of_run
+from megadistill.compat.changed_defaults import has_old_defaults, with_old_defaults
+from megadistill.compat.formats import (
+    ACCEPTED_BY_0_1,
+    check_stored_config,
+    is_config_of_run,
+    is_stored,
+)
 from megadistill.config.aliases import ALIASES, add_to_schema, alias_at, resolve_aliases
-from megadistill.config.core_yaml import read_yaml, write_yaml
+from megadistill.config.core_yaml import MAX_DEPTH, read_yaml, write_yaml
+from megadistill.config.credentials import hide_in_text, secret_problems
 from megadistill.config.fields import Config, existing_path
 from megadistill.config.hydra_syntax import INTERPOLATION, override_advice
 from megadistill.config.merging import (
@@ -34,6 +42,8 @@ from megadistill.config.stored_overrides import older_work
 Kind = TypeVar("Kind", bound=Config)
 FILES = (".yaml", ".yml")
 """An override with one of these suffixes is a file to merge."""
+MAX_INCLUDES = 100
+"""Maximum number of files that one file includes, counting nested and repeated includes."""
 Overrides = Sequence[str] | Mapping[str, object]
 """Either `key=value` strings and YAML files, as on the command line, or dotted keys and values."""
 _MESSAGES = {
@@ -69,14 +79,15 @@ def load(kind: type[Kind], path: str | Path, overrides: Overrides = ()) -> Kind:
     tree = read_tree(path, overrides)
     is_of_run = is_config_of_run(config_path(path))
     if is_of_run:
-        tree = with_released_split(tree)
+        tree = with_released_settings(tree, config_path(path).parent)
     return parse(kind, tree, source=str(path), stored=is_of_run and not overrides)
 
 
-def with_released_split(stored: dict[str, Any]) -> dict[str, Any]:
-    """Add `data.split: id` to a run's stored config if it has no split, as in 0.1 and 0.2."""
-    data = stored.get("data")
-    return stored | {"data": {"split": "id", **data}} if isinstance(data, dict) else stored
+def with_released_settings(stored: dict[str, Any], run: Path) -> dict[str, Any]:
+    """Add to a run's stored config what the release that began it did without saying so."""
+    if isinstance(data := stored.get("data"), dict):
+        stored = stored | {"data": {"split": "id", **data}}
+    return with_old_defaults(stored) if has_old_defaults(run) else stored
 
 
 def parse(
@@ -135,7 +146,7 @@ def read_layer(path: str | Path) -> dict[str, Any]:
     """Read a file with its includes, to be merged into other settings. `REPLACE` stays in it."""
     file = config_path(path)
     check_stored_config(file)
-    return _read_tree(file, parents=())
+    return _read_tree(file)
 
 
 def config_path(path: str | Path) -> Path:
@@ -250,11 +261,30 @@ def _resolve(tree: Any, source: str, path: Sequence[str] = ()) -> Any:
         raise ConfigError(f"{source}: {error}") from None
 
 
-def _read_tree(path: Path, parents: tuple[Path, ...]) -> dict[str, Any]:
+def _read_tree(
+    path: Path, parents: tuple[Path, ...] = (), counter: Iterator[int] | None = None
+) -> dict[str, Any]:
+    counter = counter or itertools.count()
+    if next(counter) > MAX_INCLUDES:
+        raise ConfigError(f"{parents[0]}: includes more than {MAX_INCLUDES} files, with repeats")
     # Unlike Path.resolve, realpath accepts a symlink loop, which reading then reports.
     real_path = Path(os.path.realpath(path))
     if real_path in parents:
         raise ConfigError(f"{path}: includes itself")
+    tree = _read_file(path)
+    includes = tree.pop("include", [])
+    names = [includes] if isinstance(includes, str) else includes
+    if not isinstance(names, list) or not all(isinstance(name, str) for name in names):
+        raise ConfigError(f"{path}: include: found {includes!r}, expected a file or a list of them")
+    merged: dict[str, Any] = {}
+    for name in names:
+        file = path.parent / (name if os.path.lexists(path.parent / name) else config_path(name))
+        merged = _merge(merged, _read_tree(file, (*parents, real_path), counter), str(file))
+    return dict(_merge(merged, tree, str(path)))
+
+
+def _read_file(path: Path) -> dict[str, Any]:
+    """Read one file, without its includes."""
     try:
         tree = read_yaml(_read_pipe(path) if path.is_fifo() else path.read_text("utf-8"))
     except FileNotFoundError:
@@ -269,15 +299,9 @@ def _read_tree(path: Path, parents: tuple[Path, ...]) -> dict[str, Any]:
         found = "nothing" if tree is None else json.dumps(tree, default=str)[:60]
         raise ConfigError(f"{path}: found {found}, expected a mapping of settings")
     tree = _resolve(tree, str(path))
-    includes = tree.pop("include", [])
-    names = [includes] if isinstance(includes, str) else includes
-    if not isinstance(names, list) or not all(isinstance(name, str) for name in names):
-        raise ConfigError(f"{path}: include: found {includes!r}, expected a file or a list of them")
-    merged: dict[str, Any] = {}
-    for name in names:
-        file = path.parent / (name if os.path.lexists(path.parent / name) else config_path(name))
-        merged = _merge(merged, _read_tree(file, (*parents, real_path)), str(file))
-    return dict(_merge(merged, tree, str(path)))
+    if (problems := secret_problems(tree)) and not is_stored(path.absolute()):
+        raise ConfigError.listing(str(path), problems)
+    return dict(tree)
 
 
 @cache
@@ -293,11 +317,11 @@ def _merge(old: Any, new: Any, source: str, key: str = "") -> Any:
         raise ConfigError(f"{source}: {error}") from None
 
 
-def _read_value(override: str, text: str) -> Any:
+def _read_value(text: str, source: str) -> Any:
     try:
         return read_yaml(text)
     except yaml.YAMLError as error:
-        raise ConfigError(f"override {override!r}: the value is not valid YAML: {error}") from None
+        raise ConfigError(f"{source}: the value is not valid YAML: {error}") from None
 
 
 def _apply_overrides(
@@ -308,7 +332,7 @@ def _apply_overrides(
     inherited = {}
     for override in overrides:
         if override.endswith(FILES) and ("=" not in override or Path(override).exists()):
-            result = _merge(result, _read_tree(config_path(override), parents=()), override)
+            result = _merge(result, _read_tree(config_path(override)), override)
         elif keys := _apply_override(result, override):
             inherited[override] = keys
     return without_markers(result), inherited
@@ -317,15 +341,19 @@ def _apply_overrides(
 def _apply_override(tree: dict[str, Any], override: str) -> list[str]:
     """Merge one `key.path=value` into `tree`, and list the keys that replacing would drop."""
     key, separator, text = override.partition("=")
-    source = f"override {override!r}"
+    source = f"override {hide_in_text(override)!r}"
     if advice := override_advice(override):
         raise ConfigError(f"{source}: {advice}")
     key = re.sub(r"\[(-?[0-9]+)\]", r".\1", key)
     if not separator or not all(key.split(".")):
         raise ConfigError(f"{source}: expected key.path=value, or a .yaml file")
+    if key.count(".") >= MAX_DEPTH:
+        raise ConfigError(f"override '{key[:40]}...': the key has more than {MAX_DEPTH} parts")
     section, path = _find_setting(tree, key, source)
     old = section[path[-1]]
-    new = _resolve(_read_value(override, text), source, path)
+    new = _resolve(_read_value(text, source), source, path)
+    if problems := secret_problems({key: new}):
+        raise ConfigError.listing("overrides", problems)
     # Merging an empty mapping would do nothing, so `key={}` can only be meant to empty the section.
     merged = new if new == {} else _merge(old, new, source, key)
     section[path[-1]] = merged
@@ -423,8 +451,16 @@ def _suggestion(keys: Sequence[str | int], tree: Any, root: type[Config]) -> str
     ]
     names = {name for fields in chosen or options for name in fields}
     names |= {alias.name for alias in ALIASES if alias.applies_in(keys[:-1])}
-    similar = get_close_matches(str(keys[-1]), names - {str(keys[-1])}, 1)
+    found = str(keys[-1])
+    names.discard(found)
+    abbreviations = [name for name in names if _initials(found) == name or _initials(name) == found]
+    similar = sorted(abbreviations) or get_close_matches(found, names, 1)
     return f"; did you mean {similar[0]}?" if similar else ""
+
+
+def _initials(name: str) -> str:
+    """Abbreviate a key, as in `learning_rate` -> `lr`."""
+    return "".join(word[:1] for word in name.split("_"))
 
 
 def _types_at(annotation: Any, keys: Sequence[str | int]) -> list[Any]:

@@ -12,7 +12,7 @@ KINDS = {
     "pipeline": r"megadistill\.recover\(",
     "outcome": r"Outcome\.read\(",
     "fit": r"megadistill\.fit\(",
-    "submission": r"\bsubmit\(",
+    "submission": r"\b(submit|map_array)\(",
     "rollout log": r"read_parquet\(",
     "extension": r"^(def|class) ",
 }

@@ -11,6 +11,7 @@ from types import SimpleNamespace
 from unittest import mock
 
 import pytest
+import submitit
 
 import megadistill
 from megadistill.algorithms import make_algorithm
@@ -109,6 +110,10 @@ def test_the_examples_that_submit_a_run_work(stored_run, monkeypatch, capsys):
         return SimpleNamespace(job_id="1", task=lambda _: log)
 
     monkeypatch.setattr(launching, "submit_gang", finish_at_once)
+    monkeypatch.setattr(submitit, "AutoExecutor", partial(submitit.AutoExecutor, cluster="debug"))
+    run_task = mock.create_autospec(megadistill.run_task)
+    run_task.side_effect = lambda *arguments: megadistill.submit(*arguments).run
+    monkeypatch.setattr(megadistill, "run_task", run_task)
     for name in ("configs/camopd/medical.yaml", "my_run.yaml"):
         Path(name).write_text(f"include: {Path('camopd.yaml').absolute()}\nname: new\n")
     variables = {}  # An example may continue the one before it.
@@ -116,7 +121,7 @@ def test_the_examples_that_submit_a_run_work(stored_run, monkeypatch, capsys):
         shutil.rmtree("runs/new", ignore_errors=True)
         examples.run(code, variables)
     assert {config.cluster.partition for config in submitted} == {None, "hopper"}
-    assert {config.optimizer.lr for config in submitted} == {0.01, 1e-6, 2e-6, 5e-6}
+    assert {config.optimizer.lr for config in submitted} == {0.01, 1e-6, 2e-6, 4e-6, 5e-6}
     assert "student.path: found './no-such-model'" in capsys.readouterr().out
 
 

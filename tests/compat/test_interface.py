@@ -36,6 +36,12 @@ ADAPTED = {
 """These have two signatures. `known_values.py` calls the old one."""
 PROTOCOL_MEMBERS = {"megadistill.algorithms:OnPolicy.top_k"}
 """The classes that implement the protocol have it, but new ones need not."""
+CHANGED_DEFAULTS = {
+    "ChecksConfig.max_masked_fraction",
+    "ChecksConfig.max_mean_log_ratio",
+    "FilterConfig.encoder",
+}
+"""The changelog has an upgrade step for each."""
 
 
 def signature_problems(old, function):
@@ -158,7 +164,8 @@ def test_every_config_key_keeps_its_default_and_its_choices(version):
     new = set(interface.config_keys())
     assert {'RecoverConfig.method="auto"', "RecoverConfig.method: camopd"} <= old
     made_optional = {key.partition("=")[0] for key in new}
-    assert old - new - made_optional == set()
+    changed = {key.partition("=")[0] for key in old - new - made_optional}
+    assert changed <= CHANGED_DEFAULTS
     sections = {key.partition(".")[0] for key in old}
     required = {key for key in new - old if "=" not in key and ":" not in key}
     assert {key for key in required if key.partition(".")[0] in sections} == set()

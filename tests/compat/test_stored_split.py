@@ -96,13 +96,9 @@ def test_the_work_on_an_export_gets_the_split_of_its_run(work, monkeypatch):
         assert eval_split("name=later") == split
 
 
-def test_a_new_evaluation_of_an_old_export_gets_a_warning(work, caplog):
+def test_a_new_evaluation_of_an_old_export_gets_the_split_of_its_run(work):
     system = "systems.local.path=./runs/sft/export"
-    assert eval_split(system) == eval_split(system, "name=new", "data.split=id") == "id"
-    assert not caplog.text
-    assert eval_split(system, "name=new") == "content"
-    assert "systems.local" in caplog.text
-    assert "data.split=id" in caplog.text
+    assert eval_split(system) == eval_split(system, "name=new") == "id"
 
 
 @pytest.fixture

@@ -88,8 +88,13 @@ def test_merged_keys_can_be_overridden() -> None:
             "more than 100000 values",
         ),
         ("- " * 5000, "nested too deeply"),
+        ("- " * 100, "64 levels"),
+        ("".join(f"k{n}: &k{n} [{f'*k{n - 1}' * bool(n)}]\n" for n in range(100)), "64 levels"),
+        (f"[&s {'x' * 10_000}{', *s' * 500}]", "4000000 characters"),
+        (f"[&s {'x' * 10_000}{', {*s : 1}' * 500}]", "4000000 characters"),
+        ("- x\n" * 2_000_000, "4000000 characters"),
     ],
-    ids=["itself", "deep inside itself", "bomb", "deep"],
+    ids=lambda text: text[:20],
 )
 def test_aliases_and_depth_are_bounded(text: str, problem: str) -> None:
     with pytest.raises(yaml.YAMLError, match=problem):

@@ -263,6 +263,27 @@ def test_including_files_merge_key_by_key_and_override_what_they_include(tmp_pat
     assert config.batch.size == 4
 
 
+@pytest.mark.parametrize(("levels", "repeats"), [(30, 2), (2000, 1)])
+def test_too_many_includes_are_refused(tmp_path: Path, levels: int, repeats: int) -> None:
+    file = write(tmp_path / "0.yaml", camopd_tree())
+    for level in range(1, levels):
+        file = write(tmp_path / f"{level}.yaml", {"include": [file.name] * repeats})
+    with pytest.raises(ConfigError, match=f"{file.name}: includes more than 100"):
+        load(RunConfig, file)
+
+
+@pytest.mark.parametrize("key", [".".join("a" * 2000), "a" + "[0]" * 2000], ids=["keys", "indexes"])
+def test_a_deeply_nested_override_is_refused_in_one_short_line(key: str) -> None:
+    with pytest.raises(ConfigError, match=r"^.{1,120}$"):
+        apply_overrides({}, [f"{key}=1"])
+
+
+@pytest.mark.parametrize(("found", "meant"), [("learning_rate", "lr"), ("wd", "weight_decay")])
+def test_an_abbreviation_and_its_long_form_suggest_each_other(found: str, meant: str) -> None:
+    (line,) = error_lines(camopd_tree(optimizer={"lr": 1e-6, found: 0.1}))
+    assert line.endswith(f"did you mean {meant}?")
+
+
 def test_later_includes_win_over_earlier_ones(tmp_path: Path) -> None:
     write(tmp_path / "a.yaml", camopd_tree(seed=1, optimizer={"lr": 1e-3, "eps": 1e-6}))
     write(tmp_path / "b.yaml", {"seed": 2, "optimizer": {"lr": 1e-4}})

@@ -1,0 +1,65 @@
+"""Lets a run that has begun keep the defaults that it began with, after they have changed.
+
+A stored config leaves out an `added_setting` that has its default, so it does not say by itself
+what an earlier release did.
+"""
+
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Any, TypeVar
+
+from pydantic import BaseModel
+
+from megadistill.compat.formats import read_format
+
+Section = TypeVar("Section")
+
+FIRST_FORMAT = 8
+"""The first format whose runs began with today's defaults."""
+OLD_DEFAULTS: dict[str, Any] = {
+    "checks.fp8_scores": True,
+    "data.pools.*.turns": "last_unless_weighted",
+}
+"""Dotted key -> the value that does what earlier formats did if it was unset. `*` is any name."""
+
+
+def has_old_defaults(run: Path) -> bool:
+    """Return whether a run has trained, and only with releases before `FIRST_FORMAT`."""
+    return (read_format(run) or 0) < FIRST_FORMAT and (run / "metrics.jsonl").exists()
+
+
+def with_old_defaults(stored: dict[str, Any]) -> dict[str, Any]:
+    """Add the old defaults that such a run's stored config leaves out."""
+    for key, value in OLD_DEFAULTS.items():
+        stored = _with_default(stored, key.split("."), value)
+    return stored
+
+
+def with_begun_defaults(config: Section, stored: Section) -> Section:
+    """Take each of these settings from a run's `stored` config, unless `config` sets it."""
+    for key in OLD_DEFAULTS:
+        config = _inherit(config, stored, key.split("."))
+    return config
+
+
+def _with_default(tree: Any, path: Sequence[str], value: object) -> Any:
+    name, *rest = path
+    if not isinstance(tree, dict):
+        return tree
+    if not rest:
+        return tree if tree.get(name) is not None else tree | {name: value}
+    names = [one for one in tree if name in ("*", one)]
+    return tree | {one: _with_default(tree[one], rest, value) for one in names}
+
+
+def _inherit(new: Any, old: Any, path: Sequence[str]) -> Any:
+    name, *rest = path
+    if isinstance(new, dict):
+        return new | {one: _inherit(new[one], old[one], rest) for one in new.keys() & old.keys()}
+    if not isinstance(new, BaseModel) or not hasattr(new, name) or not hasattr(old, name):
+        return new
+    if rest:
+        value = _inherit(getattr(new, name), getattr(old, name), rest)
+    else:
+        value = getattr(new if name in new.model_fields_set else old, name)
+    return new if value == getattr(new, name) else new.model_copy(update={name: value})
