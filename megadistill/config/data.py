@@ -9,7 +9,7 @@ from pydantic import Field
 from megadistill.config.custom import CustomConfig, Kwargs
 from megadistill.config.field_values import FieldValues
 from megadistill.config.fields import Config, NaturalInt, PositiveInt, added_setting
-from megadistill.config.rows import FieldNames, Location, RowConfig, SidecarConfig
+from megadistill.config.rows import FieldNames, Location, RowConfig, SidecarConfig, Split
 
 
 class SourceConfig(Config):
@@ -77,6 +77,10 @@ class FileSource(RowsSource):
     kind: Literal["file"] = "file"
     path: str
     """A file, a directory of files, or a glob pattern."""
+    split: Split | None = added_setting(None)
+    """The split to read if the files or their rows have several. If unset, it is `train`, but
+    `validation` in a held-out pool and `test` in an evaluation.
+    """
 
     @property
     def location(self) -> Location:
@@ -122,6 +126,9 @@ Source = Annotated[
 ]
 
 
+TurnChoice = Literal["last", "all", "last_unless_weighted"]
+
+
 class PoolConfig(Config):
     """A pool of prompts, and how its records become chat messages."""
 
@@ -129,11 +136,12 @@ class PoolConfig(Config):
     """The pool's sources, concatenated in this order."""
     template: Literal["plain", "medical"] = "plain"
     """`plain` uses each prompt as it is. `medical` wraps it in CaMOPD's medical prompt (Fig. 7)."""
-    turns: Literal["last", "all"] | None = added_setting(None)
+    turns: TurnChoice | None = added_setting(None)
     """The assistant turns of a conversation that are trained on (SFT) or sampled (distillation).
 
-    If unset, only the last one is, except in conversations that mark turns with a `weight`, where
-    all are. Turns of weight 0 never are.
+    `last_unless_weighted` means `all` in conversations that give a turn a `weight`, and `last` in
+    others. If unset, it is `all` where answers are trained on or shown to a teacher, and otherwise
+    `last_unless_weighted`. Turns of weight 0 are never used.
     """
     shuffle: bool = added_setting(True)
     """Whether each epoch has a random order. Otherwise, prompts are drawn in the sources' order."""

@@ -27,6 +27,7 @@ TeacherPrompt = str | Mapping[str, Any]
 """A row's prompt for a teacher: its last user turn, or `{"messages": [...], "tools": [...]}`."""
 RowFormat = Literal["auto", "messages", "pairs", "instruction", "choices", "medmcqa"]
 AnswerForm = Literal["json", "references", "calls"]
+Split = Literal["train", "validation", "test"]
 FieldNames = str | tuple[str, ...]
 """The name of one field, or of several."""
 
@@ -78,6 +79,10 @@ class SidecarConfig(Config):
     """How a text that is already in a prompt format is split into turns. `auto` recognizes Alpaca,
     ChatML and other common formats, and `plain` never splits. A pattern such as
     `Review: {prompt} Stars: {answer}` describes your own format.
+    """
+    all_splits: bool = added_setting(False)
+    """Also read the files and rows whose name or `split` column marks them as another split, such
+    as a folder's `test.jsonl`.
     """
 
     @property

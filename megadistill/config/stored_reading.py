@@ -1,7 +1,7 @@
-"""Lets work that version 0.4 or earlier began keep reading formatted text as one user turn.
+"""Lets work that an earlier release began keep reading its rows as it did.
 
-Splitting that text would change its prompts, and which of them are held out. The setting is applied
-only where rows are read, so that stored configs and shard keys stay the same.
+Splitting formatted text, or leaving out test splits, would change its prompts. The settings are
+applied only where rows are read, so that stored configs and shard keys stay the same.
 """
 
 import os
@@ -18,21 +18,27 @@ Rows = TypeVar("Rows", bound=Config)
 
 PLAIN_TEXT = "PLAIN_TEXT"
 """The file that marks a directory in which `text_format: auto` means `plain`."""
-FIRST_SPLITTING_FORMAT = 5
+ALL_SPLITS = "ALL_SPLITS"
+"""The file that marks a directory in which every source has `all_splits: true`."""
+_FIRST_FORMATS = {PLAIN_TEXT: 5, ALL_SPLITS: 8}
+"""For each mark, the first format that does not get it."""
 
 
 def keep_reading(root: Path) -> None:
     """Mark older work, before `write_format` hides which version began it."""
-    if _reads_plain_text(root) and not (root / PLAIN_TEXT).exists():
-        (root / PLAIN_TEXT).touch()
+    for mark in _FIRST_FORMATS:
+        if _has_mark(root, mark) and not (root / mark).exists():
+            (root / mark).touch()
 
 
 def source_as_begun(source: Rows, root: Path) -> Rows:
     """Return a source as the work in `root` reads it. The directory need not exist."""
-    is_default = isinstance(source, SidecarConfig) and source.text_format == "auto"
-    if is_default and _reads_plain_text(root):
-        return source.model_copy(update={"text_format": "plain"})
-    return source
+    if not isinstance(source, SidecarConfig):
+        return source
+    settings: dict[str, object] = {"all_splits": True} if _has_mark(root, ALL_SPLITS) else {}
+    if source.text_format == "auto" and _has_mark(root, PLAIN_TEXT):
+        settings["text_format"] = "plain"
+    return source.model_copy(update=settings)
 
 
 def data_as_begun(data: DataConfig, root: Path) -> DataConfig:
@@ -44,12 +50,12 @@ def data_as_begun(data: DataConfig, root: Path) -> DataConfig:
     return data.model_copy(update={"pools": pools})
 
 
-def _reads_plain_text(root: Path) -> bool:
+def _has_mark(root: Path, mark: str) -> bool:
     """Go by the work in `root`, or else by the work whose shard this process runs."""
     parents = Path(output).parents if (output := os.environ.get(SHARD_OUTPUT)) else ()
     owners = (one for one in parents if (one / "stages").is_dir() or (one / "state").is_dir())
     for directory in (root, *owners):
         if any((directory / name).exists() for name in STORED_CONFIGS):
-            is_older = (read_format(directory) or 0) < FIRST_SPLITTING_FORMAT
-            return is_older or (directory / PLAIN_TEXT).exists()
+            is_older = (read_format(directory) or 0) < _FIRST_FORMATS[mark]
+            return is_older or (directory / mark).exists()
     return False

@@ -7,11 +7,10 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
-from typing import Literal
 
-from megadistill.config.data import DataConfig
+from megadistill.config.data import DataConfig, TurnChoice
 from megadistill.config.rows import TeacherPrompt
-from megadistill.data.records import TURN, Record, trainable_turns
+from megadistill.data.records import TURN, Record, trainable_turns, uses_all_turns
 from megadistill.data.shortening import without_lost_turns
 from megadistill.data.tokens.controls import UnreadableTextError
 from megadistill.data.tokens.direct_answers import DIRECT
@@ -44,7 +43,7 @@ class Settings:
     """How the records of one pool become examples."""
 
     data: DataConfig
-    turns: Literal["last", "all"] | None
+    turns: TurnChoice | None
     needs_answers: bool
     """Whether answers are trained on, so that a prompt without one is of no use."""
     max_answered: float | None
@@ -216,11 +215,10 @@ class _Conversation:
         """List the positions in the conversation at which the model writes a turn."""
         record = self._record
         last = len(record.messages)
-        turns = self._settings.turns
-        if turns is None:
-            turns = "all" if any("weight" in turn for turn in self._messages) else "last"
+        settings = self._settings
+        uses_all = uses_all_turns(record, settings.turns, needs_answers=settings.needs_answers)
         # `prepare` may already have written a record for each of the earlier turns.
-        takes_earlier = turns == "all" and TURN not in record.id
+        takes_earlier = uses_all and TURN not in record.id
         earlier = trainable_turns(record.messages) if takes_earlier else []
         if record.answer is None and self._settings.needs_answers:
             if record.masked or CALLS in self._outcome.ignored:
@@ -263,7 +261,7 @@ class _Conversation:
             given_prompts=given,
         )
         limit = self._settings.max_answered
-        if limit is not None and record.answer is not None and not prefill:
+        if limit is not None and record.answer is not None:
             if (
                 rendering.context is None
                 or rendering.whole is None
@@ -276,7 +274,7 @@ class _Conversation:
             first = first_target(rendering.context.ids, ids, self._template.tokenizer)
             span = Span(first, len(ids), weight)
             example = replace(example, answered_ids=ids, spans=(span,))
-            if not rendering.is_direct:
+            if not (rendering.is_direct or prefill):
                 outcome.leaves_prompt |= rendering.context is not rendering.prompt
             outcome.leaves_prompt |= rendering.has_second_thought
         outcome.examples.append(example)
@@ -292,9 +290,8 @@ class _Conversation:
         return replace(record, prompt=self._messages[: self._first] + kept, teacher_prompts=shown)
 
     def _prefill(self, index: int) -> str:
-        """Return the text that the turn at `index` starts with. A trained answer has none."""
-        is_sampled = index == len(self._record.messages) and not self._settings.needs_answers
-        return self._record.prefill if is_sampled else ""
+        """Return the text that the turn at `index` starts with, which is only context."""
+        return self._record.prefill if index == len(self._record.messages) else ""
 
     def _fits(self, prompt: Encoding | None) -> bool:
         return prompt is not None and len(prompt.ids) <= self._settings.data.max_prompt_tokens
@@ -308,14 +305,14 @@ class _Conversation:
         text = chat.prompt(history)
         self._inlines_reasoning = self._template.inlines_reasoning(text)
         prefill = self._prefill(index)
-        text = self._template.with_prefill(text, prefill)
-        prompt = self._submit(text, self._settings.data.max_prompt_tokens)
+        begun = self._template.with_prefill(text, prefill)
+        prompt = self._submit(begun, self._settings.data.max_prompt_tokens)
         limit = self._settings.max_answered
-        if prompt is None or limit is None or prefill or index == len(chat.turns):
+        if prompt is None or limit is None or index == len(chat.turns):
             return _Rendering(prompt=prompt, num_chars=len(text))
-        keep_thinking = self._settings.data.keep_thinking
+        keep_thinking = self._settings.data.keep_thinking and not prefill
         direct = chat.answered_directly(history, index, text) if keep_thinking else None
-        context, whole = direct or chat.answered(history, index, text)
+        context, whole = direct or chat.answered(history, index, text, prefill)
         has_thought = whole.startswith("<think>", len(context))
         return _Rendering(
             prompt=prompt,

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING
 from megadistill.config.data import DataConfig
 from megadistill.data.pools import PromptPool
 from megadistill.data.prompt_table import PromptTable
-from megadistill.data.readers.files import files_of
+from megadistill.data.sources import pool_sources, source_files
 from megadistill.support.hashing import file_bytes, hash_of
 from megadistill.types import Prompt
 
@@ -22,8 +22,10 @@ FILE = " file "
 """Substring of the keys that describe files. These only help explain why a pool has changed."""
 RELEASED = " as version 0.2 read it"
 """Suffix of the key with a pool's fingerprint in version 0.2, present only if it was another."""
-CORRECTED = " has rows that version 0.6 read differently"
-"""Suffix of the key that marks a pool with another trainer's masks, prefills or ground truths."""
+CORRECTED = " read differently"
+"""Suffix of the keys that mark a pool whose rows an earlier release may have misread."""
+_CORRECTED_NOW = f" may have rows that version 0.7{CORRECTED}"
+"""The mark that this release writes. Change it whenever the same files give other prompts."""
 
 
 def manifest(
@@ -40,9 +42,10 @@ def manifest(
         "the chat template": hash_of([str(tokenizer.chat_template).encode()]),
     }
     for name, pool in sorted(pools.items()):
-        for index, source in enumerate(config.pools[name].sources):
+        sources = pool_sources(config.pools[name])
+        for index, source in enumerate(sources):
             key = f"data.pools.{name}.sources[{index}]{FILE}"
-            for file in files_of(source.location):
+            for file in source_files(source):
                 fingerprints |= {
                     f"{key}{path}": fingerprint for path, fingerprint in _file_fingerprints(file)
                 }
@@ -54,8 +57,9 @@ def manifest(
         fingerprints[f"data.pools.{name}"] = fingerprint
         if pool.released_fingerprint not in (None, fingerprint):
             fingerprints[f"data.pools.{name}{RELEASED}"] = str(pool.released_fingerprint)
-        if pool.is_corrected:
-            fingerprints[f"data.pools.{name}{CORRECTED}"] = "yes"
+        # Files show whether the user has changed the rows, but a function's rows cannot.
+        if pool.is_corrected or all(source.location for source in sources):
+            fingerprints[f"data.pools.{name}{_CORRECTED_NOW}"] = "yes"
     return fingerprints
 
 
@@ -76,13 +80,12 @@ def reread_pools(stored: Mapping[str, str], current: Mapping[str, str]) -> list[
 
 
 def corrected_pools(stored: Mapping[str, str], current: Mapping[str, str]) -> list[str]:
-    """List the keys of the pools that differ because version 0.6 or earlier misread their rows.
+    """List the keys of the pools that differ because an earlier release misread their rows.
 
     Their files are unchanged, and the stored manifest lacks the mark that this version gives them.
     """
-    pools = (
-        key.removesuffix(CORRECTED) for key in current.keys() - stored if key.endswith(CORRECTED)
-    )
+    added = current.keys() - stored
+    pools = (key.removesuffix(_CORRECTED_NOW) for key in added if key.endswith(_CORRECTED_NOW))
     return sorted(
         pool
         for pool in pools

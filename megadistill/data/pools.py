@@ -28,7 +28,7 @@ from megadistill.data.prompt_table import PromptTable, TableBuilder
 from megadistill.data.sources import read_pool
 from megadistill.data.split import Splitter, stable_hash
 from megadistill.data.tokens.targets import answered_ids, describe, missing_answer
-from megadistill.data.tokens.template import CALLS, template_of
+from megadistill.data.tokens.template import CALLS, RESULTS, TOOLS, template_of
 from megadistill.data.tokens.tokenizer import UnreadableTextError
 from megadistill.types import Int64Array, Prompt
 
@@ -67,7 +67,7 @@ class PromptPool:
     """With `data.split: id`, the pool's fingerprint as version 0.2 read it."""
     shuffle: bool = True
     is_corrected: bool = False
-    """Whether any row has something that version 0.6 read differently."""
+    """Whether any row has something that an earlier release read differently."""
 
     def draw(self, position: int, count: int) -> list[Prompt]:
         """Return `count` prompts of an infinite stream, starting at `position`."""
@@ -220,6 +220,7 @@ class _PoolBuilder:
         self._dropped.update(outcome.dropped)
         if outcome.error and self._num_unusable > self._settings.data.unusable:
             raise UnreadableTextError(f"{describe(self._name, record.id)}: {outcome.error}")
+        self._check_tools(outcome)
         self._ignored.update(outcome.ignored)
         if not outcome.examples:
             return
@@ -256,6 +257,16 @@ class _PoolBuilder:
     @property
     def _num_unusable(self) -> int:
         return self._dropped[examples.UNUSABLE] + self._dropped[examples.NO_ANSWER]
+
+    def _check_tools(self, outcome: RecordExamples) -> None:
+        """Raise `ValueError` if the default, to train on every turn, cannot be kept."""
+        lost = sorted(outcome.ignored & {CALLS, RESULTS, TOOLS})
+        if lost and self._settings.needs_answers and self._settings.turns is None:
+            raise ValueError(
+                f"{describe(self._name, outcome.record.id)} has {' and '.join(lost)}, which the "
+                "chat template leaves out. Use a chat template that renders them, or set "
+                f"data.pools.{self._name}.turns=all to train on the turns that it can render."
+            )
 
     def _add_to_train(self, turns: Sequence[TrainingExample]) -> None:
         if self._settings.needs_answers and turns[-1].record.answer is None:

@@ -4,6 +4,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any
 
+from megadistill.config.data import TurnChoice
 from megadistill.config.rows import Message, TeacherPrompt, Tool
 
 TURN = "::turn-"
@@ -55,9 +56,9 @@ class Record:
     template_kwargs: Mapping[str, Any] = field(default_factory=dict)
     """The row's own variables for the chat template, such as `enable_thinking`."""
     prefill: str = ""
-    """The start of a response, which a run's rollouts continue. It is not part of `answer`."""
+    """The start of a response, which the answer and a run's rollouts continue. It has no loss."""
     is_corrected: bool = field(default=False, compare=False)
-    """Whether the row has something that version 0.6 read differently, such as a prefill."""
+    """Whether the row has something that an earlier release read differently, such as a prefill."""
     masked: bool = False
     """Whether `answer` is None because all of the row's answers are masked or marked as bad."""
     split_key: str | None = None
@@ -176,6 +177,14 @@ def hashed_answer(
 def last_question(messages: Sequence[Message]) -> str:
     """Return the text of the last user turn, or an empty string if there is none."""
     return next((str(turn["content"]) for turn in reversed(messages) if turn["role"] == "user"), "")
+
+
+def uses_all_turns(record: Record, turns: TurnChoice | None, *, needs_answers: bool) -> bool:
+    """Return whether a pool with the setting `turns` also uses a record's earlier answers."""
+    # The fields that rewards and environments read belong to the last turn.
+    if turns == "all" or (turns is None and needs_answers and not record.columns):
+        return True
+    return turns != "last" and any("weight" in turn for turn in record.conversation)
 
 
 def trainable_turns(conversation: Sequence[Message]) -> list[int]:

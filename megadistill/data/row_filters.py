@@ -6,7 +6,6 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from decimal import Decimal
 from typing import Any
 
-from megadistill.config.notices import warn_once
 from megadistill.data.readers.files import Row
 from megadistill.data.rows.field_names import filter_values
 
@@ -22,29 +21,25 @@ def matching_rows(
 ) -> Iterator[Row]:
     """Yield the rows that match `where`. If none does, raise `ValueError` with the values seen.
 
-    Values are compared as text. Only if that selects nothing does 1 also match 1.0, so that the
-    configs of earlier releases keep their rows.
+    Values are compared as text, in which 1.0 is 1. Only if that selects nothing does 0.5 also match
+    0.50, because 1.1 and 1.10 may be two versions.
     """
+    where = {field: _as_text(value) for field, value in where.items()}
     wanted = _with_numbers(where)
     seen: dict[str, set[str]] = {field: set() for field in where}
     has_match = False
-    respelled = None
+    is_respelled = False
     for row in rows:
         values = _texts(row, where)
         if values == where:
             has_match = True
             yield row
-        elif respelled is None and _with_numbers(values) == wanted:
-            respelled = values
+        elif _with_numbers(values) == wanted:
+            is_respelled = True
         elif not has_match:
             for field, value in values.items():
                 seen[field].add(value)
-    if has_match and respelled:
-        warn_once(
-            f"{origin}: where: the rows with {respelled} are left out, because others have exactly "
-            f"{dict(where)}. To use both, add a second source with the other spelling."
-        )
-    elif respelled:
+    if is_respelled and not has_match:
         yield from (row for row in read_again() if _with_numbers(_texts(row, where)) == wanted)
     elif not has_match:
         examples = "; ".join(
@@ -60,7 +55,8 @@ def _texts(row: Row, where: Mapping[str, str]) -> dict[str, str]:
 
 def _as_text(value: Any) -> str:
     """Format a field's value as it is written in `where`: true, 3, or the string itself."""
-    return value if isinstance(value, str) else json.dumps(value, default=str)
+    text = value if isinstance(value, str) else json.dumps(value, default=str)
+    return re.sub(r"\.0+$", "", text) if _NUMBER.fullmatch(text) else text
 
 
 def _with_numbers(texts: Mapping[str, str]) -> dict[str, str | Decimal]:

@@ -8,7 +8,7 @@ from typing import Any
 
 from megadistill.config.data import FileSource
 from megadistill.config.rows import RowConfig, SidecarConfig, field_names
-from megadistill.data.readers.files import BadRowError, Row, files_of, read_all
+from megadistill.data.readers.files import BadRowError, Row, read_split
 from megadistill.data.readers.raw_rows import match_fields
 from megadistill.data.records import Record, last_question
 from megadistill.data.rows.answer_forms import MIN_SHARE, with_answer_form
@@ -42,7 +42,7 @@ def choose_source(key: str, path: str) -> FileSource:
     if not path:
         raise ValueError(f"{key}: found '', expected a file")
     source = FileSource(path=path)
-    rows = list(islice(read_all(files_of(source.location, key=key)), INSPECTED_ROWS))
+    rows = list(islice(read_split(path, "train", key=key), INSPECTED_ROWS))
     if not rows:
         raise ValueError(f"{key}: {path} has no records")
     try:
@@ -95,7 +95,9 @@ def choose_fields(
         return source
     if not given.options and _first(table, ["opa"]) and _first(table, ["cop"]):
         numbers = [as_scalar(row.get("cop")) for row in table]
-        is_from_one = 4 in numbers or (letters_from == 1 and 0 not in numbers)
+        is_from_one = numbers.count(4) > numbers.count(0) or (
+            letters_from == 1 and 0 not in numbers
+        )
         fields = RowConfig(format="medmcqa", question=prompt, letters_from=1 if is_from_one else 0)
         return _with_row(source, fields, rows) or source
     source = _with_options(source, rows, table, answer)
@@ -195,8 +197,19 @@ def with_positions(
         numbered=True,
         letters_from=1 if start else 0,
     )
-    if (len(starts) > 1 or are_texts) and not is_known:
-        _warn_of_guess(source.path, fields)
+    if len(starts) > 1 and not is_known:
+        raise ValueError(
+            f"{source.path}: the numbers in {fields.answer!r} may count the options from 0 or from "
+            f"1. Say which in this setting of the source: {_row_setting(fields)}."
+        )
+    if are_texts and not is_known:
+        log.warning(
+            "%s: assuming that %r is the position of the correct option, and not its text. If it "
+            "is the text, remove `numbered` from this setting of the source: %s.",
+            source.path,
+            fields.answer,
+            _row_setting(fields),
+        )
     # A position outside the options is reported with its row when the file is read.
     valid = [one.row for one in labeled if one.is_position(start)]
     return _with_row(
@@ -229,13 +242,11 @@ def _first_positions(choices: Sequence[_Choice]) -> list[int]:
     return [start for start, count in counts.items() if count >= needed]
 
 
-def _warn_of_guess(path: str, fields: RowConfig) -> None:
-    log.warning(
-        "%s: assuming that %r is the position of the correct option, counted from %d. If it is "
-        "not, change `letters_from` or `numbered` in this setting of the source: 'row={format: "
-        "choices, question: %s, options: [%s], answer: %s, numbered: true, letters_from: %d}'.",
-        *(path, fields.answer, fields.letters_from, fields.question),
-        *(", ".join(field_names(fields.options)), fields.answer, fields.letters_from),
+def _row_setting(fields: RowConfig) -> str:
+    return (
+        f"'row={{format: choices, question: {fields.question}, options: "
+        f"[{', '.join(field_names(fields.options))}], answer: {fields.answer}, numbered: true, "
+        f"letters_from: {fields.letters_from}}}'"
     )
 
 

@@ -5,22 +5,27 @@ from collections.abc import Callable, Collection, Generator, Iterable, Iterator,
 from dataclasses import replace
 from functools import partial
 from itertools import chain, islice
-from typing import Any
+from pathlib import Path
+from typing import Any, TypeVar
 
 import yaml
 
 from megadistill.config.data import (
     CustomSource,
     DatasetSource,
+    FileSource,
     PackagedSource,
     PoolConfig,
     ReasoningGymSource,
     RowsSource,
+    SourceConfig,
 )
-from megadistill.config.rows import RowConfig, SidecarConfig, field_names
+from megadistill.config.rows import RowConfig, SidecarConfig, Split, field_names
 from megadistill.data.readers.class_labels import class_names, with_class_names
-from megadistill.data.readers.files import Row, files_of, read_all
+from megadistill.data.readers.files import Row, files_of, read_all, read_split
+from megadistill.data.readers.header import repeats_header
 from megadistill.data.readers.limits import checked
+from megadistill.data.readers.splits import SplitFilter, is_split_column, split_named
 from megadistill.data.records import Record
 from megadistill.data.row_filters import matching_rows
 from megadistill.data.rows.cells import Cells, json_value
@@ -32,6 +37,8 @@ from megadistill.data.rows.unused import UnusedFields
 from megadistill.support.extensions import ExtensionError, load_function, under_key, user_code
 from megadistill.support.hashing import content_hash, fingerprint, hash_of
 from megadistill.support.imports import explained_imports
+
+AnySource = TypeVar("AnySource", bound=SourceConfig)
 
 COMPOSITE = "composite"
 """The reasoning-gym task that mixes other tasks. It needs a config, so it is not a default."""
@@ -61,7 +68,7 @@ def read_pool(
     """
     counts: Counter[str] = Counter()
     is_medical = config.template == "medical"
-    for index, source in enumerate(config.sources):
+    for index, source in enumerate(pool_sources(config)):
         source_key = f"{key}.sources[{index}]"
         with under_key(source_key):
             if isinstance(source, RowsSource):
@@ -82,6 +89,24 @@ def read_pool(
                 turns = record.medical_messages if is_medical else record.messages
                 is_final = name == record.id and turns is record.prompt
                 yield record if is_final else replace(record, id=name, prompt=turns, options=None)
+
+
+def for_split(source: AnySource, split: Split) -> AnySource:
+    """Make a file source read this split of its files and rows, unless it chooses for itself."""
+    if isinstance(source, FileSource) and source.split is None and not source.all_splits:
+        return source.model_copy(update={"split": split})
+    return source
+
+
+def pool_sources(config: PoolConfig) -> list[SourceConfig]:
+    """List a pool's sources. Those of a held-out pool read their validation split."""
+    return [for_split(one, "validation") if config.heldout else one for one in config.sources]
+
+
+def source_files(source: SourceConfig) -> list[Path]:
+    """List the files that a source's rows depend on, whose names may decide which are read."""
+    split = source.split if isinstance(source, FileSource) else None
+    return files_of(source.location, split=split or "train")
 
 
 def _with_options(record: Record) -> Record:
@@ -107,11 +132,23 @@ def source_rows(source: RowsSource) -> Iterator[Row]:
 
 
 def _all_rows(source: RowsSource) -> Iterable[Row]:
-    if isinstance(source, CustomSource):
-        return _custom_rows(source)
+    """Yield the rows of the source's split. A `where` on a `split` column overrides that."""
+    all_splits = source.all_splits or bool(source.row and source.row.all_splits)
+    by_column = not all_splits and not any(map(is_split_column, source.where))
+    if isinstance(source, FileSource):
+        split = source.split or "train"
+        return read_split(source.path, split, all_splits=all_splits, by_column=by_column)
     if isinstance(source, DatasetSource):
-        return _dataset_rows(source)
-    return read_all(files_of(source.location))
+        by_column &= _is_for_training(source)
+        read = partial(_dataset_rows, source)
+    else:
+        assert isinstance(source, CustomSource)
+        read = partial(_custom_rows, source)
+    return filter(SplitFilter(read, "train").keeps, read()) if by_column else read()
+
+
+def _is_for_training(source: DatasetSource) -> bool:
+    return not source.all_splits and split_named(source.split)[0] in ("train", None)
 
 
 def check_pool(
@@ -127,8 +164,8 @@ def check_pool(
 def pool_fingerprints(config: PoolConfig, name: str) -> tuple[str, ...]:
     """Hash the inputs of a pool: each file, and the records of each custom source."""
     hashes: list[str] = []
-    for index, source in enumerate(config.sources):
-        hashes += map(fingerprint, files_of(source.location))
+    for index, source in enumerate(pool_sources(config)):
+        hashes += map(fingerprint, source_files(source))
         if isinstance(source, CustomSource):
             with under_key(f"data.pools.{name}.sources[{index}]"):
                 hashes.append(hash_of(map(_record_bytes, source_records(source))))
@@ -285,6 +322,7 @@ def _dataset_rows(source: DatasetSource) -> Iterator[Row]:
     return (
         Row(source=f"dataset {name}", stem=name, number=number, content=checked(values))
         for number, values in enumerate(rows, start=1)
+        if not repeats_header(values)
     )
 
 
@@ -307,7 +345,7 @@ def _custom_rows(source: CustomSource) -> Iterator[Row]:
 def _load_dataset(source: DatasetSource) -> Any:  # `datasets` has no type annotations
     import datasets  # noqa: PLC0415 - slow to import, rarely needed
 
-    from megadistill.data.readers.dataset_files import check_files  # noqa: PLC0415 - imports NumPy
+    from megadistill.data.readers import dataset_files  # noqa: PLC0415 - imports NumPy
 
     (directory,) = files_of(source.location)
     is_saved = any((directory / name).is_file() for name in ("state.json", "dataset_dict.json"))
@@ -315,7 +353,9 @@ def _load_dataset(source: DatasetSource) -> Any:  # `datasets` has no type annot
         with explained_imports():
             if not is_saved:
                 builder = datasets.load_dataset_builder(str(directory), source.subset)
-                check_files(builder, source.prompt)
+                dataset_files.check_files(builder, source.prompt)
+                if _is_for_training(source):
+                    dataset_files.check_no_test_files(builder, source.split, directory)
                 builder.download_and_prepare()
                 return builder.as_dataset(split=source.split)
             saved = datasets.load_from_disk(str(directory))

@@ -5,6 +5,7 @@ from types import SimpleNamespace
 import pytest
 
 from megadistill.config.teacher_context import LastTurnContext
+from megadistill.data.tokens.direct_answers import direct_text
 from megadistill.data.tokens.targets import answered_ids
 from megadistill.data.tokens.teacher_view import TeacherViews
 from megadistill.pipelines.specialize import texts
@@ -159,3 +160,8 @@ def test_specialize_notices_that_it_scores_in_another_mode_than_it_trains(
         domain=SimpleNamespace(validation=rows),
     )
     assert texts.validates_in_another_mode(context) == warns
+
+
+def test_a_thought_in_plain_markers_is_part_of_a_direct_answer():
+    text = "## Thinking\n\nx\n\n## Final Response\n\ny"
+    assert direct_text({"content": text}) == text

@@ -202,14 +202,15 @@ def test_arrows_json_type_is_decoded(tmp_path):
     assert rows_at(tmp_path / "a.arrow") == [{"messages": turns}]
 
 
-def test_only_one_split_of_a_saved_dataset_is_read(tmp_path, caplog):
+def test_only_one_split_of_a_saved_dataset_is_read(tmp_path):
     train, test = (datasets.Dataset.from_list([row]) for row in ROWS)
     datasets.DatasetDict(train=train, test=test).save_to_disk(tmp_path)
     assert rows_at(tmp_path) == ROWS[:1]
-    assert "'test'" in caplog.text
     assert rows_at(tmp_path / "test") == rows_at(tmp_path, split="test") == ROWS[1:]
-    with pytest.raises(ValueError, match=r"'train', 'test'.*'validation'"):
-        rows_at(tmp_path, split="validation")
+    datasets.DatasetDict(dev=train, test=test).save_to_disk(tmp_path / "exam")
+    assert rows_at(tmp_path / "exam", split="validation") == ROWS[:1]
+    with pytest.raises(ValueError, match=r"'dev', 'test'.*'train'"):
+        rows_at(tmp_path / "exam")
 
 
 def test_metadata_lock_files_and_copies_are_not_data(tmp_path, caplog):
@@ -222,16 +223,6 @@ def test_metadata_lock_files_and_copies_are_not_data(tmp_path, caplog):
     names = [row.name for row in read_all(files_of(Location("data", str(tmp_path))))]
     assert names == ["B-1", "B-2", "a-1", "a-2"]
     assert "['a.tsv', 'source.xlsx']" in caplog.text
-
-
-def test_test_files_among_training_files_are_reported(tmp_path, caplog):
-    for name in ("latest.jsonl", "train.jsonl"):
-        (tmp_path / name).write_text(LINES)
-    files_of(Location("data", str(tmp_path)))
-    assert not caplog.text
-    (tmp_path / "qa_test.jsonl").write_text(LINES)
-    files_of(Location("data", str(tmp_path)))
-    assert "qa_test.jsonl" in caplog.text
 
 
 def test_directories_globs_and_packaged_datasets_expand_to_sorted_files(tmp_path: Path) -> None:

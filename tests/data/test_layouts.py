@@ -495,9 +495,9 @@ def test_short_fields_that_affect_the_answer_are_reported(fields, word, tmp_path
 
 
 @pytest.mark.parametrize("order", ["ab", "ba"])
-def test_tool_results_in_another_order_than_their_calls_are_reported(order, tmp_path, caplog):
+def test_tool_results_are_put_in_the_order_of_their_calls(order, tmp_path):
     calls = [{"id": name, "function": {"name": name, "arguments": {}}} for name in "ab"]
     results = [turn("tool", "1", tool_call_id=name) for name in order]
     chat = [ASK, turn("assistant", "", tool_calls=calls), *results, HIGH]
-    read(write(tmp_path / "rows.jsonl", {"messages": chat}))
-    assert ("order" in caplog.text) == (order == "ba")
+    (record,) = read(write(tmp_path / "rows.jsonl", {"messages": chat}))
+    assert [result["tool_call_id"] for result in record.messages[2:]] == ["a", "b"]

@@ -189,7 +189,7 @@ def test_a_run_whose_masks_version_0_6_ignored_resumes_with_a_warning(
         return manifest(data, world.tokenizer, make_pools(data, world.tokenizer, 0, data.pools))
 
     write("unknown")  # Version 0.6 did not know `trainable` either.
-    stored = current()
+    stored = {key: value for key, value in current().items() if not key.endswith(CORRECTED)}
     write("trainable")
     stored |= {key: value for key, value in current().items() if " file " in key}
     world.run.data_file.write_text(json.dumps(stored))

@@ -332,7 +332,7 @@ def test_an_empty_pool_gets_only_the_advice_that_fits_its_cause(tmp_path: Path) 
     call = {"type": "function_call", "name": "tide", "arguments": "{}", "call_id": "c"}
     file = tmp_path / "rows.jsonl"
     file.write_text(json.dumps({"messages": [{"role": "user", "content": "Tide?"}, call]}))
-    pools = {"task": PoolConfig(sources=[FileSource(path=str(file))])}
+    pools = {"task": PoolConfig(sources=[FileSource(path=str(file))], turns="all")}
     config = DataConfig(pools=pools, heldout_fraction=0)
     with pytest.raises(ValueError, match="Use a chat template") as error:
         make_pools(config, make_tokenizer(["Tide?"]), 0, pools, answered=pools, max_answered=99)

@@ -58,9 +58,46 @@ def test_a_prefill_cannot_end_its_turn(tmp_path):
     assert prompt.token_ids.count(tokenizer.eos_token_id) == 1
 
 
-@pytest.mark.parametrize("options", [{}, {"max_answered": 999, "answered": ["own"]}])
-def test_an_answer_is_trained_and_scored_without_the_prefill(tmp_path, options):
-    tokenizer = chat_tokenizer("llama3")
-    prompt, answer = answered_ids(prompt_with(tmp_path, tokenizer, "So", **options), tokenizer)
-    expected = tokenizer.apply_chat_template([ASK, turn("assistant", "4")])["input_ids"]
-    assert [*prompt.token_ids, *answer] == expected
+TRAINED = {"max_answered": 999, "answered": ["own"]}
+
+
+@pytest.mark.parametrize("options", [{}, TRAINED, TRAINED | {"supervised": ["own"]}])
+@pytest.mark.parametrize("family", ["llama3", "gemma", "mistral"])
+def test_an_answer_is_trained_after_its_prefill(tmp_path, family, options):
+    tokenizer = chat_tokenizer(family)
+    prompt, answer = answered_ids(prompt_with(tmp_path, tokenizer, "So:", **options), tokenizer)
+    assert prompt.token_ids == continued(tokenizer, ASK, turn("assistant", "So:"))
+    whole = tokenizer.apply_chat_template([ASK, turn("assistant", "So:4")], tokenize=False)
+    assert tokenizer.decode([*prompt.token_ids, *answer]) == whole.rstrip()
+
+
+THOUGHT = "<think>\nWell, yes.\n</think>\n\n4"
+
+
+@pytest.mark.parametrize(
+    ("family", "prefill", "fields", "given", "trained"),
+    [
+        ("llama3", "So", {"answer": "So, 4"}, "So", ", 4"),
+        ("llama3", "1", {"answer": "12"}, "1", "12"),
+        ("qwen3", "<think>", {"answer": "4"}, "<think>\n</think>\n\n", "4"),
+        ("qwen3", "<think>\nWell,", {"answer": THOUGHT}, "<think>\nWell,", THOUGHT[13:]),
+        (
+            "qwen3",
+            "<think>\n",
+            {"answer": "4", "reasoning": "Well, yes."},
+            "<think>\n",
+            THOUGHT[8:],
+        ),
+        ("qwen3_forced", "Well,", {"answer": "4"}, "<think>\nWell,\n</think>\n\n", "4"),
+    ],
+)
+def test_a_prefill_appears_once_and_its_thought_is_closed(
+    tmp_path, family, prefill, fields, given, trained
+):
+    tokenizer = chat_tokenizer(family)
+    file = write(tmp_path / "rows.jsonl", {"prompt": "Tide?", "prefill": prefill, **fields})
+    pools = {"own": {"sources": [{"kind": "file", "path": file}]}}
+    config = DataConfig.model_validate({"pools": pools, "heldout_fraction": 0})
+    (prompt,) = make_pools(config, tokenizer, 0, pools, supervised=pools, **TRAINED)["own"].train
+    assert tokenizer.decode(prompt.token_ids).endswith(f"\n{given}")
+    assert tokenizer.decode(prompt.target.token_ids[:-1]) == trained

@@ -34,7 +34,7 @@ def first_record(tmp_path, *rows):
         ([CHOICES | {"answer": "1"}, CHOICES | {"answer": "2"}], LISTED, "A. low"),
         ([CHOICES | {"label": 0}], LISTED, "A. low"),
         ([{"question": "6+1?", "choices": [7, 8], "answer": 7}], "6+1?\nA. 7\nB. 8", "7"),
-        ([{"question": "1-1?", "choices": ["1", "0"], "answer": 1}], "1-1?\nA. 1\nB. 0", "B. 0"),
+        ([{"question": "1*1?", "choices": ["1", "0"], "answer": 0}], "1*1?\nA. 1\nB. 0", "A. 1"),
     ],
 )
 def test_the_chosen_source_reads_the_question_and_its_answer(tmp_path, rows, question, answer):
@@ -42,9 +42,9 @@ def test_the_chosen_source_reads_the_question_and_its_answer(tmp_path, rows, que
     assert (record.question, record.answer) == (question, answer)
 
 
-def test_an_ambiguous_numbering_is_pointed_out(tmp_path, caplog):
-    assert first_record(tmp_path, CHOICES | {"answer": 1}).answer == "B. high"
-    assert "letters_from" in caplog.text
+def test_an_ambiguous_numbering_is_not_guessed(tmp_path):
+    with pytest.raises(ValueError, match="letters_from"):
+        first_record(tmp_path, CHOICES | {"answer": 1})
 
 
 def test_unknown_fields_are_listed(tmp_path):

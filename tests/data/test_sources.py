@@ -192,12 +192,14 @@ def test_files_with_the_same_name_get_distinct_row_ids(tmp_path: Path) -> None:
         (tmp_path / name).parent.mkdir(exist_ok=True)
         write_rows(tmp_path / name, {"prompt": name})
     (tmp_path / "test" / "data.csv").write_text("prompt\nx\n")
-    found = read(FileSource(path=f"{tmp_path}/*/data.*"))
+    found = read(FileSource(path=f"{tmp_path}/*/data.*", all_splits=True))
     assert [record.id for record in found] == [
         "test-data.csv-1",
         "test-data.jsonl-1",
         "train-data.jsonl-1",
     ]
+    (record,) = read(FileSource(path=f"{tmp_path}/*/data.*"))
+    assert record.id == "train-data.jsonl-1"
 
 
 def test_answers_and_options_may_be_missing_in_some_rows_but_not_in_all(tmp_path: Path) -> None:
@@ -242,9 +244,7 @@ def test_a_where_filter_matches_booleans_and_numbers_in_json_notation(tmp_path: 
         assert [record.messages[0]["content"] for record in read(source)] == expected
 
 
-def test_a_where_filter_compares_numbers_by_value_only_if_no_text_matches(
-    tmp_path: Path, caplog: pytest.LogCaptureFixture
-) -> None:
+def test_a_where_filter_matches_every_spelling_of_an_integer(tmp_path: Path) -> None:
     def selected(*rewards: object) -> list[str]:
         rows = [{"prompt": str(n), "reward": reward} for n, reward in enumerate(rewards)]
         path = write_rows(tmp_path / f"{len(rows)}.jsonl", *rows)
@@ -252,9 +252,7 @@ def test_a_where_filter_compares_numbers_by_value_only_if_no_text_matches(
         return [record.messages[0]["content"] for record in read(source)]
 
     assert selected(1.0, 0.0, "1.00", True, "01") == ["0", "2"]
-    assert caplog.messages == []
-    assert selected(1.0, 1) == ["1"]
-    assert "{'reward': '1.0'}" in caplog.text
+    assert selected(1.0, 1) == ["0", "1"]
 
 
 def test_a_pool_of_files_without_rows_is_an_error(tmp_path: Path) -> None:

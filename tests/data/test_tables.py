@@ -3,12 +3,14 @@
 import csv
 import datetime
 import io
+import json
 import zipfile
 
 import openpyxl
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
+from openpyxl.styles import Font, PatternFill
 
 from megadistill.config.rows import Location
 from megadistill.data.readers.files import count_rows, files_of, read_all
@@ -132,10 +134,61 @@ def test_rows_of_separators_keep_their_numbers_but_empty_lines_have_none(tmp_pat
     assert count_rows(file) == 4
 
 
-@pytest.mark.parametrize(("line", "word"), [("Total,7", "Total"), ("prompt,n", "row 2")])
-def test_a_row_that_does_not_look_like_data_is_mentioned(tmp_path, caplog, line, word):
-    assert len(read(write(tmp_path, f"prompt,n\na,7\n{line}\n"))) == 2
-    assert word in caplog.text
+def test_only_a_last_row_of_totals_is_left_out(tmp_path):
+    rows = read(write(tmp_path, "prompt,n\nTotal,3\na,4\nTotal,7\n"))
+    assert rows == [{"prompt": "Total", "n": "3"}, {"prompt": "a", "n": "4"}]
+
+
+@pytest.mark.parametrize(
+    ("first", "second"),
+    [
+        ("Frage,Antwort\n", "Frage,Antwort\nc,d"),
+        ("Frage,Antwort\n", " FRAGE , antwort,\nc,d"),
+        ("\ufeffFrage,Antwort\n", '\ufeff"Frage","Antwort"\nc,d'),
+        ("Frage,Antwort\n", "Antwort,Frage\nd,c"),
+        ("Quiz for March\nFrage,Antwort,id\n", "Quiz for March\nFrage,Antwort,id\nc,d"),
+        ("sep=,\nFrage,Antwort\n", "sep=,\nFrage,Antwort\nc,d"),
+    ],
+)
+def test_concatenated_tables_give_only_their_rows(tmp_path, first, second):
+    rows = list(read_all([write(tmp_path, f"{first}a,b\n{second}\n")]))
+    assert [(row.values["Frage"], row.values["Antwort"]) for row in rows] == [
+        ("a", "b"),
+        ("c", "d"),
+    ]
+    assert rows[1].number == 1 + len(second.splitlines())
+
+
+def test_a_second_header_with_other_names_is_an_error(tmp_path):
+    with pytest.raises(ValueError, match=r"row 2 .*header"):
+        read(write(tmp_path, "question,answer\na,b\nresponse,prompt\nd,c\n"))
+
+
+def test_a_header_that_was_converted_as_a_row_is_left_out(tmp_path):
+    rows = [
+        {"question": "Question", "answer": "answer", "file": "b.csv"},
+        {"question": "Which blood group?", "answer": "A", "A": "A", "B": "B"},
+    ]
+    assert read(write(tmp_path, json.dumps(rows), "rows.json")) == rows[1:]
+
+
+def test_what_a_workbook_does_not_show_is_not_read(tmp_path):
+    book = openpyxl.Workbook()
+    sheet = book.active
+    header = ["question", "system", "answer", "split"]
+    for cells in (header, *([f"q{n}", "#N/A", f"a{n}", "train"] for n in range(4)), header):
+        sheet.append(cells)
+    sheet.row_dimensions[2].hidden = True
+    sheet.column_dimensions["B"].hidden = sheet.column_dimensions["D"].hidden = True
+    sheet["C3"].font = sheet["C4"].font = Font(color="FFFFFF")
+    sheet["C4"].fill = PatternFill("solid", fgColor="000080")
+    sheet["C5"].number_format = ";;;"
+    book.save(tmp_path / "rows.xlsx")
+    assert {row.number: row.values for row in read_all([tmp_path / "rows.xlsx"])} == {
+        2: {"question": "q1", "answer": "", "split": "train"},
+        3: {"question": "q2", "answer": "a2", "split": "train"},
+        4: {"question": "q3", "answer": "", "split": "train"},
+    }
 
 
 def test_a_title_that_could_be_the_header_is_kept_with_a_warning(tmp_path, caplog):

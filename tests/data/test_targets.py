@@ -197,7 +197,8 @@ def test_turns_share_a_sequence_unless_the_template_rewrites_earlier_ones():
 @pytest.mark.parametrize(
     ("turns", "weights", "expected"),
     [
-        (None, [None, None, None], "3"),
+        ("last_unless_weighted", [None, None, None], "3"),
+        ("last_unless_weighted", [1, 1, 0], "12"),
         ("last", [None, None, None], "3"),
         ("all", [None, None, None], "123"),
         (None, [1, 1, 0], "12"),

@@ -13,6 +13,8 @@ from megadistill.data.readers.literals import parse_json
 from megadistill.data.readers.raw_rows import BadRowError, Contents
 
 BATCH_ROWS = 256
+MAX_BATCHES = 16
+"""The most reads of a row group, each of which copies its dictionaries of all strings so far."""
 VALUE_BYTES = 8
 """The least memory that a value takes once it is converted to Python."""
 Arrow = Any  # pyarrow has no type annotations
@@ -35,8 +37,11 @@ def read_parquet(
         first = numbers.stop
         if numbers and (wanted is None or not wanted.isdisjoint(numbers)):
             stored = _check_group(file, group, numbers, longest)
+            # The declared sizes do not bound strings that share their prefixes.
+            is_bounded = not any("DELTA_BYTE_ARRAY" in c.encodings for c in _columns(group))
+            size = max(BATCH_ROWS, group.num_rows // MAX_BATCHES if is_bounded else 0)
             batches = opened.iter_batches(
-                BATCH_ROWS, [index], None if fields is None else names, use_threads=False
+                size, [index], None if fields is None else names, use_threads=False
             )
             yield from _rows(file, batches, numbers.start, stored, longest, wanted)
 
@@ -74,8 +79,7 @@ def _arrow_batches(file: Path) -> Iterator[Arrow]:
             batches = pa.ipc.open_stream(stream)
         for batch in batches:
             batch.validate(full=True)  # Wrong offsets would crash the process.
-            for start in range(0, batch.num_rows, BATCH_ROWS):
-                yield batch.slice(start, BATCH_ROWS)
+            yield batch
 
 
 def _open_parquet(file: Path, dictionary_columns: list[str] | None = None) -> Arrow:
@@ -132,8 +136,9 @@ def _rows(
     import pyarrow as pa  # noqa: PLC0415 - slow to import
 
     total = 0
+    slices = (b.slice(i, BATCH_ROWS) for b in batches for i in range(0, b.num_rows, BATCH_ROWS))
     try:
-        for batch in batches:
+        for batch in slices:
             size, _ = _measure(batch.columns)
             total += size
             limits.check_expansion(file, total, stored, limits.expansion_allowance(longest))
@@ -185,7 +190,6 @@ def _decode_json(value: Any, kind: Arrow) -> Any:
 def _measure(arrays: Iterable[Arrow]) -> tuple[int, int]:
     """Return the arrays' bytes, counting each use of a repeated string, and their values."""
     import pyarrow as pa  # noqa: PLC0415 - slow to import
-    import pyarrow.compute as pc  # noqa: PLC0415
 
     size = 0
     num_values = 0
@@ -205,7 +209,19 @@ def _measure(arrays: Iterable[Arrow]) -> tuple[int, int]:
             pending.append(array.flatten())
         elif isinstance(array, pa.DictionaryArray):
             if array.type.value_type in (pa.string(), pa.large_string(), pa.binary()):
-                size += pc.sum(pc.binary_length(array.dictionary).take(array.indices)).as_py() or 0
+                size += _string_bytes(array.dictionary, array.indices)
         else:
             size += array.nbytes
     return size + VALUE_BYTES * num_values, num_values
+
+
+def _string_bytes(strings: Arrow, indices: Arrow) -> int:
+    """Add up the lengths of the strings at `indices`, without copying or visiting any string."""
+    import numpy as np  # noqa: PLC0415 - slow to import
+
+    if not len(strings):
+        return 0
+    width = np.int64 if str(strings.type).startswith("large") else np.int32
+    offsets = np.frombuffer(strings.buffers()[1], width, strings.offset + len(strings) + 1)
+    positions = strings.offset + indices.drop_null().to_numpy().astype(np.int64)
+    return int((offsets[positions + 1] - offsets[positions]).sum())

@@ -23,6 +23,7 @@ from megadistill.data.readers.delimited import layout_problem
 from megadistill.data.readers.files import read_rows
 from megadistill.data.readers.limits import DEFAULT
 from megadistill.data.readers.raw_rows import BadRowError
+from megadistill.data.readers.splits import splits_of_paths
 
 CHUNK = 1 << 20
 """Characters that are checked at a time."""
@@ -46,6 +47,29 @@ def check_files(builder: Any, prompt: str | None) -> None:  # `datasets` has no 
             _check_text(file, builder.name == "json", bool(getattr(config, "field", None)))
         if builder.name == "csv":
             _check_table(file, config, prompt)
+
+
+def check_no_test_files(builder: Any, split: str, directory: Path) -> None:
+    """Raise `ValueError` if a training split mixes in files that are named as test data.
+
+    `datasets` knows only some names of splits, and reads all members of an archive together.
+    """
+    names: list[Path] = []
+    for file in map(Path, (builder.config.data_files or {}).get(split, ())):
+        name = file.relative_to(directory) if directory in file.parents else Path(file.name)
+        if file.suffix.lower() == ".zip" and zipfile.is_zipfile(file):
+            with zipfile.ZipFile(file) as archive:
+                names += (name / member for member in archive.namelist())
+        else:
+            names.append(name)
+    names = list(filter(paths.is_data_file, names))
+    marks = zip(names, splits_of_paths(names), strict=True)
+    if tests := [name for name, (kind, _) in marks if kind in ("validation", "test")]:
+        raise ValueError(
+            f"its split {split!r} includes {tests[0]}, which is named as test data. Read the "
+            "training files with `kind: file`, after unpacking any archive, or set `all_splits: "
+            "true` in the source to read everything."
+        )
 
 
 def _check_table(file: Path, config: Any, prompt: str | None) -> None:

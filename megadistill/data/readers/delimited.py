@@ -26,6 +26,8 @@ class _Layout:
     separator: str
     lines_above: int = 0
     """The number of lines above the header."""
+    titles: tuple[list[str], ...] = ()
+    """The rows above the header."""
     is_spaced: bool = False
     """Whether a space follows each separator."""
     is_quoted: bool = True
@@ -38,7 +40,7 @@ def read_delimited(file: Path, longest: Longest, _wanted: set[int] | None) -> Co
     if layout.separator == "\t" and _has_literal_quotes(file, longest, layout):
         layout = replace(layout, is_quoted=False)
     rows = _rows(file, longest, layout)
-    yield from header.named_rows(file, next(rows, []), rows)
+    yield from header.named_rows(file, next(rows, []), rows, layout.titles)
 
 
 def layout_problem(file: Path, separator: str | None, column: str | None) -> str | None:
@@ -74,7 +76,8 @@ def _detect_layout(file: Path, longest: Longest) -> _Layout:
         layout = _fit(sample[declared.end() :], declared[1].replace("\\t", "\t"), is_expected=True)[
             1
         ]
-        return replace(layout, lines_above=layout.lines_above + 1)
+        titles = ([declared[0].strip()], ["sep="], *layout.titles)
+        return replace(layout, lines_above=layout.lines_above + 1, titles=titles)
     separators = "\t" + SEPARATORS if ".tsv" in map(str.lower, file.suffixes) else SEPARATORS
     fits = [_fit(sample, each, is_expected=each == separators[0]) for each in separators]
     return max(fits, key=lambda fit: fit[0])[1]
@@ -101,6 +104,7 @@ def _fit(sample: str, separator: str, *, is_expected: bool) -> tuple[tuple[float
     layout = _Layout(
         separator=separator,
         lines_above=starts[index],
+        titles=tuple(rows[:index]),
         is_spaced=any(names[1:]) and all(name[:1] in ("", " ") for name in names[1:]),
     )
     common = header.num_common(names)

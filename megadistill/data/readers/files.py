@@ -4,9 +4,11 @@ from collections.abc import Callable, Iterator, Sequence
 from itertools import chain
 from pathlib import Path
 
+from megadistill.config.rows import Location, Split
 from megadistill.data.readers import limits, paths
 from megadistill.data.readers.columnar import count_parquet, read_arrow, read_parquet
 from megadistill.data.readers.delimited import read_delimited
+from megadistill.data.readers.header import repeats_header
 from megadistill.data.readers.json_text import count_json, read_json
 from megadistill.data.readers.limits import DEFAULT, Longest
 from megadistill.data.readers.paths import (
@@ -15,9 +17,11 @@ from megadistill.data.readers.paths import (
     SUFFIXES,
     files_of,
     is_data_file,
+    split_files,
     stems_of,
 )
 from megadistill.data.readers.raw_rows import BadRowError, Contents, Row
+from megadistill.data.readers.splits import SplitFilter
 from megadistill.data.readers.text import check_start
 from megadistill.data.readers.workbook import read_workbook
 
@@ -34,6 +38,8 @@ __all__ = [
     "is_data_file",
     "read_all",
     "read_rows",
+    "read_split",
+    "split_files",
     "stems_of",
 ]
 
@@ -65,7 +71,7 @@ def read_rows(
         check_start(file, longest)
         for number, content in read(file, longest, wanted):
             limits.check_row_count(file, number, stored)
-            if wanted is None or number in wanted:
+            if (wanted is None or number in wanted) and not repeats_header(content):
                 content = limits.checked(content, longest)
                 yield Row(source=str(file), stem=stem, number=number, content=content)
     except BadRowError as error:
@@ -82,6 +88,25 @@ def read_all(files: Sequence[Path], longest: Longest = DEFAULT) -> Iterator[Row]
     """Stream the rows of several files, in order."""
     pairs = zip(files, stems_of(files), strict=True)
     return chain.from_iterable(read_rows(file, longest, stem=stem) for file, stem in pairs)
+
+
+def read_split(
+    name: str, split: Split, *, all_splits: bool = False, by_column: bool = True, key: str = "path"
+) -> Iterator[Row]:
+    """Stream the rows of one split from a file, a directory or a pattern.
+
+    Without `by_column`, only the names of the files count.
+    """
+    files = files_of(Location("data", name), key=key, split=split)
+    if all_splits:
+        return read_all(files)
+    stems = dict(zip(files, stems_of(files), strict=True))  # Other splits do not change row IDs.
+    chosen = split_files(name, split, key=key)
+
+    def read() -> Iterator[Row]:
+        return chain.from_iterable(read_rows(file, stem=stems[file]) for file in chosen)
+
+    return filter(SplitFilter(read, split).keeps, read()) if by_column else read()
 
 
 def count_rows(file: Path, longest: Longest = DEFAULT) -> int:

@@ -144,30 +144,78 @@ def _is_number(text: str) -> bool:
     return re.fullmatch(r"[-+]?[\d.,]+%?", text) is not None
 
 
-def named_rows(file: Path, header: Cells, rows: Iterable[Cells | BadRowError]) -> Contents:
-    """Number the rows below a header and turn them into mappings. Blank rows keep their number."""
+def named_rows(
+    file: Path, header: Cells, rows: Iterable[Cells | BadRowError], titles: Sequence[Cells] = ()
+) -> Contents:
+    """Number the rows below a header and turn them into mappings. Skipped rows keep their number.
+
+    Files that were concatenated repeat the header and the `titles` above it. Those are skipped, and
+    the columns may have another order from there on. So is a last row of totals.
+    """
     names = _column_names(file, header)
-    last: Cells = ()
-    for number, cells in enumerate(rows, start=1):
+    spellings = {_folded(name): name for name in names}
+    num_names = num_common(header)
+    labels = {tuple(map(_folded, names_in(cells))) for cells in titles}
+    for number, cells in _without_totals(file, rows):
         if isinstance(cells, BadRowError):
             yield number, cells
-        elif not is_blank(cells):
-            last = cells
-            if cells == header:
-                warn_once(f"{file}: row {number} repeats the header. It is read as data.")
-            elif number <= MAX_TITLE_ROWS and _is_better_header(cells, header):
+            continue
+        texts = tuple(map(_folded, names_in(cells)))
+        if set(texts) == spellings.keys() - {""}:
+            if len(texts) == len(set(texts)):
+                names = [spellings.get(_folded(cell), "") for cell in cells]
+        elif 1 < num_names <= len(texts) == len(COMMON_NAMES.intersection(texts)):
+            why = f"is a second header, {names_in(cells)}; keep one header in each file"
+            yield number, BadRowError("second_header", why)
+        elif texts not in labels:
+            if number <= MAX_TITLE_ROWS and _is_better_header(cells, header):
                 warn_once(
                     f"{file}: row {number}, {names_in(cells)}, is read as data. If it is the "
                     "header, remove the title above it."
                 )
             yield number, _named(names, cells)
-    label, *others = names_in(last) or [""]
-    if label.lower().rstrip(":") in _TOTALS and all(map(_is_number, others)):
-        warn_once(f"{file}: the last row, {label!r}, looks like totals. It is read as data.")
+
+
+def _without_totals(file: Path, rows: Iterable[Cells | BadRowError]) -> Contents:
+    """Number the rows, and leave out the blank ones and a last row of totals."""
+    held_back = None
+    for number, cells in enumerate(rows, start=1):
+        texts = ["?"] if isinstance(cells, BadRowError) else names_in(cells)
+        if not texts:
+            continue
+        if held_back:
+            yield held_back
+        label, *others = texts
+        is_total = label.lower().rstrip(":") in _TOTALS and others and all(map(_is_number, others))
+        held_back = (number, cells) if is_total else None
+        if not is_total:
+            yield number, cells
+    if held_back:
+        warn_once(f"{file}: not reading row {held_back[0]}, which holds totals.")
 
 
 def _is_better_header(cells: Cells, header: Cells) -> bool:
     return num_common(cells) == len(names_in(cells)) >= len(names_in(header)) > num_common(header)
+
+
+def repeats_header(content: Any) -> bool:
+    """Return whether a row's values are its field names, as after converting concatenated files."""
+    if not isinstance(content, dict):
+        return False
+    repeated = [
+        name
+        for name, value in content.items()
+        if isinstance(value, str) and _folded(value) == _folded(name)
+    ]
+    return num_common(repeated) > 1 or 0 < len(repeated) == len(content)
+
+
+def _folded(cell: Any) -> str:
+    """Normalize a text that may be a column's name. Each concatenated file may bring a BOM."""
+    text = str(cell)
+    if len(text) > 4 * MAX_NAME_LENGTH:
+        return text
+    return " ".join(text.strip('\ufeff" ').replace("_", " ").casefold().split())
 
 
 def _column_names(file: Path, header: Cells) -> list[str]:

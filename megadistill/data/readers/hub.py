@@ -9,7 +9,9 @@ from dataclasses import dataclass
 from fnmatch import fnmatchcase
 from pathlib import Path, PurePosixPath
 
+from megadistill.config.rows import Split
 from megadistill.data.readers.files import KNOWN, is_data_file
+from megadistill.data.readers.splits import files_of_split
 from megadistill.resolve import NotCachedError, locate, split_hub_name
 
 CARD_FILES = ["README.md", "LICENSE*"]
@@ -31,7 +33,7 @@ class HubFile:
     """False if the repository's listing is unavailable, so that only cached files are known."""
 
 
-def list_files(
+def list_files(  # noqa: PLR0913 - all but two are optional keywords
     name: str,
     patterns: Sequence[str],
     *,
@@ -39,12 +41,13 @@ def list_files(
     key: str = "hub",
     download: bool = True,
     remedy: str | None = None,
+    split: Split | None = None,
 ) -> list[HubFile]:
     """Return the files that match `patterns`, pattern by pattern and sorted by path within each.
 
     Only the dataset's card and listing are downloaded. Both stay in the cache, so the result is the
     same offline. Raises `ValueError` if a pattern matches no data file. `remedy` is the advice
-    given in the error when the cache is incomplete.
+    given in the error when the cache is incomplete. With `split`, other splits are left out.
     """
     repository, pinned = split_hub_name(name)
     revision = revision or pinned
@@ -67,6 +70,9 @@ def list_files(
             raise ValueError(f"{problem} in the cache, which has: {_summarize(paths)}; {remedy}")
         if others := [path for path in matches if not is_data_file(Path(path))]:
             raise ValueError(f"{where} matches {others[0]!r} of {repository}, expected {KNOWN}")
+        if split is not None:
+            files = list(map(PurePosixPath, matches))
+            matches = list(map(str, files_of_split(files, PurePosixPath(pattern), split)))
         matched += matches
     return [
         HubFile(

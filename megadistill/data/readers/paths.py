@@ -1,16 +1,16 @@
 """Resolves a path, directory or pattern to the data files in it, and names their formats."""
 
 import os
-import re
 from collections import Counter
 from collections.abc import Sequence
 from itertools import islice
 from pathlib import Path
 
 from megadistill.config import resolve_path
-from megadistill.config.rows import Location
+from megadistill.config.rows import Location, Split
 from megadistill.data.readers.limits import DEFAULT
 from megadistill.data.readers.notices import warn_once
+from megadistill.data.readers.splits import best_split, files_of_split, split_named
 from megadistill.data.readers.text import COMPRESSED as _CODECS
 from megadistill.data.readers.text import open_text
 from megadistill.resolve import resolve
@@ -41,17 +41,17 @@ _METADATA = {
     *("dataset-metadata.json", "datapackage.json", "croissant.json", "readme.md"),
 }
 _OTHER_SPREADSHEETS = (".xls", ".xlsb", ".ods", ".numbers")
-_HELD_OUT_SPLITS = {"test", "validation", "valid", "val", "dev", "eval"}
 
 
 def files_of(
-    location: Location | None, *, key: str = "path", download: bool = True, split: str = "train"
+    location: Location | None, *, key: str = "path", download: bool = True, split: Split = "train"
 ) -> list[Path]:
     """Resolve a path, directory, glob pattern or packaged dataset to a sorted list of files.
 
     A directory from `save_to_disk` resolves to its Arrow files, and to those of `split` if it has
     several splits. A Hugging Face dataset resolves to its directory, and a generated source (no
     location) to an empty list. Raises `ValueError` if nothing matches or a file cannot be read.
+    Other directories give the files of all splits, so read rows from `split_files` instead.
     """
     if location is None:
         return []
@@ -76,9 +76,13 @@ def files_of(
             _check_type(file, key)
         except OSError as error:
             raise ValueError(f"{key}: {file} cannot be read: {error.strerror or error}") from None
-    if split == "train":
-        _warn_of_mixed_splits(name, files)
     return files
+
+
+def split_files(name: str, split: Split, *, key: str = "path") -> list[Path]:
+    """Resolve a path as `files_of` does, and keep only the files of one split."""
+    files = files_of(Location("data", name), key=key, split=split)
+    return files_of_split(files, Path(resolve_path(name)), split)
 
 
 def stems_of(files: Sequence[Path]) -> list[str]:
@@ -196,18 +200,18 @@ def _directory_files(directory: Path) -> list[Path]:
     return files
 
 
-def _saved_files(directory: Path, key: str, split: str) -> list[Path]:
+def _saved_files(directory: Path, key: str, split: Split) -> list[Path]:
     """List the Arrow files of a directory from `save_to_disk`, and nothing for any other path."""
     if splits := read_settings(directory / "dataset_dict.json").get("splits"):
-        if split not in splits and len(splits) > 1:
+        marks = {str(name): split_named(str(name)) for name in splits}
+        names = {kind: name for name, (kind, topic) in marks.items() if kind and not topic}
+        chosen = split if split in splits else names.get(best_split(names, split) or split)
+        if chosen is None and len(splits) > 1:
             raise ValueError(
                 f"{key}: {directory} has the splits {splits} and none called {split!r}. Name one, "
                 f"as in {directory / str(splits[0])}."
             )
-        chosen = split if split in splits else str(splits[0])
-        if splits != [split]:
-            warn_once(f"{directory}: reading only the split {chosen!r} of {splits}.")
-        directory /= chosen
+        directory /= chosen or str(splits[0])
     is_saved = (directory / "state.json").is_file() and any(directory.glob("*.arrow"))
     if not is_saved:
         return []
@@ -220,19 +224,3 @@ def _saved_files(directory: Path, key: str, split: str) -> list[Path]:
             f"{key}: {directory / 'state.json'} does not list the data files. Save the dataset "
             "again."
         ) from None
-
-
-def _warn_of_mixed_splits(name: str, files: Sequence[Path]) -> None:
-    """Warn if the files' names show that training and test data are read together."""
-    if len(files) < 2:
-        return
-    shared = Path(os.path.commonpath(files))
-    words = {
-        file: set(re.split(r"[\W_\d]+", str(file.relative_to(shared)).lower())) for file in files
-    }
-    tests = [str(file.relative_to(shared)) for file in files if words[file] & _HELD_OUT_SPLITS]
-    if 0 < len(tests) < len(files):
-        warn_once(
-            f"{name}: {tests[:5]} are read together with the other files. If they are test data, "
-            "narrow the path to the training files."
-        )

@@ -5,7 +5,7 @@ import re
 import warnings
 import zipfile
 import zlib
-from collections.abc import Iterator
+from collections.abc import Container, Iterator
 from contextlib import ExitStack, contextmanager
 from itertools import islice, zip_longest
 from pathlib import Path
@@ -15,6 +15,7 @@ from megadistill.data.readers import header, limits
 from megadistill.data.readers.limits import Longest
 from megadistill.data.readers.notices import warn_once
 from megadistill.data.readers.raw_rows import BadRowError, Contents
+from megadistill.data.readers.splits import is_split_column, split_named
 
 MAX_SHEET_ROWS = 1 << 20
 """The number of rows in an Excel sheet."""
@@ -23,23 +24,26 @@ _DAMAGED = (zipfile.BadZipFile, zlib.error, EOFError, SyntaxError, LookupError, 
 _ESCAPE = re.compile(r"_x(00[01][0-9A-Fa-f]|005[Ff])_")
 """Excel's encoding of a control character, such as the carriage return in pasted text."""
 _MERGED = re.compile(rb'mergeCell ref="([A-Z]{1,3}\d{1,7}:[A-Z]{1,3}\d{1,7})"')
+_HIDDEN = re.compile(rb"""<(?:\w+:)?(row|col)\s([^<>]*\bhidden=["'](?:1|true)["'][^<>]*)>""")
+_MARKS = ("id", "split_key", "label", "kto_tag")
+"""The columns that are read even if they are hidden, because they say how a row may be used."""
 Sheet = Any  # openpyxl has no type annotations
 
 
 def read_workbook(file: Path, _longest: Longest, _wanted: set[int] | None) -> Contents:
-    """Stream the rows of the workbook's one table. Blank rows are not numbered."""
+    """Stream what is visible of the workbook's one table. Blank rows are not numbered."""
     is_calculated = _check_archive(file)
     with ExitStack() as stack:
         # openpyxl reads either the formulas or their stored results.
         results, formulas = (_load(file, stack, data_only=flag) for flag in (True, False))
         sheets = [sheet for sheet in results.worksheets if sheet.sheet_state == "visible"]
-        sheet, first = _choose_sheet(file, sheets)
+        sheet, first, titles = _choose_sheet(file, sheets)
         if sheet is not None:
             rows = _rows(file, sheet, formulas[sheet.title], first, is_calculated)
             names = next(rows)
             if isinstance(names, BadRowError):
                 raise names.at(f"{file}: the header")
-            yield from header.named_rows(file, names, rows)
+            yield from header.named_rows(file, names, rows, titles)
 
 
 def _check_archive(file: Path) -> bool:
@@ -110,8 +114,8 @@ def _load(file: Path, stack: ExitStack, *, data_only: bool) -> Any:
         return openpyxl.load_workbook(stream, read_only=True, data_only=data_only, keep_links=False)
 
 
-def _choose_sheet(file: Path, sheets: list[Sheet]) -> tuple[Sheet | None, int]:
-    """Return the sheet with the data, as opposed to notes, and the row number of its header."""
+def _choose_sheet(file: Path, sheets: list[Sheet]) -> tuple[Sheet | None, int, list[list[Any]]]:
+    """Return the sheet with the data and not notes, its header's row number, and the rows above."""
     found = {}
     for sheet in sheets:
         texts = ((number, list(map(_text, cells))) for number, cells in _cells(file, sheet))
@@ -121,11 +125,16 @@ def _choose_sheet(file: Path, sheets: list[Sheet]) -> tuple[Sheet | None, int]:
             number, row = top[index]
             names = header.names_in(row)
             rank = (len(top) > index + 1, header.num_common(names) > 0, len(names) > 1)
-            found[sheet.title] = (rank[:2] if rank[1] else rank, sheet, number)
+            titles = [cells for _, cells in top[:index]]
+            found[sheet.title] = (rank[:2] if rank[1] else rank, sheet, number, titles)
     if not found:
-        return None, 0
-    best_rank = max(rank for rank, _, _ in found.values())
-    best = [title for title, (rank, _, _) in found.items() if rank == best_rank]
+        return None, 0, []
+    best_rank = max(rank for rank, *_ in found.values())
+    best = [
+        title
+        for title, (rank, *_) in found.items()
+        if rank == best_rank or (rank[0] and split_named(title) == ("train", ""))
+    ]
     if len(best) > 1:
         raise ValueError(
             f"{file}: has tables on several sheets, {best}. Hide or delete the sheets that should "
@@ -174,15 +183,17 @@ def _cells(file: Path, sheet: Sheet) -> Iterator[tuple[int, tuple[Any, ...]]]:
 def _rows(
     file: Path, sheet: Sheet, formulas: Sheet, first: int, is_calculated: bool
 ) -> Iterator[list[Any] | BadRowError]:
-    """Yield the rows from number `first` on, except blank ones. Merged cells repeat downward."""
-    merged = _merged_downward(file, sheet)
+    """Yield the rows from number `first` on, except blank ones. Merged cells repeat downward.
+
+    Hidden rows and cells are yielded as empty ones, so that the other rows keep their numbers.
+    """
+    merged, hidden_rows, hidden_columns = _layout(file, sheet)
     repeated: dict[int, tuple[int, Any]] = {}
     width = 0
     pairs = zip(_cells(file, sheet), _cells(file, formulas), strict=True)
     for (number, cells), (_, sources) in pairs:
         row = [_text(cell) for cell in cells]
-        problem = _find_problem(cells, sources, is_calculated)
-        if problem is None and header.is_blank(row):
+        if header.is_blank(row) and _find_problem(cells, sources, is_calculated) is None:
             continue
         for column, last in merged.get(number, ()):
             repeated[column] = (last, row[column] if column < len(row) else "")
@@ -190,39 +201,86 @@ def _rows(
             if number <= last and (text != "" or column < len(row)):
                 row += [""] * (column + 1 - len(row))
                 row[column] = text
-        width = len(row) if number == first else width
-        if number >= first:
-            yield problem or row + [""] * (width - len(row))
+        if number < first:
+            continue
+        if number == first:
+            width = len(row)
+            hidden_columns -= {column for column, name in enumerate(row) if _is_mark(str(name))}
+        hidden = hidden_columns.intersection(range(len(row)))
+        if number > first:
+            invisible = (column for column, cell in enumerate(cells) if _is_invisible(cell))
+            hidden.update(range(len(row)) if number in hidden_rows else invisible)
+        if any(row[column] != "" for column in hidden):
+            warn_once(f"{file}: not reading its hidden rows, columns or text. Unhide any to use.")
+        shown = ["" if column in hidden else text for column, text in enumerate(row)]
+        problem = _find_problem(cells, sources, is_calculated, hidden)
+        yield problem or shown + [""] * (width - len(row))
 
 
-def _merged_downward(file: Path, sheet: Sheet) -> dict[int, list[tuple[int, int]]]:
-    """Map the first row of each merged range to its 0-based column and its last row.
+def _is_mark(name: str) -> bool:
+    return name.strip().lower() in _MARKS or is_split_column(name)
 
-    openpyxl reports these ranges only if it loads the whole sheet into memory.
+
+def _is_invisible(cell: Any) -> bool:
+    """Return whether a cell is white on white, or has the number format that shows nothing."""
+    if cell.value is None or not cell.has_style:
+        return False
+    is_on_white = cell.fill.fill_type is None or _is_white(getattr(cell.fill, "fgColor", None))
+    return cell.number_format == ";;;" or (is_on_white and _is_white(cell.font.color))
+
+
+def _is_white(color: Any) -> bool:
+    if color is None or color.tint < 0:
+        return False
+    whites = {"theme": (0,), "indexed": (1, 9), "rgb": ("FFFFFFFF", "00FFFFFF")}
+    return color.value in whites.get(color.type, ())
+
+
+def _layout(
+    file: Path, sheet: Sheet
+) -> tuple[dict[int, list[tuple[int, int]]], set[int], set[int]]:
+    """Return a sheet's merged ranges, hidden rows and hidden columns. Columns count from 0.
+
+    The first row of a range maps to its column and its last row. openpyxl reports all of these only
+    if it loads the whole sheet into memory.
     """
     from openpyxl.utils import range_boundaries  # noqa: PLC0415
 
     references: set[bytes] = set()
+    rows: set[int] = set()
+    columns: set[int] = set()
     with _parsing(file), sheet._get_source() as stream:
         tail = b""
         while chunk := stream.read(1 << 20):
             references.update(_MERGED.findall(tail + chunk))
-            tail = chunk[-64:]
+            for tag, attributes in _HIDDEN.findall(tail + chunk):
+                numbers = {k: int(v) for k, v in re.findall(rb"""(\w+)=["'](\d+)""", attributes)}
+                if tag == b"row":
+                    rows.add(numbers.get(b"r", 0))
+                else:
+                    last = min(numbers[b"max"], limits.MAX_COLUMNS)
+                    columns.update(range(numbers[b"min"] - 1, last))
+            tail = chunk[-512:]
     merged: dict[int, list[tuple[int, int]]] = {}
     for reference in references:
         column, first, _, last = range_boundaries(reference.decode())
         if last > first:
             merged.setdefault(first, []).append((column - 1, last))
-    return merged
+    return merged, rows, columns
 
 
 def _find_problem(
-    cells: tuple[Any, ...], sources: tuple[Any, ...], is_calculated: bool
+    cells: tuple[Any, ...],
+    sources: tuple[Any, ...],
+    is_calculated: bool,
+    hidden: Container[int] = (),
 ) -> BadRowError | None:
     """Return an error if a cell holds a spreadsheet error or a formula without a result."""
     from openpyxl.cell.read_only import EMPTY_CELL  # noqa: PLC0415
 
-    for cell, source in zip_longest(cells, sources, fillvalue=EMPTY_CELL):
+    for column, (cell, source) in enumerate(zip_longest(cells, sources, fillvalue=EMPTY_CELL)):
+        if column in hidden:
+            continue
         if cell.data_type == "e":
             why = f"has the error {cell.value} in cell {cell.coordinate}; correct or clear it"
             return BadRowError("bad_cell", why)

@@ -104,8 +104,6 @@ def _set_prefill(draft: Draft, cells: Cells, text: str) -> None:
     cells.is_corrected = True
     if text:
         cells.notes.append(
-            f"The assistant turn that ends {draft.name!r} is a prefill, and not the answer. The "
-            "rollouts of a run continue it. It is dropped wherever answers are trained on, and in "
-            "environments, benchmarks and pipelines. If it is the answer, put the chat in "
-            "`messages`."
+            f"The assistant turn that ends {draft.name!r} is a prefill, which answers and rollouts "
+            "continue. If it is the answer, put the chat in `messages`."
         )

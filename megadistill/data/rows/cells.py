@@ -42,7 +42,7 @@ class Cells:
         self.for_rewards = for_rewards
         """Whether the answer is only a reference for rewards, which prefer a ground truth."""
         self.is_corrected = False
-        """Whether the row has something that version 0.6 read differently (see `data.manifest`)."""
+        """Whether the row has something that an earlier release misread (see `data.manifest`)."""
         self.used: set[str] = set()
         self.notes: list[str] = []
         """Sentences that tell the user what else of the row is not used."""

@@ -106,22 +106,19 @@ def read_turns(value: Any, name: str, cells: Cells) -> list[Turn]:
             turns[-1] = join_turns(turns[-1], new.pop(0), cells)
         turns += new
         previous = raw
-    _note_results_out_of_order(turns, cells)
+    _sort_results(turns, cells)
     return turns
 
 
-def _note_results_out_of_order(turns: Sequence[Turn], cells: Cells) -> None:
-    waiting: list[Any] = []
-    for turn in turns:
-        if "tool_calls" in turn:
-            waiting = [call.get("id") for call in turn["tool_calls"]]
-        elif (call_id := turn.get("tool_call_id")) is not None and call_id in waiting:
-            if call_id != waiting[0]:
-                cells.notes.append(
-                    "Some tool results are not in the order of their calls. Most chat templates "
-                    "show no call IDs, so put them in order."
-                )
-            waiting.remove(call_id)
+def _sort_results(turns: list[Turn], cells: Cells) -> None:
+    """Put tool results in the order of their calls, since most chat templates show no call IDs."""
+    for index, turn in enumerate(turns):
+        ids = [call.get("id") for call in turn.get("tool_calls", ())]
+        span = slice(index + 1, index + 1 + len(ids))
+        results = turns[span]
+        if None not in ids and all(one.get("tool_call_id") in ids for one in results):
+            turns[span] = sorted(results, key=lambda one: ids.index(one["tool_call_id"]))
+            cells.is_corrected |= turns[span] != results
 
 
 def _normalize(raw: Turn, name: str, cells: Cells, *, is_padded: bool) -> list[Turn]:

@@ -99,7 +99,11 @@ def read_choice(cells: Cells, fields: RowConfig, options: Mapping[str, str]) -> 
         number = str(value)
         if as_scalar(number) not in letters:
             why = f"has {number!r} in {name!r}, expected {', '.join(map(str, letters))}"
-            why += ". If such rows have no answer, list the value in the setting `unlabeled`"
+            other = 1 - fields.letters_from
+            if as_scalar(number) in range(other, other + len(options)):
+                why += f". If {other} means option A, set `letters_from: {other}`"
+            else:
+                why += ". If such rows have no answer, list the value in the setting `unlabeled`"
             raise BadRowError("bad_answer", why)
         letter = letters[as_scalar(number)]
     else:

@@ -22,6 +22,7 @@ from megadistill.data.rows.drafts import Draft
 from megadistill.data.rows.field_names import standard_values
 from megadistill.data.rows.ground_truths import GROUND_TRUTHS
 from megadistill.data.rows.layouts import ANSWERS, CHOSEN, SHAREGPT, read_format, read_source
+from megadistill.data.rows.numbering import check_numbering
 from megadistill.data.rows.rendered import split_around
 from megadistill.data.rows.unused import UnusedFields
 from megadistill.data.split import SPLIT_KEY, row_key
@@ -66,6 +67,8 @@ def to_record(  # noqa: PLR0913 - all but two are optional keywords
     precedence over a written answer. `unused` collects what the record omits.
     Raises `BadRowError` with the row's location.
     """
+    if isinstance(fields, RowConfig) and not prompt_only:
+        check_numbering(row, fields)
     try:
         values = standard_values(row, fields)
         is_padded = pads_objects(row.source)
@@ -97,7 +100,7 @@ def to_record(  # noqa: PLR0913 - all but two are optional keywords
             part=part,
             tools=sidecars.read_row_tools(draft, cells, fields.tools),
             template_kwargs=draft.variables | sidecars.read_template_kwargs(cells),
-            prefill=draft.prefill,
+            prefill=draft.prefill or sidecars.read_prefill(cells),
             masked=masked,
             split_key=split_key,
             is_corrected=cells.is_corrected,

@@ -71,6 +71,12 @@ def _option_at(value: Any, name: str, cells: Cells) -> str | None:
     choices = parsed(cells.peek(f"{holder}.choices"))
     if not isinstance(choices, list | dict):
         return None
+    if choices and value == len(choices) and str(value) not in map(str, choices):
+        # The other rows would get the next option, so this row must not just be skipped.
+        raise ValueError(
+            f"A row has {value} in {name!r}, but its {value} options in '{holder}.choices' are "
+            "counted from 0. Subtract 1 from the positions in all rows."
+        )
     if as_scalar(value) not in range(min(len(choices), len(ascii_uppercase))):
         return None
     cells.used.add(f"{holder}.choices")

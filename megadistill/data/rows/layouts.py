@@ -638,7 +638,7 @@ def _read_answer(draft: Draft, cells: Cells, name: str) -> list[Turn]:
     structure = parsed(value)
     if name in responses_api.OUTPUTS and isinstance(structure, list | dict):
         cells.used.add(name.partition(".")[0])
-        _note_failed_rollout(cells)
+        draft.is_bad |= _is_failed_rollout(cells)
         return read_turns(responses_api.output_items(structure), name, cells)
     if name == "output" and not draft.is_question and _has_items(value):
         cells.is_corrected = True
@@ -667,13 +667,16 @@ def _read_answer(draft: Draft, cells: Cells, name: str) -> list[Turn]:
     return [] if is_blank(texts[0]) else [turn]
 
 
-def _note_failed_rollout(cells: Cells) -> None:
+def _is_failed_rollout(cells: Cells) -> bool:
     reward = as_scalar(cells.peek("reward"))
-    if isinstance(reward, int | float) and reward <= 0:
+    is_failed = isinstance(reward, int | float) and reward <= 0
+    if is_failed:
+        cells.is_corrected = True
         cells.notes.append(
-            "Rows with a 'reward' of 0 or less are used like all others. To leave them out, select "
-            "the others with `where`."
+            "Rollouts with a 'reward' of 0 or less are taken to have a bad answer. To train on "
+            "them, list that field in `ignore`."
         )
+    return is_failed
 
 
 def _read_references(draft: Draft, cells: Cells, name: str, value: Any) -> list[str]:

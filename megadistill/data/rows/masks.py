@@ -36,6 +36,13 @@ def turn_weight(raw: Mapping[str, Any], name: str, cells: Cells) -> float | None
         masks.append(int(not is_excluded))
     if is_unfinished_turn(raw, name, cells):
         masks.append(0)
+    parts = raw["content"] if isinstance(raw.get("content"), list) else []
+    keys = (*_WEIGHTS, *_MASKS)
+    if any(isinstance(p, dict) and as_scalar(p.get(key)) == 0 for p in parts for key in keys):
+        cells.notes.append(
+            f"Turns of {name!r} with a masked content part are not trained on. {_WHOLE_TURNS}."
+        )
+        masks.append(0)
     cells.is_corrected |= bool(masks)
     weights += masks
     return 0 if 0 in weights else next(iter(weights), None)
@@ -48,10 +55,6 @@ def note_unused_masks(raw: Mapping[str, Any], role: str, name: str, cells: Cells
             f"Only assistant turns are trained on, and not the {role} turns with `trainable: true` "
             f"in {name!r}."
         )
-    parts = raw["content"] if role == "assistant" and isinstance(raw.get("content"), list) else []
-    keys = (*_WEIGHTS, *_MASKS)
-    if any(isinstance(p, dict) and as_scalar(p.get(key)) == 0 for p in parts for key in keys):
-        cells.notes.append(f"The masks of content parts in {name!r} are not used. {_WHOLE_TURNS}.")
 
 
 def mask_turns(turns: Sequence[dict[str, Any]], cells: Cells) -> None:

@@ -217,6 +217,11 @@ def read_template_kwargs(cells: Cells) -> dict[str, Any]:
     return variables
 
 
+def read_prefill(cells: Cells) -> str:
+    """Read the text that the row's last answer continues, if it has a field of its own."""
+    return as_text(cells.take("prefill"), "prefill") if cells.find(("prefill",)) else ""
+
+
 def reject_media(draft: Draft, cells: Cells) -> None:
     """Raise `BadRowError` if the text refers to images, audio or video that the row carries."""
     name = cells.find(_MEDIA)

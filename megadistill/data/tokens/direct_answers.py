@@ -5,7 +5,7 @@ from dataclasses import replace
 
 from megadistill.config.rows import Message
 from megadistill.data.tokens.template import EMPTY_THOUGHT
-from megadistill.inference.thoughts import split_thought
+from megadistill.inference.thoughts import has_plain_markers, split_thought
 from megadistill.types import ChatOptions
 
 DIRECT = "is_direct"
@@ -17,7 +17,8 @@ CLOSING = re.compile(r"\s*</(?:\w+:)?think>\s*")
 def direct_text(answer: Message) -> str | None:
     """Return an answer's text without any empty thought, or None if it has a real thought."""
     text = answer["content"]
-    if (answer.get("reasoning_content") or "").strip() or split_thought(text).is_thinking:
+    has_thought = split_thought(text).is_thinking and not has_plain_markers(text)
+    if (answer.get("reasoning_content") or "").strip() or has_thought:
         return None
     return EMPTY_THOUGHT.sub("", text)
 

@@ -18,9 +18,11 @@ import numpy as np
 
 from megadistill.config.rows import Message
 from megadistill.data.records import Record
+from megadistill.data.tokens.channels import HEADER, channels_as_tags
 from megadistill.data.tokens.controls import UnreadableTextError
 from megadistill.data.tokens.direct_answers import CLOSING, DIRECT, direct_text, thinking_off
 from megadistill.data.tokens.encoding import Encoder, num_common
+from megadistill.data.tokens.prefills import continuation, prefill_of
 from megadistill.data.tokens.template import CALLS, ChatTemplate, Turns, template_of
 from megadistill.data.tokens.tokenizer import end_token
 from megadistill.types import ChatOptions, Int32Array, Prompt, Target
@@ -28,6 +30,8 @@ from megadistill.types import ChatOptions, Int32Array, Prompt, Target
 if TYPE_CHECKING:
     from transformers import PreTrainedTokenizerBase
 
+_PLACE = "megadistill-answer"
+"""A word that shows where a template renders an answer's text."""
 STAND_IN = {"role": "user", "content": "?"}
 """The question before the answer of a prompt that has only token IDs."""
 
@@ -58,13 +62,18 @@ class Chat:
         """Render some of `turns`, followed by the generation prompt."""
         return self._render(history, add_generation_prompt=True)
 
-    def answered(self, history: Turns, index: int, prompt: str) -> tuple[str, str]:
+    def answered(
+        self, history: Turns, index: int, prompt: str, prefill: str = ""
+    ) -> tuple[str, str]:
         """Render `history` and the answer at `index`, given the rendered `prompt`.
 
         Returns the text before the answer, and the whole text up to the end of the answer's turn.
+        The answer continues `prefill`, which is not part of `prompt`.
         """
         if self._template.omits_answers:
             raise UnreadableTextError("the chat template leaves out the text of answers")
+        if prefill:
+            return self._continued(history, index, prompt, prefill)
         answer = self._template.answer_after(prompt, self.turns[index])
         whole = self._through_turn_end(self._render([*history, answer]), answer)
         if whole.startswith(prompt):
@@ -89,6 +98,22 @@ class Chat:
         context, whole = self.answered(history, index, prompt)
         closing = CLOSING.match(whole, len(context))
         return None if closing is None else (whole[: closing.end()], whole)
+
+    def _continued(self, history: Turns, index: int, prompt: str, prefill: str) -> tuple[str, str]:
+        """Put an answer after the text that a rollout continues. The template only ends it."""
+        message = self._messages[index]
+        (answer,) = self._template.turns([{**message, "content": _PLACE, "reasoning_content": ""}])
+        answer = self._template.answer_after(prompt, answer)
+        whole = self._through_turn_end(self._render([*history, answer]), answer)
+        _, is_shown, ending = whole.rpartition(_PLACE)
+        if not is_shown:
+            raise UnreadableTextError("the chat template cannot put a tool call after a prefill")
+        if self._template.channels and HEADER.match(prefill):
+            prefill = channels_as_tags(prefill)
+        opens_thought = prompt.rstrip().endswith("<think>")
+        given, written = continuation(prefill, message, prompt_opens_thought=opens_thought)
+        context = self._template.with_prefill(prompt, given)
+        return context, self._template.with_prefill(prompt, given + written) + ending
 
     def _render(self, turns: Turns, *, add_generation_prompt: bool = False) -> str:
         return self._template.render(
@@ -173,7 +198,8 @@ def with_target(prompt: Prompt, tokenizer: PreTrainedTokenizerBase) -> Prompt:
         history = chat.turns[:-1]
         text = chat.prompt(history)
         direct = chat.answered_directly(history, -1, text) if answer.get(DIRECT) else None
-        context, whole = map(encoder.submit, direct or chat.answered(history, -1, text))
+        texts = direct or chat.answered(history, -1, text, prefill_of(prompt.chat))
+        context, whole = map(encoder.submit, texts)
         start = first_target(context.ids, whole.ids, tokenizer)
     except UnreadableTextError as error:
         raise UnreadableTextError(f"{describe(prompt.pool, prompt.id)}: {error}") from None

@@ -1,0 +1,263 @@
+"""A pool has the rows and turns that are meant for training, with the right answers."""
+
+import json
+import zipfile
+
+import datasets
+import openpyxl
+import pyarrow as pa
+import pyarrow.parquet as pq
+import pytest
+
+from megadistill.compat.formats import write_format
+from megadistill.config.data import DataConfig, DatasetSource, FileSource, PoolConfig
+from megadistill.config.refine import InputConfig
+from megadistill.config.rows import RowConfig
+from megadistill.config.stored_reading import keep_reading, source_as_begun
+from megadistill.data.pools import make_pools
+from megadistill.data.readers import columnar
+from megadistill.data.readers.files import BadRowError, read_rows
+from megadistill.data.rows.conversion import to_record
+from megadistill.data.sources import for_split, read_pool
+from tests.chat_templates import chat_tokenizer
+from tests.data.test_layouts import ASK, HELLO, HI, HIGH, turn, write
+
+
+def prompts(source, **pool):
+    return [record.question for record in read_pool(PoolConfig(sources=[source], **pool))]
+
+
+def folder(tmp_path, names):
+    """Write files whose one prompt is their name."""
+    for name in names.split():
+        file = tmp_path / "rows" / f"{name}.jsonl"
+        file.parent.mkdir(parents=True, exist_ok=True)
+        write(file, {"prompt": name})
+    return tmp_path / "rows"
+
+
+@pytest.mark.parametrize(
+    ("names", "trained", "tested"),
+    [
+        ("train test validation", "train", "test"),
+        ("train dev", "train", "dev"),
+        ("latest contest Test_Set", "contest latest", "Test_Set"),
+        ("qa qa.val", "qa", "qa.val"),
+        ("qa held-out", "qa", "held-out"),
+        ("medqaTrain medqaTest", "medqaTrain", "medqaTest"),
+        ("qa_training qa_testing", "qa_training", "qa_testing"),
+        ("blood_test_train blood_test_eval", "blood_test_train", "blood_test_eval"),
+        ("train-00000-of-00001 testset2", "train-00000-of-00001", "testset2"),
+        ("train/blood_test test/a", "train/blood_test", "test/a"),
+        ("blood_tests imaging", "blood_tests imaging", "blood_tests imaging"),
+        ("train exam", "exam train", "exam"),
+    ],
+)
+def test_training_and_evaluation_read_their_own_files(tmp_path, names, trained, tested):
+    path = folder(tmp_path, names)
+    source = FileSource(path=f"{path}/*/*" if "/" in names else str(path))
+    assert prompts(source) == trained.split()
+    assert prompts(for_split(source, "test")) == tested.split()
+
+
+def test_a_heldout_pool_prefers_the_validation_file(tmp_path):
+    source = FileSource(path=str(folder(tmp_path, "train valid test")))
+    assert prompts(source, heldout=True) == ["valid"]
+
+
+@pytest.mark.parametrize("path", ["test.jsonl", "test*", "*/test.jsonl"])
+def test_a_test_file_that_is_named_is_read(tmp_path, path):
+    rows = folder(tmp_path, "train test")
+    base = tmp_path if "/" in path else rows
+    assert prompts(FileSource(path=f"{base}/{path}")) == ["test"]
+
+
+@pytest.mark.parametrize("names", ["test", "dev test", "blood_test imaging"])
+def test_a_folder_without_clear_training_files_is_an_error(tmp_path, names):
+    path = str(folder(tmp_path, names))
+    with pytest.raises(ValueError, match="all_splits"):
+        prompts(FileSource(path=path))
+    assert prompts(FileSource(path=path, all_splits=True)) == names.split()
+
+
+@pytest.mark.parametrize(
+    "mark",
+    [
+        lambda value: {"split": value},
+        lambda value: {"Data Split": value.upper()},
+        lambda value: {"set": value},
+        lambda value: {"extra_info": {"split": value}},
+    ],
+)
+def test_rows_that_a_column_marks_as_another_split_are_left_out(tmp_path, mark):
+    def source(*values):
+        rows = ({"prompt": value, **mark(value)} for value in values)
+        return FileSource(path=write(tmp_path / "rows.jsonl", *rows))
+
+    mixed = source("test", "train", "dev", "chat")
+    assert prompts(mixed) == ["train", "chat"]
+    assert prompts(for_split(mixed, "test")) == ["test"]
+    assert prompts(mixed, heldout=True) == ["dev"]
+    assert prompts(source("test", "test")) == ["test", "test"]
+    with pytest.raises(ValueError, match="where"):
+        prompts(source("test", "dev"))
+
+
+def test_where_selects_a_split_and_prepared_rows_are_all_kept(tmp_path):
+    rows = ({"prompt": name, "split": name, "part": "a"} for name in ("train", "heldout", "test"))
+    path = write(tmp_path / "rows.jsonl", *rows)
+    assert prompts(FileSource(path=path)) == ["train", "heldout"]
+    assert prompts(FileSource(path=path, where={"split": "test"})) == ["test"]
+
+
+def test_a_saved_dataset_with_only_a_test_split_is_not_trained_on(tmp_path):
+    test = datasets.Dataset.from_list([{"prompt": "a"}])
+    datasets.DatasetDict(test=test).save_to_disk(tmp_path / "exam")
+    with pytest.raises(ValueError, match="all_splits"):
+        prompts(FileSource(path=str(tmp_path / "exam")))
+    assert prompts(FileSource(path=str(tmp_path / "exam" / "test"))) == ["a"]
+
+
+@pytest.mark.parametrize("is_archive", [False, True])
+def test_a_dataset_that_hides_a_test_file_in_its_train_split_is_an_error(tmp_path, is_archive):
+    path = folder(tmp_path, "qa holdout")
+    if is_archive:
+        with zipfile.ZipFile(path / "all.zip", "w") as archive:
+            for file in sorted(path.glob("*.jsonl")):
+                archive.write(file, file.name)
+                file.unlink()
+    with pytest.raises(ValueError, match=r"holdout\.jsonl"):
+        prompts(DatasetSource(path=str(path)))
+
+
+def test_a_workbooks_test_sheet_is_not_chosen_over_its_train_sheet(tmp_path):
+    book = openpyxl.Workbook()
+    for title, header in (("Train", "Frage"), ("Test", "prompt")):
+        sheet = book.create_sheet(title)
+        sheet.append([header])
+        sheet.append(["Why?"])
+    book.save(tmp_path / "rows.xlsx")
+    with pytest.raises(ValueError, match="'Train', 'Test'"):
+        prompts(FileSource(path=str(tmp_path / "rows.xlsx")))
+
+
+@pytest.mark.parametrize(("number", "expected"), [(7, ["test", "train"]), (8, ["train"])])
+def test_work_that_version_0_7_began_keeps_its_rows(tmp_path, number, expected):
+    source = FileSource(path=str(folder(tmp_path, "train test")))
+    (tmp_path / "config.yaml").touch()
+    (tmp_path / "FORMAT").write_text(f"{number}\n")
+    keep_reading(tmp_path)
+    write_format(tmp_path)
+    assert prompts(source_as_begun(source, tmp_path)) == expected
+
+
+CALL = turn("assistant", "", tool_calls=[{"function": {"name": "gauge", "arguments": {}}}])
+CHAT = [HI, HELLO, ASK, CALL, turn("tool", "7.1"), HIGH]
+
+
+def pool_of(tmp_path, chats, family="qwen3", turns=None, heldout=0, **options):
+    path = write(tmp_path / "chats.jsonl", *({"messages": chat} for chat in chats))
+    pools = {"p": PoolConfig(sources=[FileSource(path=path)], turns=turns)}
+    config = DataConfig(pools=pools, heldout_fraction=heldout)
+    return make_pools(config, chat_tokenizer(family), 0, pools, max_answered=9999, **options)["p"]
+
+
+@pytest.mark.parametrize(
+    ("turns", "answered", "lengths"),
+    [(None, ["p"], [1, 3, 5]), (None, [], [5]), ("last_unless_weighted", ["p"], [5])],
+)
+def test_every_turn_is_used_wherever_answers_are_trained(tmp_path, turns, answered, lengths):
+    pool = pool_of(tmp_path, [CHAT], turns=turns, answered=answered)
+    assert [len(prompt.messages) for prompt in pool.train] == lengths
+
+
+def test_a_chat_is_held_out_whole_and_as_with_its_last_turn(tmp_path):
+    chats = [[turn("user", f"Hi {number}"), *CHAT[1:]] for number in range(20)]
+    every, last = (
+        pool_of(tmp_path, chats, turns=turns, heldout=0.5, answered=["p"])
+        for turns in (None, "last")
+    )
+    for side in ("train", "heldout"):
+        names = [prompt.id.partition("::")[0] for prompt in getattr(every, side)]
+        assert names == [prompt.id for prompt in getattr(last, side) for _ in range(3)] != []
+
+
+def test_tool_calls_that_the_template_omits_stop_the_default(tmp_path):
+    with pytest.raises(ValueError, match=r"data\.pools\.p\.turns=all"):
+        pool_of(tmp_path, [CHAT], "gemma", answered=["p"])
+    (prompt,) = pool_of(tmp_path, [CHAT], "gemma", "all", answered=["p"]).train
+    assert prompt.answer == HELLO["content"]
+
+
+def test_a_turn_with_a_masked_part_is_not_trained_on(tmp_path):
+    parts = [{"type": "text", "text": "Quoted.", "loss": False}, {"type": "text", "text": "Own."}]
+    pool = pool_of(tmp_path, [[HI, turn("assistant", parts), ASK, HIGH]], answered=["p"])
+    assert [prompt.answer for prompt in pool.train] == [HIGH["content"]]
+
+
+def test_a_failed_rollout_is_not_trained_on(tmp_path):
+    rollout = {"responses_create_params": {"input": [ASK]}, "response": {"output": [HIGH]}}
+    path = write(tmp_path / "rows.jsonl", rollout | {"reward": 1}, rollout | {"reward": 0})
+    records = read_pool(PoolConfig(sources=[FileSource(path=path)]))
+    assert [record.answer for record in records] == [HIGH["content"], None]
+
+
+def choice_rows(tmp_path, kind, numbers):
+    options = {"opa": "w", "opb": "x", "opc": "y", "opd": "z"}
+    rows = (
+        {"question": "Which?", **options, "cop": number}
+        if kind == "medmcqa"
+        else {"question": "Which?", "options": list(options.values()), "answer": str(number)}
+        for number in numbers
+    )
+    write(tmp_path / "rows.jsonl", *rows)
+    return list(read_rows(tmp_path / "rows.jsonl"))
+
+
+@pytest.mark.parametrize("kind", ["medmcqa", "choices"])
+@pytest.mark.parametrize(
+    ("numbers", "settings", "needed"),
+    [
+        ([1, 2, 3, 4], {}, 1),
+        ([1, 2, 3, 4], {"unlabeled": (4,)}, 1),
+        ([1, 2, 3, 0], {"letters_from": 1}, 0),
+        ([1, *[0] * 20, *[4] * 10], {}, 1),
+    ],
+)
+def test_answers_that_are_shifted_stop_at_the_first_row(tmp_path, kind, numbers, settings, needed):
+    first, *_ = choice_rows(tmp_path, kind, numbers)
+    with pytest.raises(ValueError, match=f"letters_from: {needed}") as error:
+        to_record(first, RowConfig(format=kind, numbered=kind == "choices", **settings))
+    assert not isinstance(error.value, BadRowError)  # `prepare` and `refine` would skip the row.
+
+
+def test_refinement_and_ground_truths_check_the_numbering_too(tmp_path):
+    first, _ = choice_rows(tmp_path, "medmcqa", [1, 4])
+    with pytest.raises(ValueError, match="letters_from: 1"):
+        to_record(first, InputConfig(path=first.source, format="medmcqa"))
+    row = {"prompt": "Which?", "reward_model": {"ground_truth": 2, "choices": ["x", "y"]}}
+    with pytest.raises(ValueError, match=r"reward_model\.choices"):
+        prompts(FileSource(path=write(tmp_path / "verl.jsonl", row)))
+
+
+def test_one_stray_answer_is_only_a_bad_row(tmp_path):
+    first, *_, last = choice_rows(tmp_path, "medmcqa", [1, 0, 0, 4])
+    assert to_record(first, RowConfig(format="medmcqa")).answer == "B. x"
+    with pytest.raises(BadRowError):
+        to_record(last, RowConfig(format="medmcqa"))
+
+
+def test_a_large_row_group_is_read_in_few_batches(tmp_path, monkeypatch):
+    texts = [json.dumps(number) for number in range(20_000)]
+    pq.write_table(pa.table({"prompt": texts}), tmp_path / "rows.parquet")
+    batches = []
+    read = pq.ParquetFile.iter_batches
+
+    def counted(*arguments, **options):
+        batches.extend(read(*arguments, **options))
+        return batches
+
+    monkeypatch.setattr(pq.ParquetFile, "iter_batches", counted)
+    rows = read_rows(tmp_path / "rows.parquet", wanted={1, 1251, 20_000})
+    assert [row.values["prompt"] for row in rows] == ["0", "1250", "19999"]
+    assert len(batches) <= columnar.MAX_BATCHES
