@@ -27,6 +27,7 @@ REJECTED_PHRASES = (
     "now it's your turn",
 )
 DEFAULT_ENCODER = "sentence-transformers/all-MiniLM-L6-v2"
+MULTILINGUAL_ENCODER = "sentence-transformers/paraphrase-multilingual-MiniLM-L12-v2"
 
 
 def _replace_packaged_encoder(encoder: str) -> str:
@@ -89,16 +90,18 @@ class RewriteConfig(Config):
     reject_openings: list[str] = Field(default_factory=lambda: ["Your turn"])
     """Reject rewrites that start with one of these phrases, ignoring case."""
     check_final_answer: bool = True
-    """Reject a rewrite whose final answer differs from the original's, if that can be checked (a
-    number after `####`, a boxed answer, or `Final answer: C`).
+    """Keep the original answer if the new one changes its final answer, a number or its unit, a
+    negation, or the script. This also applies to fused answers.
     """
 
 
 class FilterConfig(Config):
     """The semantic filter (RAFT, Eqs. 2 and 3): a rewrite must mean the same as the original."""
 
-    encoder: Annotated[str, AfterValidator(_replace_packaged_encoder)] = DEFAULT_ENCODER
-    """A sentence-transformers model, as a directory or a Hub name. Similarities are not comparable
+    encoder: Annotated[str, AfterValidator(_replace_packaged_encoder)] | None = None
+    """A sentence-transformers model, as a directory or a Hub name. Defaults to
+    `sentence-transformers/all-MiniLM-L6-v2` or, if any answer is not in Latin letters, to
+    `sentence-transformers/paraphrase-multilingual-MiniLM-L12-v2`. Similarities are not comparable
     between encoders, so adjust `tau` to match the pass rate when you change it.
     """
     tau: Annotated[float, Field(ge=-1, le=1)] = 0.8
@@ -123,7 +126,9 @@ class FusionConfig(Config):
     rounds: PositiveInt = 3
     """Maximum number of fusion attempts per record."""
     accept: Score = 0.8
-    """Stop as soon as an attempt's mean score is at least this."""
+    """Stop as soon as an attempt reaches `min_score` and its mean score is at least this."""
+    min_score: Score = added_setting(0.7)
+    """The score that every judge must give an attempt before it can replace the original answer."""
     temperature: Temperature = 0.7
     """Sampling temperature of the fusion model."""
     top_p: Fraction = 1.0

@@ -37,7 +37,6 @@ from megadistill.inference.thoughts import response_text, split_thought
 from megadistill.launch.workflow.shards import FAILED, Runtime
 from megadistill.refine import answer_measures
 from megadistill.refine.assembly import RefinedArguments, assemble, write_json
-from megadistill.refine.fusing import RETRYABLE_REASONS
 from megadistill.refine.reasoning import without_reasoning
 from megadistill.refine.records import TOOL_CALL, load_records
 from megadistill.refine.report import write_report
@@ -47,6 +46,7 @@ from megadistill.report import stats
 from megadistill.resolve import resolve
 from megadistill.rollout.backend.vllm_arguments import EngineSettings
 from megadistill.rollout.seeds import seed_for
+from megadistill.support.json_files import read_json
 from megadistill.types import ChatOptions
 
 if TYPE_CHECKING:
@@ -88,14 +88,11 @@ def diagnose(directory: Path, arguments: DiagnoseArguments) -> None:
     """Run the diagnostics shard: measure a sample of the records and write the report."""
     settings = arguments.settings
     file = directory / "model.parquet"
-    if (directory / FAILED).exists():  # Retried fusions may have changed the refined answers.
+    if (directory / FAILED).exists():  # The refined answers may have changed.
         file.unlink(missing_ok=True)
-    provenance = assemble(arguments).provenance
-    (directory / FAILED).unlink(missing_ok=True)
-    if any(row["reason"] in RETRYABLE_REASONS for row in provenance):
-        (directory / FAILED).touch()
-    with_text = [row for row in provenance if row["reason"] != TOOL_CALL]
-    rows = sample(with_text, settings.sample, arguments.seed)
+        (directory / FAILED).unlink()
+    provenance = assemble(arguments, check_content=arguments.rewrite.check_final_answer).provenance
+    rows = sample(provenance, settings.sample, arguments.seed)
     if not rows:
         return
     records = {record.id: record for record in load_records(arguments.records.path)}
@@ -105,15 +102,25 @@ def diagnose(directory: Path, arguments: DiagnoseArguments) -> None:
     cases = pd.DataFrame({**r, **m} for r, m in zip(rows, read_rows_of(file), strict=True))
     threads = arguments.engine.threads
     encoder = SentenceEncoder(arguments.filter, gpu=arguments.gpu, threads=threads)
-    values = measure(cases, encoder, arguments.accept, arguments.seed)
+    values = measure(cases, encoder, arguments.accept)
     values["examples"] = examples(cases, settings.examples)
     write_json(directory / "refinement.json", values)
     write_report(directory, values)
 
 
+def is_outdated(directory: Path, provenance: Sequence[Row], arguments: DiagnoseArguments) -> bool:
+    """Return whether a shard's report counts other changed answers than there are now."""
+    rows = sample(provenance, arguments.settings.sample, arguments.seed)
+    values = read_json(directory / "refinement.json")
+    return values is not None and values["changed"] != sum(
+        row["original"] != row["refined"] for row in rows
+    )
+
+
 def sample(rows: Sequence[Row], size: int, seed: int) -> list[Row]:
-    """Sample rows deterministically, by a hash of their IDs."""
-    return sorted(rows, key=lambda row: stable_hash(f"{seed}/{row['id']}"))[:size]
+    """Sample rows whose answer is text, deterministically by a hash of their IDs."""
+    with_text = [row for row in rows if row.get("reason") != TOOL_CALL]
+    return sorted(with_text, key=lambda row: stable_hash(f"{seed}/{row['id']}"))[:size]
 
 
 def ask_model(
@@ -217,9 +224,7 @@ def answer_nlls(
     return [by_index.get(n) for n in range(len(joined))]
 
 
-def measure(
-    cases: pd.DataFrame, encoder: SentenceEmbedder, accept: float | None, seed: int
-) -> Values:
+def measure(cases: pd.DataFrame, encoder: SentenceEmbedder, accept: float | None) -> Values:
     """Compute the report's metrics from provenance rows joined with MODEL_COLUMNS."""
     scored = cases.dropna(subset=["raw_nll", "refined_nll"])
     changed = cases[cases.original != cases.refined]
@@ -231,11 +236,7 @@ def measure(
         "changed": len(changed),
         "embedding": embedding_stats(cases, encoder),
         "base_nll": {
-            **(
-                stats.compare_paired(nll["raw_nll"], nll["refined_nll"], seed)
-                if len(scored)
-                else {}
-            ),
+            **(stats.compare_paired(nll["raw_nll"], nll["refined_nll"]) if len(scored) else {}),
             "values": nll,
         },
         "overlap": overlap_stats(changed),
@@ -244,7 +245,7 @@ def measure(
             **stats.compare_distributions(*lengths.values()),
             "values": lengths,
         },
-        "style": style_stats(cases, seed),
+        "style": style_stats(cases),
         "judges": judge_stats(cases, accept),
         "similarity": cases.similarity.dropna().tolist(),
     }
@@ -294,12 +295,12 @@ def overlap_stats(changed: pd.DataFrame) -> Values:
     }
 
 
-def style_stats(cases: pd.DataFrame, seed: int) -> Values:
+def style_stats(cases: pd.DataFrame) -> Values:
     """Compare headings, list items and bold passages per 100 tokens in R and F (paired test)."""
     raw = list(map(answer_measures.style_of, cases.original, cases.raw_tokens))
     new = list(map(answer_measures.style_of, cases.refined, cases.refined_tokens))
     return {
-        name: stats.compare_paired([r[name] for r in raw], [n[name] for n in new], seed)
+        name: stats.compare_paired([r[name] for r in raw], [n[name] for n in new])
         for name in answer_measures.STYLE
     }
 

@@ -5,7 +5,6 @@
 
 import asyncio
 import math
-import re
 from collections.abc import Mapping, Sequence
 from dataclasses import asdict, dataclass, field
 from pathlib import Path
@@ -17,14 +16,15 @@ from megadistill.config.refine import FusionConfig
 from megadistill.data.records import Record
 from megadistill.inference.blocks import KEY, Blocks, Row, RowNamer, read_blocks
 from megadistill.inference.chat import ChatError, ChatModel, Usage, run_each
+from megadistill.inference.judgments import read_score
 from megadistill.inference.model_argument import ModelArgument
 from megadistill.inference.requests import ChatRequest, SamplingParams
 from megadistill.inference.serving import open_models
 from megadistill.inference.templates import Template, load_template
 from megadistill.inference.thoughts import split_thought
 from megadistill.inference.transcript import transcript
-from megadistill.launch.workflow.shards import Upstream
-from megadistill.refine.checking import RewriteRules, names_an_input, rejection_reason
+from megadistill.launch.workflow.shards import ShardFolder, Upstream
+from megadistill.refine.checking import EMPTY, RewriteRules, names_an_input, rejection_reason
 from megadistill.refine.records import PartArguments, load_records, model_input
 from megadistill.refine.similarity import passes
 from megadistill.refine.thinking import CutThoughts, is_cut_candidate, limit_of
@@ -32,19 +32,10 @@ from megadistill.rollout.seeds import seed_for
 
 FUSE_FIELDS = ("question", "answer", "rewrite")
 JUDGE_FIELDS = ("question", "answer", "candidate")
-RETRYABLE_REASONS = (
-    "endpoint_failed",
-    "endpoint_refused",
-    "endpoint_filtered",
-    "context_exceeded",
-    "no_score",
-)
-"""Failure reasons that may be transient. The next invocation retries these records."""
+FINAL_REASONS = (None, "low_score", "all_faulty")
+"""The reasons of finished records. Any other means missing work, which a rerun retries."""
 ROUNDING = 1e-9
 """Tolerance for floating-point error when a mean score is compared with the threshold."""
-_SCORE = re.compile(
-    r"<score>[\s*_`]*(\d+(?:\.\d*)?|\.\d+)(?:\s*/\s*(\d+))?[\s*_`]*</score>", re.IGNORECASE
-)
 
 _SCORES = pa.list_(pa.struct([("judge", pa.string()), ("score", pa.float64())]))
 _CANDIDATE = pa.struct(
@@ -85,13 +76,19 @@ class FusedAnswer:
     fault: str | None = None
     """The reason it was rejected before judging, if it was."""
     scores: Mapping[str, float | None] = field(default_factory=dict)
-    """Score by judge name. None if no score could be parsed."""
+    """Score by judge name. None if the request failed or no score could be parsed."""
 
     @property
     def mean(self) -> float | None:
-        """The mean over the judges that gave a score."""
+        """The mean score, if every judge gave one."""
         valid = [score for score in self.scores.values() if score is not None]
-        return math.fsum(valid) / len(valid) if valid else None
+        return math.fsum(valid) / len(valid) if 0 < len(valid) == len(self.scores) else None
+
+    def passes(self, min_score: float, min_mean: float = 0) -> bool:
+        """Return whether every judge gave at least `min_score`, and their mean is high enough."""
+        if self.mean is None or self.mean < min_mean - ROUNDING:
+            return False
+        return all((score or 0) >= min_score - ROUNDING for score in self.scores.values())
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -113,24 +110,18 @@ class Fuser:
         """
         usage = {name: Usage() for name in (self.settings.model, *self.settings.judges)}
         candidates: list[FusedAnswer] = []
+        failure = None
         try:
             for number in range(self.settings.rounds):
                 text, truncated = await self._attempt(record, rewrite, number, usage)
                 fault = "cut" if truncated else self._fault(record, text)
-                scores = {} if fault else await self._judge(record, text, usage)
+                scores, failure = ({}, None) if fault else await self._judge(record, text, usage)
                 candidates.append(FusedAnswer(text=text, fault=fault, scores=scores))
-                if good_enough(candidates[-1], self.settings.accept):
+                if failure or candidates[-1].passes(self.settings.min_score, self.settings.accept):
                     break
-            reason = None
         except ChatError as error:
-            reason = str(error)
-        chosen = best(candidates)
-        if chosen is None:
-            reason = reason or ("all_faulty" if all(c.fault for c in candidates) else "no_score")
-        return {
-            "fused": None if chosen is None else candidates[chosen].text,
-            "round": None if chosen is None else chosen + 1,
-            "reason": reason if chosen is None else None,
+            failure = str(error)
+        return choose(candidates, self.settings, failure) | {
             "candidates": [_candidate_row(candidate) for candidate in candidates],
             "usage": [{"model": name, **asdict(used)} for name, used in usage.items()],
         }
@@ -139,7 +130,7 @@ class Fuser:
         """Return the reason why a candidate cannot be the record's answer, or None if it can."""
         if names_an_input(text, "\n".join(_placeholders(record).values())):
             return "mentions_task"
-        return rejection_reason(text, record.raw_answer, self.rules)
+        return rejection_reason(text, record.raw_answer, self.rules, record.question)
 
     async def _attempt(
         self, record: Record, rewrite: str, number: int, usage: Mapping[str, Usage]
@@ -162,8 +153,8 @@ class Fuser:
 
     async def _judge(
         self, record: Record, candidate: str, usage: Mapping[str, Usage]
-    ) -> dict[str, float | None]:
-        """Ask every judge to score a candidate."""
+    ) -> tuple[dict[str, float | None], str | None]:
+        """Ask every judge to score a candidate. Also return why a request failed, if one did."""
         values = _placeholders(record) | {"candidate": candidate}
         longest = limit_of(self.settings, "judge_max_tokens", self.thinking_max_tokens)
         requests = [
@@ -179,15 +170,18 @@ class Fuser:
             for number in range(self.settings.judge_tries)
         ]
 
+        failures = []
+
         async def score_of(name: str) -> float | None:
             try:
-                reply = await self.models[name].ask_until_parsed(requests, parse_score, usage[name])
-            except ChatError:
+                reply = await self.models[name].ask_until_parsed(requests, read_score, usage[name])
+            except ChatError as error:
+                failures.append(str(error))
                 return None
-            return parse_score(reply)
+            return read_score(reply)
 
         scores = await asyncio.gather(*(score_of(name) for name in self.settings.judges))
-        return dict(zip(self.settings.judges, scores, strict=True))
+        return dict(zip(self.settings.judges, scores, strict=True)), min(failures, default=None)
 
 
 def _placeholders(record: Record) -> dict[str, str]:
@@ -195,28 +189,45 @@ def _placeholders(record: Record) -> dict[str, str]:
     return {"question": transcript(record.messages, record.tools), "answer": record.raw_answer}
 
 
-def parse_score(text: str) -> float | None:
-    """Parse the last `<score>` tag of a judge's reply, such as 0.8 or 8/10.
+def choose(candidates: Sequence[FusedAnswer], settings: FusionConfig, failure: str | None) -> Row:
+    """Choose the first of the best candidates that pass, or give the reason why there is none.
 
-    Returns None if there is none or if the score is outside [0, 1].
+    Unless a candidate is accepted, the choice needs every round, and every judge's score in each.
     """
-    matches = _SCORE.findall(split_thought(text).answer)
-    if not matches:
-        return None
-    numerator, denominator = matches[-1]
-    score = float(numerator) / max(int(denominator or 1), 1)
-    return score if 0 <= score <= 1 else None
+    if not any(one.passes(settings.min_score, settings.accept) for one in candidates):
+        causes = {
+            "empty_reply": any(one.fault == EMPTY for one in candidates),
+            "no_score": any(None in one.scores.values() for one in candidates),
+            "unfinished": len(candidates) < settings.rounds,
+            "all_faulty": all(one.fault for one in candidates),
+            "low_score": not any(one.passes(settings.min_score) for one in candidates),
+        }
+        if reason := failure or next(filter(causes.get, causes), None):
+            return {"fused": None, "round": None, "reason": reason}
+    passing = [one for one in candidates if one.passes(settings.min_score)]
+    best = max(passing, key=lambda one: one.mean or 0)
+    return {"fused": best.text, "round": candidates.index(best) + 1, "reason": None}
 
 
-def good_enough(candidate: FusedAnswer, accept: float) -> bool:
-    """Return whether the candidate's mean score is at least `accept`."""
-    return candidate.mean is not None and candidate.mean >= accept - ROUNDING
+def chosen_again(row: Row, settings: FusionConfig) -> Row:
+    """Return a saved row with the choice that its candidates' scores support."""
+    candidates = [
+        FusedAnswer(
+            text=one["text"],
+            fault=one["fault"],
+            scores={verdict["judge"]: verdict["score"] for verdict in one["scores"]},
+        )
+        for one in row["candidates"]
+    ]
+    failure = None if row["reason"] in FINAL_REASONS else row["reason"]
+    return row | choose(candidates, settings, failure)
 
 
-def best(candidates: Sequence[FusedAnswer]) -> int | None:
-    """Return the index of the first candidate with the highest mean, or None if none was scored."""
-    means = {n: mean for n, c in enumerate(candidates) if (mean := c.mean) is not None}
-    return max(means, key=lambda n: (means[n], -n)) if means else None
+def read_fusions(shards: Upstream) -> dict[int, Row]:
+    """Read the rows of finished fusion shards, by record index."""
+    stored = ShardFolder(shards.outputs[0].parent).read()["arguments"]["settings"]
+    settings = FusionConfig.model_validate(stored)
+    return {row["index"]: chosen_again(row, settings) for row in read_blocks(shards.outputs)}
 
 
 def _candidate_row(candidate: FusedAnswer) -> Row:
@@ -230,11 +241,15 @@ def fuse(directory: Path, arguments: FuseArguments) -> None:
     work = pairs_to_fuse(arguments)
     key_of = RowNamer(arguments)
     labels = [{"index": r.index, KEY: key_of(*model_input(r), rewrite)} for r, rewrite in work]
-    blocks = Blocks(directory, COLUMNS, labels, size=arguments.block)
+    settings = arguments.settings
+
+    def is_final(row: Row) -> bool:
+        return chosen_again(row, settings)["reason"] in FINAL_REASONS
+
+    blocks = Blocks(directory, COLUMNS, labels, size=arguments.block, is_final=is_final)
     positions = blocks.missing()
     if not positions:
         return
-    settings = arguments.settings
     configs = {name: model.config for name, model in arguments.models.items()}
     with open_models(configs, gpu=arguments.gpu, logs=directory) as models, blocks:
         fuser = Fuser(
@@ -250,7 +265,7 @@ def fuse(directory: Path, arguments: FuseArguments) -> None:
 
         async def fuse_one(position: int) -> None:
             row = await fuser.fuse_record(*work[position])
-            blocks.add(position, row, failed=row["reason"] in RETRYABLE_REASONS)
+            blocks.add(position, row, failed=not is_final(row))
             for candidate in row["candidates"]:
                 thoughts.add(is_cut=is_cut_candidate(candidate))
             thoughts.check_early()

@@ -14,19 +14,21 @@ shards, and changing a setting reruns only its own stage and the later ones.
 
 import json
 from collections.abc import Callable, Sequence
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, replace
 from functools import partial
+from itertools import dropwhile
 from pathlib import Path
 from typing import Any
 
 from megadistill.config import RefineConfig
+from megadistill.config.refine import DEFAULT_ENCODER, MULTILINGUAL_ENCODER
 from megadistill.config.stored_reading import source_as_begun
 from megadistill.data.records import Record
 from megadistill.inference.blocks import part_of
 from megadistill.inference.model_argument import ModelArgument, gpus_of, model_hash
 from megadistill.inference.staging import FORMAT, ShardMaker, begin, uses_gpu
 from megadistill.inference.templates import load_template
-from megadistill.launch.workflow.shards import KnownFile, Shard
+from megadistill.launch.workflow.shards import FAILED, KnownFile, Shard
 from megadistill.launch.workflow.staged_work import StagedWork
 from megadistill.launch.workflow.stages import ShardedStage
 from megadistill.refine import assembly, diagnosing, fusing, rewriting, similarity
@@ -52,6 +54,8 @@ class Pipeline:
 
     config: RefineConfig
     gpu: bool
+    has_other_scripts: bool = False
+    """Whether any answer is not in Latin letters. `plan` finds this out."""
 
     def run(self, *, wait: bool = False) -> str:
         """Run or submit the unfinished shards, and return a status message."""
@@ -61,10 +65,26 @@ class Pipeline:
     def plan(self) -> tuple[StagedWork, Callable[[], str]]:
         """Return the stages without running them, and the function to call once they are done."""
         self.check()
-        records, parsed = self.read_input()
-        work = begin(self.config, "refine")  # Creates the output directory.
-        if parsed is not None:
-            self.keep_input(records.path, *parsed)
+        file, (records, rejected) = self.read_input()
+        return self.for_answers(records).stages(file, records, rejected)
+
+    def for_answers(self, records: Sequence[Record]) -> "Pipeline":
+        """Return a copy whose encoder defaults to one that reads the answers' scripts."""
+        has_other_scripts = similarity.has_other_scripts(records)
+        default = MULTILINGUAL_ENCODER if has_other_scripts else DEFAULT_ENCODER
+        encoder = self.config.filter.encoder or default
+        resolve("model", encoder, key="filter.encoder")
+        settings = self.config.filter.model_copy(update={"encoder": encoder})
+        config = self.config.model_copy(update={"filter": settings})
+        return replace(self, config=config, has_other_scripts=has_other_scripts)
+
+    def stages(
+        self, records: KnownFile, parsed: list[Record], rejected: list[Rejection]
+    ) -> tuple[StagedWork, Callable[[], str]]:
+        """Create the output directory, save the parsed input there, and build the stages."""
+        work = begin(self.config, "refine")
+        if not records.path.exists():
+            self.keep_input(records.path, parsed, rejected)
         rewrites = work.stage("rewrite", self.rewrites(records))
         measured = work.stage("filter", self.similarities(records, rewrites), needs=["rewrite"])
         fused = work.stage("fusion", self.fusions(records, rewrites, measured), needs=["filter"])
@@ -77,7 +97,35 @@ class Pipeline:
         )
         needs = ["fusion" if self.config.fusion else "filter"]
         report = work.stage("diagnose", self.diagnoses(refined), needs=needs)
+        if all(stage.is_done for stage in work.stages if stage is not report):
+            self.mark_for_retry(refined, work.stages, report)
         return work, partial(self.finish, refined, work.stages, report)
+
+    def mark_for_retry(
+        self, refined: RefinedArguments, stages: Sequence[ShardedStage], report: ShardedStage
+    ) -> None:
+        """Have the first stage with missing work run again, and all later ones. Rows are reused."""
+        rows = self.assemble(refined).provenance
+        names = {row["missing_stage"] for row in rows}
+        for shard, output in zip(report.shards, report.outputs, strict=True):
+            if diagnosing.is_outdated(output, rows, shard.arguments):
+                names.add(report.name)
+        for stage in dropwhile(lambda stage: stage.name not in names, stages):
+            for output in filter(Path.exists, stage.outputs):
+                (output / FAILED).touch()
+
+    def assemble(self, refined: RefinedArguments, hashes: str = "") -> assembly.Result:
+        return assembly.assemble(
+            refined,
+            hashes,
+            keep_reasoning=self.config.input.reasoning == "keep",
+            check_content=self.config.rewrite.check_final_answer,
+        )
+
+    @property
+    def encoder_hash(self) -> str:
+        assert self.config.filter.encoder is not None
+        return model_hash(self.config.filter.encoder)
 
     def check(self) -> None:
         """Validate the GPU count, models, templates and input before starting any work."""
@@ -95,7 +143,6 @@ class Pipeline:
         for name, model in self.config.models.items():
             ModelArgument.of(name, model)
         load_template(self.config.rewrite.template, rewriting.FIELDS)
-        resolve("model", self.config.filter.encoder, key="filter.encoder")
         input_files(self.config.input)
         if (fusion := self.config.fusion) is not None:
             for path, names in (
@@ -108,8 +155,8 @@ class Pipeline:
                         "continue. Remove that turn."
                     )
 
-    def read_input(self) -> tuple[KnownFile, tuple[list[Record], list[Rejection]] | None]:
-        """Return the path for the parsed input, and its records and rejections if not yet saved.
+    def read_input(self) -> tuple[KnownFile, tuple[list[Record], list[Rejection]]]:
+        """Return the path for the parsed input, with its records and rejections.
 
         An earlier release may have read less of the same files. Its records are then left alone,
         and the new ones get another key. So do the shards, which reuse only the unchanged rows.
@@ -122,7 +169,7 @@ class Pipeline:
         if file.exists() and load_records(file) != records:
             key = content_hash([key, *map(stored_row, records)])
             file = self._input_file(key)
-        return KnownFile(path=file, content=key), None if file.exists() else (records, rejected)
+        return KnownFile(path=file, content=key), (records, rejected)
 
     def _input_file(self, key: str) -> Path:
         return self.config.root / "input" / key / "records.parquet"
@@ -170,7 +217,7 @@ class Pipeline:
     def similarities(self, records: KnownFile, rewrites: ShardedStage) -> list[Shard[Any]]:
         """Build the shards of the filter stage, one per rewrite shard."""
         settings = self.config.filter
-        encoder = model_hash(settings.encoder)
+        encoder = self.encoder_hash
         shards = []
         for part, rewritten in zip(
             self.parts(records, len(rewrites.shards)), rewrites.shards, strict=True
@@ -182,6 +229,7 @@ class Pipeline:
                 rewrites=rewrites.upstream([rewritten]),
                 batch_size=settings.batch_size,
                 threads=self.config.engine.threads,
+                check_script=self.has_other_scripts,
             )
             shards.append(self.shard(f"filter {part.part}", similarity.measure, arguments, 1))
         return shards
@@ -231,7 +279,7 @@ class Pipeline:
             rewrite=self.config.rewrite,
             model=model_hash(self.config.rewrite.model),
             filter=self.config.filter,
-            encoder=model_hash(self.config.filter.encoder),
+            encoder=self.encoder_hash,
             accept=self.config.fusion.accept if self.config.fusion else None,
             date=self.config.date,
             seed=self.config.seed,
@@ -248,9 +296,7 @@ class Pipeline:
         data_stages = [stage for stage in stages if stage is not report]
         for stage in data_stages:
             stage.check()
-        hashes = hashes_of(refined, data_stages)
-        keep_reasoning = self.config.input.reasoning == "keep"
-        result = assembly.assemble(refined, hashes, keep_reasoning=keep_reasoning)
+        result = self.assemble(refined, hashes_of(refined, data_stages))
         check_thoughts(result.provenance, self.config)
         assembly.check_missing_fraction(result.provenance, self.config.most_holes)
         root = self.config.root

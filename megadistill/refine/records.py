@@ -16,7 +16,7 @@ from typing import Any
 
 from megadistill.config.refine import InputConfig
 from megadistill.config.rows import Location
-from megadistill.data.readers.files import BadRowError, Row, files_of, read_all
+from megadistill.data.readers.files import BadRowError, Row, files_of, read_split
 from megadistill.data.records import Record
 from megadistill.data.rows.conversion import to_record
 from megadistill.data.rows.unused import UnusedFields
@@ -62,7 +62,8 @@ def read_records(config: InputConfig) -> tuple[list[Record], list[Rejection]]:
     rejected: list[Rejection] = []
     seen: dict[str, tuple[object, ...]] = {}
     unused = UnusedFields("input")
-    for row in islice(read_all(input_files(config)), config.limit):
+    rows = read_split(config.path, "train", all_splits=config.all_splits, key="input.path")
+    for row in islice(rows, config.limit):
         try:
             record = _to_record(row, config, len(records), unused)
             content = (record.conversation, record.tools, record.template_kwargs)
@@ -126,6 +127,8 @@ def _problem(record: Record, config: InputConfig) -> str | None:
         return TOOL_CALL
     if config.reasoning == "skip" and has_reasoning(record):
         return REASONING
+    if record.prefill:  # A rewrite would not continue it.
+        return "prefill"
     texts = [record.id, record.raw_answer, *(turn["content"] for turn in record.messages)]
     if sum(map(len, texts)) > config.max_characters:
         return "too_long"
@@ -172,6 +175,7 @@ def stored_row(record: Record) -> dict[str, Any]:
         "tools": record.tools,
         "answer_fields": record.answer_fields,
         "template_kwargs": record.template_kwargs,
+        "prefill": record.prefill,
         **split_column(record, {"id": record.id, "messages": record.messages}),
     }
     return {
@@ -196,6 +200,7 @@ def _from_stored_row(row: dict[str, Any]) -> Record:
         tools=tuple(extras.get("tools", ())),
         answer_fields=extras.get("answer_fields", {}),
         template_kwargs=extras.get("template_kwargs", {}),
+        prefill=extras.get("prefill", ""),
         split_key=row_key({"id": row["id"], SPLIT_KEY: extras.get(SPLIT_KEY)}, messages),
     )
 

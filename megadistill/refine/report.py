@@ -58,10 +58,10 @@ def _number(value: float | None) -> str:
 def _paired(data: Values) -> str:
     if "before" not in data:
         return "-"
-    return (
-        f"{data['before']:.3f} -> {data['after']:.3f}, difference {data['difference']:+.3f} "
-        f"[{data['low']:+.3f}, {data['high']:+.3f}], p = {data['p']:.3g}"
-    )
+    text = f"{data['before']:.3f} -> {data['after']:.3f}, difference {data['difference']:+.3f}"
+    if "p" in data:
+        text += f" [{data['low']:+.3f}, {data['high']:+.3f}], p = {data['p']:.3g}"
+    return text
 
 
 def _agreement(pair: Values) -> str:

@@ -6,8 +6,8 @@ import datetime
 import json
 import logging
 import time
-from collections.abc import Iterator, Sequence
-from dataclasses import dataclass
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -24,13 +24,13 @@ from megadistill.data.tokens.tokenizer import (
     prefill_ids,
     special_tokens,
 )
-from megadistill.inference.blocks import KEY, Blocks, Row, RowNamer
+from megadistill.inference.blocks import KEY, Blocks, Row, RowNamer, read_blocks
 from megadistill.inference.requests import BatchRequest, BatchResponse, SamplingParams
 from megadistill.inference.sampler import Sampler
 from megadistill.inference.templates import Template, load_template
 from megadistill.inference.thoughts import response_text, split_thought
 from megadistill.launch.workflow.shards import Runtime
-from megadistill.refine.checking import RewriteRules, rejection_reason
+from megadistill.refine.checking import EMPTY, RewriteRules, rejection_reason
 from megadistill.refine.records import PartArguments, model_input
 from megadistill.refine.thinking import CutThoughts, is_cut_rewrite, limit_of, rewriter_engine
 from megadistill.resolve import resolve
@@ -51,6 +51,7 @@ COLUMNS = {
     "reason": "string",
     "written": "string",
     "num_tokens": "int64",
+    "retries": "int64",
 }
 """Output columns. `written` is the raw model output, whether or not it is usable.
 
@@ -83,6 +84,8 @@ class Rewriter:
     seed: int
     date: datetime.date | None
     thinking_max_tokens: int | None = None
+    retries: Mapping[str, int] = field(default_factory=dict)
+    """Record ID -> the number of its empty rewrites so far. The same seed would repeat them."""
 
     def prompts(
         self, records: Sequence[Record], positions: Sequence[int], blocks: Blocks
@@ -104,7 +107,7 @@ class Rewriter:
                 if len(token_ids) > self.settings.max_prompt_tokens:
                     reason = "prompt_too_long"
             if reason is None:
-                seed = seed_for(self.seed, 0, record.id)
+                seed = seed_for(self.seed + self.retries.get(record.id, 0), 0, record.id)
                 yield BatchRequest(key=position, token_ids=token_ids, seed=seed)
             else:
                 blocks.add(position, row(reason=reason))
@@ -113,12 +116,14 @@ class Rewriter:
         """Decode and check a generated rewrite, and return its row."""
         written = response_text(self.tokenizer, prompt, response.token_ids)
         text = split_thought(written).answer
-        if self.template.has_opening:
+        if text and self.template.has_opening:
             text = f"{self.template.turns[-1]['content']} {text}"
         reason: str | None = "cut"
         if response.finish_reason != "length":
-            reason = rejection_reason(text, record.raw_answer, rules_of(self.settings))
+            rules = rules_of(self.settings)
+            reason = rejection_reason(text, record.raw_answer, rules, record.question)
         values = {"written": written, "num_tokens": len(response.token_ids)}
+        values["retries"] = self.retries.get(record.id)
         return row(reason=reason, rewrite=None if reason else text, **values)
 
     def _options(self, record: Record) -> ChatOptions:
@@ -151,6 +156,11 @@ def row(*, reason: str | None, **values: Any) -> Row:
     return {"rewrite": None, "written": None, "num_tokens": 0, "reason": reason} | values
 
 
+def is_final(saved: Row) -> bool:
+    """Return whether a row is finished work. An empty rewrite is not."""
+    return bool(saved["reason"] != EMPTY)
+
+
 def _special_token_problem(record: Record, specials: Sequence[str]) -> str | None:
     """Return a reason if the record contains a special token, which would corrupt the chat."""
     texts = [record.raw_answer, *(turn["content"] for turn in record.messages)]
@@ -166,7 +176,8 @@ def rewrite(directory: Path, arguments: RewriteArguments) -> None:
     labels = [
         {"index": r.index, "id": r.id, KEY: key_of(*model_input(r), r.problem)} for r in records
     ]
-    blocks = Blocks(directory, COLUMNS, labels, size=arguments.block)
+    empty = [saved for saved in read_blocks([directory]) if not is_final(saved)]
+    blocks = Blocks(directory, COLUMNS, labels, size=arguments.block, is_final=is_final)
     positions = blocks.missing()
     if not positions:
         return
@@ -178,6 +189,7 @@ def rewrite(directory: Path, arguments: RewriteArguments) -> None:
         seed=arguments.seed,
         date=arguments.date,
         thinking_max_tokens=arguments.thinking_max_tokens,
+        retries={saved["id"]: (saved.get("retries") or 0) + 1 for saved in empty},
     )
     usual = EngineSettings(
         model=model,

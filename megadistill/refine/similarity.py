@@ -4,17 +4,20 @@ Shape legend: N texts, C chunks, D embedding size.
 """
 
 import os
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from pathlib import Path
 from typing import Any, Protocol, cast
 
 import numpy as np
 import numpy.typing as npt
 
-from megadistill.config.refine import FilterConfig
+from megadistill.config.fields import added_setting
+from megadistill.config.refine import MULTILINGUAL_ENCODER, FilterConfig
+from megadistill.data.records import Record
 from megadistill.inference.blocks import KEY, Blocks, RowNamer, read_blocks
 from megadistill.launch.workflow.shards import Runtime, Upstream
 from megadistill.refine.records import PartArguments
+from megadistill.refine.scripts import LATIN, main_scripts, non_latin_text
 from megadistill.resolve import resolve
 
 Vectors = npt.NDArray[np.float64]
@@ -22,7 +25,16 @@ Vectors = npt.NDArray[np.float64]
 ROUNDING = 1e-6
 """Tolerance for the encoder's fp32 rounding when a similarity is compared with tau."""
 COLUMNS = {"index": "int64", "similarity": "float64"}
-"""Output columns. `similarity` is null if the record has no usable rewrite."""
+"""Output columns. `similarity` is null if the record has no usable rewrite, or if the encoder
+cannot read it.
+"""
+ENGLISH = "The patient should drink plenty of water and get enough rest."
+MAX_CONFUSION = 0.4
+"""The highest similarity between a text and its scrambled copy at which an encoder reads the text,
+on a scale from that of `ENGLISH` (0) to identity (1).
+"""
+SPLIT_WORD_TOKENS = 2
+"""Room for the tokens that a tokenizer adds to a chunk that starts inside a word."""
 
 
 class SimilarityArguments(PartArguments):
@@ -35,6 +47,10 @@ class SimilarityArguments(PartArguments):
     rewrites: Upstream
     batch_size: Runtime[int]
     threads: Runtime[int]
+    check_script: bool = added_setting(False)
+    """Whether any answer is not in Latin letters. As part of the key, it prevents the reuse of
+    similarities that were saved without the test of `can_read`.
+    """
 
 
 class SentenceEmbedder(Protocol):
@@ -48,6 +64,11 @@ class SentenceEmbedder(Protocol):
 
     def encode(self, texts: Sequence[str]) -> Vectors:
         """Return embeddings [N, D], which need not be normalized."""
+
+
+def has_other_scripts(records: Iterable[Record]) -> bool:
+    """Return whether any answer is written in a script other than Latin."""
+    return any(main_scripts(record.raw_answer) - {LATIN} for record in records)
 
 
 def passes(similarity: float, tau: float) -> bool:
@@ -74,7 +95,8 @@ def chunks(text: str, offsets: Sequence[tuple[int, int]], window: int) -> list[s
     pieces: list[str] = []
     start = 0
     while start < len(offsets):
-        end = min(start + window, len(offsets))
+        is_in_word = start > 0 and not text[offsets[start][0] - 1].isspace()
+        end = min(start + max(window - is_in_word * SPLIT_WORD_TOKENS, 1), len(offsets))
         if end < len(offsets):
             end = _word_start(text, offsets, start, end)
         pieces.append(text[offsets[start][0] : offsets[end - 1][1]])
@@ -108,6 +130,28 @@ def similarities(
     return [float(value) for value in np.clip(cosines, -1.0, 1.0)]
 
 
+def can_read(first: str, second: str, encoder: SentenceEmbedder) -> bool:
+    """Return whether the encoder reads the non-Latin words in which two texts differ.
+
+    An encoder gives all texts in a script that it has not learned nearly the same vector, even if
+    it has tokens for their letters. It then cannot tell a text from a scrambled copy.
+    """
+    parts = [non_latin_text(first), non_latin_text(second)]
+    first_words, second_words = ({word.rstrip(".?!") for word in one.split()} for one in parts)
+    if first_words == second_words:
+        return True
+    texts = [ENGLISH, *filter(None, parts)]
+    floor, *cosines = similarities(texts, list(map(_scrambled, texts)), encoder)
+    return max(cosines) <= floor + MAX_CONFUSION * (1 - floor)
+
+
+def _scrambled(text: str) -> str:
+    """Replace each letter with the next one in Unicode."""
+    return "".join(
+        chr(ord(c) + 1) if c.isalpha() and chr(ord(c) + 1).isalpha() else c for c in text
+    )
+
+
 class SentenceEncoder:
     """A `SentenceEmbedder` backed by a sentence-transformers model."""
 
@@ -118,7 +162,7 @@ class SentenceEncoder:
 
         if not gpu:
             torch.set_num_threads(threads)
-        path = str(resolve("model", config.encoder, key="filter.encoder"))
+        path = str(resolve("model", config.encoder or MULTILINGUAL_ENCODER, key="filter.encoder"))
         self._model = SentenceTransformer(
             path, device="cuda" if gpu else "cpu", model_kwargs={"use_safetensors": True}
         )
@@ -164,6 +208,9 @@ def measure(directory: Path, arguments: SimilarityArguments) -> None:
     for start in range(missing[0], len(records), blocks.size):
         positions = [p for p in missing if start <= p < start + blocks.size]
         usable = [p for p in positions if rewrites[p]["rewrite"] is not None]
+        usable = [
+            p for p in usable if can_read(records[p].raw_answer, rewrites[p]["rewrite"], encoder)
+        ]
         scores = similarities(
             [records[p].raw_answer for p in usable],
             [rewrites[p]["rewrite"] for p in usable],

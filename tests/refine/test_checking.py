@@ -4,7 +4,7 @@ import pytest
 
 from megadistill.config.refine import RewriteConfig
 from megadistill.refine.checking import (
-    final_answer,
+    changed_content,
     names_an_input,
     rejection_reason,
     same_final_answer,
@@ -40,25 +40,6 @@ def test_empty_rewrites_are_rejected() -> None:
 
 
 @pytest.mark.parametrize(
-    ("text", "found"),
-    [
-        ("so it goes\n#### 1,234", "1234"),
-        ("#### $5.00", "5"),
-        (r"thus \boxed{\frac{1}{2}} holds", r"\frac{1}{2}"),
-        (r"\boxed{7", None),
-        ("Final answer: C. Left hemisection", "C"),
-        ("**Final answer:** (b)", "B"),
-        ("The answer is 42 apples.", "42"),
-        ("The final answer is 3/4.", "3/4"),
-        ("Final answer: a long story", "a long story"),
-        ("Rest and drink.", None),
-    ],
-)
-def test_final_answers_are_found(text: str, found: str | None) -> None:
-    assert final_answer(text) == found
-
-
-@pytest.mark.parametrize(
     ("text", "answer", "same"),
     [
         ("It makes 72 in all.", "48 + 24 = 72\n#### 72", True),
@@ -69,6 +50,41 @@ def test_final_answers_are_found(text: str, found: str | None) -> None:
         ("... final answer is (C).", "... Final answer: C. Left", True),
         ("... the left one.", "... Final answer: C. Left", False),
         ("Anything.", "Rest.", True),
+        ("#### 1234", "so it goes\n#### 1,234", True),
+        ("The answer is 5.", "#### $5.00", True),
+        ("The answer is 42.", "The answer is 42 apples.", True),
+        ("The answer is 5.", "The answer is -5.", False),
+        ("The answer is 5 or 6.", "The answer is 5.", False),
+        ("Final answer: 5 g", "Final answer: 5 mg", False),
+        ("Final answer: 5 mg", "Final answer: 5 g", False),
+        ("Final answer: 5", "Final answer: 5 mg", False),
+        ("**Final answer:** 5 milligrams", "Final answer: 5 mg", True),
+        ("Final answer: 0.005 g", "Final answer: 5mg", True),
+        ("So take 5 mg.", "Final answer: 5 mg", True),
+        ("Final answer: 5 mg", "Final answer: 5 mg/kg", False),
+        ("Final answer: 3 weeks", "Final answer: 3 days", False),
+        ("Final answer: 5 drops", "Final answer: 5 tablets", False),
+        ("Final answer: 5 mg weekly", "Final answer: 5 mg daily", False),
+        ("Final answer: more than 5 mg", "Final answer: less than 5 mg", False),
+        ("Final answer: 5", "Final answer: 5 million", False),
+        ("Final answer: 5", "Final answer: 5%", False),
+        ("答案是5克。", "答案是5毫克。", False),
+        (r"\boxed{5 \text{ g}}", r"\boxed{5 \text{ mg}}", False),
+        (r"It gives $\boxed{36}$.", r"It is $\boxed{36\pi}$.", False),
+        (r"It gives $\boxed{36\pi}$.", r"It is $\boxed{36}$.", False),
+        (r"It gives $\boxed{36 \pi}$.", r"It is $\boxed{36\pi}$.", True),
+        ("The answer is 36.", "The answer is 36π.", False),
+        (r"\boxed{0.5}", r"thus \boxed{\frac{1}{2}} holds", True),
+        (r"\boxed{2x}", r"\boxed{2y}", False),
+        ("The correct answer is B.", "The correct answer is C.", False),
+        ("Answer: (C)", "The correct answer is C.", True),
+        ("<answer>B</answer>", "<answer>C</answer>", False),
+        ("Final answer: warfarin.", "The answer is **Warfarin**.", True),
+        ("Final answer: not warfarin", "Final answer: warfarin", False),
+        ("Final answer: vitamin D", "Final answer: vitamin A", False),
+        ("No, it is safe.", "Yes, it is safe.", False),
+        ("Verdict: guilty", "Verdict: innocent", False),
+        ("Sleep helps.", "#### Treatment\nRest.", True),
     ],
 )
 def test_a_rewrite_must_preserve_a_verifiable_final_answer(
@@ -78,6 +94,59 @@ def test_a_rewrite_must_preserve_a_verifiable_final_answer(
     assert (rejection_reason(text, answer, RULES) is None) == same
     lenient = rules_of(RewriteConfig(model="m", check_final_answer=False))
     assert rejection_reason(text, answer, lenient) is None
+
+
+def test_an_option_may_be_chosen_by_its_letter_or_by_its_text() -> None:
+    question = "Which drug needs INR checks?\nA. Aspirin\nB. Heparin\nC. Warfarin"
+    answer = "The correct answer is C."
+    assert same_final_answer("The answer is warfarin.", answer, question)
+    assert same_final_answer("Option C is correct.", answer, question)
+    assert not same_final_answer("The answer is heparin.", answer, question)
+    assert not same_final_answer("The answer is A and C.", answer, question)
+
+
+@pytest.mark.parametrize(
+    ("text", "answer", "reason"),
+    [
+        ("Take 500 mg.", "Take 5 mg.", "other_numbers"),
+        ("Take 5 g.", "Take 5 mg.", "other_numbers"),
+        ("Take 5 mcg.", "Take 5 mg.", "other_numbers"),
+        ("Take 5 mg.", "Take 5 mg/kg.", "other_numbers"),
+        ("Take it.", "Take 5 mg.", "other_numbers"),
+        ("Take 5 mg, or up to 500 mg.", "Take 5 mg.", "other_numbers"),
+        ("Take 5 mg twice a day.", "Take 5 mg once a day.", "other_numbers"),
+        ("Give 250 mg/50 mL.", "Give 250 mg/5 mL.", "other_numbers"),
+        ("Store it at 4 °F.", "Store it at 4 °C.", "other_numbers"),
+        ("It opened in 1998.", "It opened in 1989.", "other_numbers"),
+        ("每天服用500毫克。", "每天服用5毫克。", "other_numbers"),
+        ("Take 500 mg. Final answer: B", "Take 5 mg. Final answer: B", "other_numbers"),
+        ("The dose is 5 milligrams.", "Take 5 mg.", None),
+        ("Take 1,000 mg for 2 weeks.", "Take 1 g for 14 days.", None),
+        ("Take 5 mg to 10 mg.", "Take 5-10 mg.", None),
+        ("Take two tablets.", "Take 2 tablets.", None),
+        ("At 65 years, two things help: take 5 mg and rest.", "Take 5 mg and rest.", None),
+        ("1. Take 5 mg.\n**2. Rest.**\nStep 3: Drink.", "Take 5 mg, rest and drink.", None),
+        ("It makes 72 in all.", "48 + 24 = 72\n#### 72", None),
+        (r"So \boxed{\sqrt{8}}", r"Thus \boxed{2\sqrt{2}}", None),
+        ("Take aspirin with it.", "Do not take aspirin with it.", "other_negation"),
+        ("It isn't safe in pregnancy.", "It is safe in pregnancy.", "other_negation"),
+        ("Do not eat. Do drink.", "Do not eat. Do not drink.", "other_negation"),
+        ("Eat. Do not drink.", "Do not eat. Drink.", "other_negation"),
+        ("Take A. Do not take B.", "Do not take A. Do not take B.", "other_negation"),
+        ("Stop blood from flowing down the throat.", "Blood must not run down the throat.", None),
+        ("Never take aspirin with it.", "Do not take aspirin with it.", None),
+        ("It is safe, and not costly.", "It is safe and cheap.", None),
+        ("Drink plenty of water.", "病人应该多喝水。", "other_script"),
+        ("病人应该多喝水。", "Drink plenty of water.", "other_script"),
+        ("病人应该多喝水。", "ผู้ป่วยควรดื่มน้ำ", "other_script"),
+        ("患者需要多喝水。", "病人应该多喝水。", None),
+        ("Take 5 micrograms.", "5 \u03bcg", None),
+    ],
+)
+def test_changes_that_an_embedding_misses_are_found(
+    text: str, answer: str, reason: str | None
+) -> None:
+    assert changed_content(text, answer, "What should a patient of 65 years do?") == reason
 
 
 @pytest.mark.parametrize(

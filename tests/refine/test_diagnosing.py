@@ -62,7 +62,7 @@ def mmd2(x: npt.NDArray[np.float64], y: npt.NDArray[np.float64], bandwidth: floa
 
 @pytest.fixture(scope="module")
 def values() -> dict[str, Any]:
-    found = measure(CASES, WordEncoder(), accept=0.8, seed=0)
+    found = measure(CASES, WordEncoder(), accept=0.8)
     return found | {"examples": examples(CASES, 2)}
 
 
@@ -155,7 +155,7 @@ def test_sampling_is_deterministic() -> None:
 def test_a_set_without_changes_is_reported_too(tmp_path: Path) -> None:
     absent = dict.fromkeys(("candidates", "round", "similarity", "base", "raw_nll", "refined_nll"))
     cases = pd.DataFrame([{**make_case(2), **absent}] * 3)
-    found = measure(cases, WordEncoder(), accept=None, seed=0)
+    found = measure(cases, WordEncoder(), accept=None)
     write_report(tmp_path, found | {"examples": examples(cases, 2)})
     assert found["changed"] == 0
     assert "-" in (tmp_path / "refinement.txt").read_text()

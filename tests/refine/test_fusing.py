@@ -17,20 +17,18 @@ import pytest
 from megadistill.config.inference import EndpointConfig
 from megadistill.config.refine import FusionConfig
 from megadistill.data.records import Record
-from megadistill.inference.blocks import read_blocks
+from megadistill.inference.blocks import KEY, read_blocks, read_rows_of, write_rows
 from megadistill.inference.chat import open_endpoint
 from megadistill.inference.templates import load_template
 from megadistill.launch.workflow.shards import ShardFolder
 from megadistill.refine.assembly import describe
 from megadistill.refine.checking import RewriteRules
 from megadistill.refine.fusing import (
+    COLUMNS,
     FUSE_FIELDS,
     JUDGE_FIELDS,
     FusedAnswer,
     Fuser,
-    best,
-    good_enough,
-    parse_score,
 )
 from tests.inference.scripted import Endpoint, completion, endpoint_tree
 from tests.refine.test_pipeline import fusion_changes, good_model, whole
@@ -41,6 +39,10 @@ pytestmark = pytest.mark.integration
 RECORD = Record(
     index=0, id="r", prompt=({"role": "user", "content": "What is it?"},), answer="It is a fig."
 )
+IN_REASONING = {
+    "message": {"content": None, "reasoning_content": "A fig."},
+    "finish_reason": "stop",
+}
 Serve = Callable[..., Endpoint]
 
 
@@ -109,10 +111,22 @@ def test_an_attempt_about_the_two_answers_is_not_judged_or_kept(serve: Serve) ->
 
 
 def test_ties_go_to_the_earliest_candidate(serve: Serve) -> None:
-    row = fuse(serve(scored(0.3, 0.6, 0.6)))
+    row = fuse(serve(scored(0.3, 0.75, 0.75)))
     assert row["round"] == 2
-    row = fuse(serve(scored(0, 0, 0)))
-    assert (row["round"], row["fused"]) == (1, "A fig, then. 1")
+
+
+@pytest.mark.parametrize("scores", [(0, 0), (0.6, 0.6), (1.0, 0.6)])
+def test_a_candidate_needs_the_minimum_score_from_every_judge(
+    serve: Serve, scores: tuple[float, float]
+) -> None:
+    row = fuse(serve(scored(*scores * 3)), judges=("first", "second"))
+    assert (row["fused"], row["reason"], len(row["candidates"])) == (None, "low_score", 3)
+
+
+def test_one_judge_does_not_decide_for_another_that_failed(serve: Serve) -> None:
+    replies = iter(["A fig.", "<score>1</score>", (400, "no")])
+    row = fuse(serve(lambda *_: next(replies)), judges=("first", "second"))
+    assert (row["fused"], row["reason"]) == (None, "endpoint_refused")
 
 
 def test_judges_have_equal_weight_and_the_threshold_is_inclusive() -> None:
@@ -121,14 +135,13 @@ def test_judges_have_equal_weight_and_the_threshold_is_inclusive() -> None:
         FusedAnswer(text="", scores={"a": 0.1, "b": None}),
         FusedAnswer(text="", scores={"a": None}),
     ]
-    assert [candidate.mean for candidate in means] == [pytest.approx(0.8), 0.1, None]
+    assert [candidate.mean for candidate in means] == [pytest.approx(0.8), None, None]
     # 0.7 + 0.9 + 0.8 sums to less than 2.4 in binary.
     third = FusedAnswer(text="", scores={"a": 0.7, "b": 0.9, "c": 0.8})
-    assert good_enough(means[0], 0.8)
-    assert good_enough(third, 0.8)
-    assert not good_enough(FusedAnswer(text="", scores={"a": 0.7999}), 0.8)
-    assert best(means) == 0
-    assert best([means[2]]) is None
+    assert means[0].passes(0.7, 0.8)
+    assert third.passes(0.7, 0.8)
+    assert not FusedAnswer(text="", scores={"a": 0.7999}).passes(0.7, 0.8)
+    assert not means[1].passes(0)
 
 
 def test_several_judges_are_asked_about_each_attempt(serve: Serve) -> None:
@@ -147,36 +160,11 @@ def test_unparsable_judgments_are_counted_and_retried_once(serve: Serve) -> None
     row = fuse(serve(lambda _, body: next(answers) if is_judged(body) else "A fig"))
     assert row["round"] == 1
     assert row["usage"][0]["unparsable"] == 1
-    server = serve(lambda _, body: "10/10!" if is_judged(body) else "A fig")
+    server = serve(lambda _, body: "Very good!" if is_judged(body) else "A fig")
     row = fuse(server)
     assert (row["fused"], row["reason"]) == (None, "no_score")
     assert row["usage"][0]["unparsable"] == 6
     assert len(server.bodies) == 3 * (1 + 2)
-
-
-@pytest.mark.parametrize(
-    ("text", "score"),
-    [
-        ("<score>0.8</score>", 0.8),
-        ("<score> 1 </score>\n", 1.0),
-        ("<SCORE>.5</SCORE>", 0.5),
-        ("it quotes <score>1.0</score> but I say <score>0.2</score>", 0.2),
-        ("<think><score>1.0</score></think> <score>0.3</score>", 0.3),
-        ("<think><score>1</score>", None),
-        ("<score>8/10</score>", 0.8),
-        ("<score>**0.9**</score>", 0.9),
-        ("<score>11/10</score>", None),
-        ("<score>1.2</score>", None),
-        ("<score>8</score>", None),
-        ("<score>-0.1</score>", None),
-        ("<score>80%</score>", None),
-        ("<score>nan</score>", None),
-        ("0.9", None),
-        ("", None),
-    ],
-)
-def test_scores_are_read_strictly(text: str, score: float | None) -> None:
-    assert parse_score(text) == score
 
 
 def test_consistently_unparsable_judgments_abort_the_run(
@@ -192,7 +180,14 @@ def test_consistently_unparsable_judgments_abort_the_run(
 
 
 @pytest.mark.parametrize(
-    ("said", "reason"), [((400, "too long"), "endpoint_refused"), ("I like it", "no_score")]
+    ("said", "reason"),
+    [
+        ((400, "too long"), "endpoint_refused"),
+        ("I like it", "no_score"),
+        ("", "empty_reply"),
+        ("<think>A fig.</think>", "empty_reply"),
+        ((200, json.dumps({"choices": [IN_REASONING]})), "answer_in_reasoning_field"),
+    ],
 )
 def test_a_rerun_fuses_only_the_failed_records(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, serve: Serve, said: Any, reason: str
@@ -216,6 +211,7 @@ def test_a_rerun_fuses_only_the_failed_records(
     assert summary["kept_original"] == {reason: 1}
     unfused = r"\b(\d+) answers? .*not .*fused"
     assert re.findall(unfused, describe(summary, world.root)) == ["1"]
+    assert summary["missing"] == {reason: 1}
     server.script = good_model
     sent = len(server.bodies)
     summary = world.run()
@@ -229,8 +225,8 @@ def test_a_rerun_fuses_only_the_failed_records(
 
 
 def test_faulty_attempts_are_not_judged(serve: Serve) -> None:
-    attempts = iter(["", "As the reference answer says", "A fig."])
-    server = serve(lambda _, body: "<score>0.1</score>" if is_judged(body) else next(attempts))
+    attempts = iter(["<think>So.</think>", "As the reference answer says", "A fig."])
+    server = serve(lambda _, body: "<score>0.9</score>" if is_judged(body) else next(attempts))
     row = fuse(server)
     assert [c["fault"] for c in row["candidates"]] == ["empty", "mentions_task", None]
     assert row["round"] == 3
@@ -240,11 +236,11 @@ def test_faulty_attempts_are_not_judged(serve: Serve) -> None:
     assert {c["fault"] for c in row["candidates"]} == {"cut"}
 
 
-def test_an_attempt_that_was_scored_survives_a_later_failure(serve: Serve) -> None:
+def test_a_draft_is_not_final_if_a_later_round_fails(serve: Serve) -> None:
     good = scored(0.6)
     server = serve(lambda number, body: good(number, body) if number < 2 else (400, "no"))
     row = fuse(server)
-    assert (row["fused"], row["round"], row["reason"]) == ("A fig, then. 1", 1, None)
+    assert (row["fused"], row["round"], row["reason"]) == (None, None, "endpoint_refused")
 
 
 def test_a_record_that_the_model_rejects_keeps_its_answer(serve: Serve) -> None:
@@ -255,6 +251,52 @@ def test_a_record_that_the_model_rejects_keeps_its_answer(serve: Serve) -> None:
 
 
 # A whole shard
+
+
+def test_a_fusion_that_changes_a_number_is_not_kept_whatever_the_judges_say(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, serve: Serve
+) -> None:
+    server = serve(lambda _, body: "<score>1</score>" if is_judged(body) else "take 500 mg")
+    rows = [{"id": "dose", "question": "what dose ?", "answer": "take 5 mg a day"}]
+    world = make_world(tmp_path, monkeypatch, rows, **fusion_changes(server))
+    assert world.run()["kept_original"] == {"other_numbers": 1}
+    assert world.refined()[0]["answer"] == "take 5 mg a day"
+    assert json.loads((world.root / "rejected.jsonl").read_text())["excerpt"] == "take 500 mg"
+
+
+def test_a_thought_in_medgemmas_markers_is_not_part_of_a_fusion(serve: Serve) -> None:
+    reply = "<unused94>thought\nKeep to the facts.<unused95>A fig."
+    row = fuse(serve(lambda _, body: "<score>1</score>" if is_judged(body) else reply))
+    assert row["fused"] == "A fig."
+
+
+def test_saved_fusions_count_only_as_far_as_their_scores_support_them(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, serve: Serve
+) -> None:
+    """Release 0.7 saved the best draft as finished work, whatever its scores."""
+    server = serve(good_model)
+    diagnose = {"sample": 10, "base_max_tokens": 8}
+    world = make_world(tmp_path, monkeypatch, **fusion_changes(server), diagnose=diagnose)
+    world.run()
+    expected = [row["answer"] for row in world.refined()]
+    # Three rejected rounds, an outage after one round, and a judge without a score.
+    saved_scores = {0: [0.1, 0.1, 0.1], 1: [0.1], 2: [None, 0.1, 0.1]}
+    for file in world.root.glob("stages/fusion/shards/*/output/*.parquet"):
+        rows = read_rows_of(file)
+        for row in (row for row in rows if row["index"] in saved_scores):
+            row["fused"] = "a draft"
+            row["candidates"] = [
+                {"text": "a draft", "scores": [{"judge": "strong", "score": score}], "mean": score}
+                for score in saved_scores[row["index"]]
+            ]
+        write_rows(file, rows, COLUMNS | {KEY: "string"})
+    server.bodies.clear()
+    assert world.run()["kept_original"] == {"low_score": 1}
+    assert [row["answer"] for row in world.refined()] == ["apple is a plain thing", *expected[1:]]
+    assert len(server.bodies) == 2 * 2
+    assert json.loads((world.root / "report/refinement.json").read_text())["changed"] == 9
+    world.run()
+    assert world.runs == []
 
 
 def test_a_killed_shard_neither_loses_nor_duplicates_records(

@@ -1,6 +1,7 @@
 """A refinement from its input to its result, killed, repeated and changed on the way."""
 
 import json
+import re
 from collections import Counter
 from collections.abc import Iterator
 from pathlib import Path
@@ -18,7 +19,7 @@ from megadistill.refine.assembly import describe
 from megadistill.refine.pipeline import run_refinement
 from tests.inference.scripted import Endpoint, Killed, endpoint_tree
 from tests.launch.in_process import shards_in_process
-from tests.refine.world import PAIRS, WordEncoder, World, is_judged, make_world
+from tests.refine.world import PAIRS, WordEncoder, World, echo, is_judged, make_world
 from tests.tiny import CHAT_TEMPLATE, set_today
 
 pytestmark = pytest.mark.integration
@@ -326,7 +327,59 @@ def test_pathological_records_are_kept_or_rejected_with_a_reason(
     assert "{question} is {rewrite} {{" in rows["braces"]["answer"]
     assert Counter(row["decision"] for row in rows.values()) == {"rewrite": 3, "original": 5}
     rejected = (world.root / "rejected.jsonl").read_text().splitlines()
-    assert [json.loads(line)["row"] for line in rejected] == [7, 8, 9, 10, 11, 12, 13, 14, 15]
+    assert [json.loads(line)["row"] for line in rejected] == [*range(7, 16), None]
+    assert json.loads(rejected[-1])["reason"] == "below_tau"
+
+
+def test_a_similar_rewrite_with_another_dose_is_listed_as_rejected(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    rows = [{"id": "dose", "question": "5 or 500 ?", "answer": "take 5 mg with a glass of water"}]
+    world = make_world(tmp_path, monkeypatch, rows)
+    world.engine.reply = lambda _: "take 500 mg with a glass of water"
+    summary = world.run()
+    assert summary["similarity"]["pass_rate"] == 1.0
+    (row,) = world.refined()
+    assert row["answer"] == row["filtered"] == rows[0]["answer"]
+    rejected = json.loads((world.root / "rejected.jsonl").read_text())
+    assert (rejected["id"], rejected["reason"]) == ("dose", "other_numbers")
+
+
+def test_a_rerun_retries_only_the_empty_rewrites(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, endpoint: Endpoint
+) -> None:
+    world = make_world(tmp_path, monkeypatch, **fusion_changes(endpoint))
+    world.engine.reply = lambda prompt: "" if "banana" in prompt else echo(prompt)
+    with pytest.raises(ValueError, match=r"max_missing_fraction: 1 of 10 .*rewrite.*1 empty"):
+        world.run()
+    assert world.run(most_holes=0.1)["missing"] == {"empty": 1}
+    world.engine.reply = echo
+    world.run()
+    assert [row["answer"] for row in world.refined()] == [f"truly {p['answer']}" for p in PAIRS]
+    assert (len(world.engine.prompts), len(endpoint.bodies)) == (10 + 2, 2 * 10)
+    files = sorted(world.root.glob("stages/rewrite/shards/*/output/*.parquet"))
+    assert [r["retries"] for f in files for r in pq.read_table(f).to_pylist()].count(2) == 1
+
+
+def test_the_summary_names_the_length_limit_and_the_report(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    world = make_world(tmp_path, monkeypatch, diagnose={"sample": 2, "base_max_tokens": 8})
+    world.engine.reply = lambda prompt: "fig " * 99 if "fig" in prompt else echo(prompt)
+    text = describe(world.run(), world.root)
+    assert re.search(r"^1 answers .*rewrite\.max_tokens", text, re.MULTILINE)
+    assert str(world.root / "report" / "refinement.html") in text
+
+
+def test_a_test_split_is_not_refined_and_a_prefill_keeps_its_answer(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    rows = [PAIRS[0] | {"prefill": "indeed"}, PAIRS[1] | {"split": "test"}]
+    rows = [{"split": "train"} | row for row in rows]
+    world = make_world(tmp_path, monkeypatch, rows)
+    assert world.run()["kept_original"] == {"prefill": 1}
+    (row,) = world.refined()
+    assert (row["prefill"], row["answer"]) == ("indeed", PAIRS[0]["answer"])
 
 
 def test_a_chat_that_the_template_rejects_keeps_its_answer(

@@ -35,7 +35,8 @@ def test_real_models_refine_the_packaged_answers(tmp_path: Path, small_models: l
     assert all(row["written"] for row in rows)
     measured = [row for row in rows if row["similarity"] is not None]
     assert measured, [row["reason"] for row in rows]
-    assert all((row["decision"] == "rewrite") == (row["similarity"] >= 0.8) for row in measured)
+    assert all((row["reason"] == "below_tau") == (row["similarity"] < 0.8) for row in measured)
+    assert all((row["decision"] == "rewrite") == (row["reason"] is None) for row in measured)
     values = json.loads((pipeline.config.root / "report" / "refinement.json").read_text())
     assert values["records"] == 4
     check_nll(pipeline, small_models[0])

@@ -8,11 +8,11 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
-from megadistill.config import RefineConfig
+from megadistill.config import RefineConfig, load
 from megadistill.config.inference import EngineConfig, ServedConfig
 from megadistill.config.matching import MatchConfig
 from megadistill.config.pipelines import SpecializeConfig
-from megadistill.config.refine import DEFAULT_ENCODER
+from megadistill.config.refine import DEFAULT_ENCODER, MULTILINGUAL_ENCODER, InputConfig
 from megadistill.data.records import trainable_turns
 from megadistill.data.split import stable_hash
 from megadistill.evaluate.matching import metric_title, rules_of
@@ -27,7 +27,10 @@ from megadistill.pipelines.setup.prompt_limits import wanted_limit
 from megadistill.pipelines.workspace.directory import Workspace
 from megadistill.planning.estimate import GIB, Lengths
 from megadistill.refine.pipeline import Pipeline
+from megadistill.refine.records import read_records
+from megadistill.refine.similarity import has_other_scripts
 from megadistill.resolve import resolve
+from megadistill.rundir import RunDir
 from megadistill.support.atomic import write_atomic
 from megadistill.support.json_files import read_json
 
@@ -151,22 +154,27 @@ def plan_refinement(context: Context, rewriter: str, rows: Path, count: int) -> 
     machine = machine_for(context.machine, rewriter)
     thought_tokens = context.lengths.domain.limit
     tree = _tree(workspace, machine, rewriter, context.domain, count, thought_tokens)
-    config = workspace.editable(RefineConfig, NAME, tree | {"input": {"path": str(rows)}}, COMMENT)
+    records, _ = read_records(InputConfig(path=str(rows)))
+    encoder = MULTILINGUAL_ENCODER if has_other_scripts(records) else DEFAULT_ENCODER
+    tree |= {"input": {"path": str(rows)}, "filter": {"encoder": encoder}}
+    config = workspace.editable(RefineConfig, NAME, tree, COMMENT)
     config = config.model_copy(update={"cluster": settings.cluster if settings.slurm else None})
     if has_moved_since(workspace, NAME):  # These settings are in no shard's key.
         config = _with_engines_of(tree, config)
     try:
-        resolve("model", config.filter.encoder, key="filter.encoder")
+        resolve("model", config.filter.encoder or encoder, key="filter.encoder")
     except ValueError as error:
         raise ValueError(
             f"{error}\nRefinement checks its rewrites with this encoder. Download it, name another "
             f"in {workspace.config_file(NAME)}, or leave out --rewriter."
         ) from None
+    is_in_use = _is_in_use(workspace, config)
     work, write_result = Pipeline(config.begun(), machine.on_gpu).plan()
     write_plan(work.root, work.stages)
 
     def finish() -> Refined:
-        write_result()
+        if not is_in_use:
+            write_result()
         summary = read_json(config.root / "summary.json")
         assert summary is not None
         return Refined(
@@ -181,6 +189,16 @@ def plan_refinement(context: Context, rewriter: str, rows: Path, count: int) -> 
         for stage in work.stages
     ]
     return Refinement(stages, finish)
+
+
+def _is_in_use(workspace: Workspace, config: RefineConfig) -> bool:
+    """Return whether RAFT has begun to train on the result of these settings, which must stay."""
+    files = (RunDir(workspace.runs / "raft").metrics_file, config.root / "refined.jsonl")
+    if not all(file.exists() for file in files):
+        return False
+    stored = load(RefineConfig, config.root / "config.yaml")
+    sections = ("input", "rewrite", "filter", "fusion", "diagnose", "seed")
+    return all(getattr(stored, name) == getattr(config, name) for name in sections)
 
 
 def _with_engines_of(tree: dict[str, Any], config: RefineConfig) -> RefineConfig:
@@ -235,7 +253,6 @@ def _tree(
             "max_prompt_tokens": prompt_tokens,
             "enable_thinking": False,  # A rewriter's reasoning is discarded.
         },
-        "filter": {"encoder": DEFAULT_ENCODER},
         "diagnose": None,
         "engine": engine,
         "shards": {"count": shards, "concurrency": shards},
