@@ -20,7 +20,7 @@ stages:
   refine: # submits its own job arrays, and does not hold a node while it waits for them
     command: refine
     config: configs/refine/raft_served.yaml
-    args: [name=raft_medical_refine, input.path=./data/raft_qa.jsonl, input.limit=2000]
+    args: [name=raft_medical_refine, input.path=./data/raft_qa.jsonl]
     needs: [prepare]
     resources: {gpus_per_node: 0, cpus_per_node: 2, exclusive: false, time_minutes: 120}
   sft_0: &sft

@@ -1,5 +1,6 @@
 # yaml-language-server: $schema=../schemas/prepare.json
-# The input of `megadistill refine` for RAFT: MedQuAD's 16,407 question-answer pairs, from the Hub (16 MB).
+# The input of `megadistill refine` for RAFT: 2,000 of MedQuAD's 16,407 question-answer pairs, from the Hub (16 MB).
+# The 375 steps of configs/raft/ are three epochs over that many rows, so change `count` and `steps` together.
 #
 #   megadistill prepare configs/prepare/raft_qa.yaml --download-only    # needs network access
 #   megadistill prepare configs/prepare/raft_qa.yaml                    # writes ./data/raft_qa.jsonl
@@ -18,4 +19,5 @@ recipe:
         files: [medDataset_processed.csv]
         licence: CC BY 4.0 (MedQuAD)
       row: {format: pairs, question: Question, answer: Answer}
+      count: 2000
 unusable: 100 # rows with an empty cell are skipped and counted
