@@ -18,6 +18,7 @@ from megadistill.cli import (  # noqa: F401 - importing a module registers its c
     pipelines,
     planning,
     runs,
+    sharing,
     studies,
 )
 from megadistill.cli.application import app

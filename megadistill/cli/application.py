@@ -7,6 +7,7 @@ import errno
 import os
 import signal
 import sys
+from collections import Counter
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from typing import Annotated, Any, TextIO, TypeVar
@@ -44,6 +45,15 @@ ERRNO_HINTS = {
 
 class Command(CommandHelp):
     """A command whose function returns its exit code, or None for success."""
+
+    def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
+        """Refuse to repeat an option that holds one value, since all but the last would be lost."""
+        _, _, occurrences = self.make_parser(ctx).parse_args(args=list(args))
+        for option, count in Counter(occurrences).items():
+            is_switch = getattr(option, "is_flag", False) and not option.secondary_opts
+            if count > 1 and not (option.multiple or is_switch or ctx.resilient_parsing):
+                ctx.fail(f"{option.opts[0]} was given {count} times, but takes only one value.")
+        return super().parse_args(ctx, args)
 
     def invoke(self, ctx: Any) -> None:
         if ctx.obj == _PARSE_ONLY:
