@@ -38,12 +38,13 @@ def show(
     """
     from megadistill.api.inputs import load_run
     from megadistill.cli.show_data import show_data
+    from megadistill.cli.working_directory import in_working_directory
 
     settings, run = load_run(config, overrides or ())
     label_warnings()
-    show_data(
-        run.as_begun(settings), pool, count, full=full, run=run if Path(config).is_dir() else None
-    )
+    stored = run if Path(config).is_dir() else None
+    with in_working_directory(stored, settings):
+        show_data(run.as_begun(settings), pool, count, full=full, run=stored)
 
 
 @command(

@@ -140,7 +140,12 @@ def cancel(directory: WorkDirectory) -> int:
     ],
 )
 def report(
-    runs: Annotated[list[str], Argument(metavar="RUN", help="One or more run directories.")],
+    runs: Annotated[
+        list[str],
+        Argument(
+            metavar="RUN", help="One or more run directories, or one directory of other work."
+        ),
+    ],
     picture: Annotated[
         str | None,
         Option(
@@ -169,18 +174,31 @@ def report(
     """Summarize a run's results, or compare several runs.
 
     For one run, this prints its held-out metrics and warnings, and writes a plot and an HTML page
-    with its results and cost. For several, it writes a page that compares them.
+    with its results and cost. For several, it writes a page that compares them. For a finished
+    refinement, evaluation, study or recipe, it prints the results.
     """
     from megadistill.api.inputs import existing_run
+    from megadistill.api.run import is_staged
+    from megadistill.cli.working_directory import in_working_directory
     from megadistill.report.writing import print_answers, write_report
 
+    if staged := [path for path in runs if is_staged(Path(path))]:
+        if len(runs) > 1 or picture or page or answers:
+            raise ValueError(
+                f"{staged[0]}: is not a training run, so report it alone and without options. To "
+                "compare evaluations, use `megadistill eval compare`."
+            )
+        echo(workflows.results(Path(staged[0]).absolute()))
+        return
     # Drop duplicates, so that a run that two shell patterns match does not count as two seeds.
     run_dirs = [*dict.fromkeys(existing_run(path) for path in runs)]
     answered = {}
     if answers:
         from megadistill.api.answers import before_and_after
 
-        answered = {run: before_and_after(run, answers, answer_tokens) for run in run_dirs}
+        for run in run_dirs:
+            with in_working_directory(run, run.look_at_config()):
+                answered[run] = before_and_after(run, answers, answer_tokens)
     write_report(run_dirs, picture, page)
     for run, side_by_side in answered.items():
         print_answers(run, side_by_side)
@@ -212,10 +230,12 @@ def gradients(
     the layout.
     """
     from megadistill.api.inputs import existing_run
+    from megadistill.cli.working_directory import in_working_directory
     from megadistill.evaluate.probe_runs import measure_run
 
-    changes = overrides or ()
-    measure_run(existing_run(run), changes, samples=samples, exact=exact, every=every, jobs=jobs)
+    stored = existing_run(run)
+    with in_working_directory(stored, stored.look_at_config()):
+        measure_run(stored, overrides or (), samples=samples, exact=exact, every=every, jobs=jobs)
 
 
 @command(app, example="profile configs/embedded/mopd_medical.yaml --steps 3")

@@ -1,9 +1,12 @@
-"""`status` and `cancel` for the directories that hold stages."""
+"""`status`, `report` and `cancel` for the directories that hold stages."""
 
+import json
 import sys
 from pathlib import Path
 
 from megadistill.cli.application import echo
+from megadistill.config import kind_of
+from megadistill.support.escaping import shell_word
 
 
 def show(root: Path, *, watch: bool) -> None:
@@ -17,6 +20,36 @@ def show(root: Path, *, watch: bool) -> None:
         status.watch(root, plain_console(), read_recipe_alarms, read_plan)
     else:
         status.WorkflowState.of(root, read=read_plan).show(plain_console(), read_recipe_alarms)
+
+
+def results(root: Path) -> str:
+    """Return a workflow's results as text. Raises `ValueError` if it has none."""
+    from megadistill.compat.upgrade import read_plan
+    from megadistill.launch.workflow.status import WorkflowState
+    from megadistill.pipelines.report.outcome import Outcome
+    from megadistill.refine.assembly import describe
+    from megadistill.study import work as study
+
+    if (root / study.FILE).exists():  # A study also reports on some of its runs.
+        return study.write_report(root)
+    status = f"`megadistill status {shell_word(root)}`"
+    if not WorkflowState.of(root, read=read_plan).is_finished:
+        raise ValueError(f"{root}: its work has not finished. Check it with {status}.")
+    config = root / "config.yaml"
+    match kind_of(config) if config.exists() else None:
+        case "refine":
+            return describe(json.loads((root / "summary.json").read_bytes()), root)
+        case "eval":
+            return (root / "report" / "table.md").read_text(encoding="utf-8")
+        case "recover" | "specialize":
+            return Outcome.read(root).summary
+        case "diagnose":
+            summary = json.loads((root / "results.json").read_bytes())["summary"]
+            return f"{summary}\nThe scores and answers are in {root / 'report.html'}"
+    raise ValueError(
+        f"{root}: has no report of its own. For a campaign, pass the directories of its runs, "
+        f"refinements or evaluations. {status} lists its stages."
+    )
 
 
 def cancel(directory: str) -> int:

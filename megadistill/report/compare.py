@@ -11,12 +11,14 @@ from megadistill.report.curves import compared_curves
 from megadistill.report.effect import effects
 from megadistill.report.groups import grouped, unique_names
 from megadistill.report.page import render, shown
+from megadistill.report.plots import save_png
 from megadistill.report.stats import mean_with_ci
 from megadistill.report.tradeoff import forgetting_curves, trade_table, tradeoff_curves
 from megadistill.rundir import RunDir
 from megadistill.support.atomic import write_atomic
 
 HEADS = ("runs", "held out", "nats per token", "n", "before", "after", "change")
+MAX_PANELS = 6
 
 
 def write_comparison(runs: Sequence[RunDir], file: Path) -> Path:
@@ -36,6 +38,19 @@ def write_comparison(runs: Sequence[RunDir], file: Path) -> Path:
     }
     write_atomic(file, render("comparison.html", values))
     return file
+
+
+def comparison_picture(runs: Sequence[RunDir], file: Path) -> Path:
+    """Plot the runs' trade-offs as a PNG, or else their first curves, and return `file`.
+
+    The curves start with the held-out metrics, which are followed by the loss.
+    """
+    rows = [read_metrics(run.metrics_file) for run in runs]
+    curves = compared_curves(list(zip(unique_names(runs), rows, strict=True)))
+    panels = tradeoff_curves(runs) or shown(curves)[:MAX_PANELS]
+    if not panels:
+        raise ValueError("--plot: the runs have not logged any value to plot yet")
+    return save_png(file, panels)
 
 
 def outcomes(runs: Sequence[RunDir]) -> pd.DataFrame:

@@ -16,8 +16,8 @@ QUANTITIES = {
 }
 """Held-out metric -> its label in tables."""
 PARTS = ("", "_stderr")
-IN_PICTURE = ("heldout", "gap_absolute", "selected_fraction")
-"""The curves that `effect_picture` shows."""
+IN_PICTURE = ("heldout", "likelihood", "gap_absolute", "selected_fraction")
+"""The curves that `effect_picture` shows, if the run has them."""
 HEADS = ("held out", "nats per token", "before", "after", "change")
 
 
@@ -56,9 +56,10 @@ def effect_table(found: pd.DataFrame) -> pd.DataFrame:
 
 
 def effect_picture(run: RunDir, file: Path) -> Path:
-    """Plot held-out KL, training gap and selected fraction by step as a PNG, and return `file`."""
+    """Plot the run's main curves, or else its loss, as a PNG, and return `file`."""
     curves = run_curves(read_metrics(run.metrics_file))
-    return save_png(file, [curves[name] for name in IN_PICTURE], run.path.name)
+    panels = [curves[name] for name in IN_PICTURE if curves[name].legend]
+    return save_png(file, panels or [curves["loss"]], run.path.name)
 
 
 def _change(before: float, after: float) -> str:

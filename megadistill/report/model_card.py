@@ -4,14 +4,14 @@ from collections.abc import Mapping
 
 from megadistill.config import RunConfig
 from megadistill.config.data import DatasetSource
-from megadistill.convert.model_card import Origin, shown
+from megadistill.convert.model_card import Origin, public_settings, shown
 from megadistill.data.manifest import CORRECTED, FILE, RELEASED
 from megadistill.metrics import recent_metrics
 from megadistill.rundir import RunDir, leaves
 from megadistill.support.json_files import read_json
 
 SETTINGS = {"seed", "precision", "algorithm", "batch", "optimizer"}
-"""The settings that affect what is learned and contain no local paths."""
+"""The settings that affect what is learned."""
 
 
 def origin_of(run: RunDir, config: RunConfig) -> Origin:
@@ -23,7 +23,7 @@ def origin_of(run: RunDir, config: RunConfig) -> Origin:
     method = (type(config.algorithm).__doc__ or "").partition("\n")[0]
     if config.rollout is None:
         method = method.replace("on-policy distillation", "distillation on fixed answers")
-    settings = leaves(config.model_dump(mode="json", include=SETTINGS))
+    settings = leaves(public_settings(config.model_dump(mode="json", include=SETTINGS)))
     sources = [source for pool in config.data.pools.values() for source in pool.sources]
     held_out = effect_table(effects(run))
     lora = config.student.lora

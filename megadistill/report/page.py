@@ -9,6 +9,7 @@ import jinja2
 import yaml
 from markupsafe import Markup
 
+from megadistill.config.credentials import hide_in_text, shareable
 from megadistill.launch.runtime.attempts import (
     last_error,
     last_writes,
@@ -69,7 +70,7 @@ def write_page(run: RunDir, file: Path) -> Path:
         "costs": ledger_table(cost_ledger(run, config)),
         "groups": sample_groups(run, config),
         "bounds": SHADE_BOUNDS,
-        "settings": yaml.safe_load(run.config_file.read_text(encoding="utf-8")),
+        "settings": shareable(yaml.safe_load(run.config_file.read_text(encoding="utf-8"))),
     }
     write_atomic(file, render("run.html", values))
     return file
@@ -88,6 +89,7 @@ def render(template: str, values: dict[str, Any]) -> str:
     environment.filters["svg"] = svg
     environment.filters["number"] = number
     environment.filters["moment"] = moment
+    environment.filters["no_secrets"] = hide_in_text
     environment.filters["tail"] = lambda text: text[-MAX_DETAIL:]
     return environment.get_template(template).render(**values, now=time.time())
 

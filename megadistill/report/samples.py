@@ -72,7 +72,8 @@ def sample_groups(run: RunDir, config: RunConfig) -> list[ExampleGroup]:
     wanted = _steps_to_show(run)
     if not wanted:
         return []
-    decode = load_decoder([config.student.path, str(run.export)])
+    student = config.student.path
+    decode = load_decoder([str(run.working_directory(config) / student), student, str(run.export)])
     groups = []
     for step, branch in wanted[:MAX_GROUPS]:
         examples = _examples(run.rollout_file(step), branch, decode)

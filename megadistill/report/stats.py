@@ -291,21 +291,15 @@ def holm(p_values: Sequence[float]) -> list[float]:
     return adjusted
 
 
-def compare_paired(old: Sequence[float], new: Sequence[float], seed: int) -> dict[str, float]:
-    """Return paired means, their difference with a 95% bootstrap interval, and Wilcoxon's p."""
-    before, after = np.asarray(old, dtype=np.float64), np.asarray(new, dtype=np.float64)
-    difference = after - before
-    (means,) = bootstrap_means([difference[None]], np.ones(len(difference)), seed=seed)
-    low, high = np.quantile(means, (0.025, 0.975))
-    p = 1.0 if not difference.any() else float(scipy.stats.wilcoxon(after, before).pvalue)
-    return {
-        "before": float(before.mean()),
-        "after": float(after.mean()),
-        "difference": float(difference.mean()),
-        "low": float(low),
-        "high": float(high),
-        "p": p,
-    }
+def compare_paired(old: Sequence[float], new: Sequence[float]) -> dict[str, float]:
+    """Return paired means, and the 95% interval and p-value of their difference (paired t-test)."""
+    means = {"before": statistics.fmean(old), "after": statistics.fmean(new)}
+    difference = means["after"] - means["before"]
+    if len(set(np.subtract(new, old))) == 1:  # Without any variance, there is no test.
+        return means | {"difference": difference}
+    test = scipy.stats.ttest_rel(new, old)
+    low, high = map(float, test.confidence_interval())
+    return means | {"difference": difference, "low": low, "high": high, "p": float(test.pvalue)}
 
 
 def compare_distributions(old: Sequence[float], new: Sequence[float]) -> dict[str, float]:

@@ -7,14 +7,13 @@ also evaluated at the point where it first reached the largest gain that all run
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from itertools import pairwise, product
-from pathlib import Path
 
 import pandas as pd
 
 from megadistill.metrics import read_metrics
 from megadistill.report.curves import measured_rows
 from megadistill.report.groups import grouped, unique_names
-from megadistill.report.plots import Curves, Point, Series, save_png
+from megadistill.report.plots import Curves, Point, Series
 from megadistill.report.stats import MeanWithCI, mean_with_ci
 from megadistill.rundir import RunDir
 
@@ -125,14 +124,6 @@ def tradeoff_curves(runs: Sequence[RunDir]) -> list[Curves]:
         )
         for likelihood, divergence in _pairs(runs)
     ]
-
-
-def trade_picture(runs: Sequence[RunDir], file: Path) -> Path:
-    """Plot all runs' trajectories as a PNG, with one panel per pair, and return `file`."""
-    panels = tradeoff_curves(runs)
-    if not panels:
-        raise ValueError("--plot: the runs have no held-out answers and texts in common")
-    return save_png(file, panels)
 
 
 def path_of(run: RunDir, likelihood: str, divergence: str) -> Trajectory:

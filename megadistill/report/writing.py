@@ -11,13 +11,13 @@ from rich.table import Table
 
 from megadistill.metrics import read_metrics
 from megadistill.report.answers import SideBySide, answer_tables
-from megadistill.report.compare import write_comparison
+from megadistill.report.compare import comparison_picture, write_comparison
 from megadistill.report.curves import measured_rows
 from megadistill.report.effect import effect_picture, effect_table, effects
 from megadistill.report.metric_history import History
 from megadistill.report.page import write_page
 from megadistill.report.status import alarm_lines
-from megadistill.report.tradeoff import forgetting_curves, trade_picture, trade_table
+from megadistill.report.tradeoff import forgetting_curves, trade_table
 from megadistill.rundir import RunDir
 from megadistill.support.terminal import plain_console, plain_text
 
@@ -57,7 +57,7 @@ def write_report(runs: Sequence[RunDir], picture: str | None, page: str | None) 
             title = "NLL gain on held-out answers, and KL to the initial model"
             console.print(terminal_table(trade_table(curves), title, num_texts=3))
         if picture:
-            drawn = trade_picture(runs, Path(picture))
+            drawn = comparison_picture(runs, Path(picture))
             console.print(f"plot: {drawn}", soft_wrap=True, highlight=False)
         written = write_comparison(runs, Path(page or first.report / "comparison.html"))
     else:

@@ -68,13 +68,13 @@ PLOTTED = {"all": ROWS, "start": ROWS[:1], "one step": ROWS[1:2], "none": []}
 
 
 @pytest.mark.parametrize("case", in_tiers(PLOTTED, extended=["start", "one step"]))
-def test_the_effect_plot_is_a_png_with_three_panels(run: RunDir, case: str) -> None:
+def test_the_effect_plot_has_a_panel_for_each_kind_of_value(run: RunDir, case: str) -> None:
     write_rows(run, PLOTTED[case])
     file = effect_picture(run, run.report / "effect.png")
     assert file.read_bytes().startswith(b"\x89PNG\r\n\x1a\n")
     pixels = image.imread(file)
     height, width, _ = pixels.shape
-    assert width > 3 * height
+    assert round(width / height) == {"all": 3, "start": 1, "one step": 2, "none": 1}[case]
     assert pixels.min() < 0.5 < pixels.max()
 
 

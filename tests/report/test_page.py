@@ -9,6 +9,7 @@ from typing import Any
 import pyarrow as pa
 import pyarrow.parquet as pq
 import pytest
+import yaml
 
 from megadistill.metrics import read_metrics
 from megadistill.report import samples
@@ -248,3 +249,16 @@ def test_each_turn_of_a_long_trajectory_is_truncated_separately(monkeypatch):
     assert example.tokens[-1].numbers.startswith("gap -6.000")
     assert example.num_hidden == len("HiJ")
     assert example.mean_gap == pytest.approx(-(1 + 2 + 5 + 6 + 7 + 9) / 7)
+
+
+def test_the_page_shows_no_secret_of_a_stored_config_or_an_error(tmp_path: Path) -> None:
+    run = make_run(tmp_path / "run")
+    tree = yaml.safe_load(run.config_file.read_text())
+    tree["cluster"]["environment"] = {"WANDB_API_KEY": "first-secret"}
+    run.config_file.write_text(yaml.safe_dump(tree))
+    write_rows(run, ROWS)
+    failure = {"status": "failed", "message": "cannot reach https://me:second-secret@host/v1"}
+    write_end(run, 0, failure | {"detail": "HF_TOKEN=third-secret"})
+    page = write_page(run, tmp_path / "page.html").read_text()
+    assert "cannot reach" in page
+    assert "-secret" not in page

@@ -185,13 +185,13 @@ def test_paired_comparison() -> None:
     rng = np.random.default_rng(1)
     old = rng.normal(size=40)
     new = old - 0.5 + 0.1 * rng.normal(size=40)
-    found = ours.compare_paired(list(old), list(new), seed=0)
+    found = ours.compare_paired(list(old), list(new))
     assert found["difference"] == pytest.approx(np.mean(new) - np.mean(old))
     error = np.std(new - old, ddof=1) / np.sqrt(40)
     assert found["low"] == pytest.approx(found["difference"] - 1.96 * error, abs=0.3 * error)
     assert found["high"] == pytest.approx(found["difference"] + 1.96 * error, abs=0.3 * error)
     assert found["p"] < 1e-6
-    assert ours.compare_paired([1.0, 2.0], [1.0, 2.0], seed=0)["p"] == 1.0
+    assert "p" not in ours.compare_paired([1.0, 2.0], [1.0, 2.0])
 
 
 def test_distribution_distances() -> None:

@@ -7,13 +7,12 @@ from pathlib import Path
 import pytest
 from rich.console import Console
 
-from megadistill.report.compare import write_comparison
+from megadistill.report.compare import comparison_picture, write_comparison
 from megadistill.report.groups import grouped
 from megadistill.report.tradeoff import (
     cost_at,
     forgetting_curves,
     path_of,
-    trade_picture,
     trade_table,
 )
 from megadistill.report.writing import terminal_table
@@ -89,7 +88,7 @@ def test_the_page_and_table_show_the_tradeoff(tmp_path: Path, runs: list[RunDir]
     table = trade_table(forgetting_curves(runs))
     Console(file=shown, width=200).print(terminal_table(table, "[title]", num_texts=3))
     assert "slow1" in shown.getvalue()
-    assert trade_picture(runs, tmp_path / "ways.png").stat().st_size > 1000
+    assert comparison_picture(runs, tmp_path / "ways.png").stat().st_size > 1000
     assert path_of(runs[2], "answers", "general")[-1] == pytest.approx((0.75, 0.2))
 
 
