@@ -53,11 +53,13 @@ def plan(  # noqa: PLR0913 - each is an option
             "ones.",
         ),
     ] = None,
-) -> None:
+) -> int:
     """Estimate a run's memory, time and cost.
 
     The figures come from an analytical model, and nothing is trained. For a run directory, the
     estimates are shown next to the run's measurements. CONFIG may also describe a fit.
+
+    The exit code is 1 if the config does not fit in memory, or its layout is not supported.
     """
     if not Path(config).is_dir() and kind_of(config) == "fit":
         from megadistill.api.fitting import fit_config
@@ -67,8 +69,8 @@ def plan(  # noqa: PLR0913 - each is an option
             raise ValueError(f"{option}: does not apply to a fit. Set `tokens` instead.")
         if rates is not None:
             raise ValueError("--rates: does not apply to a fit, whose speed `verify` does not time")
-        show_plan(fit_config([config], (), {}, overrides or ()), hardware, price)
-        return
+        return show_plan(fit_config([config], (), {}, overrides or ()), hardware, price)
+    from megadistill.cli.working_directory import in_working_directory
     from megadistill.planning import plan as planning
     from megadistill.rundir import RunDir
 
@@ -79,8 +81,10 @@ def plan(  # noqa: PLR0913 - each is an option
         "response_tokens": response_tokens
         or (planning.response_tokens(run, settings) if run else None),
     }
-    report = None if rates is None else Path(rates)
-    planning.show_plan(planning.make_job(settings, hardware, rates=report, **lengths), price, run)
+    report = None if rates is None else Path(rates).absolute()
+    with in_working_directory(run, settings):
+        job = planning.make_job(settings, hardware, rates=report, **lengths)
+    return 0 if planning.show_plan(job, price, run) else 1
 
 
 @command(
@@ -97,24 +101,28 @@ def new(  # noqa: PLR0913 - each is an option
         ),
     ],
     domain_prompts: Annotated[
-        str, Option(metavar="FILE", help="Your domain's prompts, with answers for raft and sft.")
+        list[str],
+        Option(
+            metavar="FILE",
+            help="Your domain's prompts, with answers for raft and sft. Repeat it for more files.",
+        ),
     ],
     general: Annotated[
         str | None,
         Option(
             metavar="MODEL",
-            help="The model whose general ability to preserve: the student's base model for camopd "
-            "and mopd. Defaults to the student, which suits raft. Not used by sft.",
+            help="The model whose general ability to preserve. camopd and mopd need the student's "
+            "base model here. For raft, it defaults to the student. Not used by sft.",
         ),
     ] = None,
     general_prompts: Annotated[
-        str,
+        list[str] | None,
         Option(
             metavar="FILE",
-            help="General-purpose prompts. The default is a small set that is model-written and "
-            "unreviewed.",
+            help="General-purpose prompts. Repeat it for more files. The default is a small set "
+            "that is model-written and unreviewed.",
         ),
-    ] = "packaged:general_prompts",
+    ] = None,
     nodes: Annotated[int, Option(min=1, metavar="N", help="The number of nodes.")] = 1,
     gpus: Annotated[
         int, Option(min=0, max=64, metavar="N", help="GPUs per node, or 0 to train on CPU.")
@@ -136,7 +144,7 @@ def new(  # noqa: PLR0913 - each is an option
         student=student,
         general=general,
         domain_prompts=domain_prompts,
-        general_prompts=general_prompts,
+        general_prompts=general_prompts or (),
         nodes=nodes,
         gpus=gpus,
         hardware=hardware,

@@ -1,6 +1,5 @@
 """`megadistill new`: generate a commented config with a parallel layout that fits in memory."""
 
-import logging
 import re
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
@@ -22,15 +21,14 @@ from megadistill.data.sources import source_records
 from megadistill.data.split import is_heldout, record_key
 from megadistill.planning.hardware import HardwareName
 from megadistill.planning.plan import make_job
-from megadistill.planning.suggest import problems, quickest
+from megadistill.planning.suggest import best_fit, problems
 from megadistill.resolve import resolve
 from megadistill.support.escaping import yaml_value
 from megadistill.support.hashing import content_hash
 
-log = logging.getLogger(__name__)
-
 Kind = Literal["camopd", "mopd", "raft", "sft"]
 TEMPLATE = Path(__file__).with_name("templates") / "run.yaml"
+PACKAGED_PROMPTS = "packaged:general_prompts"
 HELD_OUT = 32
 """The maximum number of held-out prompts to evaluate per pool."""
 
@@ -43,8 +41,9 @@ class NewRunOptions:
     student: str
     general: str | None
     """The model whose general ability to preserve. None means the student before training."""
-    domain_prompts: str
-    general_prompts: str
+    domain_prompts: Sequence[str]
+    general_prompts: Sequence[str] = ()
+    """The files of each pool. Without general prompts, the packaged ones are used."""
     nodes: int = 1
     gpus: int = 0
     """GPUs per node, or 0 for a CPU run."""
@@ -53,9 +52,9 @@ class NewRunOptions:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Pool:
-    """A file of prompts and its records."""
+    """The files of a pool, and their records."""
 
-    source: FileSource
+    sources: Sequence[FileSource]
     records: Sequence[Record]
 
     def held_out(self, fraction: float, *, answered: bool = False) -> int:
@@ -75,7 +74,7 @@ def new_run(wishes: NewRunOptions) -> str:
     values = _template_values(wishes)
     with unused.silenced():  # The planner reads the files a second time.
         job = make_job(parse(RunConfig, read_yaml(render(TEMPLATE, values))), wishes.hardware)
-    best = quickest(job)
+    best = best_fit(job)
     if best is None:
         raise ValueError(
             f"No layout fits in memory. {' '.join(problems(job))} You can also increase --nodes "
@@ -97,37 +96,29 @@ def new_run(wishes: NewRunOptions) -> str:
 def _template_values(wishes: NewRunOptions) -> dict[str, Any]:
     """Choose the template's values from the model's size and, on GPUs, the paper's settings."""
     spec = read_spec(resolve("model", wishes.student, key="--student", files=["config.json"]))
-    domain = _read_prompts("--domain-prompts", wishes.domain_prompts)
+    is_supervised = wishes.kind in ("sft", "raft")
+    general = wishes.general or wishes.student
+    if not is_supervised and Path(general).resolve() == Path(wishes.student).resolve():
+        raise ValueError(
+            f"--general: {wishes.kind} has nothing to learn if both teachers are the student. Name "
+            f"the model that {wishes.student} was fine-tuned from."
+        )
+    if wishes.kind == "sft" and wishes.general_prompts:
+        raise ValueError(
+            "--general-prompts: sft has no general pool. To train on these rows too, pass them as "
+            "another --domain-prompts."
+        )
+    domain = _read_prompts("--domain-prompts", wishes.domain_prompts, needs_answers=is_supervised)
     pools = {
-        "general": _read_prompts("--general-prompts", wishes.general_prompts),
+        "general": _read_prompts("--general-prompts", wishes.general_prompts or [PACKAGED_PROMPTS]),
         "domain": domain,
     }
-    is_supervised = wishes.kind in ("sft", "raft")
     has_gpus = wishes.gpus > 0
     is_answered = not any(map(_lacks_answer, domain.records))
-    if is_supervised and not is_answered:
-        first = next(filter(_lacks_answer, domain.records))
-        raise ValueError(
-            f"--domain-prompts: {wishes.domain_prompts} has records without an answer, such as "
-            f"{first.id!r}, and {wishes.kind} needs one. Remove them, end their chats with an "
-            f"assistant turn, or fill in one of the fields {', '.join(ANSWERS)}."
-        )
-    if is_supervised and all(record.masked for record in domain.records):
-        raise ValueError(
-            f"--domain-prompts: all answers in {wishes.domain_prompts} are masked or labeled as "
-            f"bad, so {wishes.kind} has nothing to train on."
-        )
     smallest = min(len(pool.records) for pool in pools.values())
     fraction = round(min(0.25, max(0.02, HELD_OUT / smallest)), 2)
     heldout = {name: pool.held_out(fraction) for name, pool in pools.items()}
     response_tokens = min(8192 if has_gpus else 128, spec.max_positions // 2)
-    general = wishes.general or wishes.student
-    if wishes.general is None and not is_supervised:
-        log.warning(
-            "--general is not set, so both teachers are the student and %s has nothing to learn. "
-            "Set teachers.general.path to the model that it was fine-tuned from.",
-            wishes.kind,
-        )
     teacher_spec = read_spec(resolve("model", general, key="--general", files=["config.json"]))
     if wishes.kind != "sft" and not _may_share_ids(spec, teacher_spec):
         raise ValueError(
@@ -145,7 +136,7 @@ def _template_values(wishes: NewRunOptions) -> dict[str, Any]:
         engine += ", placement: colocated, memory_fraction: 0.3"
     return {
         "kind": wishes.kind,
-        "name": f"{wishes.kind}_{_run_name(Path(wishes.domain_prompts).stem)}",
+        "name": f"{wishes.kind}_{_run_name(Path(wishes.domain_prompts[0]).stem)}",
         "student": wishes.student,
         "teachers": teachers,
         "steps": steps,
@@ -157,7 +148,10 @@ def _template_values(wishes: NewRunOptions) -> dict[str, Any]:
         "heldout": {name: heldout[name] for name in teachers if heldout[name]},
         "heldout_tokens": min(response_tokens, 512 if has_gpus else 48),
         "answers": domain.held_out(fraction, answered=True) if is_answered else 0,
-        "sources": {name: _flow_style(pool.source, kind="file") for name, pool in pools.items()},
+        "sources": {
+            name: [_flow_style(source, kind="file") for source in pool.sources]
+            for name, pool in pools.items()
+        },
         "micro_batch": 16384 if has_gpus else 2048,
         "parallel": "{}",
         "rollout": f"{{max_tokens: {response_tokens}, {engine}}}" if teachers else None,
@@ -178,10 +172,31 @@ def _may_share_ids(first: ModelSpec, second: ModelSpec) -> bool:
     return larger - smaller < 0.02 * larger
 
 
-def _read_prompts(key: str, path: str) -> Pool:
-    """Read a file of prompts, detecting its fields."""
-    source = choose_source(key, path)
-    return Pool(source=source, records=list(source_records(source, f"{key}: {path}")))
+def _read_prompts(key: str, paths: Sequence[str], *, needs_answers: bool = False) -> Pool:
+    """Read files of prompts, detecting the fields of each."""
+    sources = [choose_source(key, path) for path in dict.fromkeys(paths)]
+    records: list[Record] = []
+    for source in sources:
+        rows = list(source_records(source, f"{key}: {source.path}"))
+        if needs_answers:
+            _check_answers(f"{key}: {source.path}", rows)
+        records += rows
+    return Pool(sources=sources, records=records)
+
+
+def _check_answers(name: str, records: Sequence[Record]) -> None:
+    """Raise `ValueError` unless a file's records can be trained on with supervision."""
+    if first := next(filter(_lacks_answer, records), None):
+        raise ValueError(
+            f"{name} has records without an answer, such as {first.id!r}, and this method needs "
+            "one. Remove them, end their chats with an assistant turn, or fill in one of the "
+            f"fields {', '.join(ANSWERS)}."
+        )
+    if all(record.masked for record in records):
+        raise ValueError(
+            f"{name} has only answers that are masked or labeled as bad, so there is nothing to "
+            "train on."
+        )
 
 
 def _lacks_answer(record: Record) -> bool:

@@ -1,6 +1,7 @@
 """`megadistill plan`: print a run's estimates, what does not fit, and a faster layout if any."""
 
 import logging
+import math
 import statistics
 from collections.abc import Mapping
 from contextlib import suppress
@@ -25,7 +26,7 @@ from megadistill.planning.host import host_memory, host_problems, node_memory
 from megadistill.planning.host_limit import requested_memory
 from megadistill.planning.measured import measured_gpu
 from megadistill.planning.served import describe_scorers
-from megadistill.planning.suggest import differences, problems, quickest
+from megadistill.planning.suggest import best_fit, differences, problems
 from megadistill.preflight import data_problems, setting_problems, trainer_model_paths
 from megadistill.report.ledger import allocated_gpus
 from megadistill.resolve import resolve
@@ -118,8 +119,11 @@ def kept_fraction(config: RunConfig) -> float:
     return statistics.fmean(branch.mass or 1.0 for branch in branches) if branches else 1.0
 
 
-def show_plan(job: PlannedJob, price: float | None = None, run: RunDir | None = None) -> None:
-    """Print the estimates, next to the measurements of `run` if given, and any suggestions."""
+def show_plan(job: PlannedJob, price: float | None = None, run: RunDir | None = None) -> bool:
+    """Print the estimates and any suggestions, and return whether the job can run as it is.
+
+    The measurements of `run` are shown next to the estimates.
+    """
     console = plain_console(highlight=False)
     console.print(_headline(job), soft_wrap=True)
     if not job.hardware.cores:
@@ -130,6 +134,8 @@ def show_plan(job: PlannedJob, price: float | None = None, run: RunDir | None = 
     seconds = step_seconds(job)
     console.print(host, _phases(seconds, _measured(run) if run else {}))
     console.print(_totals(job, sum(seconds.values()), price), soft_wrap=True)
+    if note := _time_limit_note(job.config, sum(seconds.values())):
+        console.print(note, soft_wrap=True)
     if job.config.rollout and job.config.rollout.speculative:
         console.print("The effect of rollout.speculative on time and memory is not modeled.")
     for line in describe_scorers(job):
@@ -144,14 +150,20 @@ def show_plan(job: PlannedJob, price: float | None = None, run: RunDir | None = 
     )
     for problem in unsupported:
         console.print(f"Not supported: {problem}", soft_wrap=True)
-    best = quickest(job)
-    if best is None and (memory_problems or unsupported):
-        console.print("No layout fits on these nodes. Increase cluster.nodes or shorten responses.")
+    can_run = not (memory_problems or unsupported)
+    best = best_fit(job)
+    if best is None and not can_run:
+        console.print(
+            "No change of the layout alone makes this run fit. Increase cluster.nodes, or reduce "
+            "its memory with student.lora or a lower rollout.max_tokens.",
+            soft_wrap=True,
+        )
     elif best is not None and (changes := differences(job, best)):
         step_s = sum(step_seconds(best).values())
-        if memory_problems or unsupported or step_s < 0.95 * sum(seconds.values()):
+        if not can_run or step_s < 0.95 * sum(seconds.values()):
             suggestion = f"Suggested overrides ({step_s:.1f} s per step): {' '.join(changes)}"
             console.print(suggestion, soft_wrap=True)
+    return can_run
 
 
 def _lengths(
@@ -270,11 +282,33 @@ def _median(run: RunDir, key: str) -> float:
     return statistics.median(row.get(key, 0.0) for row in rows) if rows else 0.0
 
 
+def _num_steps(config: RunConfig, step_s: float) -> int:
+    """Return the number of steps that the run takes within its time budget, if it has one."""
+    if config.minutes is None:
+        return config.steps
+    return min(config.steps, max(int(60 * config.minutes / step_s), 1))
+
+
+def _time_limit_note(config: RunConfig, step_s: float) -> str | None:
+    """Say what happens at Slurm's time limit, unless the run ends in its first job."""
+    cluster = config.cluster
+    limit = f"cluster.time_minutes ({cluster.time_minutes})"
+    steps_per_job = (60 * cluster.time_minutes - cluster.warning_s) // step_s
+    if not steps_per_job:
+        return f"Warning: Under Slurm, not even one step ends within {limit}. Raise it."
+    jobs = math.ceil(_num_steps(config, step_s) / steps_per_job)
+    if jobs == 1:
+        return None
+    note = f"Warning: The run exceeds {limit}, so under Slurm it needs at least {jobs} jobs."
+    if jobs > cluster.max_attempts + 1:
+        return f"{note} It stops early unless cluster.max_attempts is at least {jobs - 1}."
+    how = "requeues itself" if cluster.requeue else "submits a successor (cluster.requeue=false)"
+    return f"{note} A job that runs out of time saves a checkpoint and {how}."
+
+
 def _totals(job: PlannedJob, step_s: float, price: float | None) -> str:
     lengths = job.lengths
-    steps = job.config.steps
-    if job.config.minutes is not None:
-        steps = min(steps, max(int(60 * job.config.minutes / step_s), 1))
+    steps = _num_steps(job.config, step_s)
     tokens = job.sequences * (lengths.response or lengths.answer)
     gpus = 0 if job.hardware.cores else allocated_gpus(job.config)
     hours = steps * step_s / 3600

@@ -43,6 +43,8 @@ OTHER_DEPTHS = (3, 6, 12, 16)
 """The pipeline sizes that are tried last. Most suit trainers on three quarters of the nodes."""
 RECOMPUTE: tuple[Literal["none", "selective", "full"], ...] = ("none", "selective", "full")
 MICRO_BATCHES = (32768, 8192, 2048)
+MEMORY_FRACTIONS = (0.9, 0.75, 0.6, 0.45, 0.3)
+"""The engines' shares of a GPU's memory to try, if no layout fits with the configured share."""
 CONTEXT = 8192
 """The minimum sequence length per context-parallel rank. Shorter sequences are not split."""
 
@@ -102,6 +104,15 @@ def quickest(job: PlannedJob) -> PlannedJob | None:
         if fitting := [one for one in options if not (problems(one) or host_problems(one))]:
             return min(fitting, key=lambda other: sum(step_seconds(other).values()))
     return None
+
+
+def best_fit(job: PlannedJob) -> PlannedJob | None:
+    """Return the quickest layout, changing `rollout.memory_fraction` only if none fits with it."""
+    best = quickest(job)
+    if best is not None or job.config.rollout is None or job.hardware.cores:
+        return best
+    configs = (_with_rollout(job.config, memory_fraction=share) for share in MEMORY_FRACTIONS)
+    return next(filter(None, (quickest(replace(job, config=one)) for one in configs)), None)
 
 
 def differences(job: PlannedJob, other: PlannedJob) -> list[str]:

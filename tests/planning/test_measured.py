@@ -104,7 +104,7 @@ def test_an_edited_report_is_not_misread(write_report):
 
 
 def test_the_command_says_where_its_rates_come_from(write_report, tmp_path, monkeypatch, capsys):
-    monkeypatch.setattr(plan, "quickest", replace)
+    monkeypatch.setattr(plan, "best_fit", replace)
     model = write_model_config(tmp_path / "model", **QWEN3_8B)
     paths = [f"{key}.path={model}" for key in ("student", "teachers.general", "teachers.domain")]
     command = ["plan", str(RECIPES / "medical.yaml"), *paths]
@@ -117,10 +117,11 @@ def test_the_command_says_where_its_rates_come_from(write_report, tmp_path, monk
         "cluster.gpu_type=h100": "cluster.gpu_type: found 'h100'",
         "--hardware=h100": "--hardware: ",
         "device=cpu": "--rates: ",
-        f"--rates={model}": "does not exist",
-        f"--rates={model}/config.json": "not a report",
     }.items():
         assert run_cli(*command, argument) == 2
+        assert message in capsys.readouterr().err
+    for rates, message in {model: "does not exist", model / "config.json": "not a report"}.items():
+        assert run_cli(*command[:-1], str(rates)) == 2
         assert message in capsys.readouterr().err
     write_report(rates={})
     assert run_cli(*command) == 2

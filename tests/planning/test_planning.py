@@ -2,6 +2,7 @@
 
 import json
 import re
+import shlex
 from dataclasses import replace
 from pathlib import Path
 
@@ -13,7 +14,7 @@ from torch.utils.flop_counter import FlopCounterMode
 from transformers import AutoConfig, LlamaForCausalLM
 
 from megadistill.cli.check import problem_of
-from megadistill.config import RunConfig, parse
+from megadistill.config import RunConfig, dump, parse
 from megadistill.config.inference import EngineConfig
 from megadistill.convert.families import ModelSpec, parse_spec
 from megadistill.convert.model_spec import DeltaNetSpec
@@ -310,17 +311,105 @@ def test_a_generated_config_is_runnable_without_edits(
 
 
 def test_a_file_with_a_non_ascii_name_and_partial_answers_gives_a_valid_config(
-    files: Path, capsys: pytest.CaptureFixture[str], caplog: pytest.LogCaptureFixture
+    files: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     """Runs have names of ASCII; what is measured on answers needs all of them."""
     rows = [{"question": f"a b {n}", "answer": "c" if n == 0 else None} for n in range(200)]
     (files / "médecine.jsonl").write_text("\n".join(map(json.dumps, rows)))
     arguments = [f"--student={files / 'base'}", f"--domain-prompts={files / 'médecine.jsonl'}"]
-    assert run_cli("new", "camopd", *arguments) == 0
+    assert run_cli("new", "camopd", *arguments, f"--general={files / 'specialist'}") == 0
     tree = yaml.safe_load(capsys.readouterr().out)
     assert tree["name"] == "camopd_m_decine"
     assert "answers" not in tree["evaluate"]
-    assert "teachers.general.path" in caplog.text  # Without --general, there is nothing to learn.
+
+
+def test_every_file_of_a_repeated_option_is_trained_on(files, capsys, monkeypatch):
+    monkeypatch.chdir(files)
+    (files / "law.csv").write_text("instruction,output\nb a,c\n")
+    for name in ("one", "two"):
+        (files / f"{name}.jsonl").write_text(json.dumps({"prompt": name}))
+    words = (
+        "new camopd --student specialist --general base --domain-prompts mine.jsonl "
+        "--domain-prompts law.csv --general-prompts one.jsonl --general-prompts two.jsonl"
+    )
+    assert run_cli(*words.split()) == 0
+    pools = parse(RunConfig, yaml.safe_load(capsys.readouterr().out)).data.pools
+    prompts = {name: [r.messages[-1]["content"] for r in read_pool(pools[name])] for name in pools}
+    assert prompts == {
+        "general": ["one", "two"],
+        "domain": [*(f"a b {n}" for n in range(200)), "b a"],
+    }
+
+
+@pytest.mark.parametrize(
+    ("words", "problem"),
+    [
+        ("camopd", "--general: camopd"),
+        ("mopd --general ./base/", "--general: mopd"),
+        ("sft --general-prompts mine.jsonl", "--general-prompts: sft"),
+        ("sft --domain-prompts asked.jsonl", "--domain-prompts: asked.jsonl"),
+    ],
+)
+def test_new_refuses_a_run_that_would_not_use_its_inputs(
+    files, words, problem, capsys, monkeypatch
+):
+    monkeypatch.chdir(files)
+    (files / "asked.jsonl").write_text('{"prompt": "a"}')
+    assert run_cli("new", "--student=base", "--domain-prompts=mine.jsonl", *words.split()) == 2
+    assert problem in capsys.readouterr().err
+
+
+@pytest.fixture
+def plan_8b(tmp_path, capsys, monkeypatch):
+    """Plans the config of `job(2, 8)` with overrides, and returns the exit code and the output."""
+    monkeypatch.setattr("megadistill.planning.suggest.RECOMPUTE", ("full",))
+    monkeypatch.setattr("megadistill.planning.suggest.MICRO_BATCHES", (8192,))
+    model = {"path": str(write_model_config(tmp_path / "model", **LLAMA_8B))}
+    models = {"student": model, "teachers": {"general": model, "domain": model}}
+    (tmp_path / "run.yaml").write_text(dump(job(2, 8, **models).config))
+
+    def plan(*words):
+        return run_cli("plan", str(tmp_path / "run.yaml"), *words), capsys.readouterr().out
+
+    return plan
+
+
+def test_the_suggestion_lowers_the_engines_memory_if_only_that_fits(plan_8b):
+    words = ["cluster.nodes=1", "cluster.rollout_nodes=0", "rollout.placement=colocated"]
+    code, text = plan_8b(*words)
+    assert code == 1
+    assert "cluster.nodes" not in text
+    suggested = shlex.split(text.partition("per step): ")[2])
+    assert any(word.startswith("rollout.memory_fraction=") for word in suggested)
+    code, text = plan_8b(*words, *suggested)
+    assert code == 0
+    assert "Does not fit" not in text
+
+
+def test_plan_fails_if_nothing_fits(plan_8b):
+    code, text = plan_8b("cluster.gpus_per_node=1", "rollout.engines=1", "--hardware=l4")
+    assert code == 1
+    assert "cluster.nodes" in text
+    assert "Suggested" not in text
+
+
+@pytest.mark.parametrize(
+    ("words", "expected"),
+    [
+        ("steps=10", None),
+        ("steps=11", r" 2 jobs.*requeues"),
+        ("steps=30 cluster.requeue=false", r" 3 jobs.*successor"),
+        ("steps=31 cluster.max_attempts=2", r" 4 jobs.*cluster\.max_attempts\D+3"),
+        ("steps=1000 minutes=600", None),
+        ("cluster.time_minutes=70", r"cluster\.time_minutes \(70\)\. Raise"),
+    ],
+)
+def test_plan_counts_the_jobs_that_the_time_limit_needs(plan_8b, monkeypatch, words, expected):
+    """A job of 12 hours is stopped 15 minutes early, so it has time for ten steps of 70 minutes."""
+    monkeypatch.setattr("megadistill.planning.plan.step_seconds", lambda _: {"train": 4200.0})
+    monkeypatch.setattr("megadistill.planning.plan.best_fit", lambda _: None)
+    _, text = plan_8b(*words.split())
+    assert re.search(expected, text) if expected else "time_minutes" not in text
 
 
 def test_a_file_without_prompts_is_reported(
@@ -387,7 +476,9 @@ def test_invalid_options_give_a_one_line_error_naming_the_option(
     monkeypatch.chdir(files)
     write_model_config(files / "other", vocab_size=900)
     (files / "head.csv").write_text("question,answer\n")
-    arguments = ["--student=base", "--domain-prompts=mine.jsonl", *words.split()]
+    options = {"--student": "base", "--general": "specialist", "--domain-prompts": "mine.jsonl"}
+    options |= dict(word.split("=") for word in words.split())
+    arguments = [f"{name}={value}" for name, value in options.items()]
     assert run_cli("new", "camopd", *arguments) == 2
     (line,) = capsys.readouterr().err.splitlines()
     assert re.search(problem, line), line

@@ -41,20 +41,21 @@ data:
   # Held-out prompts are never trained on. Use the same fraction as the run that trained your student.
   heldout_fraction: {{ heldout_fraction }}
   pools:
-{% for pool, source in sources.items() if pool == "domain" or kind != "sft" %}
+{% for pool, files in sources.items() if pool == "domain" or kind != "sft" %}
     {{ pool }}:
-      sources: [{{ source }}]
-      turns: all  # every assistant turn of a chat is {{ "trained on" if kind == "sft" else "used" }}, not only the last
+      sources:
+{% for source in files %}
+        - {{ source }}
+{% endfor %}
+{% if kind not in ("sft", "raft") or pool != "domain" %}
+      turns: all  # every assistant turn of a chat is used, not only the last
+{% endif %}
 {% endfor %}
 batch: {size: {{ batch }}, micro_batch_tokens: {{ micro_batch }}}
 optimizer: {lr: {{ lr }}{{ ", warmup_steps: %d, decay: cosine" % (steps // 20) if kind == "sft" }}}  # assumed; tune this first
 parallel: {{ parallel }}
 {% if rollout %}
 rollout: {{ rollout }}
-checks:
-  # In bf16 the engine and the trainer round differently, by about 0.03 on small models.
-  max_mean_log_ratio: 0.08
-  max_masked_fraction: 0.02
 {% endif %}
 {% if heldout or answers %}
 evaluate:
