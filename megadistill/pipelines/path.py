@@ -24,8 +24,8 @@ from megadistill.pipelines.sizing.durations import input_comparison
 from megadistill.pipelines.sizing.plan import ASK_SPECIALIST, REWRITE, SAMPLE, VALIDATE
 
 FALLING_BACK = (
-    "The models that were measured first are all rejected, so the other saved ones are candidates "
-    "too. This choice is made on the {} rows."
+    "The models that were measured first are all rejected on the {} rows, so the other saved ones "
+    "are measured on the validation rows."
 )
 
 
@@ -40,7 +40,7 @@ def follow_path(work: Work, rule: type[Ranking]) -> Generator[Phase, None, Findi
         yield from _make_models(work)
 
         # 3. Validate. Measure the candidates on the same held-out rows as the inputs.
-        yield from _measure_models(work, candidates)
+        candidates = yield from _measure_models(work, candidates)
 
     # 4. Choose the best candidate that meets the limits, and measure it on the test rows.
     return (yield from final_test(work, candidates))
@@ -105,7 +105,7 @@ def _train_runs(work: Work, start: Model) -> Generator[Phase, None, None]:
             yield from train_on_mixture(work, name, start)
 
 
-def _measure_models(work: Work, candidates: Candidates) -> Generator[Phase, None, None]:
+def _measure_models(work: Work, candidates: Candidates) -> Generator[Phase, None, Candidates]:
     """Measure the new models. If all of them are rejected, measure the fallbacks too."""
     if not (models := work.models):
         raise ValueError(f"{work.workspace.root}: its models are gone. Choose another --output.")
@@ -116,10 +116,21 @@ def _measure_models(work: Work, candidates: Candidates) -> Generator[Phase, None
     yield from _measure(work, candidates, models, "measure-models", title)
     earlier = {name: model for name, model in work.fallbacks.items() if name not in models}
     if earlier and all(one.rejection for one in candidates.measured if one.name in models):
-        tell = work.warnings.append if work.plan.split == "test" else work.warn
-        tell(FALLING_BACK.format(work.plan.split))
+        work.warn(FALLING_BACK.format(work.plan.split))
+        if work.plan.split == "test":
+            candidates = yield from _start_validation(work, type(candidates.ranking))
         title = "Measuring the other saved models"
         yield from _measure(work, candidates, earlier, "measure-earlier", title)
+    return candidates
+
+
+def _start_validation(work: Work, rule: type[Ranking]) -> Generator[Phase, None, Candidates]:
+    """Measure the inputs on the validation rows, which the plan had skipped to save time."""
+    work.plan = replace(work.plan, split="validation")
+    paths = {name: model.path for name, model in input_models(work.workspace.config).items()}
+    stage = Comparison(work.context).measure_stage("validate-inputs", paths, "validation")
+    yield from work.timeline.phase(VALIDATE, "Validating the inputs", [stage])
+    return Candidates.of_inputs(work.context, rule, "validation", stage)
 
 
 def _measure(

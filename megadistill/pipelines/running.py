@@ -12,8 +12,9 @@ from megadistill.fitting.adapter_checks import adapter_problem
 from megadistill.launch.allowed_paths import check_root
 from megadistill.launch.slurm import PERSON_PATIENCE_S, SlurmSilentError, live_jobs
 from megadistill.launch.workflow.allocation.job import queued_allocation
+from megadistill.launch.workflow.ownership import sole_writer
 from megadistill.launch.workflow.phase_records import PipelineRecord
-from megadistill.launch.workflow.phases import LOCK_WAIT_S, Driver, Phase
+from megadistill.launch.workflow.phases import Driver, Phase
 from megadistill.launch.workflow.records import LOCK
 from megadistill.pipelines.inputs.checks import input_problems, machine_problems
 from megadistill.pipelines.inputs.domain_documents import documents_domain
@@ -35,7 +36,6 @@ from megadistill.pipelines.workspace.directory import Workspace
 from megadistill.report.alarms import read_recipe_alarms
 from megadistill.support.atomic import write_atomic
 from megadistill.support.escaping import shell_word
-from megadistill.support.locks import held_lock
 from megadistill.support.user_files import contents
 
 Program = Callable[[Workspace, Driver], Generator[Phase, None, Findings]]
@@ -206,10 +206,8 @@ def _store(
     if record == old and file.exists() and file.read_text(encoding="utf-8") == text:
         write_format(root)  # An earlier version may have begun the work.
         return
-    root.mkdir(mode=0o700, parents=True, exist_ok=True)
-    (root / LOCK).parent.mkdir(mode=0o700, exist_ok=True)
     busy = f"{root}: its work is in progress. Stop it with `megadistill cancel {shell_word(root)}`."
-    with held_lock(root / LOCK, LOCK_WAIT_S, lambda: busy):
+    with sole_writer(root):
         if read_record(root) not in (old, record):
             raise ValueError(busy)
         with suppress(SlurmSilentError):  # The work may have moved to a machine without Slurm.

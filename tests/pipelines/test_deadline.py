@@ -64,12 +64,16 @@ def test_without_validation_only_the_runs_own_loss_chooses(simulate_recover, imp
     assert "validation rows" not in " ".join((findings.verdict, *findings.caveats))
 
 
-def test_without_validation_the_fit_is_measured_if_the_run_is_rejected(simulate_recover):
+def test_if_the_test_rows_reject_the_run_the_next_model_is_chosen_on_other_rows(simulate_recover):
     results = {"conversations": (0.2, 0.01), "fit": (0.8, 0.01)}
-    _, findings = simulate_recover({"minutes": 20}, results=results)
+    simulation, findings = simulate_recover({"minutes": 20}, results=results)
     assert "models/fit-" in returned_path(findings)
-    assert any("made on the test rows" in warning for warning in findings.warnings)
-    assert "any choice" not in str(all_series(findings)["domain"])
+    assert (findings.candidate_split, findings.split) == ("validation", "test")
+    splits = [one.split for one in simulation.measured if not one.part.index]
+    assert splits == 3 * ["test"] + 3 * ["validation"] + 3 * ["test"]
+    assert "any choice" in str(all_series(findings)["domain"])
+    replay, again = simulate_recover({"minutes": 20}, results=results)
+    assert (replay.started, returned_path(again)) == ([], returned_path(findings))
 
 
 def test_more_minutes_continue_the_run_and_a_failure_keeps_its_steps(simulate_recover):
@@ -94,7 +98,7 @@ def test_more_minutes_do_not_take_away_the_model(simulate_recover):
     results = {"conversations/best": (0.2, 0.01)}
     _, after = simulate_recover({"minutes": 30}, results=results)
     assert "conversations/exports/" in returned_path(after)
-    assert any("other saved ones" in warning for warning in after.warnings)
+    assert any("other saved ones" in caveat for caveat in after.caveats)
 
 
 def test_minutes_that_are_added_before_the_run_also_raise_its_steps(simulate_recover):

@@ -182,14 +182,13 @@ def test_a_missing_checker_of_the_users_choice_is_reported_before_any_work(engin
     assert engine.answered == 0
 
 
-def test_without_the_default_checker_only_the_rules_check_the_answers(
-    engine, checker, tmp_path, caplog
-):
+def test_without_the_default_checker_the_rules_must_be_chosen(engine, checker, tmp_path):
     engine.mistakes = {"Firm 3 was founded in 1003.": "I do not know."}
     cache = (tmp_path / "hub").rename(tmp_path / "elsewhere")
-    assert "19 of 20" in run("base --documents docs questions_per_sentence=1")
-    assert f"megadistill download {DEFAULT_CHECKER}" in caplog.text
+    assert run_cli("data", "questions", "base", "--documents", "docs") == 2
+    assert "19 of 20" in run("base --documents docs questions_per_sentence=1 checker=rules")
     assert run_cli("config", "check", "runs/questions/config.yaml", "--models") == 0
+    assert "19 of 20" in run(f"runs/questions checker={DEFAULT_CHECKER}")
     cache.rename(tmp_path / "hub")
     assert "19 of 20" in run("runs/questions")
     assert (engine.answered, checker.checked) == (20, 19)
@@ -197,9 +196,7 @@ def test_without_the_default_checker_only_the_rules_check_the_answers(
     assert run_cli("data", "questions", "runs/questions") == 2, "checked rows stay checked"
 
 
-def test_a_recovery_from_documents_starts_offline_and_says_what_was_not_checked(
-    engine, monkeypatch, tmp_path
-):
+def test_a_recovery_from_documents_needs_its_checker_or_the_rules(engine, monkeypatch, tmp_path):
     def program(workspace, _):
         assert len(rows_of(workspace.config.domain.source.path)) == 20
         yield from ()
@@ -210,7 +207,9 @@ def test_a_recovery_from_documents_starts_offline_and_says_what_was_not_checked(
     shutil.rmtree("hub")
     weights = shutil.copytree("base", "tuned") + "/model.safetensors"
     save_file({name: value + 1 for name, value in load_file(weights).items()}, weights)
-    assert run_cli("recover", "tuned", "--base", "base", "--domain", "docs", "--output", "out") == 0
+    command = ("recover", "tuned", "--base", "base", "--domain", "docs", "--output", "out")
+    assert run_cli(*command) == 2
+    assert run_cli(*command, "domain.documents.checker=rules") == 0
     assert f"megadistill download {DEFAULT_CHECKER}" in megadistill.Outcome.read("out").caveats[0]
 
 

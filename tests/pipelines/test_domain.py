@@ -117,14 +117,12 @@ def test_a_specialist_is_validated_and_tested_on_the_test_rows_that_it_has_not_s
     assert domain.caveats[0].startswith("25 of 75 held-out domain rows")
 
 
-def test_a_test_file_that_is_too_small_to_divide_leaves_a_caveat(tmp_path):
+def test_a_test_file_that_is_too_small_to_divide_has_only_test_rows(tmp_path):
     source = write(tmp_path / "d.jsonl", pairs(range(100)))
     domain = prepare(tmp_path, source, test=write(tmp_path / "t.jsonl", pairs(range(100, 107))))
     assert (domain.test.count, domain.is_validated_on_test) == (7, False)
-    assert domain_module.VALIDATION_SEEN in domain.caveats
     domain = prepare(tmp_path, source, test=write(tmp_path / "t.jsonl", pairs(range(100, 108))))
     assert (domain.validation.count, domain.test.count) == (4, 4)
-    assert domain_module.VALIDATION_SEEN not in domain.caveats
 
 
 @pytest.mark.parametrize("size", [5, 40])
@@ -254,3 +252,33 @@ def test_the_packaged_general_prompts_are_all_held_out_and_the_result_can_be_sto
     del stored["is_validated_on_test"]  # Version 0.3 did not write it.
     file.write_text(json.dumps(stored))
     assert workspace.decided("general", Domain, pytest.fail) == general
+
+
+@pytest.mark.parametrize("layout", ["files", "column"])
+def test_one_dataset_gives_its_training_and_its_test_split(tmp_path, layout):
+    (folder := tmp_path / "dataset").mkdir()
+    splits = {"train": pairs(range(60)), "test": pairs(range(100, 120))}
+    if layout == "files":
+        for name, rows in splits.items():
+            write(folder / f"{name}.jsonl", rows)
+    else:
+        write(folder / "all.jsonl", [r | {"split": name} for name in splits for r in splits[name]])
+    expected = {name: {row["question"] for row in rows} for name, rows in splits.items()}
+    source = FileSource(path=str(folder))
+    domain = prepare(tmp_path, source, test=source)
+    assert questions(domain.train) == expected["train"]
+    assert questions(domain.validation) | questions(domain.test) == expected["test"]
+    alone = prepare(tmp_path, source)
+    sets = map(questions, (alone.train, alone.validation, alone.test))
+    assert set().union(*sets) == expected["train"]
+
+
+def test_an_answer_that_continues_a_prefill_is_not_trained_on_by_itself(tmp_path):
+    rows = [row | {"prefill": "The class is "} for row in pairs(range(60))]
+    source = write(tmp_path / "d.jsonl", rows)
+    with pytest.raises(ValueError, match=r"d\.jsonl.*domain\.source\.ignore=\[prefill\]"):
+        prepare(tmp_path, source)
+    assert prepare(tmp_path, source.model_copy(update={"ignore": ("prefill",)})).has_answers
+    for prefill in ("Let me see.\n<think>", "<think>\n\n</think>\n\n", "class_"):
+        whole = write(tmp_path / "d.jsonl", [row | {"prefill": prefill} for row in rows])
+        assert prepare(tmp_path, whole).has_answers

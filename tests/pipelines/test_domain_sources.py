@@ -279,9 +279,10 @@ def test_a_test_file_counts_options_as_the_domain_does(tmp_path, others, train, 
     assert check_references(with_fields(source, KEY), KEY, other) == []
 
 
-def test_the_advice_corrects_a_guessed_numbering(tmp_path, caplog):
-    records(write(tmp_path / "d.csv", choices([1, 2])))
-    row = yaml.safe_load(re.search(r"'row=(.*)'", caplog.text)[1]) | {"letters_from": 1}
+def test_the_advice_settles_an_ambiguous_numbering(tmp_path):
+    with pytest.raises(ValueError, match="letters_from") as error:
+        records(write(tmp_path / "d.csv", choices([1, 2])))
+    row = yaml.safe_load(re.search(r"'row=(.*)'", str(error.value))[1]) | {"letters_from": 1}
     assert records(write(tmp_path / "d.csv", choices([1, 2]), row=row))[0].answer == "A. calm"
 
 

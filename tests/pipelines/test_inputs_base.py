@@ -46,7 +46,8 @@ def test_exports_of_exports_and_merges_lead_back_to_the_pinned_base():
     merged = ours("merged", second, "org/instruct@v2")
     assert {named_base(model)[0] for model in (first, second, merged)} == {"org/instruct@v2"}
     Path(first).rename("gone")
-    assert named_base(second)[0] == "org/instruct"
+    with pytest.raises(ValueError, match=r"sft_1/export.*--base"):
+        named_base(second)
 
 
 def test_a_local_base_is_not_confused_with_the_pretrained_model_in_its_card(tmp_path):
@@ -55,6 +56,9 @@ def test_a_local_base_is_not_confused_with_the_pretrained_model_in_its_card(tmp_
     assert ModelCard.load(f"{export}/README.md").data.base_model == ["org/pretrained"]
     Path("runs/sft/config.yaml").write_text(f"student: {{path: {base}}}")
     assert named_base(export)[0] == str(base)
+    base.rename("moved")
+    with pytest.raises(ValueError, match=r"_instruct_.*--base"):
+        named_base(export)
 
 
 def test_an_adapter_is_merged_into_its_own_base_unless_that_is_unusable(tmp_path):

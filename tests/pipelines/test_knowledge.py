@@ -16,7 +16,7 @@ from megadistill.evaluate.matching import choose_metric, score_answer
 from megadistill.pipelines.inputs.domain import Domain
 from megadistill.pipelines.inputs.domain_kind import kind_of
 from megadistill.pipelines.inputs.rewording import LEAD_INS, REQUESTS, reword
-from megadistill.pipelines.scores.metric_checks import memorization_warning
+from megadistill.pipelines.scores.metric_checks import reject_memorization
 from megadistill.pipelines.workspace.directory import Workspace
 from tests.pipelines.test_domain import prepare, questions, records, write
 
@@ -295,8 +295,9 @@ def test_a_specialist_that_knows_only_its_training_rows_has_learned_facts(tmp_pa
     trained, unseen = (
         [r.answer for r in records(one)] for one in (domain.train, domain.validation)
     )
-    assert "domain.knowledge=true" in memorization_warning(domain, trained, ["0"] * len(unseen))
-    assert memorization_warning(domain, trained, unseen) is None
+    with pytest.raises(ValueError, match=r"100%.* 0%.*domain\.knowledge=true"):
+        reject_memorization(domain, trained, ["0"] * len(unseen))
+    reject_memorization(domain, trained, unseen)
 
 
 @pytest.mark.parametrize(

@@ -190,3 +190,13 @@ def test_an_8b_model_is_fitted_and_trained_on_all_its_gpus(simulate, large, node
     placed = layout(run, nodes, gpus).nodes
     used = {(node.node, gpu) for node in placed for role in node.roles for gpu in role.gpus}
     assert used == {(node, gpu) for node in range(nodes) for gpu in range(gpus)}
+
+
+def test_a_test_file_that_is_too_small_to_validate_on_stops_the_recovery(
+    simulate_recover, recover_settings, tmp_path
+):
+    file = tmp_path / "unseen.jsonl"
+    file.write_text("".join(f'{{"prompt": "new {n}", "answer": "label_{n}"}}\n' for n in range(7)))
+    domain = recover_settings["domain"] | {"test": {"kind": "file", "path": str(file)}}
+    with pytest.raises(ValueError, match=r"--domain-test: .* 8 "):
+        simulate_recover({"domain": domain})

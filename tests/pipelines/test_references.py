@@ -76,3 +76,21 @@ def test_a_letter_matches_a_reference_that_is_a_position(tmp_path):
             )
             response = Response(messages=item.messages, text=text, answer=item.reference)
             assert reward(response).value == (item.reference == "B. fog")
+
+
+@pytest.mark.parametrize("missing", ["nan", "<NA>", "#N/A", "[object Object]"])
+def test_an_exported_missing_value_is_not_trained_on_by_default(tmp_path, missing):
+    source = write(tmp_path / "d.jsonl", "answer", ["fog", "ice"] * 40 + [missing] * 20)
+    tokenizer = chat_tokenizer("qwen3")
+    with pytest.raises(ValueError, match=r"d\.jsonl: 20 references.*domain\.source\.unlabeled"):
+        prepare_domain(DomainConfig(source=source), tokenizer, tmp_path / "data")
+    for unlabeled in ((missing,), ()):
+        config = DomainConfig(source=source.model_copy(update={"unlabeled": unlabeled}))
+        domain = prepare_domain(config, tokenizer, tmp_path / "data")
+        assert (missing in domain.train.path.read_text()) == (not unlabeled)
+
+
+def test_an_answer_that_only_resembles_a_missing_value_is_accepted(tmp_path):
+    source = write(tmp_path / "d.jsonl", "answer", ["NaN", "NAT", "null", "7"] * 25)
+    domain = prepare_domain(DomainConfig(source=source), chat_tokenizer("qwen3"), tmp_path / "data")
+    assert "NaN" in domain.train.path.read_text()

@@ -80,6 +80,26 @@ def test_a_named_metric_reads_the_column_as_it_is(tmp_path):
 
 def test_a_run_trains_on_the_column_if_its_template_has_no_calls(tmp_path):
     source = with_fields(write(tmp_path / "d.jsonl", [xlam(1), xlam(2) | {"answers": "[]"}]), "")
-    data = DataConfig(pools={"p": PoolConfig(sources=[source])}, heldout_fraction=0)
+    data = DataConfig(pools={"p": PoolConfig(sources=[source], turns="all")}, heldout_fraction=0)
     pool = make_pools(data, chat_tokenizer("phi"), 0, ["p"], answered=["p"])["p"]
     assert [prompt.answer for prompt in pool.train] == [xlam(1)["answers"], "[]"]
+
+
+@pytest.mark.parametrize(
+    ("model", "metric", "advice"),
+    [("no_results", None, "base model"), ("smollm2", {"kind": "token_f1"}, "--metric")],
+)
+def test_a_new_specialist_is_not_trained_on_chats_without_their_end(
+    tmp_path, model, metric, advice
+):
+    config = DomainConfig(source=write(tmp_path / "d.jsonl", map(chat, range(40))), metric=metric)
+    with pytest.raises(ValueError, match=f"d.jsonl: .* 40 rows.*{advice}"):
+        prepare_domain(config, tokenizer_of(model), tmp_path, is_source_seen=False)
+
+
+@pytest.mark.parametrize("model", ["smollm2", "smollm3", "phi"])
+def test_a_new_specialist_is_trained_on_every_turn_that_can_be_written(tmp_path, model):
+    config = DomainConfig(source=write(tmp_path / "d.jsonl", map(chat, range(40))))
+    domain = prepare_domain(config, tokenizer_of(model), tmp_path, is_source_seen=False)
+    roles = [turn["role"] for turn in records(domain.train)[0].conversation]
+    assert roles.count("assistant") == 3

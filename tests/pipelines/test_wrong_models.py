@@ -111,11 +111,23 @@ def test_a_fine_tune_and_its_base_get_no_warning(name, output_of):
     assert not output_of(COMMANDS[name])
 
 
-@pytest.mark.parametrize("name", COMMANDS)
-def test_a_base_with_independent_weights_gets_a_warning(name, output_of):
+@pytest.fixture
+def _independent_base():
     torch.manual_seed(7)
     change_matrices(BASE, lambda matrix: 0.02 * torch.randn_like(matrix))
-    assert "unrelated" in output_of(COMMANDS[name])
+
+
+@pytest.mark.usefixtures("_independent_base")
+@pytest.mark.parametrize("name", [name for name in COMMANDS if name != "diagnose"])
+def test_a_base_with_independent_weights_is_not_merged(name):
+    assert "unrelated" in problems_of(COMMANDS[name])
+
+
+@pytest.mark.usefixtures("_independent_base")
+def test_a_base_with_independent_weights_may_teach_and_be_compared(output_of):
+    config = config_of(TUNED, BASE).model_copy(update={"start": 1.0})
+    assert "unrelated" in output_of(lambda: input_problems(config))
+    assert "unrelated" in output_of(CHECKS["diagnose"])
 
 
 def test_a_base_of_another_size_is_unrelated():

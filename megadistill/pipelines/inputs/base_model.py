@@ -132,7 +132,7 @@ def other_base_note(specialist: str, base: str) -> str | None:
     return (
         f"The adapter is merged into {shown(own)}, but compared with {shown(base)}, so any "
         "difference between these two counts as an effect of fine-tuning. If that is not intended, "
-        f"leave out --base, or name the specialist as ADAPTER{BASE_SEPARATOR}BASE."
+        "leave out --base, or merge it with `megadistill convert adapter --base BASE --force`."
     )
 
 
@@ -165,8 +165,10 @@ def _origins(directory: Path, visited: frozenset[Path]) -> Iterator[str]:
             yield name
         elif (parent := _find(name, directory)) is None:
             # For a local model, the front matter repeats the `base_model` of that model's card.
-            log.warning("%s was made from %s, which was not found here.", directory, name)
-            yield from listed
+            # That is the base if the missing model was a fine-tune, but not if it was the base.
+            raise ValueError(
+                f"{directory}: was made from {name}, which was not found here. {ADVICE}"
+            )
         elif _is_ours(_front_matter(parent)) and parent.resolve() not in visited:
             yield from _origins(parent, visited | {parent.resolve()})
         else:

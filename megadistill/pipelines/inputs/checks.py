@@ -8,12 +8,13 @@ from pathlib import Path
 
 from megadistill.config.data import FileSource, Source
 from megadistill.config.pipelines import PipelineConfig, RecoverConfig
-from megadistill.convert.lineage import template_advice
+from megadistill.convert.lineage import check_related, template_advice
 from megadistill.convert.same_weights import have_same_weights
 from megadistill.convert.weight_checks import check_before_download, check_model_weights
 from megadistill.data.readers.files import files_of
 from megadistill.data.records import trainable_turns
 from megadistill.data.source_settings import INSPECTED_ROWS
+from megadistill.data.sources import for_split
 from megadistill.data.tokens.tokenizer_files import (
     DEFAULT,
     MissingTemplateError,
@@ -98,7 +99,8 @@ def input_problems(config: PipelineConfig, *, download: bool = True) -> list[str
             problems.append(_flag_problem(flag, error))
     problems += _checker_problems(config, download=download)
     if directories.keys() >= {"base", "specialist"}:
-        problems += _pair_problems(directories["base"], directories["specialist"])
+        assert isinstance(config, RecoverConfig)
+        problems += _pair_problems(config, directories["base"], directories["specialist"])
     for note in () if problems else tokenizer_notes(config):
         say(note)
     return problems
@@ -131,8 +133,13 @@ def machine_problems(config: PipelineConfig) -> Iterator[str]:
 
 def _checker_problems(config: PipelineConfig, *, download: bool) -> Iterator[str]:
     if (domain := documents_domain(config)) and domain.documents and domain.documents.checker:
+        from megadistill.prepare.documents.pipeline import lacked_checker  # noqa: PLC0415 - slow import
+
+        may_lack = lacked_checker(config.root / "runs" / "questions")
         try:
-            has_checker(domain.documents.checker, f"{KEY}checker", download=download)
+            has_checker(
+                domain.documents.checker, f"{KEY}checker", download=download, may_lack=may_lack
+            )
         except ValueError as error:
             yield str(error)
 
@@ -152,6 +159,7 @@ def _check_rows(config: PipelineConfig, key: str, source: Source) -> None:
         Corpus.read(source, domain.documents, KEY)
         return
     if domain and key == "domain.test":
+        source = for_split(source, "test")
         reject_documents(source, key)
     if key == "domain.test" and not domain:
         named = with_fields_of(source, sources_of(config)["domain.source"], key)
@@ -183,12 +191,18 @@ def _check_model(key: str, directory: Path) -> None:
         )
 
 
-def _pair_problems(base: Path, specialist: Path) -> Iterator[str]:
-    """Check that the base can teach the specialist, and differs from it."""
+def _pair_problems(config: RecoverConfig, base: Path, specialist: Path) -> Iterator[str]:
+    """Check that the base can teach the specialist and be merged with it, and differs from it."""
     if have_same_weights(base, specialist):
         yield (
             f"--base: {base} has the same weights as the specialist, so there is nothing to "
             "recover. Name the model that the specialist was fine-tuned from. If it was trained "
             "with LoRA, pass the adapter's directory as the specialist."
         )
+    if config.method != "camopd" and config.start != 1:
+        advice = "Name the model that was fine-tuned, or add start=1 to distill without merging."
+        try:
+            check_related([specialist, base], advice)
+        except ValueError as error:
+            yield f"--base: {error}"
     yield from tokenizer_problems(base, specialist)

@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING
 from megadistill.config.data import DataConfig, PackagedSource, RowsSource, Source
 from megadistill.config.matching import MatchConfig
 from megadistill.config.pipelines import DomainConfig
-from megadistill.data.records import TURN, Record, last_question
+from megadistill.data.records import TURN, Record, last_question, trainable_turns
 from megadistill.data.rows.conversion import extra_columns
 from megadistill.data.shared_text import SharedText
 from megadistill.data.split import Splitter, is_heldout, record_key, split_column, stable_hash
@@ -81,10 +81,6 @@ SAMPLE_CHARS = 8_000_000
 """The amount of text at which a sample of long rows ends."""
 TRIAL_ROWS = 8
 """Rows of each set on which the user's own metric is tried before any work."""
-VALIDATION_SEEN = (
-    "The validation rows come from the domain file. If the specialist was trained on them, its "
-    "validation score is too high, which favors models that barely differ from it."
-)
 MAYBE_FACTS = (
     "Held-out rows test a way of answering, and not whether facts were learned. If these rows are "
     "meant to teach facts, add domain.knowledge=true to the command."
@@ -168,8 +164,15 @@ def prepare_domain(  # noqa: PLR0913 - all but three are optional keywords
     named_test = config.test and with_fields_of(config.test, config.source, "domain.test")
     paraphrase = paraphrase_field(named, config.paraphrase)
     source = _Input(named, "domain.source", items, paraphrase)
+    if source.num_cut and not is_source_seen:
+        advice = "Choose a base model that supports tools" if scores_calls else "Leave out --metric"
+        raise ValueError(
+            f"{source.name}: the chat template cannot render the tool calls or results of "
+            f"{source.num_cut} rows, so their later answers would not be trained. {advice}, or "
+            "remove those rows."
+        )
     test = _Input(named_test, "domain.test", items) if named_test else None
-    doubts = check_references(named, "domain.source", named_test)
+    doubts = check_references(named, "domain.source", named_test, is_strict=True)
     kind = _detected_kind(config, source)
     split = _fact_split(config, kind, source, test) or _Split(
         source,
@@ -228,13 +231,18 @@ class _Input:
         self.keys: list[str] = []
         self.answered: list[bool] = []
         self.num_hidden_calls = 0
+        self.num_cut = 0
+        """Number of conversations whose later answers the chat template cannot render."""
         self._source = source
         self._setting = setting
         splitter = Splitter(DataConfig(pools={}))
         for record in read_records(source, setting):
             self.keys.append(splitter.key(record, record.messages).partition(TURN)[0])
+            _reject_prefill(record, source, setting)
             adapted = items.adapted(record)
             turn = items.last_turn(adapted)
+            num_answers = len(trainable_turns(record.conversation))
+            self.num_cut += len(trainable_turns(turn.conversation)) < num_answers
             self.answered.append(turn.answer is not None)
             if turn.answer is not None:
                 self.sample.add_at_random(turn, self.keys[-1])
@@ -520,10 +528,6 @@ class _Split:
         return 0 if self._trains_on_shared else sum(is_shared)
 
     def _add_caveats(self, num_validation: int, *, warn_if_few: bool) -> None:
-        if self._is_test_unseen and not self._divides_test:
-            why = f"The test file has fewer than {2 * MIN_ROWS} usable prompts, too few to divide."
-            log.warning("%s %s", why, VALIDATION_SEEN)
-            self._caveats += [why, VALIDATION_SEEN]
         if self.has_answers and (unanswered := self._num_unanswered):
             self._caveats.append(f"{unanswered} held-out rows have no answer and are left out.")
         if self._num_shared:
@@ -604,6 +608,20 @@ class _FactSplit(_Split):
     def _choose_metric(self, items: Sequence[Record]) -> MatchConfig:
         prompts = [last_question(item.messages) for item in items]
         return for_facts(super()._choose_metric(items), [one.raw_answer for one in items], prompts)
+
+
+def _reject_prefill(record: Record, source: Source, key: str) -> None:
+    """Raise `ValueError` if an answer needs its prefill, which the written rows do not keep."""
+    begun = record.prefill.rpartition("</think>")[2].strip()
+    if "<think>" in begun:  # The answer follows that thought, so it is whole.
+        return
+    is_ignored = key == "general" or "prefill" in getattr(source, "ignore", ())
+    if begun and record.answer and begun not in record.answer and not is_ignored:
+        raise ValueError(
+            f"{name_of(source)}: the answer of {record.id!r} continues a prefill, but the recipes "
+            "train and score whole answers. Move each prefill to the start of its answer, or add "
+            f"'{key}.ignore=[prefill]' to the command if the answers are complete without it."
+        )
 
 
 def _detected_kind(config: DomainConfig, source: _Input) -> Kind:

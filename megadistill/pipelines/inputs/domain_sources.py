@@ -28,7 +28,7 @@ from megadistill.data.rows.layouts import (
 from megadistill.data.rows.structured_answers import MIN_ROWS_PER_LABEL, is_unlabeled
 from megadistill.data.rows.unused import UnusedFields
 from megadistill.data.source_settings import INPUTS, INSPECTED_ROWS, choose_fields, with_positions
-from megadistill.data.sources import read_pool, source_records, source_rows, unique_id
+from megadistill.data.sources import for_split, read_pool, source_records, source_rows, unique_id
 
 PAIRS = (
     *(("premise", "hypothesis"), ("sentence1", "sentence2"), ("sentence_a", "sentence_b")),
@@ -42,7 +42,7 @@ DOCUMENTS = (
 """Common names of the field with a text to summarize or rewrite."""
 TOPICS = ("category", "topic", "categories", "topics", "tags", "entities")
 """Names of an answer next to one of `INPUTS`. Next to a prompt, they only describe it."""
-SELECTION = ("path", "where", "limit")
+SELECTION = ("path", "where", "limit", "split", "all_splits")
 """The settings of a file source that say which rows to read, and not how."""
 HIDDEN_LABELS = "Published test sets often hide their labels, so use the validation split instead."
 READING = ("ignore", "answer_form", "unlabeled", "system_prompt", "input_separator", "text_format")
@@ -80,8 +80,10 @@ def with_fields(
 def with_fields_of(source: Source, other: Source, key: str) -> Source:
     """Read a test file as `other` is read, if its fields were named or both have the same ones.
 
-    Raises `ValueError`, also if the test file's labels are hidden.
+    Of a folder or a file with several splits, it reads the test split. Raises `ValueError`, also if
+    the test file's labels are hidden.
     """
+    source = for_split(source, "test")
     if not isinstance(source, FileSource) or not isinstance(other, FileSource):
         return with_fields(source, key)
     inherited = other.model_dump(include=set(READING)) | source.model_dump(include=set(READING))

@@ -27,7 +27,7 @@ from megadistill.data.rows.field_names import standard_values
 from megadistill.data.rows.prompt_formats import NAMED_FORMATS, PromptFormat, parse_pattern
 from megadistill.data.rows.rendered import Rendered
 from megadistill.data.shared_text import FIELD
-from megadistill.data.sources import source_rows
+from megadistill.data.sources import for_split, source_rows
 from megadistill.data.tokens.controls import PROMPT_MARKERS
 from megadistill.data.tokens.format_template import added_bos, format_template
 from megadistill.data.tokens.tokenizer import load_tokenizer, thinking_variables
@@ -281,7 +281,7 @@ def _with_column(prompting: Prompting, shown: ShownFormat, domain: DomainConfig)
     """Read the rows from their rendered column if possible, since others may lack some of it."""
     if not shown.is_beside or (prompting.template is None and not shown.has_other_turns):
         return prompting
-    sources = (domain.source, domain.test or domain.source)
+    sources = (domain.source, for_split(domain.test, "test") if domain.test else domain.source)
     if shown.is_complete and all(_can_read(source, shown.column) for source in sources):
         answer = {"answer": shown.answer_column} if shown.answer_column else {}
         reading = prompting.reading | {"prompt": shown.column} | answer

@@ -31,12 +31,18 @@ from megadistill.pipelines.inputs.domain_sources import (
 
 log = logging.getLogger(__name__)
 
+EXPORT_ERRORS = frozenset(
+    (
+        *("nan", "<NA>", "NaT", "[object Object]", "[deleted]", "[removed]"),
+        *("#N/A", "#REF!", "#VALUE!", "#DIV/0!", "#NAME?", "#NUM!", "#NULL!"),
+    )
+)
+"""What programs write in place of a value, in their exact spelling. `NaN` may be an answer."""
 ARTIFACTS = frozenset(
     (
-        *("nan", "<na>", "nat", "null", "undefined", "n/a", "\\n", "?", "??", "???", "-", "--"),
-        *("#n/a", "#ref!", "#value!", "#div/0!", "#name?", "#num!", "#null!", "[object object]"),
-        *("[deleted]", "[removed]", "[redacted]", "<unk>", "todo", "tbd", "unlabeled"),
-        *("unlabelled", "inf", "-inf"),
+        *map(str.casefold, EXPORT_ERRORS),
+        *("null", "undefined", "n/a", "\\n", "?", "??", "???", "-", "--", "[redacted]", "<unk>"),
+        *("todo", "tbd", "unlabeled", "unlabelled", "inf", "-inf"),
     )
 )
 """What programs and annotators write for a missing value."""
@@ -60,13 +66,19 @@ _INTEGER = re.compile(r"-?\d{1,9}")
 
 
 def check_references(
-    source: Source, key: str, test: Source | None = None, *, warn_of_fields: bool = False
+    source: Source,
+    key: str,
+    test: Source | None = None,
+    *,
+    warn_of_fields: bool = False,
+    is_strict: bool = False,
 ) -> list[str]:
     """Read the files whole, and warn of the references that are probably wrong.
 
     The sources come from `with_fields`, and `key` is the first one's place in the config. With
     `warn_of_fields`, its unused fields are named too. Returns a caveat for each suspicion, which
-    quotes no row. Raises `ValueError` if no reference of a file can be right.
+    quotes no row. Raises `ValueError` if no reference of a file can be right, or with
+    `is_strict`, if any is one of the `EXPORT_ERRORS`.
     """
     files = [_References(source, key, warn=warn_of_fields)]
     if test is not None:
@@ -75,6 +87,8 @@ def check_references(
     are_separated = not any(map(whole_array, sample)) and are_separated_labels(sample)
     for file in files:
         file.reject_placeholders()
+        if is_strict:
+            file.reject_export_errors()
         if are_separated:
             file.separate_labels()
     findings = [finding for file in files for finding in file.findings(files[0])]
@@ -230,6 +244,17 @@ class _References:
             f"{self.name}: all {self.answers.total()} references are {self.shown(answers)}, which "
             f"means that the rows are unlabeled. {advice}"
         )
+
+    def reject_export_errors(self) -> None:
+        """Raise `ValueError` if a reference is a program's way to write a missing value."""
+        errors = [one for one in self.answers if self._first[one][0].strip() in EXPORT_ERRORS]
+        if errors and not self.is_reviewed:
+            raise ValueError(
+                f"{self.name}: {sum(self.answers[one] for one in errors)} references are "
+                f"{self.shown(errors)} (first in {self._first[errors[0]][1]!r}), which stands for "
+                f"a missing value. To treat those rows as unlabeled, add {self._override(errors)} "
+                f"to the command, or '{self.key}.unlabeled=[]' if they are right."
+            )
 
     def findings(self, train: "_References") -> Iterator[_Finding]:
         """Yield what is suspicious in this file. `train` has the domain's classes."""

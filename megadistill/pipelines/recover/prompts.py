@@ -21,7 +21,7 @@ from megadistill.pipelines.hardware.machine import MERGE_S, Machine
 from megadistill.pipelines.hardware.sites import has_moved_since
 from megadistill.pipelines.inputs.domain import (
     FEW_ROWS,
-    VALIDATION_SEEN,
+    MIN_ROWS,
     WANTED_ROWS,
     Domain,
     prepare_domain,
@@ -59,6 +59,10 @@ NO_ANSWERS = (
     "specialist sampled, whether or not they are right. The specialist's own score is below 100% "
     "because its greedy answers differ from its samples."
 )
+VALIDATION_SEEN = (
+    "The validation rows come from the domain file. If the specialist was trained on them, its "
+    "validation score is too high, which favors models that barely differ from it."
+)
 MAYBE_SEEN = (
     "If the specialist was trained on the held-out domain rows, its score on them is too high, and "
     "the other models seem to lose more than they do. Pass --domain-test to validate and test on "
@@ -68,19 +72,25 @@ MAYBE_SEEN = (
 
 def split_rows(config: RecoverConfig, workspace: Workspace, settings: DomainConfig) -> Domain:
     """Split the domain rows, unless that has been done."""
-    return workspace.decided(
-        "domain",
-        Domain,
-        lambda: prepare_domain(
-            settings,
-            load_tokenizer(config.specialist),
-            workspace.data,
-            enable_thinking=config.enable_thinking,
-            expects_answers=config.domain is not None,
-            # A fit needs few training rows, so more are better spent on resolving the limit.
-            wanted_rows=FEW_ROWS if config.fits_first else WANTED_ROWS,
-        ),
+    return workspace.decided("domain", Domain, lambda: _split_rows(config, workspace, settings))
+
+
+def _split_rows(config: RecoverConfig, workspace: Workspace, settings: DomainConfig) -> Domain:
+    domain = prepare_domain(
+        settings,
+        load_tokenizer(config.specialist),
+        workspace.data,
+        enable_thinking=config.enable_thinking,
+        expects_answers=config.domain is not None,
+        # A fit needs few training rows, so more are better spent on resolving the limit.
+        wanted_rows=FEW_ROWS if config.fits_first else WANTED_ROWS,
     )
+    if settings.test and not domain.is_validated_on_test:
+        raise ValueError(
+            f"--domain-test: has fewer than {2 * MIN_ROWS} usable prompts, too few to validate and "
+            "test on. Add rows, or leave it out if the specialist has not seen all of --domain."
+        )
+    return domain
 
 
 def domain_rows(
@@ -112,7 +122,7 @@ def domain_rows(
     if not domain.has_answers:
         domain = yield from _with_sampled_answers(config, workspace, machine, domain, later_s)
         caveats = [text for text in caveats if text != MAYBE_SEEN] + [NO_ANSWERS]
-    elif settings.test and not domain.is_validated_on_test:  # Version 0.3 may have split the rows.
+    elif settings.test and not domain.is_validated_on_test:  # Only in work that has begun.
         caveats += [] if VALIDATION_SEEN in domain.caveats else [VALIDATION_SEEN]
     return replace(domain, caveats=(*caveats, *domain.caveats))
 

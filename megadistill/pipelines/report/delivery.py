@@ -6,6 +6,7 @@ from dataclasses import replace
 from itertools import chain
 from pathlib import Path
 
+from megadistill.config.credentials import hide_in_text
 from megadistill.convert.adjusted import stopping_at_turn_end
 from megadistill.convert.model_card import CARD_FILE, TEXT_ONLY, is_multimodal
 from megadistill.fitting.adapter_checks import ADAPTER_DIR
@@ -147,7 +148,7 @@ def _outcome_of(workspace: Workspace, findings: Findings) -> Outcome:
         minutes=findings.minutes,
         closest_dir=Path(findings.tested[featured].path) if findings.closest else None,
         split=findings.split,
-        failures=findings.failures,
+        failures=tuple(map(hide_in_text, findings.failures)),
         adapter_dir=findings.adapter and workspace.root / ADAPTER_DIR,
     )
 

@@ -53,7 +53,7 @@ def results_card(config: PipelineConfig, outcome: Outcome) -> str:
     mixed = outcome.conversations.mixed_use if outcome.conversations else None
     origin = Origin(
         name=config.root.name,
-        method=" ".join([method, public(outcome.verdict), *warnings]),
+        method=" ".join([method, public(outcome.verdict), *map(public, warnings)]),
         bases={role: split_adapter_name(name)[0] for role, name in bases.items()},
         relation="merge" if outcome.returned == "average" else "finetune",
         tables={

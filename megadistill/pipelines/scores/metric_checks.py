@@ -53,10 +53,8 @@ def no_gain_warning(metric: MatchConfig, base: Measurement, specialist: Measurem
     )
 
 
-def memorization_warning(
-    domain: Domain, trained: Sequence[str], held_out: Sequence[str]
-) -> str | None:
-    """Return a warning if a specialist scores far higher on training rows than on held-out rows."""
+def reject_memorization(domain: Domain, trained: Sequence[str], held_out: Sequence[str]) -> None:
+    """Raise `ValueError` if a specialist scores far higher on training than on held-out rows."""
     metric = domain.metric
     scores = [
         [
@@ -67,15 +65,15 @@ def memorization_warning(
         for rows, answers in ((domain.train, trained), (domain.validation, held_out))
     ]
     if min(map(len, scores)) < MIN_ANSWERS:
-        return None
+        return
     seen, unseen = map(fmean, scores)
-    if seen - unseen < RECALL_GAP:
-        return None
-    return (
-        f"The specialist scores {seen:.0%} on {len(scores[0])} training rows, but {unseen:.0%} on "
-        f"{len(scores[1])} held-out ones. It seems to have learned facts, whose loss held-out rows "
-        "cannot show. Start again with domain.knowledge=true, and no test file of other facts."
-    )
+    if seen - unseen >= RECALL_GAP:
+        raise ValueError(
+            f"The specialist scores {seen:.0%} on {len(scores[0])} training rows, but {unseen:.0%} "
+            f"on {len(scores[1])} held-out ones. It has learned facts, whose loss held-out rows "
+            "cannot show. Add domain.knowledge=true to the command, with no test file of other "
+            "facts. If the rows teach a skill, add domain.knowledge=false."
+        )
 
 
 def _subject(metric: MatchConfig) -> str:

@@ -5,7 +5,7 @@ A model's files do not show whether it thinks, since it may have learned that as
 
 import statistics
 from collections.abc import Generator, Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from itertools import islice
 from pathlib import Path
 from typing import Any
@@ -24,7 +24,7 @@ from megadistill.pipelines.hardware.machine import Machine, shard_maker
 from megadistill.pipelines.hardware.sites import PLANS
 from megadistill.pipelines.inputs.domain import Domain
 from megadistill.pipelines.inputs.domain_items import TokenCounts
-from megadistill.pipelines.scores.metric_checks import memorization_warning
+from megadistill.pipelines.scores.metric_checks import reject_memorization
 from megadistill.pipelines.stages import measuring
 from megadistill.pipelines.stages.measuring import Prompts, SampledResponse
 from megadistill.pipelines.stages.prompt_parts import divided, planned_parts, stored_parts
@@ -139,11 +139,8 @@ def sample_lengths(
             name: [one.text for one in answers]
             for name, answers in responses.get("specialist", {}).items()
         }
-        if "trained" in texts and (
-            doubt := memorization_warning(domain, texts["trained"], texts["domain"])
-        ):
-            say(f"  Warning: {doubt}")
-            lengths = replace(lengths, caveats=(*lengths.caveats, doubt))
+        if "trained" in texts:
+            reject_memorization(domain, texts["trained"], texts["domain"])
         workspace.store(LENGTHS, lengths)
         for kind in ("domain", "general", "reasoning"):
             thoughts = getattr(lengths, kind)

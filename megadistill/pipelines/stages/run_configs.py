@@ -79,8 +79,6 @@ def run_tree(
     if response_tokens is not None:
         engine = {"dispatch": "queue"} if machine.on_gpu else {"max_num_seqs": CPU_SEQUENCES}
         tree["rollout"] = {"max_tokens": response_tokens, **engine}
-        # In bf16, the engine's and the trainer's log-probs differ by about 0.03 on small models.
-        tree["checks"] = {"max_mean_log_ratio": 0.08, "max_masked_fraction": 0.02}
     return tree
 
 
