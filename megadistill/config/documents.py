@@ -11,6 +11,7 @@ from megadistill.config.inference import ServedConfig
 from megadistill.config.staged import StagedConfig
 
 DEFAULT_CHECKER = "MoritzLaurer/mDeBERTa-v3-base-xnli-multilingual-nli-2mil7"
+RULES = "rules"
 
 
 class DocumentSettings(Config):
@@ -32,7 +33,8 @@ class DocumentSettings(Config):
     """
     checker: str | None = added_setting(DEFAULT_CHECKER)
     """The natural language inference model that checks each answer against its passage, as a Hub
-    name or a directory. It needs the label `entailment`. With null, answers are kept unchecked.
+    name or a directory. It needs the label `entailment`. With `rules`, only the answers' numbers
+    and wording are checked, and with null, nothing is.
     """
     min_support: Annotated[float, Field(ge=0, le=1)] = added_setting(0.5)
     """The checker's probability of entailment below which an answer is dropped."""

@@ -105,7 +105,7 @@ def test_the_intended_sentence_may_support_an_answer_but_the_intended_cell_may_n
 
 def test_a_model_that_cannot_check_is_rejected(checker, tmp_path):
     fetch_checker(str(checker))
-    with pytest.raises(ValueError, match=r"checker.*hf download no/such-checker.*null"):
+    with pytest.raises(ValueError, match=r"checker.*hf download no/such-checker.*checker=rules"):
         fetch_checker("no/such-checker")
     (tmp_path / "model.safetensors").touch()
     (tmp_path / "config.json").write_text('{"id2label": {"0": "sad", "1": "glad"}}')

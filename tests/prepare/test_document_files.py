@@ -102,17 +102,36 @@ def test_a_web_page_is_read_without_its_navigation(tmp_path, encoding):
 @pytest.mark.parametrize(
     ("name", "reason"), [("scan.pdf", "OCR"), ("cut.pdf", "cannot be read"), ("cut.docx", "zip")]
 )
-def test_an_unreadable_file_is_an_error_alone_and_a_warning_among_others(
-    tmp_path, caplog, name, reason
-):
+def test_an_unreadable_file_is_an_error_alone_and_among_others(tmp_path, name, reason):
     write_pdf(tmp_path / name, [[]])
     if name.startswith("cut"):
         (tmp_path / name).write_bytes((tmp_path / name).read_bytes()[:20])
     with pytest.raises(ValueError, match=f"{name}.*{reason}"):
         read(tmp_path)
     write_files(tmp_path, {"Tarn.md": FACT})
-    assert read(tmp_path) == [("Tarn", FACT)]
-    assert name in caplog.text
+    with pytest.raises(ValueError, match=f"(?s){name}.*{reason}.*move these files"):
+        read(tmp_path)
+
+
+@pytest.mark.parametrize(
+    ("names", "kept"),
+    [
+        (["train/a.md", "test/b.md", "validation/c.md"], 1),
+        (["wiki.train.txt", "wiki.test.txt"], 1),
+        (["blood_test.md", "dev/setup.md", "testing.md", "staff_training.md"], 4),
+        (["training.md", "evaluation.md", "testing.md", "install.md"], 4),
+    ],
+)
+def test_the_test_split_of_a_corpus_is_left_out_but_a_topic_is_not(tmp_path, names, kept):
+    facts = [f"The ferry leaves at {hour} sharp." for hour in range(len(names))]
+    write_files(tmp_path, dict(zip(names, facts, strict=True)))
+    assert sorted(sentence for _, sentence in read(tmp_path)) == facts[:kept]
+
+
+def test_no_question_is_written_about_a_sentence_with_a_lost_character(tmp_path):
+    write_files(tmp_path, {"a.md": f"The usual dose for adults is 5 \ufffdg.\n\n{FACT}"})
+    corpus = Corpus.read(FileSource(path=str(tmp_path)), DocumentSettings())
+    assert {corpus.passages[0].sentences[task.sentence] for task in corpus.tasks} == {FACT}
 
 
 @pytest.mark.parametrize("name", ["deep.md", "deep.html"])

@@ -103,13 +103,13 @@ def test_a_folder_is_read_in_any_unicode_encoding_or_a_named_one(tmp_path, caplo
         (tmp_path / name).parent.mkdir(exist_ok=True)
         (tmp_path / name).write_text("\tMenu\nCafé", encoding=encoding)
     (tmp_path / "b" / "loop").symlink_to(tmp_path)
-    (tmp_path / "scan.pdf").touch()
+    (tmp_path / "slides.pptx").touch()
     (tmp_path / "_category_.json").write_text('{"label": "Guides"}')
     with pytest.raises(ValueError, match=r"old.txt: line 2.*encoding="):
         read(tmp_path)
     texts = {one.name: one.text for one in read(tmp_path, encoding="cp1252")}
     assert texts == dict.fromkeys(list(files)[:3], "\tMenu\nCafé")
-    assert "scan.pdf" in caplog.text
+    assert "slides.pptx" in caplog.text
 
 
 def test_labeled_sentences_are_not_replaced_by_the_text_files_beside_them(tmp_path):

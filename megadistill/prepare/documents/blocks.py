@@ -4,7 +4,7 @@ import re
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
 from functools import cache
-from itertools import zip_longest
+from itertools import pairwise, zip_longest
 from typing import Literal
 
 from markdown_it import MarkdownIt
@@ -12,8 +12,11 @@ from markdown_it.rules_block import StateBlock, reference
 from markdown_it.token import Token
 from markdown_it.tree import SyntaxTreeNode
 
-from megadistill.prepare.documents.html_pages import script_sign, to_markdown
+from megadistill.data.readers.notices import warn_once
+from megadistill.prepare.documents.html_display import remove_hidden
+from megadistill.prepare.documents.html_pages import parse_html, script_sign, to_markdown
 from megadistill.prepare.documents.sentences import is_finished
+from megadistill.prepare.documents.visibility import without_invisible
 
 MAX_HEADING_BYTES = 200
 """A longer heading is read as a paragraph, since it is usually one with a rule below it."""
@@ -25,6 +28,7 @@ _HTML = re.compile(
     re.IGNORECASE,
 )
 """Other words in angle brackets are kept, because they may be placeholders or XML."""
+_MARKUP = re.compile(r"(<style.*?</style>|<!--.*?-->|</?[a-z][^<>]*>)", re.IGNORECASE | re.DOTALL)
 _STRUCK = re.compile(r"<(del|s|strike)(?:\s[^<>]*)?>", re.IGNORECASE)
 _TABLE_START = re.compile(r"(?:<\w[^<>]*>\s*)*<table[\s>]", re.IGNORECASE)
 _TYPED_MARKER = re.compile(
@@ -60,12 +64,14 @@ def parse_blocks(text: str, *, is_markdown: bool, renumber: bool = False) -> lis
     parser = _parser(is_markdown)
     tokens = parser.parse(text)
     _keep_extra_cells(tokens, text.split("\n"), parser)
+    for token in (inline for before, inline in pairwise(tokens) if before.type == "paragraph_open"):
+        tags = (child.content for child in token.children or [] if child.type == "html_inline")
+        if any(map(_TABLE_START.match, tags)) and "</table>" in token.content.lower():
+            token.type = "html_block"
+            token.children = None
+    _blank_hidden([leaf for token in tokens for leaf in token.children or [token]])
     for token in tokens:
-        if token.type == "inline":
-            children = token.children or []
-            tags = (child.content for child in children if child.type == "html_inline")
-            if any(map(_TABLE_START.match, tags)) and "</table>" in token.content.lower():
-                token.meta["html"] = token.content
+        if (children := token.children) is not None:
             token.content = _inline_text(_without_struck(children) if is_markdown else children)
             token.children = None
     tree = SyntaxTreeNode(tokens)
@@ -83,6 +89,36 @@ def _parser(is_markdown: bool) -> MarkdownIt:
     parser.block.ruler.before("table", "html_table", _html_table, {"alt": ["paragraph"]})
     parser.validateLink = lambda url: True  # type: ignore[method-assign]
     return parser if is_markdown else parser.disable(["code", "escape", "strikethrough"])
+
+
+def _blank_hidden(tokens: Sequence[Token]) -> None:
+    """Blank the text that HTML hides. Its tags and style sheets may reach across blocks."""
+    if not any(token.type.startswith("html") for token in tokens):
+        return
+    # Texts and tags alternate in each list. A page with a marker for each text shows which remain.
+    pieces = [
+        _MARKUP.split(token.content) if token.type.startswith("html") else [token.content]
+        for token in tokens
+    ]
+    page = ["<body>"]
+    for number, (token, parts) in enumerate(zip(tokens, pieces, strict=True)):
+        page.append({1: f"<{token.tag}>", -1: f"</{token.tag}>"}.get(token.nesting, ""))
+        page += [part if n % 2 else f"\ue000{number}.{n}\ue000" for n, part in enumerate(parts)]
+    soup = parse_html("".join(page))
+    remove_hidden(soup, soup)
+    shown = set(str(soup).split("\ue000"))
+    hidden = []
+    for number, (token, parts) in enumerate(zip(tokens, pieces, strict=True)):
+        for n in range(0, len(parts), 2):
+            if parts[n].strip() and f"{number}.{n}" not in shown:
+                hidden.append(parts[n].strip())
+                parts[n] = ""
+        token.content = "".join(parts)
+    if hidden:
+        warn_once(
+            f"A document's HTML hides {max(hidden, key=len)[:80]!r}, which is left out. To keep "
+            "it, make it visible."
+        )
 
 
 def _link_definition(state: StateBlock, start: int, end: int, silent: bool) -> bool:
@@ -144,7 +180,7 @@ def _blocks(node: SyntaxTreeNode) -> Iterator[Block]:
             yield Block(kind="heading", text=text, level=int(node.tag[1]))
         case "inline" | "html_block":
             yield from _text_blocks(node)
-        case "fence" | "code_block":
+        case "fence" | "code_block" if node.content.strip():
             fence = node.markup or "```"
             yield Block(kind="code", text=f"{fence}{node.info}\n{node.content.rstrip()}\n{fence}")
         case "table":
@@ -175,8 +211,8 @@ def _item_blocks(item: SyntaxTreeNode) -> Iterator[Block]:
 
 
 def _text_blocks(node: SyntaxTreeNode) -> list[Block]:
-    if "html" in node.meta or (node.type == "html_block" and _HTML.search(node.content)):
-        markdown = to_markdown(node.meta.get("html", node.content))
+    if node.type == "html_block" and _HTML.search(node.content):
+        markdown = to_markdown(node.content)
         return parse_blocks(markdown, is_markdown=True) or [Block(kind="break")]
     return list(_paragraphs([line.strip() for line in node.content.split("\n") if line.strip()]))
 
@@ -235,7 +271,7 @@ def _inline_text(tokens: Sequence[Token]) -> str:
             if label and target.startswith("http") and not label.startswith("http"):
                 parts[-1] = f" ({target})"
     text = re.sub(r"<svg\b.*?</svg>", "", "".join(parts), flags=re.DOTALL)
-    return text.strip()
+    return without_invisible(text).strip()  # An entity may have spelled such a character.
 
 
 def _token_text(token: Token) -> str:

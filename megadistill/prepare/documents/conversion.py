@@ -38,7 +38,13 @@ def convert(file: Path) -> str:
 def _read_pdf(file: Path) -> str:
     import pdf_inspector  # noqa: PLC0415 - optional
 
-    content = file.read_bytes()
+    from megadistill.prepare.documents.pdf_display import (  # noqa: PLC0415 - optional
+        without_hidden_text,
+    )
+
+    content, hidden = without_hidden_text(file.read_bytes())
+    if hidden:
+        warn_once(f"{file}: text that cannot be seen is left out, such as {hidden[0][:80]!r}.")
     result = pdf_inspector.process_pdf_bytes(content)
     if not result.markdown:
         return ""

@@ -82,7 +82,8 @@ def _tasks(passages: list[Passage], settings: DocumentSettings) -> list[Task]:
     tasks = (
         Task(index, sentence, attempt)
         for index, passage in enumerate(passages)
-        for sentence in range(len(passage.sentences))
+        for sentence, text in enumerate(passage.sentences)
+        if "\N{REPLACEMENT CHARACTER}" not in text  # The lost character may have been a unit.
         for attempt in range(settings.questions_per_sentence)
     )
     if settings.max_questions is None:

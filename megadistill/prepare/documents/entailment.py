@@ -1,24 +1,21 @@
 """Scores pairs of texts with a natural language inference (NLI) model."""
 
-import logging
 from collections.abc import Sequence
 from pathlib import Path
 from typing import NamedTuple
 
-from megadistill.config.documents import DEFAULT_CHECKER
+from megadistill.config.documents import DEFAULT_CHECKER, RULES
 from megadistill.resolve import locate, skips_weights
 from megadistill.support.model_files import read_settings
-
-log = logging.getLogger(__name__)
 
 BATCH_SIZE = 16
 MAX_TOKENS = 512
 """The limit for a pair. NLI models are trained on short texts, even if they accept longer ones."""
 MIN_PREMISE_TOKENS = 64
 WITHOUT_CHECKER = (
-    "The checker model is not available, so only the numbers and the wording of the answers are "
-    "checked, and more wrong answers are kept. To check them fully, first run `megadistill "
-    f"download {DEFAULT_CHECKER}` on a machine with network access that shares this HF_HOME."
+    "Only the numbers and the wording of the answers were checked, so more wrong answers are kept. "
+    f"To check them fully, run `megadistill download {DEFAULT_CHECKER}` on a machine with network "
+    "access that shares this HF_HOME, and use the default `checker`."
 )
 
 
@@ -34,23 +31,25 @@ def fetch_checker(name: str, key: str = "checker", *, download: bool = True) -> 
     try:
         directory = locate("model", name, key=key, download=download)
     except ValueError as error:
-        advice = f"To keep answers without checking them, set {key} to null."
+        advice = f"To check only the answers' numbers and wording, set {key}={RULES}."
         raise ValueError(f"{str(error).rstrip('.')}. {advice}") from error
     entailment_label(directory, key)
     if not skips_weights() and not any(directory.glob("*.safetensors")):
         raise ValueError(f"{key}: found {name!r}, expected a model with safetensors weights.")
 
 
-def has_checker(name: str, key: str = "checker", *, download: bool = True) -> bool:
-    """Fetch a model. Only the default one may be missing, which gives a warning and False."""
+def has_checker(
+    name: str, key: str = "checker", *, download: bool = True, may_lack: bool = False
+) -> bool:
+    """Fetch a checker, and return whether it is a model. Raises `ValueError` unless `may_lack`."""
     try:
-        fetch_checker(name, key, download=download)
+        if name != RULES:
+            fetch_checker(name, key, download=download)
     except ValueError:
-        if name != DEFAULT_CHECKER:
-            raise
-        log.warning("%s", WITHOUT_CHECKER)
-        return False
-    return True
+        if may_lack and name == DEFAULT_CHECKER:
+            return False
+        raise
+    return name != RULES
 
 
 def entailment_label(directory: Path, key: str = "checker") -> int:

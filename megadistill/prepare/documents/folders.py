@@ -15,6 +15,7 @@ from megadistill.config.data import FileSource, Source
 from megadistill.data.readers.files import DEFAULT, is_data_file, read_rows
 from megadistill.data.readers.json_text import wrapping_key
 from megadistill.data.readers.paths import DOCUMENTS, JSON, TEXTS, stem_of, suffix_of
+from megadistill.data.readers.splits import files_of_split
 from megadistill.data.readers.text import open_text
 from megadistill.data.rows.document_rows import COLUMNS, EXAMPLE_FIELDS
 
@@ -70,6 +71,17 @@ def list_files(source: Source) -> Listing:
         unread=sorted(f for f in {*files} - {*documents} if not _ASSET.fullmatch(suffix_of(f))),
         is_converted=bool(candidates) and not data,
     )
+
+
+def training_documents(files: Sequence[Path]) -> list[Path]:
+    """Leave out the test and validation splits of a corpus that also has a `train` split.
+
+    Otherwise, a name such as `dev/`, `training.md` or `blood_test.md` is a document's topic.
+    """
+    root = os.path.commonpath([file.parent for file in files])
+    names = (word for file in files for word in re.split(r"[\W_]", str(file.relative_to(root))))
+    has_splits = "train" in map(str.lower, names)
+    return files_of_split(files, Path(root), "train") if has_splits else list(files)
 
 
 def first_lines(file: Path) -> list[str]:

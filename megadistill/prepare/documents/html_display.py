@@ -1,20 +1,19 @@
 """Rewrites a web page so that its text is what a browser shows."""
 
 import re
-from collections import defaultdict
 
 from bs4 import BeautifulSoup, Tag
+from bs4.element import NavigableString
 
 from megadistill.evaluate.answers.text import tokenize
+from megadistill.prepare.documents.html_styles import STATES, Cascade, Look, hides_content
 from megadistill.prepare.documents.list_labels import format_number
 
 LABEL = "data-number"
 """The attribute in which a numbered list item gets its label."""
 MIN_HIDDEN_WORDS = 5
 """A shorter hidden text is probably the label of a button, and is not reported."""
-_HIDDEN = re.compile(r"(?:\A|[;\s])(?:display\s*:\s*none|visibility\s*:\s*hidden)", re.IGNORECASE)
-_STRUCK = re.compile(r"text-decoration[\w-]*\s*:[^;]*line-through", re.IGNORECASE)
-_SHOWN = re.compile(r"display\s*:(?!\s*none)|visibility\s*:\s*visible", re.IGNORECASE)
+_PICTURES = ("img", "picture", "video", "svg")
 _OPENERS = ("aria-controls", "data-target", "data-bs-target", "href")
 _LIST_STYLES = {"a": "lowerLetter", "A": "upperLetter", "i": "lowerRoman", "I": "upperRoman"}
 _MATH_SIGNS = {"msup": "^", "msub": "_", "mfrac": "/"}
@@ -22,29 +21,42 @@ _MATH_SIGNS = {"msup": "^", "msub": "_", "mfrac": "/"}
 
 def remove_hidden(soup: BeautifulSoup, content: Tag) -> list[str]:
     """Remove hidden and struck text, except for panels that open. Return the hidden sentences."""
-    styles = _class_styles(soup)
+    cascade = Cascade(soup)
     targets = {
         name.lstrip("#")
         for element in soup.find_all(True)
         for attribute in _OPENERS
         for name in str(element.get(attribute, "")).split()
     }
+    around = {id(element) for element in (content, *content.parents)}
     hidden = []
-    struck = []
-    for element in content.find_all(True):
-        classes = element.get_attribute_list("class")
-        style = ";".join([*(styles[name] for name in classes), str(element.get("style", ""))])
-        if _STRUCK.search(style):
-            struck.append(element)
-        elif element.has_attr("hidden") or (_HIDDEN.search(style) and not _SHOWN.search(style)):
-            opens = element.get("role") == "tabpanel" or element.get("hidden") == "until-found"
-            is_needed = element.name in ("html", "body") or element.find("math", recursive=False)
-            if not (opens or is_needed or element.get("id") in targets):
-                hidden.append(element)
-    for element in struck:
-        element.extract()
-    texts = [" ".join(element.extract().get_text(" ").split()) for element in hidden]
-    return [text for text in texts if len(tokenize(text)) >= MIN_HIDDEN_WORDS]
+    pending: list[tuple[Tag, Look]] = [(soup, Look())]
+    while pending:
+        element, outer = pending.pop()
+        style = cascade.style_of(element)
+        opens = element.get("role") == "tabpanel" or element.get("hidden") == "until-found"
+        is_needed = id(element) in around or element.name in ("html", "body")
+        if (
+            opens
+            or is_needed
+            or element.get("id") in targets
+            or element.find("math", recursive=False)
+        ):
+            style = {name: value for name, value in style.items() if name not in STATES}
+        elif element.has_attr("hidden") or hides_content(style):
+            hidden.append(element.extract().get_text(" "))
+            continue
+        if "line-through" in style.get("text-decoration-line", style.get("text-decoration", "")):
+            element.extract()
+            continue
+        if style.get("position") == "absolute" and element.find_previous_sibling(_PICTURES):
+            style = {"background-image": "url()", **style}
+        look = outer.inside(style)
+        if not look.is_legible:
+            texts = [text for text in element.children if type(text) is NavigableString]
+            hidden.append(" ".join(text.replace_with(" ") for text in texts))
+        pending += [(child, look) for child in element.find_all(True, recursive=False)[::-1]]
+    return [" ".join(text.split()) for text in hidden if len(tokenize(text)) >= MIN_HIDDEN_WORDS]
 
 
 def spell_out(root: Tag) -> None:
@@ -58,28 +70,6 @@ def spell_out(root: Tag) -> None:
         formula.replace_with(_formula_text(formula))
     for items in root.find_all("ol"):
         _label_items(items)
-
-
-def _class_styles(soup: BeautifulSoup) -> defaultdict[str, str]:
-    """Collect the declarations for each class. A conditional rule counts only if it shows text."""
-    styles: defaultdict[str, str] = defaultdict(str)
-    for sheet in soup.find_all("style"):
-        depth = 0
-        css = re.sub(r"/\*.*?\*/", "", sheet.get_text(), flags=re.DOTALL)
-        selectors = ""
-        for text, brace in re.findall(r"([^{}]*)([{}]|\Z)", css):
-            if brace == "{":
-                selectors = text.rpartition(";")[2]
-                depth += 1
-                continue
-            for selector in map(str.strip, selectors.split(",")):
-                is_plain = depth == 1 and re.fullmatch(r"\w*\.[\w-]+", selector)
-                if (is_plain and sheet.get("media") != "print") or _SHOWN.search(text):
-                    for name in re.findall(r"\.([\w-]+)", selector.rpartition(" ")[2]):
-                        styles[name] += f";{text}" if is_plain else ";display: block"
-            selectors = ""
-            depth -= 1
-    return styles
 
 
 def _value_of(control: Tag) -> str:

@@ -1,21 +1,23 @@
 """Converts HTML to Markdown with markdownify, and spells out the merged cells of tables."""
 
+import os
 import re
 import warnings
 from dataclasses import dataclass
 from itertools import takewhile
+from pathlib import Path
+from urllib.parse import unquote
 
 from bs4 import BeautifulSoup, Tag, UnusualUsageWarning
 from bs4.element import PreformattedString
 from markdownify import MarkdownConverter
 
-from megadistill.data.readers.notices import warn_once
 from megadistill.prepare.documents.html_display import LABEL, remove_hidden, spell_out
 
 MAX_COLUMN_SPAN = 100
 _INVISIBLE = (
     "head, script, style, template, noscript, svg, img, video, iframe, select, del, s, strike, "
-    "rt, rp, .katex-html"
+    "rt, rp, .katex-html, audio, canvas, datalist, dialog:not([open]), noembed, noframes, title"
 )
 _RAISED_SUFFIX = re.compile(r"\d(?:st|nd|rd|th|[eè]me|er?|re|[oa]s?)|.?(?:TM|SM)")
 """An ordinal's ending or a trademark sign, with the character before it. Neither is an exponent."""
@@ -38,9 +40,14 @@ class Page:
     """The sentences that are left out because it does not show them."""
 
 
-def read_page(html: str) -> Page:
-    """Convert a whole page."""
-    soup = _parse(html)
+def read_page(html: str, folder: Path | None = None) -> Page:
+    """Convert a whole page, with the style sheets that it links to in `folder`."""
+    soup = parse_html(html)
+    for link in soup.select("link[rel=stylesheet i][href]") if folder else ():
+        sheet = Path(folder or "", unquote(str(link["href"]).partition("?")[0]))
+        if sheet.suffix == ".css" and os.path.isfile(sheet):  # noqa: PTH113 - it never raises
+            link.name = "style"
+            link.string = sheet.read_text(encoding="utf-8-sig", errors="replace")
     title = soup.select_one("head > title")
     for element in soup.select(_NAVIGATION):
         element.extract()
@@ -65,13 +72,7 @@ def script_sign(tag: str, before: str, text: str) -> str:
 
 def to_markdown(html: str) -> str:
     """Convert the HTML that is embedded in a Markdown file."""
-    soup = _parse(html)
-    if hidden := remove_hidden(soup, soup):
-        warn_once(
-            f"A document's HTML hides {hidden[0][:80]!r}, which is left out. To keep it, make it "
-            "visible."
-        )
-    return _convert(soup)
+    return _convert(parse_html(html))
 
 
 class _Converter(MarkdownConverter):
@@ -128,7 +129,8 @@ class _Converter(MarkdownConverter):
         return " ".join(text.split()).replace("|", r"\|")
 
 
-def _parse(html: str) -> BeautifulSoup:
+def parse_html(html: str) -> BeautifulSoup:
+    """Parse a page or a fragment, and close the tags that it leaves open."""
     with warnings.catch_warnings(action="ignore", category=UnusualUsageWarning):
         return BeautifulSoup(html, "lxml")
 

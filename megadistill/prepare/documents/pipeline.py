@@ -6,7 +6,7 @@ Directory layout:
     RUN/input/KEY.json    the passages, and the questions to write
     RUN/stages/write/     every question and answer, with the verdict on their form
     RUN/stages/check/     the checker's score of each answer
-    RUN/stages/rules/     the check of numbers and wording alone, if the checker was not available
+    RUN/stages/rules/     the check of numbers and wording alone, without a checker model
     RUN/questions.jsonl, rejected.jsonl, summary.json
 """
 
@@ -29,7 +29,7 @@ from megadistill.preflight import check_model
 from megadistill.prepare.documents import checking, writing
 from megadistill.prepare.documents.assembly import QUESTIONS, REJECTED, QuestionSummary, assemble
 from megadistill.prepare.documents.corpus import Corpus
-from megadistill.prepare.documents.entailment import fetch_checker, has_checker
+from megadistill.prepare.documents.entailment import has_checker
 from megadistill.resolve import resolve
 from megadistill.support.atomic import write_atomic
 from megadistill.support.hashing import hash_of
@@ -124,10 +124,8 @@ def _has_begun(root: Path, stage: str) -> bool:
 def _available_checker(config: QuestionsConfig) -> str | None:
     if config.checker is None:
         return None
-    if _has_begun(config.root, "check"):  # Rows that it has checked must not give way to others.
-        fetch_checker(config.checker)
-        return config.checker
-    return config.checker if has_checker(config.checker) else None
+    is_available = has_checker(config.checker, may_lack=lacked_checker(config.root))
+    return config.checker if is_available else None
 
 
 def _check_shards(

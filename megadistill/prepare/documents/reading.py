@@ -21,7 +21,7 @@ from megadistill.data.rows.cells import Cells, is_blank
 from megadistill.data.rows.document_rows import SAMPLE_ROWS, text_column
 from megadistill.data.sources import source_rows
 from megadistill.prepare.documents.conversion import convert
-from megadistill.prepare.documents.folders import list_files
+from megadistill.prepare.documents.folders import list_files, training_documents
 from megadistill.prepare.documents.html_pages import read_page
 from megadistill.support.model_files import check_content
 
@@ -75,7 +75,7 @@ def read_documents(source: Source, settings: DocumentSettings, key: str = "") ->
             f"{root}: not reading {count_types(listing.unread)}. If they have text that the "
             "documents lack, convert them to Markdown."
         )
-    files = files[: source.limit]
+    files = (files if source.all_splits else training_documents(files))[: source.limit]
     # The name of a source's only subfolder is not part of the documents' names, but is a subject.
     top = Path(resolve_path(source.path)) if isinstance(source, FileSource) else root
     shared = root.relative_to(top).parts if root.is_relative_to(top) else ()
@@ -85,15 +85,13 @@ def read_documents(source: Source, settings: DocumentSettings, key: str = "") ->
         try:
             document = _read_document(file, root, shared, settings.encoding, key)
         except ValueError as error:
-            # One scan should not stop a whole folder. A text file can always be repaired.
-            failures.append(error)
-            if suffix_of(file) in TEXTS or len(failures) == len(files):
-                raise
+            failures.append(str(error))
             continue
         hiding += [(file, document.hidden[0])] if document.hidden else []
         yield document
-    for failure in failures:
-        warn_once(f"Skipping {failure}")
+    if failures:
+        advice = [f"To go on without them, move these files out of {root}."] * (len(files) > 1)
+        raise ValueError("\n".join([*failures, *advice]))
     if hiding:
         file, text = hiding[0]
         warn_once(
@@ -118,7 +116,7 @@ def _read_document(
         text = _read_file(file, encoding, key)
     elif suffix in HTML:
         try:
-            page = read_page(_read_file(file, encoding, key))
+            page = read_page(_read_file(file, encoding, key), file.parent)
         except RecursionError:
             raise ValueError(f"{file}: is nested too deeply. Convert it to Markdown.") from None
         title = page.title

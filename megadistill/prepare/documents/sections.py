@@ -9,6 +9,7 @@ from megadistill.prepare.documents.blocks import Block, parse_blocks
 from megadistill.prepare.documents.page_breaks import rejoined, without_margins
 from megadistill.prepare.documents.reading import GENERIC_NAME, Document
 from megadistill.prepare.documents.sentences import is_question
+from megadistill.prepare.documents.visibility import without_invisible
 
 _FRONT_MATTER = re.compile(
     r"(---|\+\+\+) *\n(?=\s*[\w-]+ *[:=]).*?\n(?:\1|\.\.\.) *(?:\n|\Z)", re.S
@@ -77,11 +78,11 @@ def sections_of(document: Document) -> Iterator[Section]:
 
 def _normalized(text: str) -> str:
     """Unify line endings, accents and ligatures. Remove color codes, soft hyphens and base64."""
-    text = re.sub(r"\r{1,2}\n|\r", "\n", unicodedata.normalize("NFC", text))
+    text = re.sub(r"\r{1,2}\n|\r", "\n", unicodedata.normalize("NFC", without_invisible(text)))
     text = re.sub("[\ufb00-\ufb06]", lambda match: unicodedata.normalize("NFKC", match[0]), text)
-    text = re.sub(r"\x1b\[[\d;]*m|[\xad\u200b]", "", re.sub(r"\xad *\n", "-\n", text))
+    text = re.sub(r"\x1b\[[\d;]*m|\xad", "", re.sub(r"\xad *\n", "-\n", text))
     text = _UNBREAKABLE_MARKER.sub(r"\1 ", text)
-    return _BASE64.sub("", text).lstrip("\ufeff\n")
+    return _BASE64.sub("", text).lstrip("\n")
 
 
 def _opens_with_title(blocks: Sequence[Block], name: str) -> bool:

@@ -9,6 +9,7 @@ from zipfile import ZipFile
 from lxml import etree
 
 from megadistill.prepare.documents.page_breaks import PAGE_WORD
+from megadistill.prepare.documents.word_colors import remove_illegible
 from megadistill.prepare.documents.word_numbering import NUM_LEVELS, Numbering
 from megadistill.prepare.documents.word_parts import (
     Element,
@@ -92,6 +93,8 @@ class _Document:
     def _flatten(self, root: Element, *, is_margin: bool = False) -> None:
         """Leave only shown text, and move that of text boxes after their paragraphs."""
         remove_unshown(root, self._styles)
+        if illegible := remove_illegible(root, self._styles):
+            self.omitted.add(f"text that cannot be seen, such as {illegible[:80]!r}")
         for tag, name in _OBJECTS.items():
             if not is_margin and root.find(f".//{{*}}{tag}") is not None:
                 self.omitted.add(name)

@@ -119,6 +119,23 @@ class Styles:
             return turned_on[0] if len(turned_on) % 2 else None
         return found[0] if found else find(self.root, f"docDefaults/rPrDefault/{path}")
 
+    def shading(self, element: Element) -> Element | None:
+        """Return the shading of a run, paragraph, cell or table, or else that of its style."""
+        kind = element.tag.removeprefix(W)
+        if kind == "r":
+            return self.run_property(element, "shd")
+        own = find(element, f"{kind}Pr/shd") if kind in ("p", "tc", "tbl") else None
+        if own is None and kind == "p":
+            return self._of_style(value_of(element, "pPr/pStyle") or self._default, "pPr/shd")
+        return own
+
+    def conditional_shading(self, table: Element) -> Iterator[Element]:
+        """Yield every shading that a table's style gives to some of its cells."""
+        name = value_of(table, "tblPr/tblStyle")
+        for style in (name, value_of(self._styles.get(name), "basedOn")):
+            if style and style in self._styles:
+                yield from self._styles[style].iter(f"{W}shd")
+
     def _of_style(self, style: str | None, path: str) -> Element | None:
         key = (style, path)
         if key not in self._inherited and style and style in self._styles:
