@@ -13,7 +13,7 @@ recipe:
       source:
         hub: openlifescienceai/medmcqa
         revision: 91c6572c454088bf71b679ad90aa8dffcd0d5868
-        files: ["data/validation-*.parquet"]
+        files: ["data/train-*.parquet"]
         licence: Apache-2.0
       row: {format: medmcqa, id: id}
     medqa:

@@ -34,6 +34,10 @@ class DataFilesConfig(Config):
     """Download and read only this many of the matching files, evenly spaced in name order. If a
     part runs out of usable rows, it adds more files one at a time. By default, all files are read.
     """
+    all_splits: bool = added_setting(False)
+    """Also read the files and rows whose name or `split` column marks them as test or validation
+    data. A file that is named explicitly is always read.
+    """
     licence: str = "unknown"
     """The license to state in the data card."""
 
@@ -114,8 +118,8 @@ class ConversationsConfig(RowFilterConfig, SidecarConfig):
     min_turns: PositiveInt = 2
     """Skip conversations with fewer turns. A system message counts as a turn."""
     sft_turns: Literal["last", "all"] = "last"
-    """Which assistant turns of the remaining conversations become SFT examples. Masked turns never
-    do.
+    """Write each remaining conversation as one row (`last`), or as one row for each unmasked
+    assistant turn, in which the earlier turns are only context (`all`).
     """
 
     @property
@@ -128,20 +132,22 @@ RecipeConfig = Annotated[MixtureConfig | ConversationsConfig, Field(discriminato
 
 
 class DuplicatesConfig(Config):
-    """Near-duplicate removal by MinHash over word n-grams. It needs 6 kB of memory per record."""
+    """Removal of repeated prompts. It keeps each prompt in memory, with about 1 kB of index."""
 
     n: PositiveInt = 5
     """Words per n-gram. A shorter text is one n-gram. In scripts without spaces between words
     (Chinese, Japanese, Thai), each character counts as a word.
     """
     threshold: Fraction = 0.8
-    """Drop a record if its estimated Jaccard similarity to an earlier one is at least this."""
+    """A small edit makes a near duplicate only if the n-grams of the edited lines keep at least
+    this Jaccard similarity.
+    """
 
 
 class ContaminationConfig(Config):
     """Decontamination: removal of records that share word n-grams with a benchmark item.
 
-    It needs 200 bytes of memory per word of the benchmarks.
+    It needs 400 bytes of memory per word of the benchmarks.
     """
 
     benchmarks: dict[str, str | None]
@@ -155,7 +161,9 @@ class ContaminationConfig(Config):
     n: PositiveInt = 13
     """Words per n-gram. A shorter item is matched as a whole if it has at least `least` words."""
     share: Fraction = 0.2
-    """Drop a record if it contains at least this fraction of an item's n-grams."""
+    """Drop a record if it contains at least this fraction of an item's n-grams, not counting
+    the wording that the item shares with others of its benchmark.
+    """
     least: PositiveInt = 8
     """Minimum number of words of an item. Shorter items are not checked, and the data card counts
     them.

@@ -37,7 +37,7 @@ class PromptDuplicatesConfig(DuplicatesConfig):
     n: PositiveInt = 3
     """Words per n-gram. A shorter prompt is one n-gram."""
     threshold: Fraction = 0.7
-    """Drop a prompt if its estimated Jaccard similarity to an earlier one is at least this."""
+    """Typos make a near duplicate only if the n-grams keep at least this Jaccard similarity."""
 
 
 class PromptsConfig(StagedConfig):

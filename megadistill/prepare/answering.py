@@ -37,6 +37,7 @@ from megadistill.inference.thoughts import (
     response_text,
     split_thought,
 )
+from megadistill.prepare.texts import as_context
 from megadistill.resolve import resolve
 from megadistill.rollout.backend.model_files import read_model_config
 from megadistill.rollout.backend.vllm_arguments import EngineSettings
@@ -171,7 +172,7 @@ def _answer_turn(
 
 def _row(record: Record, answer: dict[str, str], thinking: bool | None) -> dict[str, Any]:
     """Build a row that renders as it was prompted, and is held out if the record is."""
-    turns = [*record.messages, answer]
+    turns = [*as_context(record.messages), answer]
     row: dict[str, Any] = {"id": record.id, "messages": turns}
     if variables := chat_options(record, thinking).variables:
         row["chat_template_kwargs"] = dict(variables)

@@ -7,7 +7,7 @@ from dataclasses import asdict, dataclass
 from pathlib import Path
 from statistics import fmean
 
-from megadistill.config.data import PoolConfig, Source
+from megadistill.config.data import PoolConfig, RowsSource, Source
 from megadistill.config.prepare import ContaminationConfig, DuplicatesConfig
 from megadistill.data.sources import read_pool
 from megadistill.evaluate.benchmarks import read_questions
@@ -120,7 +120,11 @@ def _best_rows(usable: Sequence[Row], arguments: ChooseArguments) -> list[Row]:
 
 def excluded_texts(sources: list[Source]) -> Iterator[str]:
     """Yield every user message of the sources. Raises `ValueError` for a bad row."""
-    for record in read_pool(PoolConfig(sources=sources), "exclude"):
+    whole = [
+        one.model_copy(update={"all_splits": True}) if isinstance(one, RowsSource) else one
+        for one in sources
+    ]
+    for record in read_pool(PoolConfig(sources=whole), "exclude"):
         yield from (turn["content"] for turn in record.messages if turn["role"] == "user")
 
 

@@ -125,8 +125,8 @@ class Cleaner:
         if self.benchmarks is not None and (name := self.benchmarks.found_in(prompt_text(record))):
             count.contaminated[name] += 1
             return False
-        duplicates = self._duplicates
-        if duplicates is not None and not duplicates.is_new(record.bare_text, exact_parts(record)):
+        compared = (record.bare_text, exact_parts(record), record.answer or "")
+        if self._duplicates is not None and not self._duplicates.is_new(*compared):
             count.duplicates += 1
             return False
         return True

@@ -2,6 +2,7 @@
 
 import heapq
 from collections.abc import Iterable, Iterator
+from dataclasses import replace
 from pathlib import Path
 
 from megadistill.config import PrepareConfig
@@ -11,8 +12,9 @@ from megadistill.data.readers.files import BadRowError, Row, read_all
 from megadistill.data.records import Record, trainable_turns
 from megadistill.data.split import stable_hash
 from megadistill.prepare.cleaning import Cleaner, PartCount, read_record
-from megadistill.prepare.files import files_of, line_length_limit
+from megadistill.prepare.files import files_of, line_length_limit, split_filter
 from megadistill.prepare.filters import exclusion_of
+from megadistill.prepare.texts import as_context
 
 PROMPTS = "prompts"
 SFT = "sft"
@@ -24,8 +26,10 @@ def split(config: PrepareConfig, recipe: ConversationsConfig, cleaner: Cleaner) 
     fields = RowConfig(format="messages", **recipe.model_dump(include=names))
     files = files_of(recipe.source)
     longest = line_length_limit(config)
-    reserved = _longest_conversations(read_all(files, longest), recipe, fields, config.seed)
-    for row in read_all(files, longest):
+    keeps = split_filter(files, longest, recipe)
+    rows = filter(keeps, read_all(files, longest))
+    reserved = _longest_conversations(rows, recipe, fields, config.seed)
+    for row in filter(keeps, read_all(files, longest)):
         part = PROMPTS if row.place in reserved else SFT
         record = cleaner.read(row, fields, part, answered=True, conditions=recipe)
         if record is None:
@@ -71,7 +75,8 @@ def _turn_by_turn(record: Record, count: PartCount) -> Iterator[Record]:
         if previous["role"] == "assistant" and not previous.get("tool_calls"):
             count.excluded["the answer follows another answer"] += 1  # No reader accepts it.
         else:
-            yield record.at_turn(index)
+            example = record.at_turn(index)
+            yield replace(example, prompt=as_context(example.messages))
 
 
 def _num_turns(row: Row, fields: RowConfig, recipe: ConversationsConfig) -> int:

@@ -1,15 +1,22 @@
 """Selects and locates the input files of a recipe, on disk or in the Hugging Face cache."""
 
 import logging
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import TypeVar
 
-from megadistill.config.prepare import DataFilesConfig, PrepareConfig
+from megadistill.config.prepare import (
+    ConversationsConfig,
+    DataFilesConfig,
+    PartConfig,
+    PrepareConfig,
+)
 from megadistill.config.rows import Location
-from megadistill.data.readers.files import Longest
+from megadistill.data.readers.files import Longest, Row, read_all
 from megadistill.data.readers.files import files_of as files_at
 from megadistill.data.readers.hub import HubFile, download_files, list_files
+from megadistill.data.readers.paths import split_files
+from megadistill.data.readers.splits import SplitFilter, is_split_column
 from megadistill.prepare.sampling import shard_order
 from megadistill.resolve import TOKENIZER_FILES as TOKENIZER_FILES
 from megadistill.resolve import NotCachedError, locate, split_hub_name
@@ -29,7 +36,7 @@ def check_sources(sources: Mapping[str, DataFilesConfig]) -> None:
     for name, source in sources.items():
         try:
             if source.hub is None:
-                _matching(source.files)
+                _matching(source.files, source)
             else:
                 chosen.update(_first(_hub_files(source, download=True), source))
         except ValueError as error:
@@ -48,19 +55,19 @@ def files_of(source: DataFilesConfig, *, download: bool = False) -> list[Path]:
     missing.
     """
     if source.hub is None:
-        return _first(_matching(source.files), source)
+        return _first(_matching(source.files, source), source)
     chosen = _first(_hub_files(source, download=download), source)
-    return _matching(map(str, download_files(chosen, download=download, remedy=REMEDY)))
+    return _matching(map(str, download_files(chosen, download=download, remedy=REMEDY)), source)
 
 
 def further_files(source: DataFilesConfig) -> Iterator[Path]:
     """Yield the files beyond the source's `shards` in a fixed order, downloading each on demand."""
     if source.hub is None:
-        yield from _rest(_matching(source.files), source)
+        yield from _rest(_matching(source.files, source), source)
         return
     for file in _rest(_hub_files(source, download=False), source):
         log.info("Too few usable rows so far; adding %s (%.2f GB).", file.path, file.size / 1e9)
-        yield from _matching(map(str, download_files([file], remedy=REMEDY)))
+        yield from _matching(map(str, download_files([file], remedy=REMEDY)), source)
 
 
 def commit_of(source: DataFilesConfig) -> str | None:
@@ -87,7 +94,13 @@ def _hub_files(source: DataFilesConfig, *, download: bool) -> list[HubFile]:
     repository, pinned = split_hub_name(source.hub)
     revision = pinned if pinned and source.revision == "main" else source.revision
     files = list_files(
-        repository, source.files, revision=revision, key="files", download=download, remedy=REMEDY
+        repository,
+        source.files,
+        revision=revision,
+        key="files",
+        download=download,
+        remedy=REMEDY,
+        split=None if source.all_splits else "train",
     )
     if source.shards is not None and not files[0].is_listed:
         # Choosing among the cached files would make the sample depend on the cache's contents.
@@ -108,9 +121,20 @@ def _rest(files: Sequence[File], source: DataFilesConfig) -> list[File]:
     return [files[index] for index in shard_order(len(files), count)[count:]]
 
 
-def _matching(patterns: Iterable[str]) -> list[Path]:
-    matches = (files_at(Location("data", pattern), key="files") for pattern in patterns)
-    return [file for files in matches for file in files]
+def _matching(patterns: Iterable[str], source: DataFilesConfig) -> list[Path]:
+    if source.all_splits:
+        return [file for one in patterns for file in files_at(Location("data", one), key="files")]
+    return [file for pattern in patterns for file in split_files(pattern, "train", key="files")]
+
+
+def split_filter(
+    files: Sequence[Path], longest: Longest, part: PartConfig | ConversationsConfig
+) -> Callable[[Row], bool]:
+    """Return a test that rejects the rows whose column marks them as test or validation data."""
+    row = part.row if isinstance(part, PartConfig) else part
+    if part.source.all_splits or row.all_splits or any(map(is_split_column, part.where)):
+        return lambda _: True
+    return SplitFilter(lambda: read_all(files, longest), "train").keeps
 
 
 def line_length_limit(config: PrepareConfig) -> Longest:

@@ -1,8 +1,7 @@
 """Finds the held-out conversations that training conversations give away.
 
-The MinHash of `prepare.overlap` measures how much text two rows share, which is nearly all of it
-under a long template. Here, the few held-out rows are indexed, the training rows stream past them,
-and only the difference between two rows counts.
+The few held-out rows are indexed, and the training rows stream past them. Only the difference
+between two rows counts, because they share nearly all of their text under a long template.
 """
 
 import json

@@ -9,7 +9,7 @@ from megadistill.config.prepare import MixtureConfig, PartConfig
 from megadistill.data.readers.files import Longest, Row, count_rows, read_all, read_rows, stems_of
 from megadistill.data.records import Record
 from megadistill.prepare.cleaning import Cleaner, describe_dropped
-from megadistill.prepare.files import files_of, further_files, line_length_limit
+from megadistill.prepare.files import files_of, further_files, line_length_limit, split_filter
 from megadistill.prepare.sampling import draw_rows, largest_remainder
 
 SPARE = 1.25
@@ -26,10 +26,13 @@ def quotas(recipe: MixtureConfig) -> dict[str, int | None]:
 
 def mix(config: PrepareConfig, recipe: MixtureConfig, cleaner: Cleaner) -> Iterator[Record]:
     """Yield the clean records of every part. Raises `ValueError` when a part has too few."""
+    longest = line_length_limit(config)
     for name, quota in quotas(recipe).items():
         part = recipe.parts[name]
         if quota is None:
-            rows = read_all(files_of(part.source), line_length_limit(config))
+            files = files_of(part.source)
+            keeps = split_filter(files, longest, part)
+            rows = filter(keeps, read_all(files, longest))
             yield from _clean(rows, name, part, cleaner)
         else:
             yield from _sample(config, name, part, quota, cleaner)
@@ -42,9 +45,11 @@ def _sample(
     count = cleaner.counts[name]
     files = files_of(part.source)
     further = further_files(part.source)
+    longest = line_length_limit(config)
+    keeps = split_filter(files, longest, part)
     while True:
         missing = quota - count.kept
-        rows = _draw(files, line_length_limit(config), missing, (config.seed, name))
+        rows = filter(keeps, _draw(files, longest, missing, (config.seed, name)))
         yield from islice(_clean(rows, name, part, cleaner), missing)
         if count.kept == quota:
             return

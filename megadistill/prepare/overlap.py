@@ -1,18 +1,21 @@
-"""Detects near-duplicate records and benchmark contamination by n-gram overlap."""
+"""Detects duplicate records and benchmark contamination, whatever template the texts share."""
 
-import re
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Iterable, Iterator, Sequence
+from itertools import groupby
 
-from datasketch import LeanMinHash, MinHash, MinHashLSH
-
-from megadistill.data.split import stable_hash
+from megadistill.prepare.leaks import MAX_RARE
+from megadistill.prepare.wording import MAX_TOKENS, size_in_words, small_edit, wording_of
 from megadistill.refine.answer_measures import words_of
 
-NUM_HASHES = 64
-ROWS = 4
-"""Hashes per LSH band. With 16 bands, a pair of similarity 0.8 is found with probability 0.9998."""
-_OPERATOR = re.compile(r"(?<=[\d)])\s*([-+*/^\u00d7\u00f7=<>])\s*(?=[\d(])")
+MAX_CHARACTERS = 100_000
+"""A longer text is not split into words, so only its exact copies are found."""
+MIN_ANSWER_WORDS = 12
+"""Unrelated prompts often have the same answer if it is shorter."""
+FULL_INDEX_SIZE = 200_000
+INDEXED_GRAMS = 8
+"""The n-grams that a text adds to the index once that has reached `FULL_INDEX_SIZE`."""
+MAX_CANDIDATES = 2
 
 
 def grams(words: Sequence[str], n: int) -> Iterator[str]:
@@ -23,77 +26,122 @@ def grams(words: Sequence[str], n: int) -> Iterator[str]:
 
 
 class NearDuplicates:
-    """Near-duplicate detection with MinHash LSH. Uses about 6 KB of memory per text."""
+    """Finds the copies of earlier prompts by how they differ, and not by how much they share.
+
+    Case, punctuation and spacing never make a prompt new, and another number always does. A copy
+    with the same answer may have typos. It may even have other words, if that answer is too long
+    and too rare to be the same by chance.
+    """
 
     def __init__(self, n: int, threshold: float) -> None:
         self._n = n
         self._threshold = threshold
-        self._empty = MinHash(num_perm=NUM_HASHES, seed=0, scheme="affine32")
-        self._index = MinHashLSH(num_perm=NUM_HASHES, params=(NUM_HASHES // ROWS, ROWS))
-        self._signatures: list[LeanMinHash] = []
+        self._keys: set[int] = set()
+        self._answers: Counter[int] = Counter()
+        self._texts: list[str] = []
+        self._first_text: dict[int, int] = {}
+        """The position of the text that an n-gram's hash leads to."""
 
-    def is_new(self, text: str, group: str = "") -> bool:
-        """Return whether the text resembles no indexed text of its group, and if so index it."""
-        # Spell out operators, so that "7 + 2" and "7 - 2" remain different.
-        text = _OPERATOR.sub(lambda match: f" operator{ord(match[1])} ", text)
-        shingles = {f"{group}{gram}".encode() for gram in grams(words_of(text), self._n)}
-        if not shingles:
-            return True
-        minhash = self._empty.copy()
-        minhash.update_batch(shingles)
-        signature = LeanMinHash(minhash)
-        candidates = (self._signatures[number] for number in self._index.query(signature))
-        if any(other.jaccard(signature) >= self._threshold for other in candidates):
+    def is_new(self, text: str, group: str = "", answer: str = "") -> bool:
+        """Return whether the text copies no earlier text of its group, and remember it."""
+        wording = wording_of(text) if len(text) <= MAX_CHARACTERS else None
+        key = hash((group, wording.key if wording else text))
+        if key in self._keys:
             return False
-        self._index.insert(len(self._signatures), signature, check_duplication=False)
-        self._signatures.append(signature)
+        self._keys.add(key)
+        if wording is None:
+            return True
+        reply = wording_of(answer[:MAX_CHARACTERS])
+        self._answers[reply.key] += 1
+        is_rare = self._answers[reply.key] <= MAX_RARE
+        may_reword = is_rare and size_in_words(reply.tokens) >= MIN_ANSWER_WORDS
+        shared = hash((group, reply.key, wording.numbers))
+        hashes = [hash((shared, gram)) for gram in grams(wording.tokens, self._n)]
+        # The first texts take up a template's n-grams, so the latest matches are the specific ones.
+        matches = sorted({self._first_text[gram] for gram in self._first_text.keys() & hashes})
+        candidates = (self._texts[position] for position in matches[-MAX_CANDIDATES:])
+        if any(self._is_copy(text, other, may_reword=may_reword) for other in candidates):
+            return False
+        unseen = [gram for gram in hashes if gram not in self._first_text]
+        if len(self._first_text) >= FULL_INDEX_SIZE:
+            unseen = unseen[:: 1 + len(unseen) // INDEXED_GRAMS]
+        self._first_text.update(dict.fromkeys(unseen, len(self._texts)))
+        self._texts.append(text)
         return True
+
+    def _is_copy(self, text: str, other: str, *, may_reword: bool) -> bool:
+        first, second = wording_of(text).tokens, wording_of(other).tokens
+        if len(set(first) ^ set(second)) > 2 * MAX_TOKENS:  # This is much faster than a diff.
+            return False
+        # An input of one word would be a small edit of a long instruction, but not of its own line.
+        own, others = self._own_grams(text, other), self._own_grams(other, text)
+        if len(own & others) < self._threshold * len(own | others):
+            return False
+        edit = small_edit(first, second)
+        if edit is None:
+            return False
+        return may_reword or not (edit.adds_words or edit.replaces_words or edit.replaces_letters)
+
+    def _own_grams(self, text: str, other: str) -> set[str]:
+        """Return the n-grams of the lines that the other text lacks."""
+        shared = set(other.splitlines())
+        own = "\n".join(line for line in text.splitlines() if line not in shared)
+        return set(grams(wording_of(own).tokens, self._n))
 
 
 class BenchmarkItems:
-    """An n-gram index of benchmark items.
+    """An n-gram index of benchmark items, without the wording that a benchmark's items share.
 
     One shared n-gram does not prove contamination, because exam questions often share whole
     sentences, such as vital signs. A text counts as containing an item only if it has at least the
-    fraction `share` of the item's n-grams.
+    fraction `share` of the item's own n-grams, or the whole item if that has none.
     """
 
     def __init__(self, n: int, least: int, share: float) -> None:
         self._n = n
         self._min_words = least
         self._share = share
-        self._items: list[tuple[str, int]] = []
-        """Each item's benchmark and number of distinct n-grams."""
-        self._grams: dict[int, list[int]] = {}
+        self._items: list[tuple[str, int, str]] = []
+        """Each item's benchmark, its number of indexed n-grams, and any text that must be whole."""
+        self._grams: defaultdict[int, list[int]] = defaultdict(list)
         self._lengths: set[int] = set()
         self.counts: dict[str, dict[str, int]] = {}
         """Number of items per benchmark that are indexed (`looked_for`) or `too_short`."""
 
     def add(self, benchmark: str, texts: Iterable[str]) -> None:
         """Index a benchmark's items, skipping those that are too short."""
-        count = self.counts.setdefault(benchmark, {"looked_for": 0, "too_short": 0})
-        for text in texts:
-            words = words_of(text)
-            is_short = len(words) < self._min_words
-            count["too_short" if is_short else "looked_for"] += 1
-            if is_short:
-                continue
-            self._lengths.add(min(len(words), self._n))
-            hashes = {stable_hash(gram) for gram in grams(words, self._n)}
-            for gram in hashes:
-                self._grams.setdefault(gram, []).append(len(self._items))
-            self._items.append((benchmark, len(hashes)))
+        given = [tuple(words_of(text)) for text in texts]
+        items = [words for words in given if len(words) >= self._min_words]
+        self.counts[benchmark] = {"looked_for": len(items), "too_short": len(given) - len(items)}
+        items = list(dict.fromkeys(items))
+        uses = Counter(run for words in items for run in set(grams(words, self._min_words)))
+        for words in items:
+            own = {gram for part in self._own_parts(words, uses) for gram in grams(part, self._n)}
+            indexed = own or {min(grams(words, self._min_words), key=uses.__getitem__)}
+            for gram in indexed:
+                self._lengths.add(1 + gram.count(" "))
+                self._grams[hash(gram)].append(len(self._items))
+            self._items.append((benchmark, len(indexed), "" if own else f" {' '.join(words)} "))
 
     def found_in(self, text: str) -> str | None:
         """Return the name of a benchmark with an item that the text contains, if there is one."""
         words = words_of(text)
-        shared: Counter[int] = Counter()
-        for length in self._lengths:
-            if len(words) >= length:
-                for gram in {stable_hash(gram) for gram in grams(words, length)}:
-                    shared.update(self._grams.get(gram, ()))
-        for item, count in shared.most_common():
-            benchmark, total = self._items[item]
-            if count >= self._share * total:
+        hashes = (hash(gram) for length in self._lengths for gram in grams(words, length))
+        shared = Counter(item for gram in self._grams.keys() & hashes for item in self._grams[gram])
+        joined = f" {' '.join(words)} "
+        for item, count in sorted(shared.items()):
+            benchmark, total, whole = self._items[item]
+            if count >= self._share * total and whole in joined:
                 return benchmark
         return None
+
+    def _own_parts(self, words: Sequence[str], uses: Counter[str]) -> list[list[str]]:
+        """Return the parts of an item that lie between the runs of words that other items have."""
+        is_own = [True] * len(words)
+        for start, run in enumerate(grams(words, self._min_words)):
+            if uses[run] > 1:
+                is_own[start : start + self._min_words] = [False] * self._min_words
+        groups = groupby(range(len(words)), is_own.__getitem__)
+        parts = [[words[index] for index in group] for keep, group in groups if keep]
+        long = [part for part in parts if len(part) >= self._n]
+        return long or [part for part in parts if len(part) >= self._min_words]

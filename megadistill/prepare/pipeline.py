@@ -54,6 +54,16 @@ def run_preparation(config: PrepareConfig, download_only: bool = False) -> str:
     remove_incomplete(folder, config.name)
     try:
         with atomic_files(folder, config.name) as staging:
+            writers = [
+                path
+                for path in folder.glob(".*.tmp")
+                if path.stem.rpartition(".")[0] == f".{config.name}"
+            ]
+            if len(writers) > 1:
+                raise ValueError(
+                    f"{folder}: another command is preparing {config.name!r}. Wait for it, or "
+                    "change `name`."
+                )
             write_format(staging)
             return _write(config, cleaner, staging)
     except OSError as error:
@@ -130,6 +140,7 @@ def to_row(record: Record, config: PrepareConfig) -> dict[str, Any]:
         ends_with_call = record.messages[-1]["role"] == "assistant"
         row["messages"] = list(record.conversation if ends_with_call else record.messages)
     row["answer"] = record.answer if record.answer_fields else record.answer or None
+    row |= {"prefill": record.prefill} if record.prefill else {}
     row |= extra_columns(record) | split_column(record, row)
     split = "heldout" if is_heldout(record_key(record), config.heldout_fraction) else "train"
     return row | {"part": record.part, "split": split}

@@ -1,9 +1,10 @@
 """Extracts the parts of a record's prompt that are searched, compared and counted."""
 
 import json
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from typing import Any
 
+from megadistill.config.rows import Message
 from megadistill.data.records import Record
 from megadistill.refine.answer_measures import words_of
 from megadistill.support.hashing import content_hash
@@ -19,13 +20,19 @@ def prompt_text(record: Record) -> str:
 def exact_parts(record: Record) -> str:
     """Hash what two records must share exactly to be near duplicates. Empty for plain records.
 
-    Tool definitions are not compared as text, because long ones would outweigh the question. A
-    masked record never displaces one with a usable answer.
+    A system message may hold the passage or the persona that tells two records apart. A masked
+    record never displaces one with a usable answer.
     """
     tools = sorted(json.dumps(tool, sort_keys=True) for tool in record.tools)
     calls = [call["function"] for turn in record.messages for call in turn.get("tool_calls", ())]
-    parts = [tools, calls, record.template_kwargs, record.masked]
+    system = [turn["content"].split() for turn in record.messages if turn["role"] == "system"]
+    parts = [system, tools, calls, record.template_kwargs, record.masked]
     return content_hash(parts) if any(parts) else ""
+
+
+def as_context(turns: Iterable[Message]) -> tuple[Message, ...]:
+    """Mask the assistant's turns, so that a run does not train on them."""
+    return tuple({**turn, "weight": 0} if turn["role"] == "assistant" else turn for turn in turns)
 
 
 def num_words(record: Record) -> int:

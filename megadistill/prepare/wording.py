@@ -61,9 +61,11 @@ class Edit:
     """Whether one text has a word where the other has none."""
     replaces_words: bool
     """Whether the texts have different words in one place, other than by a typo."""
+    replaces_letters: bool
+    """Whether a typo replaces a letter, which may give another word, as in `nitrite`."""
 
 
-@lru_cache(maxsize=1024)  # System prompts, labels and the earlier turns of a chat recur.
+@lru_cache(maxsize=256)  # System prompts, labels and the earlier turns of a chat recur.
 def wording_of(text: str) -> Wording:
     """Split a text into lowercase tokens."""
     text = text.casefold() if text.isascii() else spaced_punctuation(text.casefold())
@@ -89,7 +91,8 @@ def small_edit(first: Sequence[str], second: Sequence[str]) -> Edit | None:
         return None
     places = [(old, new) for old, new in places if "".join(old) != "".join(new)]
     changes = [(old, new) for old, new in places if not _is_typo(old, new)]
-    words = TYPO_WORDS * (len(places) - len(changes))
+    typos = [(old[0], new[0]) for old, new in places if _is_typo(old, new)]
+    words = TYPO_WORDS * len(typos)
     words += sum(max(size_in_words(old), size_in_words(new)) for old, new in changes)
     if words > MAX_WORDS:
         return None
@@ -97,6 +100,7 @@ def small_edit(first: Sequence[str], second: Sequence[str]) -> Edit | None:
         words,
         adds_words=any(not (old and new) for old, new in changes),
         replaces_words=any(old and new for old, new in changes),
+        replaces_letters=any(len(a) == len(b) and sorted(a) != sorted(b) for a, b in typos),
     )
 
 

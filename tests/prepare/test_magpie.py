@@ -123,7 +123,7 @@ def test_every_filter_drops_and_counts_its_prompts(models):
         *GOOD[:2],
         GOOD[0],
         long,
-        f"{long} today",
+        long.replace("rock", "rockk"),
         "Why?",
         "What <think> is this",
         "Write " + "on and " * 9,

@@ -1,6 +1,8 @@
 """Near duplicates and benchmark items inside records."""
 
 import random
+import tracemalloc
+from unittest.mock import Mock
 
 import pytest
 
@@ -28,13 +30,89 @@ def test_exercises_with_different_operators_are_not_duplicates() -> None:
     assert not any(known.is_new(text) for text in ["What is 12+7 ?", "what is 12 * 7"])
 
 
-def test_a_one_word_edit_is_a_duplicate_but_a_half_rewritten_text_is_not() -> None:
+INSTRUCTION = text_of(0, 100)
+ANSWER = text_of(3, 20)
+CASE = (
+    "A man of sixty comes to the clinic with a cough that has lasted for three weeks. He smoked "
+    "for many years, and he works in a quarry. He has lost weight, sleeps badly and sweats at "
+    "night. The nurse finds a mild fever, and a test shows nitrite in his urine. He takes 5 mg of "
+    "a drug for his heart every day. Which of these findings is typical of his illness?"
+)
+
+
+@pytest.mark.parametrize("template", ["{0}\n\n{1}", "{1}\n{0}", "{0} {1} {0}"])
+@pytest.mark.parametrize("answer", ["", "Yes."])
+def test_prompts_that_share_a_template_are_distinct(template: str, answer: str) -> None:
+    inputs = ["house", "horse", "pain", "chest pain", "7", "-7", "0.7", "头痛", "头晕", "ไข้", "ไข่"]
+    inputs += ["कल", "काल", "🙂", "🙁", "My ankle is swollen.", "My child swallowed a coin."]
+    texts = [template.format(INSTRUCTION, one) for one in inputs]
     known = NearDuplicates(n=5, threshold=0.8)
-    assert known.is_new(text_of(1))
-    changed = text_of(1).split()
-    changed[3] = "other"
-    assert not known.is_new(" ".join(changed))
-    assert known.is_new(text_of(1, 60) + " " + text_of(2, 60))
+    assert all(known.is_new(text, answer=answer) for text in texts)
+    assert not any(known.is_new(f" {text.upper()}!", answer=answer) for text in texts)
+
+
+@pytest.mark.parametrize(
+    ("old", "new", "answers", "is_new"),
+    [
+        ("quarry", "qaurry", ("", ""), False),
+        ("clinic", "clinnic", ("B", "B"), False),
+        ("mild", "slight", (ANSWER, ANSWER), False),
+        ("mild", "high", (ANSWER, "B"), True),
+        ("5 mg", "50 mg", (ANSWER, ANSWER), True),
+        ("5 mg", "5 g", ("", ""), True),
+        ("is typical", "is not typical", ("B", "B"), True),
+        ("nitrite", "nitrate", ("", ""), True),
+    ],
+)
+def test_an_edit_makes_a_copy_only_if_it_cannot_matter(old, new, answers, is_new) -> None:
+    known = NearDuplicates(n=5, threshold=0.8)
+    assert known.is_new(CASE, answer=answers[0])
+    assert known.is_new(CASE.replace(old, new), answer=answers[1]) == is_new
+
+
+def test_an_answer_that_many_prompts_have_does_not_make_them_copies() -> None:
+    known = NearDuplicates(n=5, threshold=0.8)
+    texts = [f"{INSTRUCTION}\n{letter * 3}" for letter in "abcdefgh"]
+    assert all(known.is_new(text, answer=ANSWER) for text in texts)
+
+
+def test_the_comparisons_per_prompt_are_bounded_under_a_shared_instruction(monkeypatch) -> None:
+    known = NearDuplicates(n=5, threshold=0.8)
+    is_copy = Mock(return_value=False)
+    monkeypatch.setattr(known, "_is_copy", is_copy)
+    assert all(known.is_new(f"{'so on ' * 9}{CASE} {letters(seed)}") for seed in range(1000))
+    assert 0 < is_copy.call_count <= 2000
+
+
+def letters(seed: int) -> str:
+    return " ".join("".join(random.Random(seed + n / 99).sample("abcdefgh", 6)) for n in range(30))
+
+
+def test_a_long_prompt_takes_little_memory() -> None:
+    text = " ".join(f"w{number}" for number in range(200_000))
+    known = NearDuplicates(n=5, threshold=0.8)
+    tracemalloc.start()
+    assert [known.is_new(text), known.is_new(text), known.is_new(f"{text} x")] == [
+        True,
+        False,
+        True,
+    ]
+    peak = tracemalloc.get_traced_memory()[1]
+    tracemalloc.stop()
+    assert peak < 3 * len(text)
+
+
+@pytest.mark.parametrize("count", [2, 50])
+@pytest.mark.parametrize("length", [3, 10, 40])
+def test_a_benchmarks_instruction_is_no_leak_but_its_questions_are(count: int, length: int) -> None:
+    questions = [text_of(seed, length) for seed in range(1, count + 2)]
+    *leaked, other = (f"{INSTRUCTION} {question} {text_of(99, 30)}" for question in questions)
+    items = BenchmarkItems(n=13, least=8, share=0.2)
+    items.add("exam", [*leaked, leaked[0]])
+    assert items.found_in(other) is None
+    assert all(items.found_in(f"Solve this. {text}") == "exam" for text in leaked)
+    rewrapped = f"{text_of(98, 500)} {questions[0]} {text_of(97, 500)}"
+    assert items.found_in(rewrapped) == ("exam" if length >= 8 else None)
 
 
 def test_unrelated_texts_are_not_duplicates() -> None:
@@ -80,8 +158,9 @@ def test_a_benchmark_item_is_found_in_text_without_spaces(item: str) -> None:
 @pytest.mark.parametrize("text", [CHINESE, JAPANESE, THAI])
 def test_near_duplicates_are_found_in_text_without_spaces(text: str) -> None:
     known = NearDuplicates(n=5, threshold=0.6)
-    assert known.is_new(text)
-    assert not known.is_new(f"{text[:-1]}吗?")
+    assert known.is_new(text, answer=ANSWER)
+    assert not known.is_new(f"{text[:-1]}吗?", answer=ANSWER)
+    assert not known.is_new(f"{text}。")
     assert known.is_new(text[::-1])
 
 
@@ -103,8 +182,6 @@ def test_a_twelve_word_overlap_is_ignored_but_a_complete_short_item_matches() ->
 
 def test_near_duplicates_are_found_among_many_texts() -> None:
     known = NearDuplicates(n=5, threshold=0.8)
-    texts = [text_of(seed).split() for seed in range(300)]
-    assert all(known.is_new(" ".join(words)) for words in texts)
-    changed = [[*words[:60], "other", *words[61:]] for words in texts]
-    # 111 of 121 n-grams stay: a Jaccard similarity of 0.92.
-    assert not any(known.is_new(" ".join(words)) for words in changed)
+    texts = [f"{CASE} {letters(seed)} {CASE}" for seed in range(300)]
+    assert all(known.is_new(text) for text in texts)
+    assert not any(known.is_new(text.replace("quarry", "qaurry", 1)) for text in texts)

@@ -18,6 +18,7 @@ from megadistill.data.records import MEDICAL_CHOICE, MEDICAL_OPEN
 from megadistill.data.sources import read_pool
 from megadistill.data.split import is_heldout, record_key
 from megadistill.prepare.pipeline import run_preparation
+from megadistill.support.atomic import atomic_files
 from tests.tiny import write_model
 
 Rows = list[dict[str, Any]]
@@ -367,3 +368,46 @@ def test_a_chat_that_the_template_rejects_is_unusable(tmp_path: Path) -> None:
     assert [row["question"] for row in prepared(tmp_path)] == ["what is it"]
     card = json.loads((tmp_path / "out.card.json").read_text())["parts"]["only"]
     assert card["unusable_by_reason"] == {"unreadable": 1}
+
+
+def test_rows_that_differ_only_in_their_input_or_system_prompt_are_kept(tmp_path: Path) -> None:
+    instruction = " ".join(map(unlike, range(9)))
+    rows = [{"instruction": instruction, "input": text, "output": "Rest."} for text in "abca"]
+    rows += [{**rows[0], "system": f"The patient is a {who}."} for who in ("child", "nurse")]
+    tree = tree_of(tmp_path, [write_jsonl(tmp_path / "in.jsonl", rows)], {"format": "instruction"})
+    tree["recipe"]["prompts"] = "messages"
+    run_preparation(parse(PrepareConfig, tree))
+    assert len(prepared(tmp_path)) == 5
+
+
+@pytest.mark.parametrize("part", [{}, {"count": 1}])
+def test_answers_that_count_from_one_stop_whatever_may_be_skipped(tmp_path: Path, part) -> None:
+    rows = [medmcqa(number) | {"cop": 1 + number % 4} for number in range(8)]
+    file = write_jsonl(tmp_path / "in.jsonl", rows)
+    tree = tree_of(tmp_path, [file], {"format": "medmcqa"}, **part) | {"unusable": 1000}
+    with pytest.raises(ValueError, match="letters_from: 1"):
+        run_preparation(parse(PrepareConfig, tree))
+
+
+@pytest.mark.parametrize("part", [{}, {"count": 2}])
+def test_test_files_and_test_rows_are_left_out(tmp_path: Path, part) -> None:
+    splits = ["train", "test", "train", "validation"]
+    rows = [medmcqa(number) | {"split": split} for number, split in enumerate(splits)]
+    write_jsonl(tmp_path / "in" / "train.jsonl", rows)
+    write_jsonl(tmp_path / "in" / "test.jsonl", [medmcqa(4)])
+    tree = tree_of(tmp_path, [tmp_path / "in"], {"format": "medmcqa", "id": "id"}, **part)
+    run_preparation(parse(PrepareConfig, tree))
+    assert {row["id"] for row in prepared(tmp_path)} == {"only-m0", "only-m2"}
+    tree["recipe"]["parts"]["only"]["source"]["all_splits"] = True
+    run_preparation(parse(PrepareConfig, tree))
+    assert len(prepared(tmp_path)) == part.get("count", 5)
+
+
+def test_a_second_command_with_the_same_name_is_refused(tmp_path: Path) -> None:
+    file = write_jsonl(tmp_path / "in.jsonl", [medmcqa(0)])
+    tree = tree_of(tmp_path, [file], {"format": "medmcqa"})
+    with atomic_files(tmp_path, "out"):
+        with pytest.raises(ValueError, match=r"another command.*'out'"):
+            run_preparation(parse(PrepareConfig, tree))
+        run_preparation(parse(PrepareConfig, tree | {"name": "other"}))
+    assert len(prepared(tmp_path, "other")) == 1

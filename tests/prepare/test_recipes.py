@@ -145,7 +145,7 @@ def test_next_speaker_samples_are_neither_prompts_nor_examples(tmp_path):
 @pytest.mark.parametrize(
     ("recipe", "overrides", "expected"),
     [
-        ("raft_qa", [], {"medquad": 9}),
+        ("raft_qa", ["recipe.parts.medquad.count=9"], {"medquad": 9}),
         ("medical_small", ["recipe.total=38"], {"medmcqa": 30, "medqa": 8}),
     ],
 )

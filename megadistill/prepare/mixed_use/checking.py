@@ -26,7 +26,6 @@ _SENTENCES = re.compile(
     r"(?s).*(?:[^\n]\w{2}(?<!\b[DM]r|\bMs|\bSt)(?<!\bMrs)"
     r"[\"')*]*[.!?][\"')*]*(?=\s)|[\u3002\uff01\uff1f])"
 )
-_FENCE = re.compile(r"\A```(?:json)?|```\Z")
 _OWN_HINT = re.compile(r"(?i)know this from memory|system (?:prompt|message)")
 
 
@@ -85,7 +84,7 @@ def _content(task: Task, answer: str) -> str:
         is_called = are_valid(calls) and [call.name for call in calls] == [task.tool]
         fields = calls[0].arguments if is_called else None
     else:
-        fields = whole_json(_FENCE.sub("", answer).strip())
+        fields = whole_json(answer)
     value = fields.get(task.key, "") if isinstance(fields, dict) else ""
     return value if isinstance(value, str) else json.dumps(value, ensure_ascii=False)
 
