@@ -7,7 +7,7 @@ import secrets
 from collections.abc import Mapping
 from functools import partial
 from pathlib import Path
-from typing import Any
+from typing import Any, Literal
 
 from megadistill.config.credentials import shareable
 from megadistill.config.schema import LogConfig, RunConfig
@@ -99,6 +99,7 @@ class MetricWriter:
         import wandb  # noqa: PLC0415 - slow to import, and most runs do not need it
 
         os.environ.setdefault("WANDB_SILENT", "true")
+        mode: Literal["online", "offline"] = "online" if config.wandb == "online" else "offline"
         start = partial(
             wandb.init,
             project=config.project,
@@ -106,7 +107,7 @@ class MetricWriter:
             id=run_id,
             resume="allow",
             dir=str(self._file.parent),
-            config=run_config and shareable(run_config.model_dump(mode="json")),
+            config=shareable(run_config.model_dump(mode="json")) if run_config else None,
             settings=wandb.Settings(
                 console="off",
                 x_disable_stats=True,
@@ -115,7 +116,7 @@ class MetricWriter:
             ),
         )
         try:
-            self._wandb = start(mode=None if "WANDB_MODE" in os.environ else config.wandb)
+            self._wandb = start(mode=None if "WANDB_MODE" in os.environ else mode)
         except wandb.Error as error:  # There is no login, or the server is out of reach.
             self._wandb = start(mode="offline")
             log.warning(

@@ -11,7 +11,7 @@ from megadistill.config.loading import FILES, Overrides
 from megadistill.config.stored_reading import data_as_begun
 from megadistill.config.variables import names_in, split
 from megadistill.config.work import WorkConfig
-from megadistill.data.records import trainable_turns
+from megadistill.data.records import trainable_turns, uses_all_turns
 from megadistill.data.sources import check_pool, read_pool
 from megadistill.data.split import Splitter
 from megadistill.launch.allowed_paths import check_run_roots
@@ -211,13 +211,13 @@ def _count_heldout(config: RunConfig, name: str, *, columns: bool) -> int:
     """Return an upper bound on a pool's held-out prompts, without tokenizing them."""
     pool = config.data.pools[name]
     splitter = Splitter(config.data, by_columns=name in config.algorithm.reset_pools, pool=name)
+    needs_answers = name in config.algorithm.answered_pools
     count = 0
     key = f"data.pools.{name}"
     teacher_columns = config.teacher_columns.get(name, ())
     for record in read_pool(pool, key, columns=columns, teacher_columns=teacher_columns):
         if splitter.holds_out(record, record.messages):
-            is_weighted = any("weight" in turn for turn in record.conversation)
-            uses_all = pool.turns == "all" or (pool.turns is None and is_weighted)
+            uses_all = uses_all_turns(record, pool.turns, needs_answers=needs_answers)
             count += 1 + (len(trainable_turns(record.messages)) if uses_all else 0)
     return count
 

@@ -370,7 +370,8 @@ class ChecksConfig(Config):
     """
     max_masked_fraction: Fraction | None = None
     """Maximum fraction of the first batch's tokens that the importance ratio bounds may mask.
-    Defaults to 0.005 if the trainer and the engines compute in fp32, and to 0.02 otherwise.
+    Defaults to 0.005 if the trainer and the engines compute in fp32, and to 0.02 otherwise. With
+    a sampling temperature, `top_p` or `top_k`, it defaults to 0.5.
     """
     min_aligned_fraction: Annotated[float, Field(ge=0, le=1)] = added_setting(0.5)
     """Minimum fraction of a branch's tokens that a teacher with its own tokenizer must score. A

@@ -50,6 +50,8 @@ BF16_LIMITS = {"max_mean_log_ratio": 0.08, "max_masked_fraction": 0.02}
 """The default limits of the first batch. In bf16, vLLM's and Megatron-Core's log-probs differ by
 0.03 nats on SmolLM2-135M. Wrong weights or a wrong tokenizer give 1 or more.
 """
+TEMPERED_LIMITS = {"max_masked_fraction": 0.5}
+"""The default with a sampling temperature, `top_p` or `top_k`, which masks some tokens."""
 
 
 def check_models(config: RunConfig) -> None:
@@ -252,15 +254,17 @@ def first_batch_limits(config: RunConfig) -> dict[str, float]:
         and not has_delta_net(resolve("model", config.student.path))  # vLLM runs it in bf16.
     )
     defaults = FP32_LIMITS if is_fp32 else BF16_LIMITS
+    if config.rollout is not None and config.rollout.off_policy_settings:
+        defaults = defaults | TEMPERED_LIMITS
     return defaults | config.checks.model_dump(include=set(defaults), exclude_none=True)
 
 
 def first_batch_problem(metrics: Mapping[str, float], config: RunConfig) -> str | None:
     """Describe how the rollout and training engines disagree on the student, or return None."""
-    if config.rollout is None or config.rollout.off_policy_settings:
-        return None  # Their distributions are meant to differ, so `rehearsal.py` tests the engines.
     limits = first_batch_limits(config)
     keys = {"log_ratio_absolute": "max_mean_log_ratio", "masked_fraction": "max_masked_fraction"}
+    if config.rollout is not None and config.rollout.off_policy_settings:
+        del keys["log_ratio_absolute"]  # They are meant to differ, so a trial tests the engines.
     for name, value in metrics.items():
         branch, _, quantity = name.partition("/")
         if (key := keys.get(quantity)) and not value <= limits[key]:  # NaN also fails.
@@ -274,7 +278,13 @@ def first_batch_problem(metrics: Mapping[str, float], config: RunConfig) -> str 
 def check_first_batch(metrics: Mapping[str, float], config: RunConfig) -> None:
     """Raise `CheckError` if the rollout and training engines disagree on the student's policy."""
     if problem := first_batch_problem(metrics, config):
-        raise CheckError(f"{problem}. {disagreement_advice(config.rollout)}")
+        advice = disagreement_advice(config.rollout)
+        if config.rollout is not None and (settings := config.rollout.off_policy_settings):
+            advice = (
+                f"With {settings}, the importance weights drop these tokens. Sample with the "
+                "defaults, or set algorithm.importance.kind=truncate to keep them."
+            )
+        raise CheckError(f"{problem}. {advice}")
 
 
 def disagreement_advice(rollout: RolloutConfig | None) -> str:

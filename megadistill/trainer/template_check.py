@@ -2,8 +2,10 @@
 
 import json
 import logging
+import re
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from dataclasses import dataclass
+from contextlib import suppress
+from dataclasses import dataclass, replace
 from itertools import chain
 
 from transformers import PreTrainedTokenizerBase
@@ -30,8 +32,9 @@ from megadistill.data.tokens.teacher_view import TeacherViews, teacher_tokenizer
 from megadistill.data.tokens.template import parts_in, template_of
 from megadistill.data.tokens.template_diff import first_difference, prompt_text, representatives
 from megadistill.data.tokens.tokenizer import answer_end, generation_ids, text_ids
-from megadistill.inference.thoughts import may_think, open_thought
+from megadistill.inference.thoughts import THOUGHT_BLOCK, THOUGHT_END, may_think, open_thought
 from megadistill.rollout.teachers.limits import teacher_context
+from megadistill.rundir import RunDir
 from megadistill.types import Prompt
 
 log = logging.getLogger(__name__)
@@ -113,9 +116,11 @@ def _check_columns(config: RunConfig, pools: Mapping[str, PromptPool]) -> None:
                     f"{key}.text: found {column}, but {problem}. Name one of its columns, or use "
                     "{answer} for the reference answer."
                 )
-            log.warning(
-                "%s.name: %s, so the teacher always sees the student's prompt.", key, problem
-            )
+            message = f"{key}.name: {problem}, so the teacher always sees the student's prompt."
+            # The setting cannot change once the run has begun.
+            if side == "training" and not RunDir.of(config).whole_checkpoints():
+                raise ConfigError(f"{message} Name one of its columns, or remove the context.")
+            log.warning("%s", message)
 
 
 def _trained(
@@ -199,6 +204,7 @@ def _student_template_warnings(
         )
         return
     prompts = representatives(chain(*groups))
+    yield from _thinking_warnings(student, teacher, prompts)
     if difference := first_difference(prompts, ("student", student), ("teacher", teacher)):
         yield (
             "this teacher scores prompts in the student's chat template, but its own differs, for "
@@ -227,6 +233,8 @@ def _own_template_warnings(
                 "them agree, or use the value `student`."
             )
             break
+    else:
+        yield from _thinking_warnings(student, teacher, prompts)
     thinks = any(may_think(student, p.chat.variables.get("enable_thinking")) for p in prompts)
     if thinks and template_of(teacher).channels and not template_of(student).channels:
         yield (
@@ -243,6 +251,40 @@ def _own_template_warnings(
     parts = {part for prompt in prompts for part in parts_in(prompt.messages, (), prompt.chat)}
     if lost := sorted(parts & template_of(teacher).ignored - template_of(student).ignored):
         yield f"this teacher's template leaves out {' and '.join(lost)}, which the student sees."
+
+
+def _thinking_warnings(
+    student: PreTrainedTokenizerBase, teacher: PreTrainedTokenizerBase, prompts: Sequence[Prompt]
+) -> Iterator[str]:
+    """Report that only one of the two models starts its responses with a thought."""
+    for prompt in prompts:
+        with suppress(ValueError):  # The other checks report a prompt that a template rejects.
+            thinks = [_thinks(prompt, tokenizer) for tokenizer in (student, teacher)]
+            if set(thinks) == {True, False}:
+                thinker, other = ("student", "teacher") if thinks[0] else ("teacher", "student")
+                yield (
+                    f"by their chat templates, the {thinker} starts its responses with a thought "
+                    f"and the {other} does not ({describe(prompt.pool, prompt.id)}), so the "
+                    "teacher expects another kind of response than it scores. If the "
+                    f"{thinker} can stop thinking, set `data.enable_thinking: false` and "
+                    "`chat_template: own`. To keep the difference, set `chat_template: student`."
+                )
+                return
+
+
+def _thinks(prompt: Prompt, tokenizer: PreTrainedTokenizerBase) -> bool | None:
+    """Return whether a model answers with a thought, or None if its template does not show it."""
+
+    def text_with(**variables: bool) -> str:
+        chat = replace(prompt.chat, variables={**prompt.chat.variables, **variables})
+        return prompt_text(replace(prompt, chat=chat), tokenizer)
+
+    if open_thought(text_with(), ""):
+        return True
+    if (direct := text_with(enable_thinking=False)) != text_with(enable_thinking=True):
+        return text_with() != direct
+    has_markers = re.search(f"{THOUGHT_BLOCK}|{THOUGHT_END}", str(tokenizer.chat_template), re.S)
+    return None if has_markers or template_of(tokenizer).channels else False
 
 
 def _check_reading(

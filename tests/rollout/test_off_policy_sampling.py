@@ -23,6 +23,11 @@ def test_the_intended_difference_does_not_fail_the_first_batch(setting):
         check_first_batch(metrics, config_with({}))
 
 
+def test_settings_that_mask_most_tokens_stop_the_run():
+    with pytest.raises(CheckError, match=r"rollout\.top_k=2.*algorithm\.importance\.kind=truncate"):
+        check_first_batch({"general/masked_fraction": 0.6}, config_with({"top_k": 2}))
+
+
 def test_only_a_trial_ignores_the_sampling_settings():
     engine = EchoEngine()
     with serving(engine) as port:

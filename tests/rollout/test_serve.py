@@ -11,7 +11,7 @@ import pytest
 from megadistill.rollout import wire
 from megadistill.rollout.pool.connection import EngineError
 from megadistill.rollout.server import serve
-from megadistill.rollout.server.serve import EngineServer, More
+from megadistill.rollout.server.serve import BODIES, EngineServer, More
 from megadistill.rollout.wire import RequestError
 from tests.rollout.fakes import TOKEN, EchoEngine, pool_of, prompt, serving, wait_until
 
@@ -40,6 +40,13 @@ def test_requests_without_the_token_are_unauthorized(given: str, method: str, pa
         status, _ = ask(port, method, path, b"{}", Authorization=given)
         assert status == 401
         assert ask(port, "GET", "/health")[0] == 200
+
+
+def test_no_route_answers_without_the_token() -> None:
+    with serving(EchoEngine()) as port:
+        assert {ask(port, "POST", path, b"{}", Authorization="")[0] for path in BODIES} == {401}
+        for path in ("/docs", "/redoc", "/openapi.json"):
+            assert ask(port, "GET", path, Authorization="")[0] == 404
 
 
 @pytest.mark.parametrize(

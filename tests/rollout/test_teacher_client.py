@@ -93,6 +93,23 @@ def test_a_failure_or_an_impossible_score_names_the_teacher(engine, token, messa
         teacher.submit(SPANS)()
 
 
+def test_an_endpoints_key_and_password_reach_no_message(tmp_path, monkeypatch, caplog):
+    monkeypatch.setattr(teacher_endpoint, "RETRY_DELAY_S", 0.0)
+    monkeypatch.setenv("KEY", "secret\n")
+    caplog.set_level("INFO")
+
+    def connect(url, **settings):
+        config = TeacherEndpointConfig(base_url=url, model="big", tries=2, **settings)
+        return TeacherEndpoint("big", config)
+
+    with endpoint(save(tmp_path, byte_level(), 0), failures=[500]) as url:
+        assert len(connect(url, api_key_env="KEY").score(SPANS, 0)) == len(SPANS)
+        with pytest.raises(ValueError, match="401") as raised:
+            connect(url.replace("//", "//user:secret@")).score(SPANS, 0)
+    assert "trying again" in caplog.text
+    assert "secret" not in f"{caplog.text} {raised.value}"
+
+
 def test_an_endpoints_errors_say_which_setting_to_check(tmp_path, monkeypatch):
     monkeypatch.setattr(teacher_endpoint, "RETRY_DELAY_S", 0.0)
     monkeypatch.setenv("KEY", "secret")

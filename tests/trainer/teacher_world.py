@@ -174,7 +174,9 @@ def run_tree(folder, teacher, name="run", branch=None, **algorithm):
         "data": {
             "max_prompt_tokens": 64,
             "heldout_fraction": 0,
-            "pools": {"main": {"sources": [{"kind": "file", "path": str(prompts)}]}},
+            "pools": {
+                "main": {"turns": "last", "sources": [{"kind": "file", "path": str(prompts)}]}
+            },
         },
         "batch": {"size": 3, "responses": 2},
         "optimizer": {"lr": 1e-4},

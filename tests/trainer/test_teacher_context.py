@@ -432,10 +432,10 @@ def test_the_column_is_neither_shown_to_the_student_nor_called_unused(tree_with,
     assert not caplog.text
 
 
-def test_a_column_that_no_row_has_is_reported(tree_with, caplog):
+def test_a_column_that_no_row_has_stops_a_new_run(tree_with):
     tree = tree_with(COLUMN | {"name": "taecher"})
-    check_templates(make_config(tree), STUDENT, pools_of(tree))
-    assert any("teacher_context.name" in line and "'taecher'" in line for line in caplog.messages)
+    with pytest.raises(ConfigError, match=r"teacher_context\.name.*'taecher'"):
+        check_templates(make_config(tree), STUDENT, pools_of(tree))
 
 
 @pytest.mark.parametrize(

@@ -144,7 +144,6 @@ def run_config(models, template, setting=None, algorithm=None, **changes):
         ("cosmetic", None, []),
         ("system", None, ["Be salty", "`own`"]),
         ("tools", None, ["FUNCTIONS", "'rare'"]),
-        ("thinking", None, ["<think>"]),
         ("picky", None, ["no tools", "'rare'"]),
         ("bare", None, ["`student`"]),
         ("system", "student", []),
@@ -162,6 +161,13 @@ def test_one_warning_shows_what_differs(models, caplog, template, setting, expec
     for text in expected:
         assert warnings[0].startswith("teachers.general.chat_template")
         assert text in warnings[0]
+
+
+def test_a_forced_thought_is_shown_as_a_difference_and_as_a_mismatch(models, caplog):
+    check_templates(run_config(models, "thinking"), STUDENT, make_pools())
+    mismatch, difference = (message for message in caplog.messages if "teachers." in message)
+    assert "data.enable_thinking" in mismatch
+    assert "<think>" in difference
 
 
 def test_a_difference_that_no_prompt_meets_is_not_reported(models, caplog):

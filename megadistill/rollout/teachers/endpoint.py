@@ -10,6 +10,7 @@ import httpx2
 import numpy as np
 
 from megadistill.config import RunConfig
+from megadistill.config.credentials import HIDDEN
 from megadistill.config.teachers import TeacherEndpointConfig
 from megadistill.rollout.pool.connection import EngineError
 from megadistill.rollout.teachers.limits import top_k_size
@@ -44,10 +45,17 @@ class TeacherEndpoint:
         self.wait_s = wait_s
         self._config = config
         self._headers = {}
+        self._key = ""
         if (variable := config.api_key_env) is not None:
             if variable not in os.environ:
                 raise ValueError(f"{self.name}.api_key_env: {variable} is not set")
-            self._headers["Authorization"] = f"Bearer {os.environ[variable]}"
+            # A line break would make the header invalid, and its error would quote the key.
+            self._key = os.environ[variable].strip()
+            self._headers["Authorization"] = f"Bearer {self._key}"
+        url = httpx2.URL(config.base_url)
+        self._login = (url.username, url.password) if url.userinfo else None
+        self._base_url = str(url.copy_with(userinfo=b"")).rstrip("/")
+        """The URL without any password, because it appears in logs."""
         self._access = endpoint_access(config.base_url)
 
     @classmethod
@@ -113,7 +121,7 @@ class TeacherEndpoint:
     def _request(self, method: str, route: str, body: Json = None) -> Mapping[str, Json]:
         """Send a request until it is answered. Raises `ValueError` if the server rejects it."""
         config = self._config
-        url = f"{config.base_url.rstrip('/')}/{route}"
+        url = f"{self._base_url}/{route}"
         problem = ""
         for attempt in range(config.tries):
             if attempt:
@@ -125,6 +133,7 @@ class TeacherEndpoint:
                     url,
                     json=body,
                     headers=self._headers,
+                    auth=self._login,
                     timeout=config.timeout_s,
                     verify=self._access.verify,
                     trust_env=self._access.trust_env,
@@ -132,7 +141,10 @@ class TeacherEndpoint:
             except httpx2.RequestError as error:
                 problem = f"{type(error).__name__}: {error}"
                 continue
-            problem = f"status {reply.status_code}: {reply.text[:300]}" if reply.is_error else ""
+            problem = ""
+            if reply.is_error:  # Some servers quote a key that they reject.
+                text = reply.text.replace(self._key, HIDDEN) if self._key else reply.text
+                problem = f"status {reply.status_code}: {text[:300]}"
             if reply.status_code < 500 and reply.status_code not in RETRIED:
                 return self._parse(reply, problem)
         raise EngineError(
