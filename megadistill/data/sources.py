@@ -18,6 +18,7 @@ from megadistill.config.data import (
     PoolConfig,
     ReasoningGymSource,
     RowsSource,
+    Source,
     SourceConfig,
 )
 from megadistill.config.rows import RowConfig, SidecarConfig, Split, field_names
@@ -98,7 +99,7 @@ def for_split(source: AnySource, split: Split) -> AnySource:
     return source
 
 
-def pool_sources(config: PoolConfig) -> list[SourceConfig]:
+def pool_sources(config: PoolConfig) -> list[Source]:
     """List a pool's sources. Those of a held-out pool read their validation split."""
     return [for_split(one, "validation") if config.heldout else one for one in config.sources]
 

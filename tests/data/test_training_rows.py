@@ -103,6 +103,18 @@ def test_rows_that_a_column_marks_as_another_split_are_left_out(tmp_path, mark):
         prompts(source("test", "dev"))
 
 
+def test_columns_that_name_topics_drop_nothing(tmp_path):
+    topics = ["blood test", "web development", "latest", ""]
+    rows = ({"prompt": f"On {name}", "subset": name, "category": "test"} for name in topics)
+    assert len(prompts(FileSource(path=write(tmp_path / "rows.jsonl", *rows)))) == 4
+
+
+def test_a_dataset_with_usual_split_names_gives_the_split_that_is_asked_for(tmp_path):
+    path = str(folder(tmp_path, "train test"))
+    assert prompts(DatasetSource(path=path)) == ["train"]
+    assert prompts(DatasetSource(path=path, split="test")) == ["test"]
+
+
 def test_where_selects_a_split_and_prepared_rows_are_all_kept(tmp_path):
     rows = ({"prompt": name, "split": name, "part": "a"} for name in ("train", "heldout", "test"))
     path = write(tmp_path / "rows.jsonl", *rows)
@@ -187,6 +199,7 @@ def test_tool_calls_that_the_template_omits_stop_the_default(tmp_path):
         pool_of(tmp_path, [CHAT], "gemma", answered=["p"])
     (prompt,) = pool_of(tmp_path, [CHAT], "gemma", "all", answered=["p"]).train
     assert prompt.answer == HELLO["content"]
+    assert len(pool_of(tmp_path, [CHAT], "gemma").train) == 1  # Nothing is trained on here.
 
 
 def test_a_turn_with_a_masked_part_is_not_trained_on(tmp_path):

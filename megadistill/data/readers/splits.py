@@ -25,7 +25,7 @@ _FILLER = re.compile(rf"{_GENERIC}|of|part|shard|jsonl?|csv|tsv|parquet|arrow|xl
 """The words that say nothing about what a file holds."""
 _EVERYDAY = re.compile("tests|testing|development|evaluation", re.IGNORECASE)
 """The names of splits that are more often part of a topic, as in `blood_tests.csv`."""
-_COLUMN = re.compile(r"((data|dataset)_?)?(split|partition)(_?(name|type))?|set|subset|fold")
+_COLUMN = re.compile(r"((data|dataset)_?)?(split|partition)(_?(name|type))?|set|subset")
 _HOLDERS = ("extra_info", "metadata")
 """The fields in which verl and slime keep a row's split."""
 _PREFERENCES: dict[Split, tuple[Split | None, ...]] = {

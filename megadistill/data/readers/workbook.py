@@ -230,10 +230,8 @@ def _is_invisible(cell: Any) -> bool:
 
 
 def _is_white(color: Any) -> bool:
-    if color is None or color.tint < 0:
-        return False
     whites = {"theme": (0,), "indexed": (1, 9), "rgb": ("FFFFFFFF", "00FFFFFF")}
-    return color.value in whites.get(color.type, ())
+    return color is not None and color.tint >= 0 and color.value in whites.get(color.type, ())
 
 
 def _layout(
