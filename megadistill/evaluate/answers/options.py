@@ -71,10 +71,12 @@ def _chosen(text: str, options: Mapping[str, str]) -> str | None:
     # Going through the options chooses neither the first nor the last of them.
     opens_list = options_in(_BULLET.sub("", "\n".join(lines[:2])))
     ends_list = options_in(_BULLET.sub("", text)) and _OPTION.match(_BULLET.sub("", lines[-1]))
-    first = [] if opens_list else [line for line in lines[:1] if _may_choose(line, options)]
-    last = [] if ends_list else [line for line in lines[-1:] if _may_choose(line, options)]
+    edges = [*([] if opens_list else lines[:1]), *([] if ends_list else lines[-1:])]
+    edges = [line for line in edges if _may_choose(line, options)]
+    # A line such as `A is weak, so I pick C` starts with a remark on another option.
+    labels = [line for line in edges if not re.match(r"\W*[A-J]\W+is\b", line)]
     text = text.replace("\uff1a", ":")
-    candidates = (*lines_after(_ANNOUNCED, text), *first, *last, *lines_after(_MENTIONED, text))
+    candidates = (*lines_after(_ANNOUNCED, text), *labels, *lines_after(_MENTIONED, text), *edges)
     return next(filter(None, (_named(line, options) for line in candidates)), None)
 
 
