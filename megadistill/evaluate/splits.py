@@ -42,7 +42,7 @@ def with_begun_split(config: EvaluateConfig) -> EvaluateConfig:
     splits = {run.split for run in related or runs}
     begun_split = stored_split(config.root / "config.yaml")
     data = with_split(data, splits.pop() if len(splits) == 1 else begun_split)
-    if "heldout_fraction" not in config.data.model_fields_set:
+    if "heldout_fraction" not in data.model_fields_set:
         fraction = min([data.heldout_fraction, *(run.heldout_fraction for run in related)])
         data = data.model_copy(update={"heldout_fraction": fraction})
     if problems := [problem for run in related for problem in _problems(run, data)]:
@@ -69,7 +69,8 @@ def _problems(run: _Training, data: DataConfig) -> Iterator[str]:
 
 def _trainings(config: EvaluateConfig, data: DataConfig) -> Iterator[_Training]:
     """Describe the run of each system that is an export inside its run's directory."""
-    names = [one.pool for one in (*config.benchmarks.values(), *config.signals.values())]
+    names = [benchmark.pool for benchmark in config.benchmarks.values()]
+    names += [signal.pool for signal in config.signals.values()]
     measured = _split_sources(data.pools[name].model_dump() for name in names if name is not None)
     for name, system in config.systems.items():
         if not measured or not isinstance(system, ServedConfig):
