@@ -39,7 +39,7 @@ ROOT_COMMAND = typer.main.get_command(app)
 LINES = [[name] for name in ROOT_COMMAND.commands]
 LINES += [[name, verb] for name in FAMILIES for verb in FAMILIES[name]]
 HIDDEN = {
-    "": {"node", "job-config", "shard", "prepare-model", "probe"},
+    "": {"node", "job-config", "job-setup", "shard", "prepare-model", "probe"},
     "campaign": {"status", "cancel"},
 }
 

@@ -19,7 +19,8 @@ SHELL_VARIABLES = ("_", "SHLVL", "PWD", "OLDPWD")
 
 def script_setup(cluster: ClusterConfig) -> str:
     """Build the code for `slurm/env.sh`. Its array `task` is the rest of the srun line."""
-    lines = [*site_lines(cluster), f"task=({python_command(cluster)})", f"export {PREPARED}=1"]
+    task = python_command(cluster, '"${interpreter[@]}"')  # MEGADISTILL_PYTHON may be a wrapper.
+    lines = [*site_lines(cluster), f"task=({task})", f"export {PREPARED}=1"]
     return "\n".join([*lines, f"has_container={'yes' if cluster.container else ''}"])
 
 

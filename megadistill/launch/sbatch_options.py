@@ -212,16 +212,17 @@ def srun_options(cluster: ClusterConfig) -> list[str]:
     return pyxis_options(container) if container and is_started_by_srun else []
 
 
-def python_command(cluster: ClusterConfig) -> str:
+def python_command(cluster: ClusterConfig, python: str | None = None) -> str:
     """Build the rest of the srun line, which starts Python on each node, in any container.
 
     It begins with `srun_options`, since submitit would quote the variables in its `srun_args`.
+    Outside a container, the shell word `python` replaces this interpreter.
     """
     start = "; ".join([IGNORE_WARNING, *task_exports(cluster), MAKE_TMPDIR, 'exec "$@"'])
     words = [*srun_options(cluster), shlex.join(["bash", "-c", start, "node"])]
     container = with_cache_mounts(cluster)
     if container is None:
-        return " ".join([*words, shlex.quote(sys.executable)])
+        return " ".join([*words, python or shlex.quote(sys.executable)])
     if container.kind not in STARTED_BY_SRUN:
         words += apptainer_command(container, with_gpus=cluster.gpus_per_node > 0)
     return " ".join([*words, path_word(container.python, "cluster.container.python")])

@@ -45,6 +45,17 @@ def endings(run):
 
 
 @pytest.mark.slurm
+def test_the_task_applies_the_configs_environment_and_keeps_its_copy_private(executor, tmp_path):
+    run = play(tmp_path, "work 3")
+    cluster = {"environment": {"TRITON_CACHE_DIR": "/local/$SLURM_JOB_ID"}}
+    job = executor.submit(own_task, write_config(tmp_path, cluster=cluster))
+    assert job.result().status().done
+    seen = (run.path / "logs" / "seen-trainer-0.0.json").read_text()
+    assert f'"TRITON_CACHE_DIR": "/local/{job.job_id}"' in seen
+    assert (tmp_path / "logs" / f"{job.job_id}_config.yaml").stat().st_mode & 0o777 == 0o600
+
+
+@pytest.mark.slurm
 def test_a_preempted_element_of_an_array_resumes_alone_with_its_first_config(
     cluster, executor, tmp_path
 ):

@@ -97,11 +97,12 @@ def job(cluster: Cluster, tmp_path: Path) -> Iterator[Job]:
 
 def test_the_job_script_runs_a_cpu_config_on_gpu_nodes(job: Job) -> None:
     job.play("trainer-0", "work 3 trainer-1 engine-0")
-    job.sbatch()
+    job.sbatch(cluster={"environment": {"TRITON_CACHE_DIR": "/local/$SLURMD_NODENAME"}})
     job.cluster.wait_for_state(job.id, "COMPLETED", "FAILED")
     assert job.cluster.state(job.id) == "COMPLETED", job.log
     assert "step 3" in job.log
     seen = (job.run.path / "logs" / "seen-trainer-1.0.json").read_text()
+    assert '"TRITON_CACHE_DIR": "/local/node2"' in seen
     assert '"MASTER_ADDR": "127.0.0.1"' in seen  # the local nodes reach each other over loopback
     assert '"MEGADISTILL_HOST": "127.0.0.1"' in seen
     assert '"SLURMD_NODENAME": "node2"' in seen

@@ -2,6 +2,7 @@
 
 import asyncio
 import os
+import re
 import subprocess
 import sys
 from argparse import Namespace
@@ -116,6 +117,15 @@ def test_serve_commands_contain_no_secrets_and_assign_gpus_per_model(
         assert words[words.index("--dtype") + 1] == dtype
     assert {"--enforce-eager", "--no-enable-chunked-prefill"} < set(words)
     assert "secret" not in os.environ.values()
+
+
+def test_every_plain_vllm_serve_command_of_the_manual_listens_on_loopback():
+    root = Path(__file__).parents[2]
+    pages = [root / "README.md", *(root / "docs").rglob("*.md")]
+    lines = [line for page in pages for line in page.read_text().splitlines()]
+    commands = [line for line in lines if re.match(r"(\w+=\S+ )*vllm serve ", line)]
+    assert commands
+    assert [line for line in commands if "--host 127.0.0.1" not in line] == []
 
 
 @pytest.mark.parametrize("source", ["environment", "option", None])

@@ -104,6 +104,15 @@ def test_the_report_can_be_built_from_saved_results_alone(
         write_report(tmp_path / "figures")
 
 
+def test_saved_results_leave_out_the_jobs_variables(tmp_path: Path, trained: list[str]) -> None:
+    args = ["cluster.environment.UNUSUAL_LOGIN=made-up-login"]
+    config = make_study(tmp_path, seeds=[0], figures=str(tmp_path / "figures"), args=args)
+    study = study_of(config)
+    study.run_here()
+    assert "made-up-login" in (study.root / "runs" / trained[0] / "config.yaml").read_text()
+    assert "made-up-login" not in (tmp_path / "figures" / trained[0] / "config.yaml").read_text()
+
+
 def test_lost_results_are_saved_again_without_retraining(
     tmp_path: Path, trained: list[str]
 ) -> None:
