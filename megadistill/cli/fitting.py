@@ -146,8 +146,8 @@ def fit(  # noqa: PLR0913 - each is an option
             print(summary.adapter)
 
 
-def show_plan(config: FitConfig, hardware: HardwareName | None, price: float | None = None) -> None:
-    """Print the estimates of a fit."""
+def show_plan(config: FitConfig, hardware: HardwareName | None, price: float | None = None) -> int:
+    """Print the estimates of a fit, and return the exit code, which is 1 if it does not fit."""
     from megadistill.api.fitting import local_surveys
     from megadistill.fitting.plan import describe_plan
 
@@ -157,7 +157,9 @@ def show_plan(config: FitConfig, hardware: HardwareName | None, price: float | N
         surveys = local_surveys(config)
     except ValueError as error:  # A plan needs no rows.
         warnings.append(f"\nWarning: The rows were not measured. {error}")
-    echo("\n".join([*describe_plan(config, hardware, price, surveys), *warnings]))
+    text = "\n".join([*describe_plan(config, hardware, price, surveys), *warnings])
+    echo(text)
+    return int("\nDoes not fit" in text)
 
 
 def _split(words: Sequence[str]) -> tuple[list[str], str | None, list[str]]:

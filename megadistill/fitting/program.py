@@ -58,7 +58,11 @@ def run_fit(config: FitConfig) -> FitSummary:
     rounds = _Rounds(work, config.general_weight, base, config.adapter_rank)
     if not is_first_process():
         summaries: list[FitSummary] = []
-        on_all_ranks(lambda ranks: summaries.append(rounds.run(ranks)), config.gpus)
+        on_all_ranks(
+            lambda ranks: summaries.append(rounds.run(ranks)),
+            config.gpus,
+            shared=work.target.parent,
+        )
         return summaries[0]
     if not work.round(config.rounds).exists():  # Otherwise, a killed fit may have written it.
         check_target(work.target)
@@ -67,7 +71,7 @@ def run_fit(config: FitConfig) -> FitSummary:
     if not work.prompts.exists():
         check_space(config)
         sample = choose_length_sample(config)
-    with work.locked(), all_ranks(config.gpus) as run_on_ranks:
+    with work.locked(), all_ranks(config.gpus, shared=work.target.parent) as run_on_ranks:
         verb = "Resuming the work" if sample is None else "Keeping unfinished work"
         log.info("%s in %s.", verb, work.root)
         log.info("%s", config.intent_sentence)

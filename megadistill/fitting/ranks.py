@@ -26,6 +26,7 @@ from torch import Tensor
 from torch.multiprocessing.spawn import ProcessException
 
 from megadistill.launch.foreign_launchers import LAUNCHER_VARIABLE
+from megadistill.launch.runtime.compile_caches import compile_caches
 from megadistill.launch.runtime.node_context import LOCALHOST, free_port
 from megadistill.launch.runtime.node_group import NODE_GROUP, NodeGroup
 from megadistill.launch.runtime.roles import threads_per_process
@@ -114,21 +115,25 @@ def outside_launcher() -> Iterator[None]:
         os.environ |= hidden
 
 
-def on_all_ranks(work: RankWork, gpus: int, cpu_ranks: int = 1) -> None:
+def on_all_ranks(work: RankWork, gpus: int, cpu_ranks: int = 1, shared: Path | None = None) -> None:
     """Call `work` once per GPU, or else in up to `cpu_ranks` processes that divide the threads.
 
-    A single rank runs in this process, as does a launcher's. `work` must be picklable.
+    A single rank runs in this process, as does a launcher's. `work` must be picklable. A launcher's
+    ranks on several nodes get their token through the directory `shared`.
     """
-    with all_ranks(gpus, cpu_ranks) as run:
+    with all_ranks(gpus, cpu_ranks, shared) as run:
         run(work)
 
 
 @contextmanager
-def all_ranks(gpus: int, cpu_ranks: int = 1) -> Iterator[Callable[[RankWork], object]]:
+def all_ranks(
+    gpus: int, cpu_ranks: int = 1, shared: Path | None = None
+) -> Iterator[Callable[[RankWork], object]]:
     """Yield a function like `on_all_ranks`. A launcher's ranks meet now, as that has a timeout."""
+    os.environ |= compile_caches(os.environ)
     size = gpus or min(cpu_ranks, torch.get_num_threads())
     if (size == 1 and NODE_GROUP.get() is None) or _has_launcher():
-        with _joined(gpu=gpus > 0) as ranks:
+        with _joined(gpu=gpus > 0, shared=shared) as ranks:
             yield lambda work: work(ranks)
     else:
         yield partial(_spawn, size=size, gpu=gpus > 0)
@@ -192,7 +197,7 @@ def _rank_threads(size: int, *, gpu: bool) -> int:
 
 
 @contextmanager
-def _joined(*, gpu: bool) -> Iterator[Ranks]:
+def _joined(*, gpu: bool, shared: Path | None = None) -> Iterator[Ranks]:
     device = torch.device("cpu")
     if gpu:
         device = torch.device("cuda", int(os.environ.get("LOCAL_RANK", "0")))
@@ -203,8 +208,7 @@ def _joined(*, gpu: bool) -> Iterator[Ranks]:
     size = int(os.environ["WORLD_SIZE"])
     backend = "nccl" if gpu else "gloo"
     rank = int(os.environ["RANK"])
-    has_store = os.environ.get("TORCHELASTIC_USE_AGENT_STORE") == "True"  # torchrun hosts it.
-    store = None if has_store else open_store(rank, size, TIMEOUT)
+    store = open_store(rank, size, TIMEOUT, shared=shared)
     timeout = COLLECTIVE_TIMEOUT[backend]
     dist.init_process_group(backend, timeout=timeout, store=store, rank=rank, world_size=size)
     try:

@@ -156,7 +156,7 @@ def test_the_default_tokens_on_gpus_grow_only_while_they_need_no_scratch_space(
 def test_the_plan_says_when_a_model_is_too_large(chat, tmp_path, capsys):
     large = write_model_config(tmp_path / "large", **QWEN3_8B | {"num_hidden_layers": 72})
     config = write_config(chat, tmp_path, base=str(large))
-    assert run_cli("plan", config, "--hardware", "rtx4090") == 0
+    assert run_cli("plan", config, "--hardware", "rtx4090") == 1
     assert re.search("Does not fit: .* 2 of these GPUs", capsys.readouterr().out)
 
 
