@@ -6,6 +6,7 @@ A name is a path, `cache:NAME`, `packaged:NAME`, `package:PACKAGE/PATH`, or a Hu
 `MODEL::BASE` a model without a tokenizer and the one whose tokenizer it uses.
 """
 
+import glob
 import hashlib
 import importlib.util
 import logging
@@ -18,6 +19,7 @@ from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from contextvars import ContextVar
 from fnmatch import fnmatchcase
+from functools import partial
 from pathlib import Path
 from typing import Any, Literal
 
@@ -51,6 +53,8 @@ unfinished work names the merged model by its path.
 """
 TOKENIZER_FILES = ["*.json", "*.txt", "*.model", "*.jinja"]
 """The patterns of a model's config and tokenizer files."""
+SPARE_WEIGHTS = ("consolidated*", "optimizer*")
+"""The patterns of Mistral's copy of the weights in its own layout, and of optimizer states."""
 HUB_NAME = re.compile(r"[\w-][\w.-]*/[\w.-]+")
 _QUANTIZED_NAME = re.compile(
     r"[-_.]([2-8]-?bits?|int[48]|nf4|(nv|mx)?fp[48](-dynamic)?|w[48]a\d+|awq|gptq|gguf)$",
@@ -70,6 +74,8 @@ _HUB_PATTERNS: Mapping[Kind, list[str] | None] = {
     "dataset": None,
 }
 """The files to download for each kind of Hub repository. None means all of them."""
+_CONFIGS = ["config.json", ADAPTER_CONFIG, "tokenizer_config.json", "modules.json"]
+"""Small files, of which every model has at least one."""
 _LOADED_FILE = re.compile(
     r"((adapter|generation|tokenizer|\w*processor)_)?config\.json"
     r"|(adapter_)?model[^/]*\.safetensors(\.index\.json)?"
@@ -344,7 +350,8 @@ def locate(
     revision = revision or pinned
     if kind not in _HUB_PATTERNS or not HUB_NAME.fullmatch(repository):
         expanded = "" if path == Path(name) else f" ({path})"
-        raise ValueError(f"{where}{expanded}, which does not exist")
+        folder = "" if path.is_absolute() else f" in {Path.cwd()}"
+        raise ValueError(f"{where}{expanded}, which does not exist{folder}")
     full_name = f"{kind}:{repository}@{revision or 'main'}"
     revision = pinned_commit(full_name) or revision
     is_preview = kind == "model" and skips_weights()
@@ -394,16 +401,18 @@ def _snapshot(
     repo_type = "dataset" if kind == "dataset" else "model"
 
     def fetch(*, online: bool) -> Path:
-        return Path(
-            snapshot_download(
-                repository,
-                repo_type=repo_type,
-                revision=revision,
-                allow_patterns=files or _HUB_PATTERNS[kind],
-                local_files_only=not online,
-                tqdm_class=_delayed_progress_bar(),
-            )
+        get = partial(
+            snapshot_download,
+            repository,
+            repo_type=repo_type,
+            revision=revision,
+            local_files_only=not online,
+            tqdm_class=_delayed_progress_bar(),
         )
+        unused = None
+        if kind == "model" and files != ["config.json"]:
+            unused = _unused_files(_listing(repository, revision, get if online else None))
+        return Path(get(allow_patterns=files or _HUB_PATTERNS[kind], ignore_patterns=unused))
 
     # Many compute nodes are offline, and each request then takes minutes to time out.
     if download and "SLURM_JOB_ID" in os.environ:
@@ -445,11 +454,42 @@ def _snapshot(
         ) from error
 
 
+def _listing(
+    repository: str, revision: str | None, download: Callable[..., object] | None = None
+) -> list[str]:
+    """List the files of a model's repository. Any download caches their names."""
+    from huggingface_hub import get_cached_repo_tree  # noqa: PLC0415 - as in `_snapshot`
+    from huggingface_hub.errors import CachedRepoTreeNotFoundError  # noqa: PLC0415
+
+    with suppress(CachedRepoTreeNotFoundError):
+        return sorted(file.path for file in get_cached_repo_tree(repository, revision=revision))
+    if download is None:
+        return []
+    download(allow_patterns=_CONFIGS)
+    return _listing(repository, revision)
+
+
+def _unused_files(names: list[str]) -> list[str]:
+    """Return patterns for the files of a model's repository that loading it never reads.
+
+    These are its copies in other layouts, its checkpoints and its training state. If the repository
+    has no model at the top level, one of them may be the model.
+    """
+    if not {"model.safetensors", "model.safetensors.index.json", ADAPTER_WEIGHTS} & {*names}:
+        return []
+
+    def is_read(folder: str) -> bool:
+        # sentence-transformers keeps modules in folders, and an adapter may complete the weights.
+        is_part = "modules.json" in names or f"{folder}/{ADAPTER_CONFIG}" in names
+        return folder == "additional_chat_templates" or (is_part and "checkpoint" not in folder)
+
+    folders = sorted({name.partition("/")[0] for name in names if "/" in name})
+    return [*SPARE_WEIGHTS, *(f"{glob.escape(one)}/*" for one in folders if not is_read(one))]
+
+
 def _missing_files(repository: str, snapshot: Path, patterns: list[str] | None) -> list[str]:
     """List the files that loading a model needs and its snapshot lacks, among any `patterns`."""
-    from huggingface_hub import get_cached_repo_tree  # noqa: PLC0415 - as in `_snapshot`
-
-    names = sorted(file.path for file in get_cached_repo_tree(repository, revision=snapshot.name))
+    names = _listing(repository, snapshot.name)
     legacy = () if "tokenizer.json" in names else _LEGACY_VOCABULARY
     return [
         name

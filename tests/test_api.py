@@ -132,7 +132,7 @@ def test_a_hub_model_is_downloaded_by_python_but_not_by_the_commands(
     downloaded = []
 
     def snapshot_download(repository, *, local_files_only, **_):
-        downloaded.extend([] if local_files_only else [repository])
+        downloaded[:] = downloaded if local_files_only else [repository]
         if repository not in downloaded:
             raise LocalEntryNotFoundError(repository)
         return config.student.path

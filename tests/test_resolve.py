@@ -11,7 +11,7 @@ from huggingface_hub import snapshot_download
 
 from megadistill.convert.model_card import Origin, model_card
 from megadistill.launch import slurm
-from megadistill.resolve import resolve
+from megadistill.resolve import TOKENIZER_FILES, locate, resolve
 from tests.prepare import mock_hub
 from tests.prepare.published import Repository
 
@@ -65,6 +65,44 @@ def test_a_cached_model_needs_only_the_files_that_are_loaded(tmp_path, download)
         snapshot = snapshot_download(MODEL.name, allow_patterns=NEEDED)
     with mock_hub.offline(tmp_path):
         assert resolve("model", MODEL.name, download=download) == Path(snapshot)
+
+
+COPIES = [
+    *("original/config.json", "original/model.safetensors", "original/tokenizer.model"),
+    *("metal/model.bin", "onnx/tokenizer.json", "fp8 [old]/model.safetensors"),
+    *("consolidated.safetensors", "consolidated.safetensors.index.json", "optimizer.safetensors"),
+    *("checkpoint-5/model.safetensors", "checkpoint-5/adapter_config.json"),
+]
+ADAPTER = ["adapter_config.json", "adapter_model.safetensors"]
+
+
+@pytest.mark.parametrize(
+    ("loaded", "others"),
+    [
+        ([*NEEDED, "additional_chat_templates/tools.jinja"], COPIES),
+        (["config.json", "model.safetensors.index.json", "model-1-of-1.safetensors"], COPIES),
+        (ADAPTER, [f"last-checkpoint/{name}" for name in ADAPTER]),
+        ([*NEEDED, *(f"lora_adapter/{name}" for name in ADAPTER)], COPIES),
+        (
+            [*NEEDED, "modules.json", "1_Pooling/config.json", "2_Dense/model.safetensors"],
+            ["onnx/model.onnx", "pytorch_model.bin", "checkpoint-5/model.safetensors"],
+        ),
+        (["tokenizer_config.json", "params.json", "consolidated.safetensors"], []),
+        (["config.json", "small/config.json", "small/model.safetensors"], []),
+    ],
+    ids=["single", "sharded", "adapter", "verl", "encoder", "only Mistral's", "in a subfolder"],
+)
+def test_only_the_files_that_are_loaded_are_downloaded(tmp_path, monkeypatch, loaded, others):
+    repository = replace(MODEL, files=dict.fromkeys([*loaded, *others], b"{}"))
+    with mock_hub.serve([repository], tmp_path) as hub:
+        locate("model", MODEL.name, files=TOKENIZER_FILES)
+        snapshot = locate("model", MODEL.name)
+        assert sorted(name for _, name in hub.downloads) == sorted(loaded)
+        hub.repositories.clear()  # A job must find the snapshot complete.
+        monkeypatch.setenv("SLURM_JOB_ID", "7")
+        monkeypatch.setattr(mock_hub._Handler, "_response", lambda _: hub.downloads.clear())
+        assert locate("model", MODEL.name) == snapshot
+        assert hub.downloads
 
 
 @pytest.mark.parametrize("name", NEEDED)

@@ -10,6 +10,7 @@ def megatron_to_hf(
     *,
     model: str | Path | None = None,
     max_shard_bytes: float = 5e9,
+    force: bool = False,
 ) -> Path:
     """Convert a run or a Megatron checkpoint to a Hugging Face model, as `convert hf` does.
 
@@ -23,6 +24,7 @@ def megatron_to_hf(
         model: The directory or Hub name of the model that training started from. It is needed only
             if that model has moved, or if another trainer wrote the checkpoint.
         max_shard_bytes: The maximum size of each weight file.
+        force: Convert even if `model` has other settings or frozen weights than were trained with.
 
     Returns:
         The absolute path of `dst`.
@@ -33,7 +35,7 @@ def megatron_to_hf(
     from megadistill.convert import conversion  # noqa: PLC0415 - it imports torch
 
     return conversion.megatron_to_hf(
-        os.fspath(src), os.fspath(dst), model=model, max_shard_bytes=max_shard_bytes
+        os.fspath(src), os.fspath(dst), model=model, max_shard_bytes=max_shard_bytes, force=force
     )
 
 

@@ -265,9 +265,9 @@ def _as_trained(
         domain = _absolute(with_fields(prompting.source(one.domain), "domain"))
         yield one.model_copy(update={"path": prompting.model(one.path), "domain": domain})
     if len(templates) > 1:
-        log.warning(
-            "The specialists were trained on different prompt formats, but a fit uses only the "
-            "first one's. The others may lose their skills."
+        raise ValueError(
+            "The specialists were trained on different prompt formats, but a fit can use only one. "
+            "Fit them separately, or choose the format for all of them with --prompt-format."
         )
 
 

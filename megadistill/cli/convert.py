@@ -21,6 +21,9 @@ Target = Annotated[
     str, Argument(metavar="TARGET", help="The directory to write. It must not exist yet.")
 ]
 MaxFileGb = Annotated[float, Option(metavar="GB", help="The maximum size of each output file.")]
+Force = Annotated[
+    bool, Option("--force", help="Write the result even if the models do not belong together.")
+]
 
 # In 0.1, every conversion accepted all of these options and ignored those it had no use for.
 _UnusedModel = Annotated[str | None, Option("--model", hidden=True)]
@@ -117,6 +120,7 @@ def hf(
         ),
     ] = None,
     max_file_gb: MaxFileGb = 5,
+    force: Force = False,
     _keep: _UnusedKeep = None,
 ) -> None:
     """Convert a run or a checkpoint to a Hugging Face model.
@@ -129,7 +133,9 @@ def hf(
 
     max_bytes = max_file_gb * 1e9
     with claimed(target) as directory:
-        print(megatron_to_hf(source, directory, model=model, max_shard_bytes=max_bytes))
+        print(
+            megatron_to_hf(source, directory, model=model, max_shard_bytes=max_bytes, force=force)
+        )
 
 
 @command(convert, example="convert adapter runs/lora/export merged/")
@@ -148,6 +154,7 @@ def adapter(
             "default, the one that the adapter's config names.",
         ),
     ] = None,
+    force: Force = False,
 ) -> None:
     """Merge a LoRA adapter into its base model.
 
@@ -156,7 +163,7 @@ def adapter(
     from megadistill.convert.peft_files import merge_adapter
 
     with claimed(target) as directory:
-        print(merge_adapter(source, directory, base))
+        print(merge_adapter(source, directory, base, force=force))
 
 
 @command(convert, example="convert fapm runs/sft/export pruned/ --model Qwen/Qwen3-8B --keep 0.1")
@@ -167,6 +174,7 @@ def fapm(
     keep: Annotated[
         float, Option(metavar="FRACTION", help="The fraction of weight changes to keep.")
     ] = 0.1,
+    force: Force = False,
     _max_file_gb: _UnusedMaxFileGb = None,
 ) -> None:
     """Prune a fine-tuned model's weight changes with FAPM.
@@ -176,11 +184,11 @@ def fapm(
     from megadistill.convert.pruning import prune_change
 
     with claimed(target) as directory:
-        print(prune_change(source, model, directory, keep))
+        print(prune_change(source, model, directory, keep, force=force))
 
 
 @command(convert, example="convert merge runs/a/export runs/b/export merged/ --model BASE")
-def merge(
+def merge(  # noqa: PLR0913 - one for each option
     sources: Annotated[
         list[str], Argument(metavar="SOURCE", help="Two or more models of the same architecture.")
     ],
@@ -215,6 +223,7 @@ def merge(
             help="For TIES, the factor (lambda) on the merged change. Defaults to 1.",
         ),
     ] = None,
+    force: Force = False,
 ) -> None:
     """Merge several models by weighted averaging or with TIES."""
     from megadistill.convert.merging import merge_linear, merge_ties
@@ -227,11 +236,11 @@ def merge(
         )
     if model is None:
         with claimed(target) as directory:
-            print(merge_linear(sources, directory, weight))
+            print(merge_linear(sources, directory, weight, force=force))
     elif weight:
         raise ValueError(
             "--weight: cannot be combined with --model, which selects TIES. Pass only one of them."
         )
     else:
         with claimed(target) as directory:
-            print(merge_ties(sources, model, directory, **ties))
+            print(merge_ties(sources, model, directory, force=force, **ties))

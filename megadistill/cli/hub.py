@@ -36,20 +36,27 @@ def download(
         print(resolve("model", name))
 
 
-@command(app, example="push runs/camopd_medical/export my-org/my-model --private --dry-run")
+@command(app, example="push runs/camopd_medical/export my-org/my-model --dry-run")
 def push(
     model: Annotated[
         str, Argument(metavar="EXPORT", help="A model directory, such as RUN/export.")
     ],
     name: Annotated[str, Argument(metavar="ORG/NAME", help="The repository to upload to.")],
-    private: Annotated[bool, Option("--private", help="Make the repository private.")] = False,
+    private: Annotated[
+        bool,
+        Option(
+            "--private/--public",
+            help="Without --public, a new repository is private, and a public one is refused.",
+        ),
+    ] = True,
     dry_run: Annotated[
         bool, Option("--dry-run", help="List the files without uploading them.")
     ] = False,
 ) -> None:
     """Upload a model to the Hugging Face Hub.
 
-    The upload includes the model card, README.md, so review that file first.
+    Only the model's own files are uploaded. They include the model card, README.md, so review that
+    file first. A model can reveal the rows that it was trained on.
     """
     from megadistill.convert.pushing import push_model
 

@@ -5,21 +5,22 @@ config.json. An adapter has no such file, so Granite's would split text by GPT-2
 """
 
 import json
-import logging
 from pathlib import Path
 
 from megadistill.data.tokens.tokenizer import read_tokenizer
+from megadistill.data.tokens.tokenizer_files import VOCABULARY_FILES
 from megadistill.support.model_files import read_settings
 from megadistill.support.tokenizer_location import has_tokenizer
-
-log = logging.getLogger(__name__)
 
 SAMPLE = " I'LL call get_total(order_id) for invoice 20481.\n\n\tCafe\u0301,  你好, नमस्ते!\r\n"
 """A text on which the classes' rules for normalizing and splitting differ."""
 
 
 def pin_tokenizer_class(adapter: Path, model: Path) -> None:
-    """Store the class of the model's tokenizer in the adapter, and warn if their IDs differ."""
+    """Store the class of the model's tokenizer in the adapter.
+
+    If the copy still gives other token IDs, it is removed, so that the base model's is used.
+    """
     if not has_tokenizer(model):
         return
     tokenizer = read_tokenizer(model)
@@ -32,8 +33,8 @@ def pin_tokenizer_class(adapter: Path, model: Path) -> None:
         settings.pop("auto_map", None)
         file.write_text(json.dumps(settings, indent=2), encoding="utf-8")
     if read_tokenizer(adapter).encode(SAMPLE) != tokenizer.encode(SAMPLE):
-        log.warning(
-            "The adapter's tokenizer gives other token IDs than its model's. "
-            "Serve the adapter with `--tokenizer %s`.",
-            model,
-        )
+        template = read_tokenizer(adapter).chat_template
+        for copy in [file for pattern in VOCABULARY_FILES for file in adapter.glob(pattern)]:
+            copy.unlink(missing_ok=True)
+        if isinstance(template, str):
+            (adapter / "chat_template.jinja").write_text(template, encoding="utf-8")

@@ -7,6 +7,7 @@ at any tensor-, pipeline- and expert-parallel size. The vocabulary is stored unp
 loader adds the padding. Layers that differ in shape are not stacked, and keep their numbers.
 """
 
+import io
 import json
 import math
 from collections import Counter
@@ -18,6 +19,7 @@ from pathlib import Path
 from pickle import UnpicklingError
 from string import digits
 from typing import Any
+from zipfile import BadZipFile
 
 import torch
 from torch.distributed.checkpoint.default_planner import create_default_global_save_plan
@@ -38,18 +40,22 @@ from torch.distributed.checkpoint.planner_helpers import create_read_items_for_c
 from megadistill.convert.adapters import PART
 from megadistill.convert.chunks import (
     COMMON_FILE,
+    COMMON_KEY,
     ChunkLoadPlanner,
     ItemData,
     LazySavePlanner,
     chunk_item,
-    read_common,
     serialized,
 )
 from megadistill.convert.hf_files import SafetensorsReader
 from megadistill.convert.mapping import Entry, entries, merged
 from megadistill.convert.mixtures import expert_number
 from megadistill.convert.model_spec import ModelSpec
-from megadistill.convert.safe_metadata import PortableFileSystemWriter, SafeFileSystemReader
+from megadistill.convert.safe_metadata import (
+    PortableFileSystemWriter,
+    SafeFileSystemReader,
+    read_plain_values,
+)
 from megadistill.convert.text_model import TextModelReader
 
 _CONFIG = {
@@ -167,11 +173,22 @@ class CheckpointReader:
         """Whether the checkpoint holds LoRA adapters instead of all weights."""
         return any(PART in name for name in self._tensors)
 
+    def common_state(self) -> dict[str, Any]:
+        """Return the plain values of the unsharded state. Its objects become dictionaries."""
+        state: dict[str, Any] = {}
+        with self._reporting_corruption():
+            if place := self._metadata.storage_data.get(MetadataIndex(COMMON_KEY)):
+                with (self.directory / place.relative_path).open("rb") as stream:
+                    stream.seek(place.offset)
+                    (state,) = read_plain_values(io.BytesIO(stream.read(place.length)))
+            elif (file := self.directory / COMMON_FILE).exists():
+                with file.open("rb") as stream:
+                    state = read_plain_values(stream)
+        return state
+
     def run_state(self) -> dict[str, Any]:
         """Return the `RunState` in a checkpoint that a run wrote, as JSON values."""
-        with self._reporting_corruption():
-            common = read_common(self.directory, self._storage, self._metadata)
-        state: dict[str, Any] = json.loads(common.get("extra", "{}"))
+        state: dict[str, Any] = json.loads(self.common_state().get("extra", "{}"))
         return state
 
     def dtype(self, name: str) -> torch.dtype:
@@ -221,7 +238,7 @@ class CheckpointReader:
         """Convert torch's and pickle's errors for truncated files to a `ValueError`."""
         try:
             yield
-        except (RuntimeError, EOFError, UnpicklingError) as error:
+        except (RuntimeError, EOFError, UnpicklingError, BadZipFile) as error:
             raise ValueError(
                 f"{self.directory}: the checkpoint is damaged ({error}). Copy it again."
             ) from error

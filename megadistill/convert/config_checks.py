@@ -69,7 +69,7 @@ def check_config(directory: Path, *, resuming: bool = False) -> None:
     if problems:
         message = _message(directory, problems)
         _warn_once(f"Resuming the run, although a new one would be rejected: {message}")
-    elif notes := [*_stale_theta(config), *_vllm_problems(config, spec)]:
+    elif notes := [*_vllm_problems(config, spec)]:
         _warn_once(_message(directory, notes))
 
 
@@ -102,6 +102,7 @@ def _rope_conflicts(config: Json) -> Iterator[str]:
     """Report RoPE settings that someone added in a place where not every reader looks."""
     if str(text_family(config)) not in FAMILIES:
         return
+    yield from _stale_theta(config)
     text = text_config(config)
     old, new = text.get("rope_scaling"), text.get("rope_parameters")
     if isinstance(old, dict) and isinstance(new, dict) and old and new:
@@ -151,9 +152,9 @@ def _stale_theta(config: Json) -> Iterator[str]:
     used = [block["rope_theta"] for block in _rope_blocks(text) if "rope_theta" in block]
     if used and (theta := text.get("rope_theta")) not in (None, *used):
         yield (
-            f"rope_theta: found {theta}, which is ignored in favor of the {max(used)} in "
-            "rope_parameters. transformers 4 does the opposite, so if it trained this model, put "
-            f"{theta} there."
+            f"rope_theta: found {theta}, which transformers 4 uses, but transformers 5 uses the "
+            f"{max(used)} in rope_parameters. Set both to the value that the model was trained "
+            "with."
         )
 
 

@@ -68,19 +68,21 @@ def megatron_to_hf(
     *,
     model: str | Path | None = None,
     max_shard_bytes: float = 5e9,
+    force: bool = False,
 ) -> Path:
     """Convert a run or a Megatron checkpoint `src` to a model directory `dst`, and say which step.
 
     See `megadistill.megatron_to_hf` for the arguments.
     """
     source = find_source(src)
+    model = str(model) if model else None
     if source.run is None and source.checkpoint and is_fsdp_checkpoint(source.checkpoint):
-        fsdp_to_hf(source.checkpoint, Path(dst), str(model) if model else None, max_shard_bytes)
+        fsdp_to_hf(source.checkpoint, Path(dst), model, max_shard_bytes, force=force)
         sys.stdout.write(terminal_text(f"{_describe(source)}\n"))
         return Path(dst).absolute()
     while True:
         try:
-            plan = _convert(source, Path(dst), str(model) if model else None, max_shard_bytes)
+            plan = _convert(source, Path(dst), model, max_shard_bytes, force=force)
             break
         except (OSError, ValueError):
             if source.checkpoint is None or is_whole(source.checkpoint):
@@ -95,8 +97,10 @@ def megatron_to_hf(
     return Path(dst).absolute()
 
 
-def _convert(source: Source, dst: Path, model: str | None, max_shard_bytes: float) -> Plan:
-    plan = plan_conversion(source, model)
+def _convert(
+    source: Source, dst: Path, model: str | None, max_shard_bytes: float, *, force: bool
+) -> Plan:
+    plan = plan_conversion(source, model, force=force)
     metadata = resolve("model", plan.model)
     naming, untrained = _load_naming(metadata)
 

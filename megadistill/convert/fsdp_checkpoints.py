@@ -8,6 +8,7 @@ from pathlib import Path
 
 import torch
 
+from megadistill.convert.base_record import check_same_model, saved_config_differences
 from megadistill.convert.checkpoint import CheckpointReader
 from megadistill.convert.families import declares_tied
 from megadistill.convert.hf_files import writing_model
@@ -32,7 +33,14 @@ def is_fsdp_checkpoint(directory: Path) -> bool:
     return bool(model_names(CheckpointReader(directory).names))
 
 
-def fsdp_to_hf(checkpoint: Path, target: Path, model: str | None, max_shard_bytes: float) -> None:
+def fsdp_to_hf(
+    checkpoint: Path,
+    target: Path,
+    model: str | None,
+    max_shard_bytes: float,
+    *,
+    force: bool = False,
+) -> None:
     """Write a checkpoint's weights with the config of `model`, holding few tensors at a time.
 
     A tokenizer that was saved with the checkpoint replaces that of `model`. Raises `ValueError` if
@@ -52,6 +60,8 @@ def fsdp_to_hf(checkpoint: Path, target: Path, model: str | None, max_shard_byte
             "that it was trained from with --model."
         )
     metadata = resolve("model", model)
+    if not force:
+        check_same_model(checkpoint, model, saved_config_differences(checkpoint, metadata))
     names = {
         key: name
         for key, name in model_names(reader.names).items()

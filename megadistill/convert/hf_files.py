@@ -44,7 +44,7 @@ from megadistill.support.text_config import (
     with_text_settings,
 )
 
-_COPIED = (
+COPIED_FILES = (
     *(GENERATION_FILE, *PROCESSOR_FILES),
     *("LICENSE*", "LICENCE*", "NOTICE*", "USE_POLICY*"),
 )
@@ -290,7 +290,9 @@ def copy_auxiliary_files(source: Path, target: Path, tokenizer: Path | None = No
     if tokenizer and (tokenizer / "tokenizer_config.json").is_file():
         tokenizer_dir = tokenizer
     template_dir = tokenizer if tokenizer and chat_templates(tokenizer) else source
-    directories = dict.fromkeys(_COPIED, source) | dict.fromkeys(VOCABULARY_FILES, tokenizer_dir)
+    directories = dict.fromkeys(COPIED_FILES, source) | dict.fromkeys(
+        VOCABULARY_FILES, tokenizer_dir
+    )
     directories |= dict.fromkeys(TEMPLATE_FILES, template_dir)
     for pattern, directory in directories.items():
         for file in filter(Path.is_file, directory.glob(pattern)):

@@ -1,11 +1,10 @@
 """Looks for signs that a model is not the instruction-tuned one that another was fine-tuned from.
 
-None of them is proof, so callers only warn. This module does not import torch.
+Unrelated weights must not be mixed, and the other signs only get warnings. It needs no torch.
 
 Shape legend: P sampled entries of a tensor.
 """
 
-import logging
 import math
 import re
 import statistics
@@ -26,8 +25,6 @@ from megadistill.data.tokens.tokenizer_files import (
     sample_chats,
     unlisted_turn_end,
 )
-
-log = logging.getLogger(__name__)
 
 NUM_MATRICES = 9
 SLICE_ENTRIES = 1 << 16
@@ -54,17 +51,16 @@ def base_warnings(base: Path, specialists: Mapping[str, Path]) -> Iterator[str]:
         yield warning
 
 
-def warn_if_unrelated(models: Sequence[Path]) -> None:
-    """Warn of each model that looks unrelated to the first, before their weights are mixed."""
+def check_related(
+    models: Sequence[Path], advice: str = "To mix them anyway, pass --force."
+) -> None:
+    """Raise `ValueError` if a model is unrelated to the first, since a mix of them is noise."""
     first, *others = models
     for other in others:
         if evidence := _unrelated(first, other):
-            log.warning(
-                "%s looks unrelated to %s: %s. The result is usable only if both come from the "
-                "same base model.",
-                other,
-                first,
-                evidence,
+            raise ValueError(
+                f"{other} is unrelated to {first}: {evidence}. Only models that come from the same "
+                f"base model can be mixed. {advice}"
             )
 
 

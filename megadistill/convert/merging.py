@@ -23,7 +23,7 @@ from torch import Tensor
 
 from megadistill.convert.computation import computation_problem
 from megadistill.convert.hf_files import writing_model
-from megadistill.convert.lineage import warn_if_unrelated
+from megadistill.convert.lineage import check_related
 from megadistill.convert.model_card import Origin
 from megadistill.convert.model_set import ModelSet
 from megadistill.convert.text_model import TextModelReader, write_text_model
@@ -49,13 +49,14 @@ def merge_linear(
     weights: Sequence[float] | None = None,
     *,
     first_tokenizer: bool = False,
+    force: bool = False,
 ) -> Path:
     """Write the weighted mean of `sources` to the new directory `target`.
 
     `weights` are normalized to sum to one. The config and dtypes come from the first model. So does
     the tokenizer, unless another has added tokens and `first_tokenizer` is false. Raises
     `ValueError` if the weights are invalid, or if the models differ in tensor names, shapes,
-    computation or token IDs.
+    computation or token IDs. Without `force`, they must also descend from the same weights.
     """
     models = open_compatible(sources)
     weights = [1.0] * len(sources) if not weights else list(weights)
@@ -66,7 +67,8 @@ def merge_linear(
         )
     if not all(weight > 0 for weight in weights) or not math.isfinite(sum(weights)):
         raise ValueError(f"weight: found {weights}, expected positive numbers with a finite sum")
-    warn_if_unrelated([reader.directory for reader in models.readers])
+    if not force:
+        check_related([reader.directory for reader in models.readers])
     roles = [f"merged {number}, weight {weight:g}" for number, weight in enumerate(weights, 1)]
     origin = Origin(
         name=Path(target).name,
@@ -91,6 +93,7 @@ def merge_ties(
     *,
     keep: float = 0.2,
     scale: float = 1.0,
+    force: bool = False,
 ) -> Path:
     """Write the TIES merge of `sources`, relative to `base`, to the new directory `target`.
 
@@ -104,7 +107,8 @@ def merge_ties(
     if not 0 < scale < math.inf:
         raise ValueError(f"scale: found {scale}, expected a positive number")
     models = open_compatible([base, *sources])
-    warn_if_unrelated([reader.directory for reader in models.readers])
+    if not force:
+        check_related([reader.directory for reader in models.readers])
 
     @cache  # Lazy, so that an existing target is reported before all models are read twice.
     def thresholds() -> Tensor:
@@ -173,19 +177,20 @@ def _check_tokens(found: Vocabulary, expected: Vocabulary) -> None:
 def _choose_tokenizer(models: ModelSet) -> int:
     """Return the index of the model with the most tokens, and say so unless it is the first."""
     index = models.fullest_tokenizer()
+    chosen = models.vocabularies[index]
+    for vocabulary in models.vocabularies:
+        if lost := vocabulary.new_tokens(chosen):
+            raise ValueError(
+                f"{vocabulary.directory}: has tokens that {chosen.directory} lacks "
+                f"({describe_tokens(lost)}), so no tokenizer suits the result. Add them to that "
+                "model's tokenizer at the same IDs."
+            )
     if index:
         log.warning(
             "The result gets the tokenizer and chat template of %s, since %s lacks its tokens.",
             models.readers[index].directory,
             models.readers[0].directory,
         )
-    for vocabulary in models.vocabularies:
-        if lost := vocabulary.new_tokens(models.vocabularies[index]):
-            log.warning(
-                "The result's tokenizer lacks %s of %s. Add them to it at the same IDs.",
-                describe_tokens(lost),
-                vocabulary.directory,
-            )
     return index
 
 

@@ -4,6 +4,7 @@ The Hugging Face Hub reads its front matter. Local paths are shortened to their 
 so that a published card does not reveal the machine's directory layout.
 """
 
+import re
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from importlib import metadata
@@ -28,6 +29,8 @@ TEXT_ONLY = (
     "This model was made from a multimodal one, but megadistill works only with text. Image and "
     "audio abilities were neither trained nor measured, and may have suffered."
 )
+_FREE_FORM = ("kwargs", "extra_body")
+"""The settings that hold any values for the user's own code or server."""
 
 Table = Sequence[Sequence[object]]
 """Rows of a table. The first row is the header."""
@@ -137,6 +140,16 @@ def _as_markdown(value: object) -> str:
 def shown(name: str) -> str:
     """Shorten a path to its last two components, for publication."""
     return "/".join(Path(split_adapter_name(name)[0]).parts[-2:])
+
+
+def public_settings(value: Any, key: str = "") -> Any:
+    """Hide all parts of a config but numbers and names, since the rest may be secrets or paths."""
+    if isinstance(value, dict) and not (value and key in _FREE_FORM):
+        return {name: public_settings(one, name) for name, one in value.items()}
+    if isinstance(value, list):
+        return [public_settings(one) for one in value]
+    is_name = isinstance(value, str) and re.fullmatch(r"[\w.:-]*", value)
+    return value if is_name or isinstance(value, int | float | None) else "(not shown)"
 
 
 def _card_of(name: str) -> Mapping[str, Any]:

@@ -9,6 +9,7 @@ import logging
 import math
 import re
 from collections.abc import Collection, Iterable
+from contextlib import suppress
 from pathlib import Path
 
 import torch
@@ -17,6 +18,7 @@ from torch import Tensor
 
 from megadistill.config.lora import LoraConfig
 from megadistill.convert.adapters import PEFT_PREFIX, merged
+from megadistill.convert.base_record import BaseRecord, read_base_record
 from megadistill.convert.dequantize import dequantized
 from megadistill.convert.families import declares_tied, read_spec
 from megadistill.convert.hf_files import SafetensorsReader, SafetensorsWriter, writing_model
@@ -119,18 +121,21 @@ def write_adapter(
     }
     text = json.dumps(settings, indent=2) + "\n"
     (directory / ADAPTER_CONFIG).write_text(text, encoding="utf-8")
+    BaseRecord.of(base_directory, with_weights=True).write(directory)
     copies = {name: tensor.clone() for name, tensor in tensors}
     save_file(copies, directory / ADAPTER_WEIGHTS, metadata={"format": "pt"})
 
 
-def merge_adapter(source: str | Path, target: str | Path, base: str | Path | None = None) -> Path:
+def merge_adapter(
+    source: str | Path, target: str | Path, base: str | Path | None = None, *, force: bool = False
+) -> Path:
     """Merge the adapter at a directory or Hub name into its base model, and write the result.
 
     `base`, or a source written as `ADAPTER::BASE`, replaces the base model that the adapter names.
     Supports LoRA, rsLoRA, DoRA, fully trained modules (`modules_to_save`), trained tokens and
     resized embeddings. Tensors are read, merged and written one at a time. Raises `ValueError` if
     the adapter uses any other feature, is incomplete, does not fit the base model, or leaves it
-    unchanged.
+    unchanged. Without `force`, the base model must also be the one that it was trained on.
     """
     source, named_base = split_adapter_name(str(source))
     base = named_base if base is None else str(base)
@@ -140,7 +145,10 @@ def merge_adapter(source: str | Path, target: str | Path, base: str | Path | Non
             f"{directory}: found no {ADAPTER_CONFIG}. Pass an adapter saved by the peft library."
         )
     settings = checked_settings(directory / ADAPTER_CONFIG)
-    merge = _Merge(directory, settings, _open_base(directory, base))
+    reader = _open_base(directory, base)
+    merge = _Merge(directory, settings, reader)
+    if not force:
+        _check_trained_on(directory, reader.directory, is_replaced=base is not None)
     merge.check_effect()
     with writing_model(target) as writer:
         merge.write(writer)
@@ -239,11 +247,10 @@ class _Merge:
         tokenizer = tokenizer_home(self._directory) or self._directory
         rows = self._rows.get(self._embedding)
         has_grown = rows is not None and rows > self._base.shape(self._embedding)[0]
-        if has_grown and not has_tokenizer(tokenizer):
-            log.warning(
-                "%s: has more embedding rows than its base but no tokenizer, so the result gets "
-                "the base's, without any added tokens. Save its tokenizer beside the adapter.",
-                self._directory,
+        if has_grown and has_tokenizer(self._base.directory) and not has_tokenizer(tokenizer):
+            raise ValueError(
+                f"{self._directory}: has more embedding rows than its base model but no tokenizer, "
+                "so its added tokens would be lost. Save its tokenizer beside the adapter."
             )
         writer.copy_metadata(self._base.directory, tokenizer=tokenizer, changed=changed)
         writer.add_stop_ids(stop_ids(tokenizer))
@@ -350,9 +357,25 @@ def _names_in_adapter(
     return names
 
 
-def _open_base(adapter: Path, base: str | None) -> SafetensorsReader:
+def _check_trained_on(adapter: Path, base: Path, *, is_replaced: bool) -> None:
+    """Compare `base` with the adapter's record, or else with the model that its config names."""
+    record = read_base_record(adapter)
+    if record is None and is_replaced:
+        with suppress(ValueError):  # That model may be gone, or quantized.
+            named = _open_base(adapter, None, download=False)
+            record = BaseRecord.of(named.directory, with_weights=True)
+    if record is not None and (found := record.differences(base)):
+        raise ValueError(
+            f"{adapter}: was trained with {'; '.join(found)}, so merging it into {base} would give "
+            "another model. Name the base model that it was trained on, or merge it with "
+            "`megadistill convert adapter --force`."
+        )
+
+
+def _open_base(adapter: Path, base: str | None, *, download: bool = True) -> SafetensorsReader:
     try:
-        reader = SafetensorsReader(dequantized(base_of_adapter(adapter, base=base)))
+        directory = base_of_adapter(adapter, base=base, download=download)
+        reader = SafetensorsReader(dequantized(directory))
     except QuantizedModelError as error:
         raise ValueError(
             f"{adapter}: its base model is quantized ({error.evidence}), and an adapter can be "

@@ -16,7 +16,7 @@ import torch
 from torch import Tensor
 
 from megadistill.convert.hf_files import writing_model
-from megadistill.convert.lineage import warn_if_unrelated
+from megadistill.convert.lineage import check_related
 from megadistill.convert.model_card import Origin
 from megadistill.convert.model_set import ModelSet
 from megadistill.convert.text_model import write_text_model
@@ -26,7 +26,9 @@ TINY = 1e-12
 """Lower bound on |W_base|. It avoids division by zero and ranks updates to zero weights last."""
 
 
-def prune_change(tuned: str | Path, base: str | Path, target: str | Path, keep: float) -> Path:
+def prune_change(
+    tuned: str | Path, base: str | Path, target: str | Path, keep: float, *, force: bool = False
+) -> Path:
     """Write `tuned` to the new directory `target`, keeping the fraction `keep` of its updates.
 
     Vectors (norms and biases) and a multimodal model's encoders keep their tuned values. Raises
@@ -44,7 +46,8 @@ def prune_change(tuned: str | Path, base: str | Path, target: str | Path, keep: 
             f"{tuned} and {base}: {len(differing)} tensors exist in only one of the two models, "
             f"such as {differing[0]}"
         )
-    warn_if_unrelated([reader.directory for reader in models.readers])
+    if not force:
+        check_related([reader.directory for reader in models.readers])
 
     def tensors() -> Iterator[tuple[str, Tensor]]:
         for name in models.names:

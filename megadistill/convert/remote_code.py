@@ -30,9 +30,7 @@ def settle_remote_code(directory: Path, source: Path) -> None:
         if not entries:
             continue
         if not is_built_in:
-            # An entry such as `org/name--module.Class` refers to another repository.
-            names = set(re.findall(r'"(\w+)\.\w+"', json.dumps(entries)))
-            modules = _with_imports(source, names)
+            modules = _modules_of(source, entries)
             if not (missing := sorted(module.name for module in modules if not module.is_file())):
                 for module in modules:
                     shutil.copyfile(module, directory / module.name)
@@ -47,8 +45,17 @@ def settle_remote_code(directory: Path, source: Path) -> None:
         file.write_text(json.dumps(settings, indent=2, ensure_ascii=False) + "\n", encoding="utf-8")
 
 
-def _with_imports(source: Path, names: set[str]) -> set[Path]:
-    """Return the files of these modules, and of all that they import from their own directory."""
+def code_files(directory: Path) -> set[Path]:
+    """Return the Python files that a model's `auto_map` entries need."""
+    configs = [read_settings(file) for file in directory.glob("*config.json")]
+    configs += [config[TEXT_CONFIG] for config in configs if is_wrapper(config)]
+    return _modules_of(directory, [config.get(_KEY) for config in configs])
+
+
+def _modules_of(source: Path, entries: list[object]) -> set[Path]:
+    """Return the files that these entries name, and all that they import from their directory."""
+    # An entry such as `org/name--module.Class` refers to another repository.
+    names = set(re.findall(r'"(\w+)\.\w+"', json.dumps(entries)))
     modules: set[Path] = set()
     pending = [source / f"{name}.py" for name in names]
     while pending:

@@ -1,8 +1,9 @@
-"""Reads and writes a distributed checkpoint's `.metadata` file with only allowlisted classes."""
+"""Reads and writes the pickles of a distributed checkpoint without running any code from them."""
 
 import copyreg
 import pathlib
 import pickle
+import zipfile
 from collections.abc import Mapping
 from enum import EnumType
 from pathlib import Path
@@ -42,14 +43,39 @@ class PortableFileSystemWriter(filesystem.FileSystemWriter):
 copyreg.pickle(metadata._MEM_FORMAT_ENCODING, lambda member: (type(member), (member.value,)))
 
 
-class _Opaque:
-    """A stand-in for Megatron objects that we do not need."""
+class _Opaque(dict[Any, Any]):
+    """A stand-in for an object of any class, which keeps only its attributes, as items."""
+
+    __hash__ = object.__hash__  # type: ignore[assignment]  # It may be a key.
 
     def __init__(self, *args: object, **kwargs: object) -> None:
         pass
 
     def __setstate__(self, state: object) -> None:
-        pass
+        self.update(state if isinstance(state, dict) else {})
+
+    def __call__(self, *args: object) -> "_Opaque":
+        return _Opaque()
+
+    append = extend = __call__
+
+
+class _InertUnpickler(pickle.Unpickler):
+    """An unpickler that imports nothing, and replaces every object and tensor by an `_Opaque`."""
+
+    def find_class(self, module: str, name: str) -> Any:
+        return _Opaque
+
+    def persistent_load(self, pid: object) -> None:
+        return None
+
+
+def read_plain_values(stream: BinaryIO) -> Any:
+    """Read the numbers, strings and containers that `torch.save` wrote, whatever else it holds."""
+    with zipfile.ZipFile(stream) as archive:
+        folder = archive.namelist()[0].partition("/")[0]
+        with archive.open(f"{folder}/data.pkl") as data:
+            return _InertUnpickler(data).load()
 
 
 class MetadataUnpickler(pickle.Unpickler):

@@ -16,8 +16,12 @@ from megadistill.convert.shapes import EMBEDDING, HEAD, PER_TOKEN, is_buffer
 from megadistill.convert.tensor_names import read_naming, text_tensors
 from megadistill.convert.weight_files import NUMPY_DTYPES, StoredTensor, stored_tensors
 from megadistill.data.tokens.vocabularies import Vocabulary
+from megadistill.support.hashing import hash_of
 
 SAMPLE_ENTRIES = 1 << 12
+HASHED_SAMPLES = 4
+HASHED_TENSORS = 1024
+"""The limit on the tensors that `values_hash` reads, of which a model with experts has far more."""
 BLOCK_ENTRIES = 1 << 22
 
 Floats = npt.NDArray[Any]
@@ -41,6 +45,24 @@ def have_same_weights(first: Path, second: Path, *, sampled: bool = False) -> bo
         if (a.file.resolve(), a.start) != (b.file.resolve(), b.start)
         for start in range(0, math.prod(a.shape), BLOCK_ENTRIES)
     )
+
+
+def values_hash(model: Path) -> str:
+    """Hash samples of a text model's tensors, whatever their dtype, sharding or tying."""
+
+    def samples() -> Iterator[bytes]:
+        tensors = sorted(_tensors(model).items())
+        for name, tensor in tensors[:: 1 + len(tensors) // HASHED_TENSORS]:
+            size = math.prod(tensor.shape) if tensor.dtype in NUMPY_DTYPES else 0
+            # Only the first rows of an embedding are sure to be no padding.
+            step = size if name in PER_TOKEN else size // HASHED_SAMPLES
+            for start in range(0, size, max(step, SAMPLE_ENTRIES)):
+                values_N = _block(tensor, start, SAMPLE_ENTRIES).first_values(SAMPLE_ENTRIES)
+                _, brain_N, _ = _roundings(values_N)
+                *_, half_N = _roundings(brain_N)  # A copy in fp16 has lost the smallest values.
+                yield half_N.tobytes()
+
+    return hash_of(samples())
 
 
 def is_unchanged(specialist: Path, base: Path, *, sampled: bool = False) -> bool:

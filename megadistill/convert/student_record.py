@@ -1,6 +1,6 @@
 """Records the model that a run's checkpoint was trained from, and finds that model again."""
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
@@ -11,9 +11,9 @@ from pydantic import TypeAdapter
 from megadistill.config import RunConfig
 from megadistill.config.lora import LoraConfig
 from megadistill.config.schema import TeacherConfig
+from megadistill.convert.base_record import BaseRecord
 from megadistill.resolve import BASE_SEPARATOR, resolve, split_adapter_name, with_tokenizer
 from megadistill.rundir import RunDir
-from megadistill.support.hashing import weights_fingerprint
 from megadistill.support.json_files import read_as
 
 RECORD_FILE = "student.json"
@@ -44,7 +44,11 @@ class StudentRecord:
         )
 
     def write(self, checkpoint: Path) -> None:
+        """Write this record, and that of the model which it names."""
         (checkpoint / RECORD_FILE).write_bytes(TypeAdapter(StudentRecord).dump_json(self, indent=1))
+        with suppress(ValueError, OSError):  # A model that has gone must not cost the checkpoint.
+            model = resolve("model", self.path, download=False)
+            BaseRecord.of(model, with_weights=self.lora is not None).write(checkpoint)
 
 
 def imitated_teachers(config: RunConfig) -> list[TeacherConfig]:
@@ -63,17 +67,19 @@ def read_record(checkpoint: Path | None, run: RunDir | None) -> StudentRecord | 
     return StudentRecord.of(config, run.working_directory(config))
 
 
-def find_model(name: str, folders: Iterable[Path], fingerprint: str | None = None) -> str | None:
+def find_model(
+    name: str, folders: Iterable[Path], accepts: Callable[[Path], bool] = Path.exists
+) -> str | None:
     """Return a name under which a run's model can be loaded now, or None if there is none.
 
-    A relative path may start from any of `folders`. A model with another `fingerprint` is skipped.
+    A relative path may start from any of `folders`. The model's directory must pass `accepts`.
     """
     for candidate in _candidates(name, folders):
         try:
             directory = resolve("model", candidate)
         except ValueError:
             continue
-        if fingerprint is None or weights_fingerprint(directory) == fingerprint:
+        if accepts(directory):
             return candidate
     return None
 

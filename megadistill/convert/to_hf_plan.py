@@ -4,6 +4,12 @@ import logging
 from dataclasses import dataclass, replace
 from pathlib import Path
 
+from megadistill.convert.base_record import (
+    BaseRecord,
+    check_same_model,
+    read_base_record,
+    saved_config_differences,
+)
 from megadistill.convert.checkpoint import CheckpointReader
 from megadistill.convert.families import read_spec
 from megadistill.convert.source_tensors import (
@@ -21,6 +27,7 @@ from megadistill.convert.student_record import (
     find_tokenizer,
     read_record,
 )
+from megadistill.convert.trained_settings import trained_differences
 from megadistill.resolve import resolve
 from megadistill.rundir import was_completed
 from megadistill.support.hashing import weights_fingerprint
@@ -44,12 +51,15 @@ class Plan:
     student: StudentRecord | None = None
     imitated: tuple[Path, ...] = ()
     """The teachers whose stop tokens must be added to those of `model`."""
+    merges_adapters: bool = False
+    """Whether the frozen weights come from `model` too."""
 
 
-def plan_conversion(source: Source, model: str | None) -> Plan:
+def plan_conversion(source: Source, model: str | None, *, force: bool = False) -> Plan:
     """Plan the conversion of `source`. `model` replaces the model that its run started from.
 
     Raises `ValueError` if that model is needed and cannot be found, or does not fit the weights.
+    Without `force`, it must also compute what the trainer's did.
     """
     reader = CheckpointReader(source.checkpoint) if source.checkpoint else None
     state = reader.run_state() if reader and was_completed(reader.directory) else {}
@@ -62,7 +72,18 @@ def plan_conversion(source: Source, model: str | None) -> Plan:
         if base and Path(base).is_dir():  # Unlike the config's path, this one is absolute.
             student = replace(student, path=base)
     start = _Start(source, student, state.get("models", {}).get("student"))
+    plan = _choose_inputs(start, reader, model)
+    if not force:
+        directory = resolve("model", plan.model)
+        found = [*trained_differences(reader, read_spec(directory))] if reader else []
+        if model is not None:
+            found += start.differences(directory, with_weights=plan.merges_adapters)
+        check_same_model(source.checkpoint or source.export, plan.model, found)
+    return plan
 
+
+def _choose_inputs(start: "_Start", reader: CheckpointReader | None, model: str | None) -> Plan:
+    source, student = start.source, start.student
     if reader is not None and not reader.has_adapters:
         if exported := None if model else _model_nearby(source):
             tensors = checkpoint_tensors(reader, read_spec(resolve("model", exported)))
@@ -93,7 +114,30 @@ class _Start:
     def find(self) -> str | None:
         if self.student is None:
             return None
-        return find_model(self.student.path, self._folders(), self.fingerprint)
+        return find_model(self.student.path, self._folders(), self._is_original)
+
+    def differences(self, model: Path, *, with_weights: bool) -> list[str]:
+        """Describe how this model differs from `model`, by the best evidence that is left."""
+        if self.fingerprint == weights_fingerprint(model):
+            return []
+        record = self._record()
+        nearby = _model_nearby(self.source)
+        if record is None and (with_weights or nearby is None) and (original := self.find()):
+            record = BaseRecord.of(resolve("model", original), with_weights=with_weights)
+        if record is not None:
+            return record.differences(model, with_weights=with_weights)
+        if with_weights and self.fingerprint:
+            return ["other model files, whose weights cannot be compared"]
+        return saved_config_differences(self.source.checkpoint, model, nearby)
+
+    def _record(self) -> BaseRecord | None:
+        record = read_base_record(self.source.checkpoint) or read_base_record(self.source.export)
+        return record if record and self.fingerprint in (None, record.files) else None
+
+    def _is_original(self, model: Path) -> bool:
+        if (record := self._record()) is not None and record.weights:
+            return not record.differences(model)
+        return self.fingerprint in (None, weights_fingerprint(model))
 
     def required(self, needed: str) -> str:
         if (name := self.find()) is not None:
@@ -158,15 +202,9 @@ def _plan_merge(start: _Start, reader: CheckpointReader | None, model: str | Non
         )
     name = model or start.required("frozen weights")
     base = resolve("model", name)
-    if model and start.fingerprint not in (None, weights_fingerprint(base)):
-        log.warning(
-            "--model: the files of %s differ from those that the adapters were trained on. The "
-            "result is right only if it has the same weights.",
-            model,
-        )
     if reader is not None:
         adapters = checkpoint_adapters(reader, read_spec(base), lora)
     else:
         assert source.export is not None
         adapters = exported_adapters(source.export)
-    return start.plan(merged_tensors(base, adapters, lora), name)
+    return replace(start.plan(merged_tensors(base, adapters, lora), name), merges_adapters=True)

@@ -41,7 +41,7 @@ from megadistill.convert.weight_files import (
     resave_advice,
     stored_tensors,
 )
-from megadistill.resolve import local, looks_quantized
+from megadistill.resolve import SPARE_WEIGHTS, local, looks_quantized
 from megadistill.support.model_files import ADAPTER_CONFIG, ADAPTER_WEIGHTS, read_settings
 from megadistill.support.text_config import text_config
 from megadistill.support.training_outputs import enclosing_problem
@@ -52,8 +52,6 @@ _WEIGHT_SUFFIXES = (
     *(".safetensors", ".bin", ".pt", ".pth", ".ckpt", ".distcp"),
     *(".gguf", ".onnx", ".h5", ".msgpack", ".npz"),
 )
-_HARMLESS_SAFETENSORS = ("consolidated*", "optimizer*")
-"""Mistral's copy of the weights in its own layout, and optimizer states."""
 _TRAINED_PICKLES = ("non_lora_trainables.bin", "trainable_params.bin")
 """Trained weights that the scripts of LLaVA and LongLoRA save beside an adapter."""
 _GATHER = (
@@ -183,7 +181,7 @@ def _has_weights(file: Path) -> bool:
 
 
 def _is_stray_safetensors(name: str) -> bool:
-    is_harmless = any(fnmatch(name, pattern) for pattern in _HARMLESS_SAFETENSORS)
+    is_harmless = any(fnmatch(name, pattern) for pattern in SPARE_WEIGHTS)
     return name.endswith(".safetensors") and not is_harmless
 
 

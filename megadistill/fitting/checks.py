@@ -7,7 +7,7 @@ from pathlib import Path
 
 from megadistill.config.fit import FitConfig
 from megadistill.convert.families import read_spec
-from megadistill.convert.lineage import base_warnings, chat_notes, template_advice
+from megadistill.convert.lineage import base_warnings, chat_notes, check_related, template_advice
 from megadistill.convert.merging import open_compatible
 from megadistill.convert.same_weights import check_changed
 from megadistill.convert.standard_form import describe_borrowing
@@ -61,8 +61,9 @@ def check_inputs(config: FitConfig, *, download: bool = True) -> None:
         one.path: path for one, path in zip(config.specialists, directories, strict=False)
     }
     check_changed(specialists, base.directory)
+    check_related(directories[::-1], "Check that --base names the model that was fine-tuned.")
     notes = chat_notes(config.specialists[0].path, first.directory, base.directory)
-    for warning in (*base_warnings(base.directory, specialists), *notes):
+    for warning in (*base_warnings(base.directory, {}), *notes):
         log.warning("%s", warning)
 
 

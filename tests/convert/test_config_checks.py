@@ -138,9 +138,9 @@ def test_redundant_settings_that_agree_are_accepted(tmp_path, changes, caplog):
     assert not [record for record in caplog.records if record.name.startswith("megadistill")]
 
 
-def test_an_ignored_theta_gets_a_warning(tmp_path, caplog):
-    check(write_config(tmp_path, config(rope_parameters=PLAIN, rope_theta=1e4)))
-    assert re.search(r"rope_theta: found 10000.*500000", caplog.text)
+def test_two_different_thetas_are_rejected(tmp_path):
+    with pytest.raises(ValueError, match=r"rope_theta: found 10000.*500000"):
+        check(write_config(tmp_path, config(rope_parameters=PLAIN, rope_theta=1e4)))
 
 
 def test_rope_settings_beside_a_text_config_are_rejected_unless_they_repeat_it(tmp_path):

@@ -2,17 +2,21 @@
 
 import json
 import threading
+from base64 import b64decode
 from collections.abc import Iterator
 from http.server import BaseHTTPRequestHandler, HTTPServer
 from pathlib import Path
+from typing import ClassVar
 
 import pytest
 from huggingface_hub import constants, metadata_load
 
 from megadistill.convert.conversion import hf_to_megatron, megatron_to_hf
 from megadistill.convert.merging import merge_linear
-from megadistill.convert.model_card import CARD_FILE, Origin, model_card
+from megadistill.convert.model_card import CARD_FILE, Origin, model_card, public_settings
 from megadistill.convert.pushing import push_model
+from tests.compat.support import run_cli
+from tests.specialists import edit_json
 
 CARD = "---\nbase_model: org/base\nlicense: {}\n---\n# Mine\n"
 
@@ -66,7 +70,7 @@ def test_a_push_dry_run_lists_the_files_or_reports_missing_requirements(
     *files, total = push_model(model, "org/name", dry_run=True)
     names = ["README.md", "config.json", "generation_config.json", "model.safetensors"]
     assert [line.split()[1] for line in files] == names
-    assert "https://huggingface.co/org/name (public" in total
+    assert "https://huggingface.co/org/name (private" in total
     monkeypatch.setattr(constants, "HF_HUB_OFFLINE", True)
     with pytest.raises(ValueError, match="HF_HUB_OFFLINE=1"):
         push_model(model, "org/name")
@@ -81,15 +85,34 @@ def test_a_push_dry_run_lists_the_files_or_reports_missing_requirements(
 
 
 class Hub(BaseHTTPRequestHandler):
-    """Knows one repository, which is public, and lets nobody write."""
+    """Has the public repository org/name, to which nobody may write, and creates any other."""
+
+    is_private: ClassVar[dict[str, bool]] = {}
+    files: ClassVar[dict[str, bytes]] = {}
 
     def do_POST(self) -> None:
-        self.rfile.read(int(self.headers["Content-Length"]))
-        code = 409 if self.path == "/api/repos/create" else 403
-        self._answer(code, {"error": "not yours", "url": f"{constants.ENDPOINT}/org/name"})
+        lines = self.rfile.read(int(self.headers["Content-Length"])).splitlines()
+        body = json.loads(lines[0])
+        if self.path == "/api/repos/create":
+            name = f"{body['organization']}/{body['name']}"
+            code = 409 if name in self.is_private else 200
+            is_private = body.get("private") or body.get("visibility") == "private"
+            self.is_private.setdefault(name, is_private)
+            self._answer(code, {"url": f"{constants.ENDPOINT}/{name}"})
+        elif "/org/name/" in self.path:
+            self._answer(403, {"error": "not yours"})
+        elif "/preupload/" in self.path:
+            modes = {"uploadMode": "regular", "shouldIgnore": False}
+            self._answer(200, {"files": [file | modes for file in body["files"]]})
+        else:
+            files = [line["value"] for line in map(json.loads, lines) if line.get("key") == "file"]
+            self.files.update({file["path"]: b64decode(file["content"]) for file in files})
+            url = f"{constants.ENDPOINT}/org/new/commit/{'a' * 40}"
+            self._answer(200, {"commitUrl": url, "commitOid": "a" * 40})
 
     def do_GET(self) -> None:
-        self._answer(200, {"id": "org/name", "private": False, "siblings": []})
+        name = "/".join(self.path.partition("?")[0].split("/")[3:5])
+        self._answer(200, {"id": name, "private": self.is_private[name], "sha": "a" * 40})
 
     def _answer(self, code: int, content: object) -> None:
         data = json.dumps(content).encode()
@@ -108,6 +131,9 @@ def hub(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
         threading.Thread(target=server.serve_forever, daemon=True).start()
         monkeypatch.setattr(constants, "ENDPOINT", f"http://127.0.0.1:{server.server_port}")
         monkeypatch.setattr(constants, "HF_HUB_OFFLINE", False)
+        monkeypatch.setattr(constants, "HF_HUB_DISABLE_XET", True)
+        monkeypatch.setattr(Hub, "is_private", {"org/name": False})
+        monkeypatch.setattr(Hub, "files", {})
         monkeypatch.setenv("HF_TOKEN", "hf_test")
         yield
         server.shutdown()
@@ -116,7 +142,48 @@ def hub(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
 @pytest.mark.usefixtures("hub")
 def test_a_hub_failure_gives_a_one_line_error(model: Path) -> None:
     with pytest.raises(ValueError, match=r"/org/name: .*403") as caught:
-        push_model(model, "org/name")
+        push_model(model, "org/name", private=False)
     assert "\n" not in str(caught.value)
-    with pytest.raises(ValueError, match=r"/org/name: .*is public"):
-        push_model(model, "org/name", private=True)
+
+
+@pytest.mark.usefixtures("hub")
+def test_a_public_repository_gets_no_upload_by_default(model: Path) -> None:
+    with pytest.raises(ValueError, match=r"/org/name: .*is public.*--public"):
+        push_model(model, "org/name")
+
+
+@pytest.mark.usefixtures("hub")
+@pytest.mark.parametrize("option", ["", "--private", "--public"])
+def test_a_new_repository_is_public_only_on_request(model: Path, option: str) -> None:
+    assert run_cli(f"push {model} org/new {option}") == 0
+    assert Hub.is_private["org/new"] == (option != "--public")
+    assert Hub.files["model.safetensors"] == (model / "model.safetensors").read_bytes()
+
+
+@pytest.mark.usefixtures("hub")
+def test_a_push_uploads_only_the_model_and_no_local_paths(model: Path) -> None:
+    own = {file.name for file in model.iterdir()} | {"own.py", "tokenizer.json", "LICENSE"}
+    own |= {"adapter/adapter_config.json", "adapter/adapter_model.safetensors"}
+    stray = [".env", "rows.jsonl", "train.py", "training_args.bin", "wandb/run/config.json"]
+    stray += ["trainer_state.json", "checkpoint-5/config.json", "adapter/notes.txt"]
+    for name in (*own, *stray):
+        (model / name).parent.mkdir(parents=True, exist_ok=True)
+        if not (model / name).exists():
+            (model / name).write_text("{}")
+    edit_json(model / "config.json", _name_or_path="/home/ann/base", auto_map={"A": "own.Own"})
+    edit_json(model / "adapter/adapter_config.json", base_model_name_or_path="/home/ann/base")
+    left_out, _ = push_model(model, "org/new")
+    assert Hub.is_private["org/new"]
+    assert Hub.files.keys() == own
+    assert "rows.jsonl" in left_out
+    assert not any(b"/home/ann" in content for content in Hub.files.values())
+    settings = json.loads((model / "config.json").read_text())
+    assert settings["_name_or_path"] == "/home/ann/base"
+    assert json.loads(Hub.files["config.json"]) == settings | {"_name_or_path": "base"}
+
+
+def test_a_card_shows_only_the_numbers_and_names_of_a_config() -> None:
+    reward = {"kind": "custom", "import_path": "my.rewards:score", "weight": 0.5, "scale": None}
+    secret = {"kwargs": {"pin": 1234}, "url": "http://judge/v1", "prompt": "Ann has the flu."}
+    hidden = dict.fromkeys(secret, "(not shown)")
+    assert public_settings({"rewards": [reward | secret]}) == {"rewards": [reward | hidden]}

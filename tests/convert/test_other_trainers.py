@@ -302,6 +302,14 @@ def test_an_fsdp_step_stands_for_its_model(base, tuned, tmp_path, model, optimiz
         megatron_to_hf(step / "misspelled", tmp_path / "other", model=base)
 
 
+def test_the_config_beside_an_fsdp_checkpoint_must_agree_with_the_model(base, tuned, tmp_path):
+    dcp.save(read_all(tuned), checkpoint_id=tuned / "pytorch_model_fsdp_0", no_dist=True)
+    megatron_to_hf(tuned, tmp_path / "out", model=base)
+    edit_settings(tuned / "config.json", rms_norm_eps=0.25)
+    with pytest.raises(ValueError, match=r"rms_norm_eps = 0\.25"):
+        megatron_to_hf(tuned, tmp_path / "wrong", model=base)
+
+
 @pytest.mark.parametrize(
     ("name", "problem"),
     [("model.layers.9.mlp.up_proj.weight", "1 unexpected"), ("model.norm.weight", "shape")],

@@ -8,10 +8,14 @@ from pathlib import Path
 
 import pytest
 import torch
+from safetensors.torch import save_file
+from transformers import AutoModelForCausalLM
 
 import megadistill
 from megadistill.config import RunConfig, parse
 from megadistill.convert import conversion
+from megadistill.convert.base_record import BASE_FILE
+from megadistill.convert.peft_files import merge_adapter
 from megadistill.convert.student_record import RECORD_FILE
 from megadistill.rundir import WHOLE, RunDir, drop_checkpoint
 from megadistill.trainer import loop, setup
@@ -19,6 +23,7 @@ from megadistill.verify.small_run import WORDS, make_model, save_model
 from tests.compat.support import RELEASES, run_cli, unpack
 from tests.convert.conftest import assert_same, read_all
 from tests.convert.test_conversion import run_tool
+from tests.specialists import edit_json
 
 pytestmark = pytest.mark.megatron
 
@@ -214,10 +219,73 @@ def test_a_model_that_has_moved_or_changed_is_asked_for(
     assert "--model" in refused(run, f"--model {other}")
 
 
-def test_adapters_on_other_weights_get_a_warning(runs, caplog):
-    other = save_model(make_model(num_hidden_layers=2, seed=1), Path("other"))
-    megadistill.megatron_to_hf(runs / "lora", "out", model=other)
-    assert "--model: the files of other differ" in caplog.text
+def resaved(model, target, dtype):
+    """Save a model again with transformers, in another dtype and in many shards."""
+    shutil.copytree(model, target, ignore=shutil.ignore_patterns("model*"))
+    loaded = AutoModelForCausalLM.from_pretrained(model, dtype=dtype)
+    loaded.save_pretrained(target, max_shard_size="8KB")
+    return target
+
+
+def forget_base(run):
+    """Leave a run as release 0.7 wrote it."""
+    for file in run.rglob(BASE_FILE):
+        file.unlink()
+    for file in run.glob(f"checkpoints/*/{WHOLE}"):
+        marker = json.loads(file.read_text())
+        for listing in marker.values():
+            if isinstance(listing, dict):
+                listing.pop(BASE_FILE, None)
+        file.write_text(json.dumps(marker))
+
+
+@pytest.mark.parametrize("is_recorded", [True, False])
+@pytest.mark.parametrize("name", ["lora", "adapter"])
+def test_adapters_are_merged_into_other_weights_only_with_force(
+    original, runs, convert, refused, name, is_recorded
+):
+    run = runs / name
+    if not is_recorded:
+        forget_base(run)
+    if name == "adapter":
+        shutil.rmtree(run / "checkpoints")
+    copy = resaved(original / "student", Path("copy"), torch.float32)
+    convert(run, original / "runs/lora/export", f"--model {copy}")
+    other = shutil.copytree(original / "student", Path("other"))
+    tensors = read_all(other)
+    tensors["model.layers.1.mlp.up_proj.weight"] *= 1.01
+    save_file(tensors, other / "model.safetensors")
+    assert re.search("other base weights.*--force", refused(run, f"--model {other}"))
+    assert run_cli(f"convert hf {run} out --model {other} --force") == 0
+
+
+def test_a_resaved_base_is_recognized_after_the_original_is_gone(
+    original, runs, without_student, refused
+):
+    run = runs / "adapter"
+    expected = read_all(original / "runs/lora/export")
+    copy = resaved(without_student, Path("copy"), torch.bfloat16)
+    assert_same(read_all(megadistill.megatron_to_hf(run, "named", model=copy)), expected)
+    shutil.copytree(copy, original / "student")
+    assert_same(read_all(megadistill.megatron_to_hf(run, "found")), expected)
+    merge_adapter(run / "export", "merged")
+    shutil.rmtree(original / "student")
+    save_model(make_model(num_hidden_layers=2, seed=1), original / "student")
+    with pytest.raises(ValueError, match="other base weights"):
+        merge_adapter(run / "export", "wrong")
+    forget_base(run)
+    assert re.search("cannot be compared.*--force", refused(run, f"--model {copy}"))
+
+
+@pytest.mark.parametrize("is_recorded", [True, False])
+@pytest.mark.parametrize("name", ["full", "lora"])
+def test_a_model_with_other_settings_is_refused(original, runs, refused, name, is_recorded):
+    if not is_recorded:
+        forget_base(runs / name)
+    other = shutil.copytree(original / "student", Path("other"))
+    edit_json(other / "config.json", rms_norm_eps=0.25)
+    for source in (runs / name, runs / name / "exports/step-000002"):
+        assert re.search("rms_norm_eps.*0.25", refused(source, f"--model {other}"))
 
 
 def test_a_checkpoint_that_training_deletes_gives_way_to_a_newer_one(runs, convert, monkeypatch):

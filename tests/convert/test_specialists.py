@@ -1,5 +1,7 @@
 """Reading and merging specialists as other tools save them, against transformers and peft."""
 
+import shutil
+
 import peft
 import pytest
 import torch
@@ -27,6 +29,7 @@ from megadistill.preflight import check_model
 from megadistill.resolve import resolve
 from megadistill.support.model_files import read_settings
 from megadistill.verify.hugging_face import read_model
+from tests.compat.support import run_cli
 from tests.convert.conftest import read_all
 from tests.megatron import oracle
 from tests.specialists import (
@@ -325,17 +328,18 @@ def test_trained_tokens_are_merged_without_the_rest_of_the_embedding(tmp_path, e
     torch.testing.assert_close(logits(model, len(tokenizer)), logits(trained, len(tokenizer)))
 
 
-def test_new_rows_and_tokens_that_were_not_saved_get_a_warning(tmp_path, caplog):
+def test_unsaved_rows_get_a_warning_and_an_unsaved_tokenizer_is_an_error(tmp_path, caplog):
     base = write_base(tmp_path / "base", tied=False)
     write_adapter(base, tmp_path / "adapter", add_labels, ADAPTERS["head adapted"])
-    remove_tokenizer(tmp_path / "adapter")
     merged = merge_adapter(tmp_path / "adapter", tmp_path / "merged")
     check_model(merged)
     torch.testing.assert_close(
         weights_of(merged)[EMBEDDING][-1], weights_of(base)[EMBEDDING].mean(0)
     )
     assert f"new rows of {EMBEDDING}" in caplog.text
-    assert "no tokenizer" in caplog.text
+    with pytest.raises(ValueError, match="no tokenizer"):
+        merge_adapter(remove_tokenizer(tmp_path / "adapter"), tmp_path / "other")
+    assert not (tmp_path / "other").exists()
 
 
 @pytest.mark.parametrize("indices", [[1, 10**6], [-1, 2], "all", [1]])
@@ -462,9 +466,54 @@ def test_only_padding_and_numbered_spare_tokens_are_placeholders(tmp_path):
     assert vocabulary.meaningful == {*words}
 
 
-def test_a_merge_names_the_tokens_that_its_tokenizer_lacks(tmp_path, caplog):
+def test_a_merge_that_would_lose_tokens_is_rejected(tmp_path):
     base = write_base(tmp_path / "base")
     labels = write_specialist(base, tmp_path / "labels", add_labels)
     rename_token(base, "<|reserved_0|>", "<|verdict|>")
-    merge_linear([labels, base], tmp_path / "merged")
-    assert "'<|verdict|>'" in caplog.text
+    with pytest.raises(ValueError, match="verdict"):
+        merge_linear([labels, base], tmp_path / "merged")
+
+
+@pytest.mark.parametrize(
+    "command", ["merge {0} {1} {2}", "fapm {0} {2} --model {1}", "merge {0} {2} --model {1}"]
+)
+def test_unrelated_weights_are_mixed_only_with_force(tmp_path, capsys, command):
+    base = write_base(tmp_path / "base")
+    other = write_specialist(base, tmp_path / "other", lambda model, _: randomize(model))
+    command = "convert " + command.format(other, base, tmp_path / "out")
+    assert run_cli(command) == 2
+    assert "unrelated" in capsys.readouterr().err
+    assert not (tmp_path / "out").exists()
+    assert run_cli(f"{command} --force") == 0
+
+
+def randomize(model):
+    for parameter in model.parameters():
+        parameter.data = 0.02 * torch.randn_like(parameter)
+
+
+def test_models_with_different_windows_are_not_merged(tmp_path):
+    base = write_base(tmp_path / "base")
+    edit_json(base / "config.json", model_type="mistral", architectures=None, sliding_window=None)
+    other = shutil.copytree(base, tmp_path / "other")
+    edit_json(other / "config.json", sliding_window=8)
+    with pytest.raises(ValueError, match="sliding_window: found 8"):
+        merge_linear([base, other], tmp_path / "merged")
+
+
+def test_an_adapter_is_merged_only_into_the_base_that_it_was_trained_on(tmp_path):
+    base = write_base(tmp_path / "base")
+    adapter = tmp_path / "adapter"
+    trained = write_adapter(base, adapter, lambda *_: None, {})
+    AutoModelForCausalLM.from_pretrained(base).save_pretrained(
+        copy := shutil.copytree(base, tmp_path / "copy", ignore=lambda *_: ["model.safetensors"]),
+        max_shard_size="8KB",
+    )
+    merged = AutoModelForCausalLM.from_pretrained(merge_adapter(adapter, tmp_path / "out", copy))
+    torch.testing.assert_close(logits(merged, 30), logits(trained, 30), atol=1e-5, rtol=1e-4)
+    edit_json(copy / "config.json", rms_norm_eps=0.1)
+    sibling = write_specialist(base, tmp_path / "sibling")
+    for other, problem in ((copy, "rms_norm_eps"), (sibling, "other base weights")):
+        with pytest.raises(ValueError, match=f"{problem}.*--force"):
+            merge_adapter(f"{adapter}::{other}", tmp_path / "wrong")
+    assert run_cli(f"convert adapter {adapter} {tmp_path / 'forced'} --base {sibling} --force") == 0

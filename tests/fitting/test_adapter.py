@@ -2,6 +2,7 @@
 
 import json
 import os
+import shutil
 import subprocess
 import sys
 from dataclasses import replace
@@ -14,6 +15,7 @@ from tokenizers import Tokenizer, pre_tokenizers
 from tokenizers.models import BPE
 from transformers import AutoConfig, AutoModelForCausalLM, AutoTokenizer
 
+from megadistill.convert.adapter_tokenizer import pin_tokenizer_class
 from megadistill.fitting import adapter, rounds
 from megadistill.fitting.adapter import AdapterFit
 from megadistill.fitting.adapter_checks import adapter_problem
@@ -25,6 +27,7 @@ from megadistill.fitting.ranks import Ranks
 from megadistill.fitting.rows import Teacher
 from megadistill.pipelines.recover import adapter as recover_adapter
 from megadistill.rollout.backend.vllm_arguments import vllm_environment
+from megadistill.support.tokenizer_location import has_tokenizer
 from megadistill.verify.hugging_face import read_model
 from megadistill.verify.small_run import word_settings
 from tests.family_models import MODELS as FAMILY_MODELS
@@ -248,7 +251,7 @@ def test_vllm_serves_the_adapters_as_peft_computes_them(tmp_path):
 
 
 @pytest.mark.parametrize("settings", [{"tokenizer_class": "GPT2Tokenizer"}, {}])
-def test_the_adapter_splits_text_as_its_model_does(settings, tmp_path, caplog):
+def test_the_adapter_splits_text_as_its_model_does(settings, tmp_path):
     """Granite names GPT-2's class, which would join the digits that its own file keeps apart."""
     model = small_model("granite4", tmp_path)
     tokenizer = Tokenizer(BPE({"1": 0, "2": 1, "12": 2}, [("1", "2")]))
@@ -260,4 +263,9 @@ def test_the_adapter_splits_text_as_its_model_does(settings, tmp_path, caplog):
     AdapterFit(model=str(model), base=str(model), rank=1, rows=rows, target=target).run(Ranks())
     for directory in (model, target):
         assert AutoTokenizer.from_pretrained(directory).encode("12") == [0, 1]
-    assert "--tokenizer" not in caplog.text
+    (target / "chat_template.jinja").write_text("{{ messages }}")
+    Tokenizer(BPE({"1": 1, "2": 0}, [])).save(str(target / "tokenizer.json"))
+    other = shutil.copytree(target, tmp_path / "other")
+    pin_tokenizer_class(other, model)
+    assert not has_tokenizer(other)
+    assert (other / "chat_template.jinja").read_text() == "{{ messages }}"

@@ -1,9 +1,12 @@
 """The fit of specialists with added tokens, resized embeddings and other forms of tied weights."""
 
+import json
+
 import pytest
 import torch
 from transformers import AutoModelForCausalLM, AutoTokenizer
 
+from megadistill.api.fitting import fit_config, with_inputs
 from megadistill.convert.families import read_spec
 from megadistill.convert.merging import merge_linear
 from megadistill.convert.shapes import EMBEDDING, HEAD
@@ -106,3 +109,22 @@ def test_the_specialist_with_added_tokens_must_come_first(chat, tmp_path, capsys
     message = capsys.readouterr().err
     assert "specialists[1].path" in message
     assert "'<yes>'" in message
+
+
+def test_specialists_with_different_prompt_formats_need_a_choice(tmp_path):
+    base = write_base(tmp_path / "base")
+    models = [str(write_specialist(base, tmp_path / name)) for name in ("chat", "alpaca")]
+    text = (
+        "Below is an instruction that describes a task. Write a response that appropriately "
+        "completes the request.\n\n### Instruction:\nWhy?\n\n### Response:\nBecause."
+    )
+    files = [tmp_path / "chat.jsonl", tmp_path / "alpaca.jsonl"]
+    for file, row in zip(files, [{"prompt": "Why?", "answer": "So."}, {"text": text}], strict=True):
+        file.write_text(json.dumps(row) + "\n")
+    settings = {"base": str(base), "target": str(tmp_path / "out"), "gpus": 0}
+    with pytest.raises(ValueError, match="--prompt-format"):
+        with_inputs(fit_config(models, list(map(str, files)), settings, []))
+    settings["prompt_format"] = "alpaca"
+    assert (
+        len(with_inputs(fit_config(models, list(map(str, files)), settings, [])).specialists) == 2
+    )
