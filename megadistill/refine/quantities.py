@@ -75,7 +75,7 @@ def quantities(text: str) -> dict[Quantity, Quantity]:
 
 def without_quantities(text: str) -> str:
     """Remove the digits of a text, and the units that follow them."""
-    return re.sub(rf"\d[ {{]*(?:{_UNIT.pattern})*", " ", text)
+    return re.sub(rf"\d[ {{]*(?:{_UNIT.pattern}[\u00b2\u00b3]?)*", " ", text)
 
 
 def _leading_unit(text: str) -> Quantity:

@@ -60,6 +60,8 @@ def test_empty_rewrites_are_rejected() -> None:
         ("Final answer: 5", "Final answer: 5 mg", False),
         ("**Final answer:** 5 milligrams", "Final answer: 5 mg", True),
         ("Final answer: 0.005 g", "Final answer: 5mg", True),
+        ("The answer is 12 cm².", "The answer is 12 cm^2.", True),
+        ("The answer is 12 cm.", "The answer is 12 cm^2.", False),
         ("So take 5 mg.", "Final answer: 5 mg", True),
         ("Final answer: 5 mg", "Final answer: 5 mg/kg", False),
         ("Final answer: 3 weeks", "Final answer: 3 days", False),

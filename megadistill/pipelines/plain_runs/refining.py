@@ -8,7 +8,7 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
-from megadistill.config import RefineConfig, load
+from megadistill.config import RefineConfig
 from megadistill.config.inference import EngineConfig, ServedConfig
 from megadistill.config.matching import MatchConfig
 from megadistill.config.pipelines import SpecializeConfig
@@ -168,12 +168,11 @@ def plan_refinement(context: Context, rewriter: str, rows: Path, count: int) -> 
             f"{error}\nRefinement checks its rewrites with this encoder. Download it, name another "
             f"in {workspace.config_file(NAME)}, or leave out --rewriter."
         ) from None
-    is_in_use = _is_in_use(workspace, config)
     work, write_result = Pipeline(config.begun(), machine.on_gpu).plan()
     write_plan(work.root, work.stages)
 
     def finish() -> Refined:
-        if not is_in_use:
+        if not _is_in_use(workspace, config.root / "summary.json"):
             write_result()
         summary = read_json(config.root / "summary.json")
         assert summary is not None
@@ -191,14 +190,11 @@ def plan_refinement(context: Context, rewriter: str, rows: Path, count: int) -> 
     return Refinement(stages, finish)
 
 
-def _is_in_use(workspace: Workspace, config: RefineConfig) -> bool:
-    """Return whether RAFT has begun to train on the result of these settings, which must stay."""
-    files = (RunDir(workspace.runs / "raft").metrics_file, config.root / "refined.jsonl")
-    if not all(file.exists() for file in files):
+def _is_in_use(workspace: Workspace, summary: Path) -> bool:
+    """Return whether RAFT has begun to train on a result whose config has not been edited since."""
+    if not (summary.exists() and RunDir(workspace.runs / "raft").metrics_file.exists()):
         return False
-    stored = load(RefineConfig, config.root / "config.yaml")
-    sections = ("input", "rewrite", "filter", "fusion", "diagnose", "seed")
-    return all(getattr(stored, name) == getattr(config, name) for name in sections)
+    return workspace.config_file(NAME).stat().st_mtime <= summary.stat().st_mtime
 
 
 def _with_engines_of(tree: dict[str, Any], config: RefineConfig) -> RefineConfig:

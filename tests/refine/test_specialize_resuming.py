@@ -1,0 +1,26 @@
+"""RAFT within `specialize` keeps the refined answers that it began to train on."""
+
+import pytest
+
+from megadistill.refine import assembly
+from megadistill.rundir import RunDir
+from tests.pipelines import test_specialize
+from tests.refine.world import make_world
+from tests.tiny import write_model_config
+
+pytestmark = pytest.mark.integration
+
+bench = test_specialize.bench
+base = test_specialize.base
+
+
+def test_stricter_checks_do_not_change_the_answers_of_a_begun_run(bench, tmp_path, monkeypatch):
+    make_world(tmp_path, monkeypatch, test_specialize.ROWS)
+    settings = {"rewriter": str(write_model_config(tmp_path / "model", vocab_size=1000))}
+    bench.run(**settings, steps=1)
+    before = bench.records("raft")
+    assert before[0].answer.startswith("indeed")
+    RunDir.of(bench.config("raft")).metrics_file.touch()
+    monkeypatch.setattr(assembly, "changed_content", lambda *_: "other_numbers")
+    bench.run(**settings, steps=1)
+    assert bench.records("raft") == before
