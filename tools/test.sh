@@ -22,6 +22,8 @@ else
   .venv/bin/hf download ibm-granite/granite-4.0-350m --revision bd8a1497065c0d6ba1ef19af6b0d2b14bacf71c2 \
     --include '*.json' --include '*.txt' --include '*.jinja' --quiet ||
     echo "Granite's tokenizer is not available, so its tests are skipped."
+  .venv/bin/megadistill download sentence-transformers/paraphrase-multilingual-MiniLM-L12-v2 ||
+    echo "The multilingual encoder is not available, so its test is skipped."
   workers=3 # Many tests wait for Slurm, so it takes three workers to keep two cores busy.
 fi
 export OMP_NUM_THREADS=1 HF_HUB_OFFLINE=1 WANDB_MODE=offline

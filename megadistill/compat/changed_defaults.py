@@ -18,6 +18,8 @@ FIRST_FORMAT = 8
 """The first format whose runs began with today's defaults."""
 OLD_DEFAULTS: dict[str, Any] = {
     "checks.fp8_scores": True,
+    "checks.max_masked_fraction": 0.005,
+    "checks.max_mean_log_ratio": 0.02,
     "data.pools.*.turns": "last_unless_weighted",
 }
 """Dotted key -> the value that does what earlier formats did if it was unset. `*` is any name."""
