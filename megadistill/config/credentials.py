@@ -6,6 +6,7 @@ with one are refused. Stored configs may have one, so it is hidden wherever they
 
 import re
 from collections.abc import Iterator, Mapping
+from itertools import pairwise
 from typing import Any
 
 HIDDEN = "***"
@@ -17,13 +18,16 @@ ADVICE = (
     "cluster.setup, name it in an endpoint's api_key_env, or read it from os.environ in your code."
 )
 
-_NAME = (
-    r"(?:(?:[A-Z0-9]+_)*(?<!EOS_)(?<!BOS_)(?<!PAD_)(?:TOKEN|SECRET|PASSWD|JWT|CREDENTIALS)"
-    r"|(?:[A-Z0-9]+_)+(?:KEY|PASS|PAT)"
+_SECRET_NAME = (
+    r"(?:(?:[A-Z0-9]+_)*(?:SECRET|PASSWD|JWT)"
     r"|(?i:[\w-]*(?:(?:api|access|secret)[-_]?key|(?:access|api|auth|hf|hub)[-_]token"
-    r"|client[-_]secret|password|authorization)))"
+    r"|client[-_]secret|password)|(?:proxy-)?authorization))"
 )
-_OPTION = rf"--(?:{_NAME}|token)"
+_VAGUE_NAME = r"(?P<vague>(?i:(?:[\w-]*[-_])?(?:token|key|secret|credentials|pass|pat)))"
+"""Ordinary settings have these names too, such as `SPLIT_KEY`, so the value must look random."""
+_RANDOM = re.compile(r"(?<![A-Z0-9])(?=[A-Z]*[0-9])(?=[0-9]*[A-Z])[A-Z0-9]{12}", re.IGNORECASE)
+_NAME = rf"(?:{_SECRET_NAME}|{_VAGUE_NAME})"
+_OPTION = rf"--(?:{_SECRET_NAME}|token)"
 _ASSIGNMENT = re.compile(
     rf"""(?:(?<![\w-])(?:{_OPTION}[= ]|{_NAME}["']?(?:=|: ))|[?&](?:key|token|sig)=|wandb login )"""
     r"""["']?(?:Bearer |Basic )?(?P<value>(?!--)[^\s"'&,]+)"""
@@ -33,6 +37,7 @@ _KNOWN_PREFIX = re.compile(
     r"(?<![\w/-])(?:(?:hf|gh[pos])_[A-Za-z0-9]{30,}|sk-(?=[\w-]*[A-Za-z0-9]{20})[\w-]+)"
 )
 _REFERENCE = re.compile(r"^(?:Bearer|Basic) |\$\(.*|`.*|\$\{\w+(?::[-+?])?|\$[A-Za-z_]\w*|[{}]")
+_PATH = re.compile(r"^(?:~|\.\.?)?/|\.[a-z]{3,7}$")
 
 
 def hide_in_text(text: str, *, references: bool = False) -> str:
@@ -40,8 +45,8 @@ def hide_in_text(text: str, *, references: bool = False) -> str:
 
     def hide(match: re.Match[str]) -> str:
         value = match["value"]
-        is_literal = "$" not in value if match.re is _USER_INFO else _is_literal(value)
-        if not (is_literal or (references and "$" in value)):
+        is_secret = "$" not in value if match.re is _USER_INFO else _is_secret(value, match)
+        if not (is_secret or (references and "$" in value)):
             return match[0]
         return text[match.start() : match.start("value")] + HIDDEN + match[0].rpartition(value)[2]
 
@@ -55,16 +60,18 @@ def hide_secrets(tree: Any, key: str = "") -> Any:
     if isinstance(tree, Mapping):
         return {name: hide_secrets(value, f"{key}.{name}") for name, value in tree.items()}
     if isinstance(tree, list):
-        follows_option = [False, *(re.fullmatch(_OPTION, str(item)) for item in tree)]
-        return [HIDDEN if follows_option[i] else hide_secrets(v, key) for i, v in enumerate(tree)]
+        return [
+            HIDDEN if _is_secret_argument(previous, item) else hide_secrets(item, key)
+            for previous, item in pairwise(["", *tree])
+        ]
     if not isinstance(tree, str):
         return tree
-    if re.fullmatch(_NAME, key.rpartition(".")[2]) and _is_literal(tree):
+    if (name := re.fullmatch(_NAME, key.rpartition(".")[2])) and _is_secret(tree, name):
         return HIDDEN
     # Options are expanded into command lines and job scripts, which other users can read.
     is_option = key.endswith("options")
     is_prose = " " in tree and not is_option and "cluster" not in key.split(".")
-    return tree if is_prose else hide_in_text(tree, references=is_option)
+    return _KNOWN_PREFIX.sub(HIDDEN, tree) if is_prose else hide_in_text(tree, references=is_option)
 
 
 def shareable(tree: Mapping[str, Any]) -> dict[str, Any]:
@@ -92,7 +99,15 @@ def _changed_keys(tree: Any, hidden: Any, key: str) -> Iterator[str]:
         yield key
 
 
-def _is_literal(value: str) -> bool:
-    """Return whether a value is a secret itself, and not a variable, a command or a file's path."""
+def _is_secret_argument(option: object, value: object) -> bool:
+    """Return whether two consecutive words would put a secret on a command line."""
+    name = re.fullmatch(_OPTION, str(option))
+    return name is not None and ("$" in str(value) or _is_secret(str(value), name))
+
+
+def _is_secret(value: str, name: re.Match[str]) -> bool:
+    """Return whether the value of `name` is a secret, and not a variable, a command or a path."""
     text = _REFERENCE.sub("", value)
-    return len(text) >= MIN_SECRET_LENGTH and not text.startswith(("/", "~/", "./", "../"))
+    if len(text) < MIN_SECRET_LENGTH or text.startswith("--") or _PATH.search(text):
+        return False
+    return not name.groupdict().get("vague") or bool(_RANDOM.search(text))
