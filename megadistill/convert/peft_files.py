@@ -121,7 +121,6 @@ def write_adapter(
     }
     text = json.dumps(settings, indent=2) + "\n"
     (directory / ADAPTER_CONFIG).write_text(text, encoding="utf-8")
-    BaseRecord.of(base_directory, with_weights=True).write(directory)
     copies = {name: tensor.clone() for name, tensor in tensors}
     save_file(copies, directory / ADAPTER_WEIGHTS, metadata={"format": "pt"})
 

@@ -18,12 +18,12 @@ from megadistill.convert.weight_checks import check_weights
 from megadistill.convert.weight_files import INDEX_FILE, weight_map
 from megadistill.data.tokens.tokenizer_files import TEMPLATE_FILES, VOCABULARY_FILES
 from megadistill.resolve import HUB_NAME
-from megadistill.support.model_files import ADAPTER_CONFIG, ADAPTER_WEIGHTS
+from megadistill.support.model_files import ADAPTER_CONFIG
 from megadistill.support.training_outputs import inner_adapters
 
 _MODEL_FILES = (
-    *("config.json", "*quant*config.json", INDEX_FILE, ADAPTER_CONFIG, ADAPTER_WEIGHTS, BASE_FILE),
-    *(CARD_FILE, *COPIED_FILES, *VOCABULARY_FILES, *TEMPLATE_FILES),
+    *("config.json", "*quant*config.json", INDEX_FILE, ADAPTER_CONFIG, "adapter_model.*"),
+    *(BASE_FILE, CARD_FILE, *COPIED_FILES, *VOCABULARY_FILES, *TEMPLATE_FILES),
 )
 
 

@@ -22,6 +22,7 @@ from torch import Tensor
 from megadistill.config.lora import LoraConfig
 from megadistill.convert.adapter_tokenizer import pin_tokenizer_class
 from megadistill.convert.adapters import PEFT_PREFIX, with_adapters
+from megadistill.convert.base_record import BaseRecord
 from megadistill.convert.families import read_spec
 from megadistill.convert.hf_files import copy_auxiliary_files
 from megadistill.convert.merging import open_compatible, weighted_mean, write_merged
@@ -41,6 +42,7 @@ from megadistill.fitting.ranks import Ranks
 from megadistill.fitting.rows import Teacher, TokenRow
 from megadistill.fitting.solver import compute_dtype, fast_matmuls
 from megadistill.fitting.store import Store
+from megadistill.resolve import resolve
 from megadistill.support.atomic import atomic_directory, remove_incomplete
 from megadistill.support.model_files import ADAPTER_CONFIG, ADAPTER_WEIGHTS, read_settings
 from megadistill.support.progress import ShardProgress
@@ -169,6 +171,7 @@ class AdapterFit:
         with atomic_directory(self.target) as staging:
             modules = {name.rpartition(".")[2] for name in shapes}
             write_adapter(staging, tensors, lora, self.base, modules)
+            BaseRecord.of(resolve("model", self.base), with_weights=True).write(staging)
             copy_auxiliary_files(directory, staging)
             pin_tokenizer_class(staging, directory)
             (staging / CARD_FILE).write_text(model_card(origin), encoding="utf-8")

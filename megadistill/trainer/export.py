@@ -6,6 +6,7 @@ from pathlib import Path
 
 from megadistill.config import resolve_path
 from megadistill.convert.adapter_tokenizer import pin_tokenizer_class
+from megadistill.convert.base_record import BaseRecord
 from megadistill.convert.hf_files import copy_auxiliary_files, stop_like, writing_model
 from megadistill.convert.model_card import CARD_FILE, model_card
 from megadistill.convert.peft_files import write_adapter
@@ -106,6 +107,7 @@ def write_student(
         with atomic_directory(target) as directory:
             write_adapter(directory, tensors, student.lora, student.path)
             base = resolve("model", student.path)
+            BaseRecord.of(base, with_weights=True).write(directory)
             copy_auxiliary_files(base, directory)
             pin_tokenizer_class(directory, base)
             stop_like(directory, imitated_models(parts.config), base)

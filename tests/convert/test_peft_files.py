@@ -5,6 +5,7 @@ import shutil
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import peft
 import pytest
@@ -13,13 +14,16 @@ from safetensors.torch import load_file, save_file
 from transformers import AutoModelForCausalLM, PreTrainedModel
 
 from megadistill.config.lora import LoraConfig
+from megadistill.config.schema import StudentConfig
 from megadistill.convert.adapters import adapted_linears
 from megadistill.convert.families import AdapterSpec, read_spec
 from megadistill.convert.peft_files import merge_adapter, write_adapter
+from megadistill.convert.weight_files import StoredTensor
 from megadistill.data.tokens.tokenizer import load_tokenizer
 from megadistill.inference.model_argument import model_hash
 from megadistill.resolve import resolve
 from megadistill.support.model_files import ADAPTER_CONFIG, ADAPTER_WEIGHTS
+from megadistill.weight_sync.files import publish_adapter
 from tests.convert.conftest import assert_same, read_all
 from tests.tiny import CHAT_TEMPLATE, make_tokenizer
 
@@ -180,6 +184,14 @@ def test_the_merged_model_uses_the_chat_template_of_the_adapter(base: Path, tmp_
         "<|assistant|>", "<|user|>"
     )
     assert (merged / "generation_config.json").is_file()
+
+
+def test_a_weight_sync_reads_none_of_the_base_weights(base: Path, tmp_path: Path) -> None:
+    student = StudentConfig(path=str(base), lora=LoraConfig(rank=1, alpha=1))
+    with mock.patch.object(StoredTensor, "first_values") as read:
+        published = publish_adapter([("a", torch.zeros(1))], tmp_path, 1, student)
+    assert published.files[0].is_file()
+    read.assert_not_called()
 
 
 def test_a_directory_without_an_adapter_config_is_rejected(base: Path, tmp_path: Path) -> None:

@@ -165,6 +165,7 @@ def test_a_run_and_each_of_its_checkpoints_equal_its_exports(original, runs, con
 
 def test_a_run_that_exports_an_adapter_gives_the_merged_model(original, runs, convert):
     merged = original / "runs/lora/export"
+    assert (runs / "adapter/export" / BASE_FILE).is_file()
     convert(runs / "adapter", merged)
     shutil.rmtree(runs / "adapter/checkpoints")
     assert "adapter/export" in convert(runs / "adapter", merged)

@@ -16,6 +16,7 @@ from tokenizers.models import BPE
 from transformers import AutoConfig, AutoModelForCausalLM, AutoTokenizer
 
 from megadistill.convert.adapter_tokenizer import pin_tokenizer_class
+from megadistill.convert.base_record import read_base_record
 from megadistill.fitting import adapter, rounds
 from megadistill.fitting.adapter import AdapterFit
 from megadistill.fitting.adapter_checks import adapter_problem
@@ -261,6 +262,7 @@ def test_the_adapter_splits_text_as_its_model_does(settings, tmp_path):
     target = tmp_path / "adapter"
     rows = two_teachers(model, model, 2)
     AdapterFit(model=str(model), base=str(model), rank=1, rows=rows, target=target).run(Ranks())
+    assert read_base_record(target).differences(model) == []
     for directory in (model, target):
         assert AutoTokenizer.from_pretrained(directory).encode("12") == [0, 1]
     (target / "chat_template.jinja").write_text("{{ messages }}")
