@@ -1,7 +1,8 @@
 """All-reduce bandwidth benchmark across the nodes of a job. Rank 0 prints the result in GB/s.
 
 Run `python -m megadistill.verify.all_reduce` with RANK, WORLD_SIZE, MASTER_ADDR and MASTER_PORT set
-as under torchrun. It uses NCCL with one GPU per process, or Gloo if there are no GPUs.
+as under torchrun. It uses NCCL with one GPU per process, or Gloo if there are no GPUs. On several
+nodes, also set MEGADISTILL_TOKEN_DIR to a directory that they share.
 """
 
 import json

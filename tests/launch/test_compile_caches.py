@@ -6,6 +6,7 @@ import stat
 import sys
 import tempfile
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
@@ -41,6 +42,12 @@ def test_nodes_share_no_cache_even_if_a_job_inherits_the_defaults(monkeypatch):
     assert compile_caches({}) == first
     monkeypatch.setattr(socket, "gethostname", lambda: "another-node")
     assert root_of(compile_caches(first)) != root_of(first)
+
+
+def test_kernels_avoid_a_temporary_directory_that_is_mounted_noexec(tmp_path, monkeypatch):
+    monkeypatch.setenv("MEGADISTILL_CACHE", str(tmp_path / "cache"))
+    monkeypatch.setattr(os, "statvfs", lambda _: SimpleNamespace(f_flag=os.ST_NOEXEC))
+    assert root_of(compile_caches({})).parent == tmp_path / "cache"
 
 
 @pytest.mark.parametrize("fault", ["writable", "link", "owner"])

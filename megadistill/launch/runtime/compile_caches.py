@@ -10,6 +10,8 @@ import tempfile
 from collections.abc import Mapping
 from pathlib import Path
 
+from megadistill.config.fields import cache_dir
+
 NODE_CACHES = {
     "TRITON_CACHE_DIR": "triton",
     "TORCHINDUCTOR_CACHE_DIR": "inductor",
@@ -17,6 +19,7 @@ NODE_CACHES = {
 }
 """Variable -> its directory in the node's cache."""
 PREFIX = "megadistill-kernels-"
+NOEXEC = getattr(os, "ST_NOEXEC", 0)  # macOS lacks it.
 
 
 def compile_caches(environment: Mapping[str, str]) -> dict[str, str]:
@@ -28,12 +31,15 @@ def compile_caches(environment: Mapping[str, str]) -> dict[str, str]:
 
 
 def _private_directory() -> Path:
-    # Some sites put TMPDIR on a shared file system, so the name includes the host's.
-    path = Path(tempfile.gettempdir(), f"{PREFIX}{os.getuid()}-{socket.gethostname()}")
+    parent = Path(tempfile.gettempdir())
+    if parent.exists() and os.statvfs(parent).f_flag & NOEXEC:  # Kernels would not load.
+        parent = cache_dir()
+    # The parent may be on a shared file system, so the name includes the host's.
+    path = parent / f"{PREFIX}{os.getuid()}-{socket.gethostname()}"
     if not os.path.lexists(path):
         path.mkdir(mode=0o700, parents=True, exist_ok=True)
     status = path.lstat()
     if stat.S_ISDIR(status.st_mode) and status.st_uid == os.getuid() and not status.st_mode & 0o077:
         return path
     # Compiled kernels are code, so a directory that someone else has prepared cannot be used.
-    return Path(tempfile.mkdtemp(prefix=PREFIX))
+    return Path(tempfile.mkdtemp(prefix=PREFIX, dir=parent))
