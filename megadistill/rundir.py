@@ -28,8 +28,20 @@ from dataclasses import asdict, dataclass, replace
 from pathlib import Path
 from typing import Any
 
-from megadistill.compat.changed_defaults import has_old_defaults, with_begun_defaults
-from megadistill.compat.formats import CURRENT_FORMAT, check_format, check_number, write_format
+from megadistill.compat.changed_defaults import (
+    FIRST_FORMAT,
+    MARK,
+    began_with_old_defaults,
+    has_old_defaults,
+    with_begun_defaults,
+)
+from megadistill.compat.formats import (
+    CURRENT_FORMAT,
+    check_format,
+    check_number,
+    read_format,
+    write_format,
+)
 from megadistill.config import RunConfig, dump, first_day, load, parse, read_tree, resolve_path
 from megadistill.config.algorithm import DistillationConfig
 from megadistill.config.credentials import hide_secrets
@@ -165,6 +177,9 @@ class RunDir:
                 self._record_earlier_paths(config)
             if has_old_defaults(self.path):  # The new format number would hide them.
                 write_atomic(self.config_file, dump(self.load_config()))
+                (self.path / MARK).touch()
+            elif (read_format(self.path) or 0) < FIRST_FORMAT:  # Its rows are read anew.
+                self.data_file.unlink(missing_ok=True)
         keep_reading(self.path)
         write_format(self.path)
         if self._changes_length(changed, config) and self.read_progress().step:
@@ -206,7 +221,7 @@ class RunDir:
 
     def as_begun(self, config: RunConfig) -> RunConfig:
         """Give the unset date, split and changed defaults the values that the run began with."""
-        if self.metrics_file.exists() and self.config_file.exists():
+        if began_with_old_defaults(self.path) and self.config_file.exists():
             config = with_begun_defaults(config, self.load_config())
         date = config.data.date or first_day(self.config_file, "data", "date")
         data = with_split(config.data, stored_split(self.config_file))

@@ -54,3 +54,12 @@ def test_another_directory_or_an_unknown_group_changes_nothing(run, tmp_path, ca
     assert run_cli(f"share {run.path} no-such-team") == 2
     assert "no-such-team" in capsys.readouterr().err
     assert mode(run.path) == 0o700
+
+
+def test_a_secret_that_an_earlier_release_stored_is_not_shared(run, capsys):
+    (run.path / "report/stage.yaml").write_text("cluster: {environment: {HF_TOKEN: made-up-key}}")
+    assert run_cli(f"share {run.path} {GROUP.gr_name}") == 2
+    message = capsys.readouterr().err
+    assert "stage.yaml: found a secret in cluster.environment.HF_TOKEN" in message
+    assert "made-up-key" not in message
+    assert mode(run.path) == 0o700

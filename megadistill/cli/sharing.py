@@ -7,12 +7,13 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Annotated
 
+import yaml
 from typer import Argument
 
 from megadistill.cli.application import app, command, echo
 from megadistill.compat.formats import STORED_CONFIGS
+from megadistill.config.core_yaml import read_yaml
 from megadistill.config.credentials import secret_problems
-from megadistill.config.loading import read_tree
 
 PRIVATE = ("control", "jobs")
 """The folders with a run's token, and with its job scripts and pickles."""
@@ -29,13 +30,16 @@ def share(
 
     The group cannot change the run or reach its processes. To undo this, run `chmod go= DIRECTORY`.
     """
-    configs = [directory / name for name in STORED_CONFIGS if (directory / name).is_file()]
-    if not configs:
+    if not any((directory / name).is_file() for name in STORED_CONFIGS):
         raise ValueError(f"{directory}: found no stored config, expected the directory of a run")
-    for file in configs:
-        if problems := secret_problems(read_tree(file)):
-            keys = ", ".join(problem.partition(": ")[0] for problem in problems)
-            raise ValueError(f"{file}: found a secret in {keys}. Revoke it, and delete it there.")
+    for file in directory.rglob("*.yaml"):
+        with suppress(yaml.YAMLError):
+            tree = read_yaml(file.read_text("utf-8", errors="replace"))
+            if problems := secret_problems({"": tree}):
+                key = problems[0].partition(": ")[0].lstrip(".")
+                raise ValueError(
+                    f"{file}: found a secret in {key}. Revoke it, and delete it there."
+                )
     try:
         group_id = grp.getgrnam(group).gr_gid
     except KeyError:

@@ -33,7 +33,11 @@ def results(root: Path) -> str:
     if (root / study.FILE).exists():  # A study also reports on some of its runs.
         return study.write_report(root)
     status = f"`megadistill status {shell_word(root)}`"
-    if not WorkflowState.of(root, read=read_plan).is_finished:
+    state = WorkflowState.of(root, read=read_plan)
+    # The plan has absolute paths, so a copy of a directory can only go by its result files.
+    is_copy = not all(stage.root.resolve().is_relative_to(root.resolve()) for stage in state.stages)
+    has_result = any((root / name).exists() for name in ("summary.json", "report/table.md"))
+    if not (state.is_finished or (is_copy and has_result)):
         raise ValueError(f"{root}: its work has not finished. Check it with {status}.")
     config = root / "config.yaml"
     match kind_of(config) if config.exists() else None:

@@ -4,7 +4,9 @@ A stored config leaves out an `added_setting` that has its default, so it does n
 what an earlier release did.
 """
 
+import json
 from collections.abc import Sequence
+from contextlib import suppress
 from pathlib import Path
 from typing import Any, TypeVar
 
@@ -16,18 +18,31 @@ Section = TypeVar("Section")
 
 FIRST_FORMAT = 8
 """The first format whose runs began with today's defaults."""
+MARK = "OLD_DEFAULTS"
+"""The file that marks a directory which an earlier format began, once its number is raised."""
 OLD_DEFAULTS: dict[str, Any] = {
     "checks.fp8_scores": True,
-    "checks.max_masked_fraction": 0.005,
-    "checks.max_mean_log_ratio": 0.02,
     "data.pools.*.turns": "last_unless_weighted",
 }
 """Dotted key -> the value that does what earlier formats did if it was unset. `*` is any name."""
 
 
+def has_trained(run: Path) -> bool:
+    """Return whether a run has taken a step. One that has not follows today's defaults."""
+    with suppress(OSError, ValueError):
+        if json.loads((run / "state" / "progress.json").read_bytes()).get("step"):
+            return True
+    return any(run.glob("checkpoints/step-*"))
+
+
 def has_old_defaults(run: Path) -> bool:
     """Return whether a run has trained, and only with releases before `FIRST_FORMAT`."""
-    return (read_format(run) or 0) < FIRST_FORMAT and (run / "metrics.jsonl").exists()
+    return (read_format(run) or 0) < FIRST_FORMAT and has_trained(run)
+
+
+def began_with_old_defaults(run: Path) -> bool:
+    """Return whether such a release began the run, even if this one has resumed it since."""
+    return has_old_defaults(run) or (run / MARK).exists()
 
 
 def with_old_defaults(stored: dict[str, Any]) -> dict[str, Any]:

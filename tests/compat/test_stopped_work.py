@@ -1,14 +1,16 @@
 """Work that was stopped with Ctrl-C under release 0.7 goes on, and keeps what it had finished."""
 
+import shutil
 import subprocess
 import sys
 
 import pytest
 
 from megadistill.config import RunConfig, load
+from megadistill.config.stored_reading import source_as_begun
 from megadistill.metrics import read_metrics
 from megadistill.rundir import RunDir
-from tests.compat.support import STOPPED_RUNS, ScriptedEndpoint
+from tests.compat.support import STOPPED_RUNS, ScriptedEndpoint, run_cli
 from tests.compat.test_directories import evaluate, refine, results
 
 pytestmark = [pytest.mark.integration, pytest.mark.parametrize("version", ["0.7"])]
@@ -76,3 +78,26 @@ def test_a_run_keeps_its_old_defaults_once_its_format_is_raised(work):
     new = load(RunConfig, file, [*overrides, "name=new"])
     RunDir.of(new).create(new)
     assert defaults(RunDir.of(new).load_config()) == (None, False)
+
+
+def test_a_run_that_failed_before_its_first_step_gets_todays_defaults(work):
+    _, file, *overrides = STOPPED_RUNS["0.7"]
+    config = load(RunConfig, file, overrides)
+    run = RunDir.of(config)
+    shutil.rmtree(run.path / "checkpoints")
+    run.write_progress({"step": 0})
+    run.metrics_file.write_text('{"step": 0}\n')
+    run.create(config)
+    stored = run.load_config()
+    assert (stored.checks, stored.data.pools) == (config.checks, config.data.pools)
+    assert not run.data_file.exists()
+    assert not source_as_begun(config.data.pools["words"].sources[0], run.path).all_splits
+
+
+@pytest.mark.parametrize(("name", "text"), [("refine", "3 fused"), ("eval", "MedQA")])
+def test_finished_work_is_reported_after_it_has_moved(work, capsys, name, text):
+    (work / "runs" / name).rename(work / "moved")
+    (work / f"runs/stopped_{name}").rename(work / "unfinished")
+    assert run_cli("report moved") == 0
+    assert text in capsys.readouterr().out
+    assert run_cli("report unfinished") == 2
