@@ -2,7 +2,7 @@
 
 import datetime
 from collections.abc import Iterator
-from typing import Annotated, Literal
+from typing import Annotated, Literal, Self
 
 from pydantic import Field
 
@@ -69,6 +69,18 @@ class RowsSource(SourceConfig, SidecarConfig):
     """
     limit: PositiveInt | None = None
     """Use only the first `limit` matching rows."""
+    _purpose: Split = "train"
+
+    @property
+    def purpose(self) -> Split:
+        """The split to read if the rows have several."""
+        return self._purpose
+
+    def for_purpose(self, purpose: Split) -> Self:
+        """Return the source as a held-out pool or an evaluation reads it."""
+        source = self.model_copy()
+        source._purpose = purpose
+        return source
 
 
 class FileSource(RowsSource):
@@ -85,6 +97,13 @@ class FileSource(RowsSource):
     @property
     def location(self) -> Location:
         return Location("data", self.path)
+
+    @property
+    def purpose(self) -> Split:
+        return self.split or "train"
+
+    def for_purpose(self, purpose: Split) -> Self:
+        return self.model_copy(update={"split": self.split or purpose})
 
 
 class DatasetSource(RowsSource):

@@ -36,7 +36,7 @@ class DataFilesConfig(Config):
     """
     all_splits: bool = added_setting(False)
     """Also read the files and rows whose name or `split` column marks them as test or validation
-    data. A file that is named explicitly is always read.
+    data. A test file that `files` names is read anyway.
     """
     licence: str = "unknown"
     """The license to state in the data card."""

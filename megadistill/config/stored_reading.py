@@ -8,6 +8,7 @@ import os
 from pathlib import Path
 from typing import TypeVar
 
+from megadistill.compat.changed_defaults import FIRST_FORMAT, MARK, has_trained
 from megadistill.compat.formats import STORED_CONFIGS, read_format
 from megadistill.config.data import DataConfig
 from megadistill.config.fields import Config
@@ -18,9 +19,7 @@ Rows = TypeVar("Rows", bound=Config)
 
 PLAIN_TEXT = "PLAIN_TEXT"
 """The file that marks a directory in which `text_format: auto` means `plain`."""
-ALL_SPLITS = "ALL_SPLITS"
-"""The file that marks a directory in which every source has `all_splits: true`."""
-_FIRST_FORMATS = {PLAIN_TEXT: 5, ALL_SPLITS: 8}
+_FIRST_FORMATS = {PLAIN_TEXT: 5, MARK: FIRST_FORMAT}
 """For each mark, the first format that does not get it."""
 
 
@@ -35,10 +34,15 @@ def source_as_begun(source: Rows, root: Path) -> Rows:
     """Return a source as the work in `root` reads it. The directory need not exist."""
     if not isinstance(source, SidecarConfig):
         return source
-    settings: dict[str, object] = {"all_splits": True} if _has_mark(root, ALL_SPLITS) else {}
+    settings: dict[str, object] = {"all_splits": True} if _has_mark(root, MARK) else {}
     if source.text_format == "auto" and _has_mark(root, PLAIN_TEXT):
         settings["text_format"] = "plain"
     return source.model_copy(update=settings)
+
+
+def skips_documents(root: Path) -> bool:
+    """Return whether the work in `root` began when unreadable documents were only skipped."""
+    return _has_mark(root, MARK)
 
 
 def data_as_begun(data: DataConfig, root: Path) -> DataConfig:
@@ -57,5 +61,7 @@ def _has_mark(root: Path, mark: str) -> bool:
     for directory in (root, *owners):
         if any((directory / name).exists() for name in STORED_CONFIGS):
             is_older = (read_format(directory) or 0) < _FIRST_FORMATS[mark]
+            if mark == MARK and (directory / "state").is_dir():
+                is_older = is_older and has_trained(directory)
             return is_older or (directory / mark).exists()
     return False

@@ -26,7 +26,7 @@ from megadistill.data.readers.class_labels import class_names, with_class_names
 from megadistill.data.readers.files import Row, files_of, read_all, read_split
 from megadistill.data.readers.header import repeats_header
 from megadistill.data.readers.limits import checked
-from megadistill.data.readers.splits import SplitFilter, is_split_column, split_named
+from megadistill.data.readers.splits import SplitFilter, selects_split, split_named
 from megadistill.data.records import Record
 from megadistill.data.row_filters import matching_rows
 from megadistill.data.rows.cells import Cells, json_value
@@ -93,9 +93,9 @@ def read_pool(
 
 
 def for_split(source: AnySource, split: Split) -> AnySource:
-    """Make a file source read this split of its files and rows, unless it chooses for itself."""
-    if isinstance(source, FileSource) and source.split is None and not source.all_splits:
-        return source.model_copy(update={"split": split})
+    """Make a source read this split of its files and rows, unless it chooses for itself."""
+    if isinstance(source, RowsSource) and not source.all_splits:
+        return source.for_purpose(split)
     return source
 
 
@@ -135,20 +135,19 @@ def source_rows(source: RowsSource) -> Iterator[Row]:
 def _all_rows(source: RowsSource) -> Iterable[Row]:
     """Yield the rows of the source's split. A `where` on a `split` column overrides that."""
     all_splits = source.all_splits or bool(source.row and source.row.all_splits)
-    by_column = not all_splits and not any(map(is_split_column, source.where))
+    by_column = not all_splits and not selects_split(source.where)
     if isinstance(source, FileSource):
-        split = source.split or "train"
-        return read_split(source.path, split, all_splits=all_splits, by_column=by_column)
+        return read_split(source.path, source.purpose, all_splits=all_splits, by_column=by_column)
     if isinstance(source, DatasetSource):
-        by_column &= _is_for_training(source)
+        by_column &= _may_mix_splits(source)
         read = partial(_dataset_rows, source)
     else:
         assert isinstance(source, CustomSource)
         read = partial(_custom_rows, source)
-    return filter(SplitFilter(read, "train").keeps, read()) if by_column else read()
+    return filter(SplitFilter(read, source.purpose).keeps, read()) if by_column else read()
 
 
-def _is_for_training(source: DatasetSource) -> bool:
+def _may_mix_splits(source: DatasetSource) -> bool:
     return not source.all_splits and split_named(source.split)[0] in ("train", None)
 
 
@@ -355,7 +354,7 @@ def _load_dataset(source: DatasetSource) -> Any:  # `datasets` has no type annot
             if not is_saved:
                 builder = datasets.load_dataset_builder(str(directory), source.subset)
                 dataset_files.check_files(builder, source.prompt)
-                if _is_for_training(source):
+                if source.purpose == "train" and _may_mix_splits(source):
                     dataset_files.check_no_test_files(builder, source.split, directory)
                 builder.download_and_prepare()
                 return builder.as_dataset(split=source.split)

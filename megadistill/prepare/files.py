@@ -16,7 +16,7 @@ from megadistill.data.readers.files import Longest, Row, read_all
 from megadistill.data.readers.files import files_of as files_at
 from megadistill.data.readers.hub import HubFile, download_files, list_files
 from megadistill.data.readers.paths import split_files
-from megadistill.data.readers.splits import SplitFilter, is_split_column
+from megadistill.data.readers.splits import SplitFilter, selects_split
 from megadistill.prepare.sampling import shard_order
 from megadistill.resolve import TOKENIZER_FILES as TOKENIZER_FILES
 from megadistill.resolve import NotCachedError, locate, split_hub_name
@@ -132,7 +132,7 @@ def split_filter(
 ) -> Callable[[Row], bool]:
     """Return a test that rejects the rows whose column marks them as test or validation data."""
     row = part.row if isinstance(part, PartConfig) else part
-    if part.source.all_splits or row.all_splits or any(map(is_split_column, part.where)):
+    if part.source.all_splits or row.all_splits or selects_split(part.where):
         return lambda _: True
     return SplitFilter(lambda: read_all(files, longest), "train").keeps
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import os
 import shutil
 import time
 from collections.abc import Iterable, Mapping
@@ -10,11 +11,16 @@ from dataclasses import fields
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+from megadistill.compat.changed_defaults import began_with_old_defaults
 from megadistill.config import RunConfig
 from megadistill.config.algorithm import DistillationConfig
+from megadistill.config.data import FileSource, PoolConfig
 from megadistill.config.stored_reading import data_as_begun
 from megadistill.data.pools import PromptPool, make_pools
 from megadistill.data.prompt_table import PromptTable
+from megadistill.data.readers.files import files_of
+from megadistill.data.readers.notices import warn_once
+from megadistill.data.readers.splits import splits_of_paths
 from megadistill.preflight import longest_answered, used_pools
 from megadistill.rundir import RunDir
 from megadistill.support.atomic import sync_tree, write_atomic
@@ -34,13 +40,16 @@ def read_pools(
     """Build the pools exactly as the run trains on them. By default, these are all that it uses."""
     algorithm = config.algorithm
     answered = algorithm.answered_pools
+    root = RunDir.of(config).path
     pools: dict[str, PromptPool] = {}
     for name in used_pools(config) if names is None else names:
+        if began_with_old_defaults(root) and not config.data.pools[name].heldout:
+            _warn_of_test_files(config.data.pools[name])
         # A branch that only samples keeps its prompts, however long their answers are.
         only_samples = isinstance(algorithm, DistillationConfig) and name not in answered
         only_samples &= not config.data.pools[name].heldout
         pools |= make_pools(
-            data_as_begun(config.data, RunDir.of(config).path),
+            data_as_begun(config.data, root),
             tokenizer,
             config.seed,
             [name],
@@ -52,6 +61,22 @@ def read_pools(
             teacher_columns=config.teacher_columns,
         )
     return pools
+
+
+def _warn_of_test_files(pool: PoolConfig) -> None:
+    """Name a test file that a run keeps training on, because an earlier release began with it."""
+    for source in pool.sources:
+        files = files_of(source.location) if isinstance(source, FileSource) else []
+        if len(files) < 2:
+            continue
+        base = os.path.commonpath(files)
+        marks = zip(files, splits_of_paths([file.relative_to(base) for file in files]), strict=True)
+        tests = [file for file, (split, _) in marks if split in ("validation", "test")]
+        if 0 < len(tests) < len(files):
+            warn_once(
+                f"{tests[0]} seems to be test data, but this run began with it and still trains on "
+                "it. To leave it out, start again under a new name."
+            )
 
 
 def pools_directory(run: RunDir) -> Path:

@@ -135,8 +135,9 @@ def test_rows_of_separators_keep_their_numbers_but_empty_lines_have_none(tmp_pat
 
 
 def test_only_a_last_row_of_totals_is_left_out(tmp_path):
-    rows = read(write(tmp_path, "prompt,n\nTotal,3\na,4\nTotal,7\n"))
-    assert rows == [{"prompt": "Total", "n": "3"}, {"prompt": "a", "n": "4"}]
+    rows = read(write(tmp_path, "prompt,n\nSum,3\na,4\nTotal,7\n"))
+    assert rows == [{"prompt": "Sum", "n": "3"}, {"prompt": "a", "n": "4"}]
+    assert len(read(write(tmp_path, "op,a,b,answer\nsum,1,2,3\nmax,1,2,2\nsum,3,4,7\n"))) == 3
 
 
 @pytest.mark.parametrize(
@@ -147,6 +148,7 @@ def test_only_a_last_row_of_totals_is_left_out(tmp_path):
         ("\ufeffFrage,Antwort\n", '\ufeff"Frage","Antwort"\nc,d'),
         ("Frage,Antwort\n", "Antwort,Frage\nd,c"),
         ("Quiz for March\nFrage,Antwort,id\n", "Quiz for March\nFrage,Antwort,id\nc,d"),
+        ("Frage,Antwort\n", "Total,1\nFrage,Antwort\nc,d"),
         ("sep=,\nFrage,Antwort\n", "sep=,\nFrage,Antwort\nc,d"),
     ],
 )

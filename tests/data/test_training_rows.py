@@ -19,8 +19,11 @@ from megadistill.data.readers import columnar
 from megadistill.data.readers.files import BadRowError, read_rows
 from megadistill.data.rows.conversion import to_record
 from megadistill.data.sources import for_split, read_pool
+from megadistill.rundir import RunDir
+from megadistill.trainer.pools import read_pools
 from tests.chat_templates import chat_tokenizer
 from tests.data.test_layouts import ASK, HELLO, HI, HIGH, turn, write
+from tests.tiny import camopd_tree, make_config
 
 
 def prompts(source, **pool):
@@ -51,6 +54,11 @@ def folder(tmp_path, names):
         ("train/blood_test test/a", "train/blood_test", "test/a"),
         ("blood_tests imaging", "blood_tests imaging", "blood_tests imaging"),
         ("train exam", "exam train", "exam"),
+        ("train notes qa_testing", "notes train", "qa_testing"),
+        ("training_questions evaluation_prompts", "training_questions", "evaluation_prompts"),
+        ("train-0-of-1-a1f3 evaluation-0-of-1-c9d", "train-0-of-1-a1f3", "evaluation-0-of-1-c9d"),
+        ("训练集 测试集", "训练集", "测试集"),
+        ("arm_training diet eye_tests", *["arm_training diet eye_tests"] * 2),
     ],
 )
 def test_training_and_evaluation_read_their_own_files(tmp_path, names, trained, tested):
@@ -72,7 +80,7 @@ def test_a_test_file_that_is_named_is_read(tmp_path, path):
     assert prompts(FileSource(path=f"{base}/{path}")) == ["test"]
 
 
-@pytest.mark.parametrize("names", ["test", "dev test", "blood_test imaging"])
+@pytest.mark.parametrize("names", ["test", "dev test", "blood_test imaging leg_training"])
 def test_a_folder_without_clear_training_files_is_an_error(tmp_path, names):
     path = str(folder(tmp_path, names))
     with pytest.raises(ValueError, match="all_splits"):
@@ -107,6 +115,30 @@ def test_columns_that_name_topics_drop_nothing(tmp_path):
     topics = ["blood test", "web development", "latest", ""]
     rows = ({"prompt": f"On {name}", "subset": name, "category": "test"} for name in topics)
     assert len(prompts(FileSource(path=write(tmp_path / "rows.jsonl", *rows)))) == 4
+
+
+@pytest.mark.parametrize(
+    ("values", "kept"),
+    [("development marketing testing", 3), ("training other testing", 2), ("math test", 1)],
+)
+def test_an_everyday_word_among_topics_is_no_split(tmp_path, values, kept):
+    rows = ({"prompt": value, "subset": value} for value in values.split())
+    assert prompts(FileSource(path=write(tmp_path / "rows.jsonl", *rows))) == values.split()[:kept]
+
+
+def test_choosing_a_topic_still_leaves_out_its_test_rows(tmp_path):
+    rows = ({"prompt": split, "subset": "math", "split": split} for split in ("test", "train"))
+    source = FileSource(path=write(tmp_path / "rows.jsonl", *rows), where={"subset": "math"})
+    assert prompts(source) == ["train"]
+
+
+def test_a_dataset_with_a_split_column_is_not_evaluated_on_its_training_rows(tmp_path):
+    rows = [{"prompt": split, "split": split} for split in ("train", "dev", "test")]
+    datasets.Dataset.from_list(rows).save_to_disk(tmp_path)
+    source = DatasetSource(path=str(tmp_path))
+    assert prompts(for_split(source, "test")) == ["test"]
+    assert prompts(source, heldout=True) == ["dev"]
+    assert prompts(source) == ["train"]
 
 
 def test_a_dataset_with_usual_split_names_gives_the_split_that_is_asked_for(tmp_path):
@@ -163,6 +195,23 @@ def test_work_that_version_0_7_began_keeps_its_rows(tmp_path, number, expected):
     assert prompts(source_as_begun(source, tmp_path)) == expected
 
 
+@pytest.mark.parametrize(("step", "expected"), [(0, ["train"]), (2, ["test", "train"])])
+def test_only_a_run_that_has_trained_on_a_test_file_keeps_it(
+    tmp_path, monkeypatch, caplog, step, expected
+):
+    monkeypatch.chdir(tmp_path)
+    pool = {"sources": [{"kind": "file", "path": str(folder(tmp_path, "train test"))}]}
+    data = {"pools": {"general": pool, "medical": pool}, "heldout_fraction": 0}
+    config = make_config(camopd_tree() | {"data": data})
+    run = RunDir.of(config)
+    run.create(config)
+    run.write_progress({"step": step})
+    (run.path / "FORMAT").write_text("7\n")
+    pool = read_pools(config, chat_tokenizer("qwen3"))["general"]
+    assert [prompt.messages[0]["content"] for prompt in pool.train] == expected
+    assert ("still trains" in caplog.text) == bool(step)
+
+
 CALL = turn("assistant", "", tool_calls=[{"function": {"name": "gauge", "arguments": {}}}])
 CHAT = [HI, HELLO, ASK, CALL, turn("tool", "7.1"), HIGH]
 
@@ -213,6 +262,38 @@ def test_a_failed_rollout_is_not_trained_on(tmp_path):
     path = write(tmp_path / "rows.jsonl", rollout | {"reward": 1}, rollout | {"reward": 0})
     records = read_pool(PoolConfig(sources=[FileSource(path=path)]))
     assert [record.answer for record in records] == [HIGH["content"], None]
+
+
+def as_tags(text):
+    return "".join(chr(0xE0000 + ord(letter)) for letter in text)
+
+
+@pytest.mark.parametrize(
+    ("text", "is_kept"),
+    [
+        (as_tags("Take 500 mg."), False),
+        ("\u200b\u200c\u200c\u200b" * 4, False),
+        ("\U000e0141\U000e0152\U000e0163", False),
+        ("\u0645\u06cc\u200c\u0631\u0648\u0645", True),  # Persian
+        ("\u0dc1\u0dca\u200d\u0dbb\u0dd3", True),  # Sinhala
+        ("\u1781\u17d2\u1789\u17bb\u17c6\u200b\u1791\u17c5", True),  # Khmer
+        ("\u845b\U000e0100", True),  # A variant of a kanji
+        ("\u2764\ufe0f\u200d\U0001f525", True),  # A heart on fire
+        (f"\U0001f3f4{as_tags('gbsct')}\U000e007f", True),  # The flag of Scotland
+    ],
+)
+def test_invisible_messages_are_removed_but_joiners_stay(tmp_path, text, is_kept):
+    row = {"prompt": f"Dose?{text}", "response": f"5 mg.{text}"}
+    source = FileSource(path=write(tmp_path / "rows.jsonl", row))
+    (record,) = read_pool(PoolConfig(sources=[source]))
+    assert (record.question, record.answer) == (f"Dose?{text * is_kept}", f"5 mg.{text * is_kept}")
+
+
+@pytest.mark.parametrize(("value", "prefill"), [("Sure,", "Sure,"), (True, ""), (12.5, "")])
+def test_only_text_in_a_prefill_column_is_a_prefill(tmp_path, value, prefill):
+    source = FileSource(path=write(tmp_path / "rows.jsonl", {"prompt": "Hi", "prefill": value}))
+    (record,) = read_pool(PoolConfig(sources=[source]))
+    assert record.prefill == prefill
 
 
 def choice_rows(tmp_path, kind, numbers):

@@ -154,14 +154,15 @@ def named_rows(
     """
     names = _column_names(file, header)
     spellings = {_folded(name): name for name in names}
+    named = spellings.keys() - {""}
     num_names = num_common(header)
     labels = {tuple(map(_folded, names_in(cells))) for cells in titles}
-    for number, cells in _without_totals(file, rows):
+    for number, cells in _without_totals(file, rows, named):
         if isinstance(cells, BadRowError):
             yield number, cells
             continue
         texts = tuple(map(_folded, names_in(cells)))
-        if set(texts) == spellings.keys() - {""}:
+        if set(texts) == named:
             if len(texts) == len(set(texts)):
                 names = [spellings.get(_folded(cell), "") for cell in cells]
         elif 1 < num_names <= len(texts) == len(COMMON_NAMES.intersection(texts)):
@@ -176,19 +177,24 @@ def named_rows(
             yield number, _named(names, cells)
 
 
-def _without_totals(file: Path, rows: Iterable[Cells | BadRowError]) -> Contents:
-    """Number the rows, and leave out the blank ones and a last row of totals."""
-    held_back = None
+def _without_totals(file: Path, rows: Iterable[Cells | BadRowError], names: set[str]) -> Contents:
+    """Number the rows, without the blank ones and the totals that end a table with `names`."""
+    held_back: tuple[int, Cells] | None = None
+    # A label that earlier rows have too is a category, as `sum` is in a table of exercises.
+    categories: set[str] = set()
     for number, cells in enumerate(rows, start=1):
         texts = ["?"] if isinstance(cells, BadRowError) else names_in(cells)
         if not texts:
             continue
-        if held_back:
+        if held_back and set(map(_folded, texts)) != names:
+            categories.add(names_in(held_back[1])[0])
             yield held_back
         label, *others = texts
         is_total = label.lower().rstrip(":") in _TOTALS and others and all(map(_is_number, others))
-        held_back = (number, cells) if is_total else None
-        if not is_total:
+        if is_total and label not in categories and not isinstance(cells, BadRowError):
+            held_back = (number, cells)
+        else:
+            held_back = None
             yield number, cells
     if held_back:
         warn_once(f"{file}: not reading row {held_back[0]}, which holds totals.")

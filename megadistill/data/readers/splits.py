@@ -2,7 +2,7 @@
 
 import re
 from collections import Counter
-from collections.abc import Callable, Collection, Iterable, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from functools import cached_property, lru_cache
 from itertools import takewhile
 from pathlib import PurePath
@@ -16,14 +16,14 @@ from megadistill.data.readers.raw_rows import Row
 File = TypeVar("File", bound=PurePath)
 
 _NAMES: dict[Split, str] = {
-    "train": r"train(ing|val|dev)?",
-    "validation": r"val(id|idate|idation)?|dev(el|elopment)?|eval(uation)?",
-    "test": r"(dev)?test(s|ing|mini)?|h[eo]ldout",
+    "train": r"train(ing|val|dev)?|训练集",
+    "validation": r"val(id|idate|idation)?|dev(el|elopment)?|eval(uation)?|验证集",
+    "test": r"(dev)?test(s|ing|mini)?|h[eo]ldout|测试集",
 }
 _GENERIC = "set|data|dataset|split"
 _FILLER = re.compile(rf"{_GENERIC}|of|part|shard|jsonl?|csv|tsv|parquet|arrow|xls[xm]|gz|zst|")
 """The words that say nothing about what a file holds."""
-_EVERYDAY = re.compile("tests|testing|development|evaluation", re.IGNORECASE)
+_EVERYDAY = re.compile("training|tests|testing|development|evaluation", re.IGNORECASE)
 """The names of splits that are more often part of a topic, as in `blood_tests.csv`."""
 _COLUMN = re.compile(r"((data|dataset)_?)?(split|partition)(_?(name|type))?|set|subset")
 _HOLDERS = ("extra_info", "metadata")
@@ -39,7 +39,7 @@ _READ_ALL = "set `all_splits: true` in the source to read everything"
 
 @lru_cache(maxsize=1024)
 def split_named(name: str) -> tuple[Split | None, str]:
-    """Return the split that a name such as `medqa_test.csv` ends with, and its other words."""
+    """Return the split that a name such as `medqa_test.csv` has last, and its other words."""
     spaced = re.sub(r"(?<=[a-z])(?=[A-Z])", " ", name).lower()
     split = None
     others = []
@@ -108,10 +108,25 @@ def splits_of_paths(names: Sequence[PurePath]) -> list[tuple[Split | None, str]]
         # A part that says only `train` or `test` takes precedence, and then the innermost one.
         marks.append(min(named, key=lambda part: bool(part[1]), default=parts[0]))
     num_splits = Counter(topic for _, topic in set(marks))
+    is_lone = [bool(topic) and num_splits[topic] == 1 for _, topic in marks]
+    # Beside `train.csv`, `qa_testing.csv` is a split. Beside `strength_training.csv` and
+    # `diet.csv`, it is a topic.
+    are_all_marked = all(split for split, _ in marks)
+    pairs = zip(marks, is_lone, strict=True)
+    if any(split == "train" and (are_all_marked or not lone) for (split, _), lone in pairs):
+        return marks
     return [
-        (None if topic and num_splits[topic] == 1 and _EVERYDAY.search(str(name)) else split, topic)
-        for name, (split, topic) in zip(names, marks, strict=True)
+        (None if lone and _EVERYDAY.search(str(name)) else split, topic)
+        for name, (split, topic), lone in zip(names, marks, is_lone, strict=True)
     ]
+
+
+def selects_split(where: Mapping[str, str]) -> bool:
+    """Return whether a filter chooses the rows' split, which `subset: math` does not."""
+    return any(
+        is_split_column(column) and ("split" in column.lower() or split_named(value)[0])
+        for column, value in where.items()
+    )
 
 
 def is_split_column(name: str) -> bool:
@@ -132,7 +147,7 @@ class SplitFilter:
 
     def keeps(self, row: Row) -> bool:
         """Return whether to use a row. Raises `ValueError` if no split serves the purpose."""
-        split = _row_split(row)
+        split = self._split_of(row)
         if split is None or split == self._purpose or split == self._chosen:
             return True
         warn_once(
@@ -145,7 +160,7 @@ class SplitFilter:
     def _chosen(self) -> Split | None:
         present: set[Split | None] = set()
         for row in self._read():
-            present.add(_row_split(row) or "train")
+            present.add(self._split_of(row) or "train")
             if self._purpose in present:
                 return self._purpose
         if self._purpose == "train" and len(present) > 1:
@@ -155,23 +170,36 @@ class SplitFilter:
             )
         return best_split(present, self._purpose) or present.pop()
 
+    def _split_of(self, row: Row) -> Split | None:
+        """Return the split that a row is marked with, or None if it has no such column."""
+        found: Split | None = None
+        for column, value in _split_values(row):
+            split, topic = split_named(value)
+            if split and "split" in column.lower():
+                return split
+            if split and not topic and not (_EVERYDAY.search(value) and self._lists_topics):
+                return split
+            found = "train"
+        return found
 
-def _row_split(row: Row) -> Split | None:
-    """Return the split that a row is marked with, or None if it has no such column."""
+    @cached_property
+    def _lists_topics(self) -> bool:
+        """Whether a column such as `subset` has other values than splits, and no `train`."""
+        marks = {split_named(value) for row in self._read() for _, value in _split_values(row)}
+        return ("train", "") not in marks and any(topic for _, topic in marks)
+
+
+def _split_values(row: Row) -> Iterator[tuple[str, str]]:
+    """Yield the name and the text of each of a row's columns that may name its split."""
     if not isinstance(row.content, dict):
-        return None
+        return
     holders = [row.content, *(parsed(row.content[key]) for key in _HOLDERS if key in row.content)]
-    found: Split | None = None
     for fields in (holder for holder in holders if isinstance(holder, dict)):
         for column in _split_columns(tuple(fields)):
             value = getattr(fields[column], "name", fields[column])  # It may be a `ClassIndex`.
             # `prepare` notes which rows a run will hold out, and the run needs them for that.
             is_prepared = value == "heldout" and "part" in row.content
-            split, topic = split_named(value) if isinstance(value, str) else (None, "")
-            if split and not is_prepared and (not topic or "split" in column.lower()):
-                return split
-            found = "train"
-    return found
+            yield column, value if isinstance(value, str) and not is_prepared else ""
 
 
 @lru_cache(maxsize=256)

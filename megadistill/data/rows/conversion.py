@@ -21,6 +21,7 @@ from megadistill.data.rows.choices import LETTERS, normalize_option_letters, rea
 from megadistill.data.rows.drafts import Draft
 from megadistill.data.rows.field_names import standard_values
 from megadistill.data.rows.ground_truths import GROUND_TRUTHS
+from megadistill.data.rows.invisible import remove_hidden_messages
 from megadistill.data.rows.layouts import ANSWERS, CHOSEN, SHAREGPT, read_format, read_source
 from megadistill.data.rows.numbering import check_numbering
 from megadistill.data.rows.rendered import split_around
@@ -77,6 +78,7 @@ def to_record(  # noqa: PLR0913 - all but two are optional keywords
         draft = _read(cells, fields, prompt_only=prompt_only)
         split_key = row_key(values, draft.turns)
         sidecars.apply_preference(draft, cells)
+        remove_hidden_messages(draft, cells)
         prompt, answer, masked = split_turns(draft.turns, draft.name, is_open=draft.is_open)
         masked |= draft.is_bad
         is_empty = answer and is_blank(answer["content"]) and "tool_calls" not in answer

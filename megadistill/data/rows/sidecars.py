@@ -219,7 +219,8 @@ def read_template_kwargs(cells: Cells) -> dict[str, Any]:
 
 def read_prefill(cells: Cells) -> str:
     """Read the text that the row's last answer continues, if it has a field of its own."""
-    return as_text(cells.take("prefill"), "prefill") if cells.find(("prefill",)) else ""
+    is_text = cells.find(("prefill",)) and isinstance(cells.peek("prefill"), str)
+    return str(cells.take("prefill")) if is_text else ""
 
 
 def reject_media(draft: Draft, cells: Cells) -> None:
