@@ -37,7 +37,7 @@ class PromptDuplicatesConfig(DuplicatesConfig):
     n: PositiveInt = 3
     """Words per n-gram. A shorter prompt is one n-gram."""
     threshold: Fraction = 0.7
-    """Typos make a near duplicate only if the n-grams keep at least this Jaccard similarity."""
+    """Drop a prompt if its Jaccard similarity to an earlier one is at least this."""
 
 
 class PromptsConfig(StagedConfig):

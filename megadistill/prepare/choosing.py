@@ -143,7 +143,7 @@ class PromptFilters:
         # Rows that are too short for the index must still not be repeated word for word.
         self._excluded_words = {tuple(words_of(text)) for text in texts}
         self._seen: set[str] = set()
-        self._near = NearDuplicates(duplicates.n, duplicates.threshold)
+        self._near = NearDuplicates(duplicates.n, duplicates.threshold, by_similarity=True)
 
     def reason(self, prompt: str) -> str | None:
         """Return why the prompt is dropped, or else remember it and return None."""

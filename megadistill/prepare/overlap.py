@@ -15,7 +15,6 @@ MIN_ANSWER_WORDS = 12
 FULL_INDEX_SIZE = 200_000
 INDEXED_GRAMS = 8
 """The n-grams that a text adds to the index once that has reached `FULL_INDEX_SIZE`."""
-MAX_CANDIDATES = 2
 
 
 def grams(words: Sequence[str], n: int) -> Iterator[str]:
@@ -31,9 +30,13 @@ class NearDuplicates:
     Case, punctuation and spacing never make a prompt new, and another number always does. A copy
     with the same answer may have typos. It may even have other words, if that answer is too long
     and too rare to be the same by chance.
+
+    With `by_similarity`, any edit of the words makes a copy while the n-grams keep a Jaccard
+    similarity of `threshold`. That suits sampled prompts, which have no template.
     """
 
-    def __init__(self, n: int, threshold: float) -> None:
+    def __init__(self, n: int, threshold: float, *, by_similarity: bool = False) -> None:
+        self._by_similarity = by_similarity
         self._n = n
         self._threshold = threshold
         self._keys: set[int] = set()
@@ -57,9 +60,10 @@ class NearDuplicates:
         may_reword = is_rare and size_in_words(reply.tokens) >= MIN_ANSWER_WORDS
         shared = hash((group, reply.key, wording.numbers))
         hashes = [hash((shared, gram)) for gram in grams(wording.tokens, self._n)]
-        # The first texts take up a template's n-grams, so the latest matches are the specific ones.
-        matches = sorted({self._first_text[gram] for gram in self._first_text.keys() & hashes})
-        candidates = (self._texts[position] for position in matches[-MAX_CANDIDATES:])
+        matches = Counter(self._first_text[gram] for gram in hashes if gram in self._first_text)
+        # The first texts take up a template's n-grams, so the latest match is the specific one.
+        positions = {max(matches), matches.most_common(1)[0][0]} if matches else set()
+        candidates = (self._texts[position] for position in positions)
         if any(self._is_copy(text, other, may_reword=may_reword) for other in candidates):
             return False
         unseen = [gram for gram in hashes if gram not in self._first_text]
@@ -71,22 +75,27 @@ class NearDuplicates:
 
     def _is_copy(self, text: str, other: str, *, may_reword: bool) -> bool:
         first, second = wording_of(text).tokens, wording_of(other).tokens
+        if self._by_similarity:
+            return self._are_similar(first, second)
         if len(set(first) ^ set(second)) > 2 * MAX_TOKENS:  # This is much faster than a diff.
             return False
         # An input of one word would be a small edit of a long instruction, but not of its own line.
-        own, others = self._own_grams(text, other), self._own_grams(other, text)
-        if len(own & others) < self._threshold * len(own | others):
+        if not self._are_similar(_own_tokens(text, other), _own_tokens(other, text)):
             return False
         edit = small_edit(first, second)
         if edit is None:
             return False
         return may_reword or not (edit.adds_words or edit.replaces_words or edit.replaces_letters)
 
-    def _own_grams(self, text: str, other: str) -> set[str]:
-        """Return the n-grams of the lines that the other text lacks."""
-        shared = set(other.splitlines())
-        own = "\n".join(line for line in text.splitlines() if line not in shared)
-        return set(grams(wording_of(own).tokens, self._n))
+    def _are_similar(self, first: Sequence[str], second: Sequence[str]) -> bool:
+        own, others = set(grams(first, self._n)), set(grams(second, self._n))
+        return len(own & others) >= self._threshold * len(own | others)
+
+
+def _own_tokens(text: str, other: str) -> tuple[str, ...]:
+    """Return the tokens of the lines that the other text lacks."""
+    shared = set(other.splitlines())
+    return wording_of("\n".join(line for line in text.splitlines() if line not in shared)).tokens
 
 
 class BenchmarkItems:

@@ -9,8 +9,10 @@ from matplotlib import rc_context
 from matplotlib.backends.backend_pdf import PdfPages
 from matplotlib.figure import Figure
 
+from megadistill.compat.formats import write_format
 from megadistill.config.data import FileSource
 from megadistill.config.documents import DocumentSettings
+from megadistill.config.stored_reading import keep_reading
 from megadistill.pipelines.inputs.domain_documents import find_documents
 from megadistill.prepare.documents.corpus import Corpus
 
@@ -120,12 +122,26 @@ def test_an_unreadable_file_is_an_error_alone_and_among_others(tmp_path, name, r
         (["wiki.train.txt", "wiki.test.txt"], 1),
         (["blood_test.md", "dev/setup.md", "testing.md", "staff_training.md"], 4),
         (["training.md", "evaluation.md", "testing.md", "install.md"], 4),
+        (["train.md", "eval.md", "index.md", "install.md"], 4),
     ],
 )
 def test_the_test_split_of_a_corpus_is_left_out_but_a_topic_is_not(tmp_path, names, kept):
     facts = [f"The ferry leaves at {hour} sharp." for hour in range(len(names))]
     write_files(tmp_path, dict(zip(names, facts, strict=True)))
     assert sorted(sentence for _, sentence in read(tmp_path)) == facts[:kept]
+
+
+@pytest.mark.parametrize("is_resumed", [False, True])
+def test_work_of_version_0_7_keeps_the_documents_that_it_began_with(tmp_path, is_resumed):
+    write_files(tmp_path, {"docs/train.md": FACT, "docs/test.md": FACT, "docs/train-2.pdf": "?"})
+    write_files(tmp_path, {"work/config.yaml": "", "work/FORMAT": "7\n"})
+    if is_resumed:
+        keep_reading(tmp_path / "work")
+        write_format(tmp_path / "work")
+    source = FileSource(path=str(tmp_path / "docs"))
+    assert Corpus.read(source, DocumentSettings(), root=tmp_path / "work").num_documents == 2
+    with pytest.raises(ValueError, match=r"train-2\.pdf"):
+        Corpus.read(source, DocumentSettings(), root=tmp_path / "new")
 
 
 def test_no_question_is_written_about_a_sentence_with_a_lost_character(tmp_path):

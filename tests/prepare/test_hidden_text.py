@@ -94,6 +94,12 @@ def test_a_hidden_word_is_removed_from_the_middle_of_a_line(tmp_path):
     assert text_of(write_pdf(tmp_path / "a.pdf", stream)).endswith("Children take 2 mg a day.")
 
 
+def test_a_page_with_an_inline_image_is_still_read_without_its_hidden_text(tmp_path, caplog):
+    lines = [f"BT /F 11 Tf 72 {500 - 15 * n} Td (Ferry {n} is late.) Tj ET" for n in range(12)]
+    stream = f"{' '.join(lines)} q BI /W 1 /H 1 /BPC 8 /CS /G ID a EI Q 1 g {LINE}"
+    check(write_pdf(tmp_path / "a.pdf", stream), caplog, is_shown=False)
+
+
 def figure_with(**properties):
     figure = Figure(figsize=(8.5, 11))
     figure.text(0.1, 0.8, FACT, size=10)
@@ -193,6 +199,7 @@ HIDING_STYLES = [
     "DISPLAY : None !important",
     "position: absolute; left: -9999px",
     "text-indent: -999em",
+    "margin-left: -9999px",
     "max-height: 0; overflow: hidden",
     "position: absolute; clip: rect(0, 0, 0, 0)",
     "transform: scale(0)",
@@ -213,6 +220,10 @@ PAGES = [
     ("<div style='visibility: hidden'><p style='visibility: visible'>TEXT</p></div>", True),
     ("<style>.a {display: none} .a.on {display: block}</style><p class=a>TEXT</p>", True),
     ("<style>p {opacity: 0; animation: appear 1s forwards}</style><p>TEXT</p>", True),
+    ("<p style='position: absolute; left: 50%; margin-left: -500px'>TEXT</p>", True),
+    ("<p style='float: left; margin-left: -100%'>TEXT</p>", True),
+    ("<style>.a {max-height: 0; overflow: hidden; transition: 1s}</style><p class=a>TEXT", True),
+    ("<style>.a {display: none; transition: 1s}</style><p class=a>TEXT</p>", False),
     ("<style>p::before {display: none} a:hover {color: white}</style><p><a>TEXT</a></p>", True),
 ]
 

@@ -123,7 +123,7 @@ def test_every_filter_drops_and_counts_its_prompts(models):
         *GOOD[:2],
         GOOD[0],
         long,
-        long.replace("rock", "rockk"),
+        f"{long} today",
         "Why?",
         "What <think> is this",
         "Write " + "on and " * 9,

@@ -70,6 +70,14 @@ def test_an_edit_makes_a_copy_only_if_it_cannot_matter(old, new, answers, is_new
     assert known.is_new(CASE.replace(old, new), answer=answers[1]) == is_new
 
 
+def test_sampled_prompts_are_copies_if_they_are_similar() -> None:
+    known = NearDuplicates(n=3, threshold=0.7, by_similarity=True)
+    endings = ["in plain words", "to a young child", "with two examples"]
+    assert known.is_new(CASE)
+    assert all(known.is_new(f"Explain the tides {ending}") for ending in endings)
+    assert not known.is_new(f"{CASE} Explain this {' and '.join(endings[:2])}")
+
+
 def test_an_answer_that_many_prompts_have_does_not_make_them_copies() -> None:
     known = NearDuplicates(n=5, threshold=0.8)
     texts = [f"{INSTRUCTION}\n{letter * 3}" for letter in "abcdefgh"]

@@ -4,10 +4,12 @@ import heapq
 from collections import defaultdict
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
+from pathlib import Path
 from typing import NamedTuple, Self
 
 from megadistill.config.data import Source
 from megadistill.config.documents import DocumentSettings
+from megadistill.config.stored_reading import skips_documents, source_as_begun
 from megadistill.data.split import stable_hash
 from megadistill.prepare.documents.passages import Passage, split_document
 from megadistill.prepare.documents.reading import read_documents
@@ -30,11 +32,18 @@ class Corpus:
     tasks: list[Task]
 
     @classmethod
-    def read(cls, source: Source, settings: DocumentSettings, key: str = "") -> Self:
-        """Read and split the documents. Raises `ValueError` as `read_documents` does."""
+    def read(
+        cls, source: Source, settings: DocumentSettings, key: str = "", root: Path | None = None
+    ) -> Self:
+        """Read and split the documents, which are those that any work in `root` began with.
+
+        Raises `ValueError` as `read_documents` does.
+        """
+        source = source_as_begun(source, root) if root else source
+        may_skip = root is not None and skips_documents(root)
         by_text: dict[str, tuple[Passage, tuple[str, ...]]] = {}
         num_documents = 0
-        for document in read_documents(source, settings, key):
+        for document in read_documents(source, settings, key, may_skip=may_skip):
             num_documents += 1
             try:
                 for passage in split_document(document, settings.passage_bytes):

@@ -15,7 +15,7 @@ from megadistill.config.data import FileSource, Source
 from megadistill.data.readers.files import DEFAULT, is_data_file, read_rows
 from megadistill.data.readers.json_text import wrapping_key
 from megadistill.data.readers.paths import DOCUMENTS, JSON, TEXTS, stem_of, suffix_of
-from megadistill.data.readers.splits import files_of_split
+from megadistill.data.readers.splits import files_of_split, splits_of_paths
 from megadistill.data.readers.text import open_text
 from megadistill.data.rows.document_rows import COLUMNS, EXAMPLE_FIELDS
 
@@ -76,11 +76,13 @@ def list_files(source: Source) -> Listing:
 def training_documents(files: Sequence[Path]) -> list[Path]:
     """Leave out the test and validation splits of a corpus that also has a `train` split.
 
-    Otherwise, a name such as `dev/`, `training.md` or `blood_test.md` is a document's topic.
+    Unless most documents are in a split, a name such as `train.md` or `dev/` is a topic.
     """
     root = os.path.commonpath([file.parent for file in files])
-    names = (word for file in files for word in re.split(r"[\W_]", str(file.relative_to(root))))
-    has_splits = "train" in map(str.lower, names)
+    names = [file.relative_to(root) for file in files]
+    words = {word for name in names for word in re.split(r"[\W_]", str(name).lower())}
+    num_marked = sum(split is not None for split, _ in splits_of_paths(names))
+    has_splits = "train" in words and 2 * num_marked > len(files)
     return files_of_split(files, Path(root), "train") if has_splits else list(files)
 
 

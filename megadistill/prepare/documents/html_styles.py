@@ -5,6 +5,7 @@ from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field
+from functools import lru_cache
 from typing import Any
 
 import tinycss2
@@ -16,12 +17,16 @@ from megadistill.prepare.documents.visibility import MIN_POINTS, WHITE, Color, s
 
 Style = dict[str, str]
 """The values of an element's properties, in lowercase."""
-STATES = ("display", "visibility", "opacity", "max-height", "height")
+_Rule = tuple[str, list[tuple[bool, str, str]], bool]
+"""A selector, its declarations, and whether it applies on a screen."""
+_GRADUAL = ("opacity", "max-height", "height")
+STATES = ("display", "visibility", *_GRADUAL)
 """The properties that a script or an animation changes to show an element."""
 _FAR = r"-(?:\d{4,}|[5-9]\d\d|\d{3,}(?=%|r?em|v[wh]))"
 _HIDDEN = re.compile(
     rf"""; (?: display:none | content-visibility:hidden
-    | (?:left|right|top|text-indent|margin-left|margin-top):{_FAR}
+    | (?:left|right|top|text-indent):{_FAR}
+    | margin-(?:left|top):-(?:\d{{4}}|999)  # Smaller margins center or reorder visible columns.
     | transform:[^;]*(?:scale[xy]?\(0[,)]|translate[xy]?\({_FAR})
     | clip:rect\((?:[01](?:px)?[ ,]*){{4}}\) | clip-path:(?:inset\((?:50|100)%\)|circle\(0\D*\))
     ) | \A(?=.*;overflow(?:-[xy])?:(?:hidden|clip)).*;(?:max-)?(?:height|width):(?:0[a-z%]*|1px);
@@ -96,9 +101,8 @@ class Cascade:
             for name in element.get_attribute_list(attribute)
         }
         for sheet in soup.find_all("style"):
-            for selector, declared, applies in _rules(
-                sheet.get_text(), str(sheet.get("media", ""))
-            ):
+            rules = _sheet_rules(sheet.get_text(), str(sheet.get("media", "")))
+            for selector, declared, applies in rules:
                 is_plain = applies and re.fullmatch(r"\w*\.[\w-]+", selector)
                 if not is_plain and _SHOWN.search(_written({k: v for _, k, v in declared})):
                     self._revealed.update(re.findall(r"\.([\w-]+)", selector.rpartition(" ")[2]))
@@ -117,6 +121,8 @@ class Cascade:
         is_animated = any(name.startswith("animation") for _, name, _ in declared)
         if is_animated or self._revealed.intersection(element.get_attribute_list("class")):
             declared = [one for one in declared if one[1] not in STATES]
+        elif any(name.startswith("transition") for _, name, _ in declared):  # A script opens it.
+            declared = [one for one in declared if one[1] not in _GRADUAL]
         inline = _declarations(str(element.get("style", "")))
         declared = [
             *declared,
@@ -144,8 +150,12 @@ def _written(style: Style) -> str:
     return "".join(f";{name}:{value}" for name, value in style.items()) + ";"
 
 
-def _rules(css: Any, media: str) -> Iterator[tuple[str, list[tuple[bool, str, str]], bool]]:
-    """Yield each selector with its declarations, and whether it applies on a screen."""
+@lru_cache(maxsize=16)  # The pages of a site share their style sheets.
+def _sheet_rules(css: str, media: str) -> list[_Rule]:
+    return list(_rules(css, media))
+
+
+def _rules(css: Any, media: str) -> Iterator[_Rule]:
     applies = bool(_DESKTOP.fullmatch(media.lower()))
     for rule in tinycss2.parse_stylesheet(css, skip_comments=True, skip_whitespace=True):
         if rule.type == "qualified-rule":

@@ -95,6 +95,8 @@ def _text_operators(
             strings = operands[0] if operator == b"TJ" else operands[-1:]
             if any(isinstance(string, bytes | str) and string for string in strings):
                 yield id(holder), index
+        elif operator == b"INLINE IMAGE":  # pypdf may drop the space before the closing `EI`.
+            operands["data"] += b"\n"
         elif operator == b"Do" and depth + 1 < MAX_FORM_DEPTH:
             form = resources.get_object()["/XObject"][operands[0]]
             if form["/Subtype"] == "/Form":

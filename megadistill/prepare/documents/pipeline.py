@@ -49,7 +49,7 @@ class QuestionWork:
     def plan(cls, config: QuestionsConfig) -> Self:
         """Read the documents, and create the directory and the stages. Raises `ValueError`."""
         config = config.begun()
-        corpus = Corpus.read(config.source, config)
+        corpus = Corpus.read(config.source, config, root=config.root)
         question_template, answer_template = _templates(config)
         model = ModelArgument.of("model", config.model)
         gpu = uses_gpu(config)
@@ -104,7 +104,7 @@ def run_questions(config: QuestionsConfig, *, wait: bool = False) -> str:
 def preview_questions(config: QuestionsConfig) -> str:
     """Check the documents and the templates, and describe the work. Raises `ValueError`."""
     _templates(config)
-    corpus = Corpus.read(config.source, config)
+    corpus = Corpus.read(config.source, config, root=config.root)
     shown = (
         f"From {passage.document}:\n{textwrap.indent(passage.text, '  ')}"
         for passage in corpus.passages[:SHOWN_PASSAGES]

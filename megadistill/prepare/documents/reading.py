@@ -55,10 +55,13 @@ class Document:
     is_pdf: bool = False
 
 
-def read_documents(source: Source, settings: DocumentSettings, key: str = "") -> Iterator[Document]:
+def read_documents(
+    source: Source, settings: DocumentSettings, key: str = "", *, may_skip: bool = False
+) -> Iterator[Document]:
     """Yield a source's documents in a fixed order. Raises `ValueError` with the file or row.
 
-    `key` is the prefix of the settings in messages, such as `domain.documents.`.
+    `key` is the prefix of the settings in messages, such as `domain.documents.`. With `may_skip`,
+    an unreadable file only gives a warning.
     """
     assert isinstance(source, RowsSource)
     listing = None if settings.column else list_files(source)
@@ -89,7 +92,9 @@ def read_documents(source: Source, settings: DocumentSettings, key: str = "") ->
             continue
         hiding += [(file, document.hidden[0])] if document.hidden else []
         yield document
-    if failures:
+    if failures and may_skip and len(failures) < len(files):
+        warn_once(f"Skipping {' '.join(failures)}")
+    elif failures:
         advice = [f"To go on without them, move these files out of {root}."] * (len(files) > 1)
         raise ValueError("\n".join([*failures, *advice]))
     if hiding:

@@ -3,6 +3,8 @@
 import re
 from collections.abc import Iterable, Sequence
 
+from megadistill.data.rows.invisible import without_hidden_message
+
 MIN_CONTRAST = 20
 """The least difference from the background in one color channel, out of 255."""
 MIN_POINTS = 3
@@ -10,10 +12,8 @@ MIN_POINTS = 3
 WHITE = (255, 255, 255)
 Color = Sequence[float]
 """Red, green and blue, from 0 to 255."""
-_INVISIBLE = re.compile(
-    "[\u200b\u202d\u202e\u2060-\u2064\ufeff\U000e0000-\U000e01ef]|[\u200c\u200d\ufe00-\ufe0f]{3,}"
-)
-"""Tags, zero-width characters and overrides. Scripts and emoji need only a joiner or two."""
+_INVISIBLE = re.compile("[\u200b\u202d\u202e\u2060-\u2064\ufeff]")
+"""Spaces without a width, and overrides of the text's direction."""
 
 
 def stands_out(color: Color, backgrounds: Iterable[Color | None], opacity: float = 1) -> bool:
@@ -27,5 +27,5 @@ def stands_out(color: Color, backgrounds: Iterable[Color | None], opacity: float
 
 
 def without_invisible(text: str) -> str:
-    """Remove the characters that have no glyph, and that can spell out a hidden message."""
-    return _INVISIBLE.sub("", text)
+    """Remove the characters that have no glyph, except those that scripts and emoji need."""
+    return _INVISIBLE.sub("", without_hidden_message(text))
