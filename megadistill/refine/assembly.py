@@ -17,6 +17,7 @@ from megadistill.data.rows.conversion import extra_columns
 from megadistill.data.split import split_column
 from megadistill.inference.blocks import Row, read_blocks, write_rows
 from megadistill.inference.chat import UNUSABLE_REPLIES, Usage, cost_of
+from megadistill.inference.thoughts import split_thought
 from megadistill.launch.workflow.shards import KnownFile, ShardArguments, Upstream
 from megadistill.launch.workflow.stages import ShardedStage
 from megadistill.refine.checking import EMPTY, changed_content
@@ -154,18 +155,22 @@ def decide(
     if not passes(similarity, tau):
         return kept | {"reason": "below_tau"}
 
-    def change_in(text: str) -> str | None:
-        return changed_content(text, record.raw_answer, record.question) if check_content else None
+    def change_in(text: str, *, is_judged: bool) -> str | None:
+        if split_thought(text).is_thinking:  # An earlier release did not know these markers.
+            return "has_thought"
+        if not check_content:
+            return None
+        return changed_content(text, record.raw_answer, record.question, is_judged=is_judged)
 
     decision, candidate = "rewrite", row["rewrite"]
-    if (reason := change_in(candidate)) is None:
+    if (reason := change_in(candidate, is_judged=False)) is None:
         kept["filtered"] = candidate
     if fused is not None:
         fusion = fused[row["index"]]
         kept |= {name: fusion[name] for name in ("round", "candidates", "usage")}
         kept["missing_stage"] = None if fusion["reason"] in FINAL_REASONS else "fusion"
         decision, candidate = "fused", fusion["fused"]
-        reason = fusion["reason"] or change_in(candidate)
+        reason = fusion["reason"] or change_in(candidate, is_judged=True)
     return (
         kept | {"reason": reason} | ({} if reason else {"decision": decision, "refined": candidate})
     )

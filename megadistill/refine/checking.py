@@ -2,7 +2,7 @@
 
 import re
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from itertools import groupby
 
@@ -28,6 +28,9 @@ _SENTENCE_END = re.compile(rf"(?<!\b[A-Z])[.!?](?:\s|\Z)|[\n{FULL_STOPS}]")
 _COMMAND = re.compile(r"\\[A-Za-z]+")
 _POLAR = {"yes", "no", "maybe", "true", "false"}
 _NUMBER_WORDS = "one|once two|twice three four five six seven eight nine ten eleven twelve"
+_RATE = re.compile(r"(?:/|\b(?:per|a|each|every) )(day|week|month)\b|\b(dai|week|month)ly\b")
+_HOURS = {"day": 24, "dai": 24, "week": 168, "month": 730}
+_OPERATOR = re.compile(r"[+<>=^/\u2264\u2265]")
 _INPUT_TAG = re.compile(r"</?answer_[ab]>")
 _INPUT_NAME = re.compile(r"\b[Aa]nswer [AB]\b")
 _OPTIONS = re.compile(r'\bA([.):\]*"\u3001]| -).+\bB\1', re.DOTALL | re.ASCII)
@@ -69,17 +72,21 @@ def names_an_input(fused: str, row: str) -> bool:
     return bool(has_tag or has_name)
 
 
-def changed_content(text: str, answer: str, question: str) -> str | None:
-    """Return what `text` changes in `answer` that an embedding similarity would not reveal."""
+def changed_content(text: str, answer: str, question: str, *, is_judged: bool) -> str | None:
+    """Return what `text` changes in `answer` that an embedding similarity would not reveal.
+
+    Judges can tell that `avoid` means `do not`, or that a dose was only converted. If they have
+    accepted `text`, only plain contradictions count.
+    """
     scripts = main_scripts(answer)
     if scripts and (scripts - {LATIN} or scripts).isdisjoint(main_scripts(text)):
         return "other_script"  # A multilingual encoder gives a translation a high similarity.
     if not same_final_answer(text, answer, question):
         return "other_final_answer"
-    if not _same_numbers(text, answer, question):
+    if not _same_numbers(text, answer, question, is_judged=is_judged):
         return "other_numbers"
-    new, old = read_words(text), read_words(answer)
-    if _drops_negation(new, old) or _drops_negation(old, new):
+    pairs = _same_sentences(text, answer) if is_judged else [(read_words(text), read_words(answer))]
+    if any(_drops_negation(new, old) or _drops_negation(old, new) for new, old in pairs):
         return "other_negation"
     return None
 
@@ -94,9 +101,14 @@ def same_final_answer(text: str, answer: str, question: str = "") -> bool:
         return verdict == other or not (marked_verdict(answer, "") or {verdict, other} <= _POLAR)
     if "\\boxed" not in answer and reference_number(expected) is None:
         words = _content_words(expected)
-        return words == _content_words(actual) if actual else words <= _content_words(text)
+        if not actual:
+            return set(words) <= set(_content_words(text))
+        has_same_operators = _OPERATOR.findall(actual) == _OPERATOR.findall(expected)
+        return has_same_operators and words == _content_words(actual)
     if not actual and (numbers := numbers_in(text)):
         actual = numbers[-1][0].text + _SENTENCE_END.split(numbers[-1][1])[0]
+    if is_numeric(expected) and "%" not in expected and re.search("%|percent", question):
+        actual = actual.removesuffix("%")  # GSM8K's references leave it out.
     return _same_result(actual, expected)
 
 
@@ -113,7 +125,8 @@ def _same_result(actual: str, expected: str) -> bool:
             and words == expected_words
             and (is_plain or have_same_result(actual, expected))
         )
-    if words and expected_words and words != expected_words:  # `5 drops` are not `5 tablets`.
+    has_unit = words or any(quantity.unit for quantity in quantities(actual))
+    if has_unit and expected_words and words != expected_words:  # `5 drops` are not `5 tablets`.
         return False
     if is_numeric(actual) and is_numeric(expected):
         return is_equal
@@ -123,11 +136,11 @@ def _same_result(actual: str, expected: str) -> bool:
 
 def _choice(text: str, question: str) -> str | None:
     """Return the letter or letters of the options that a text chooses."""
-    options = options_in(question)
-    verdict = (marked_verdict(text, question) or "").upper() if options else ""
-    if set(verdict.split(", ")) <= options.keys():
-        return verdict
-    return chosen_option(text, options or ANY)
+    verdict = (reference_verdict(text, question) or "").upper()
+    if options := options_in(question):
+        return verdict if set(verdict.split(", ")) <= options.keys() else None
+    # Either reader alone would find a choice in `The worst type is B` or in `Answer: E. coli`.
+    return verdict if verdict == chosen_option(text, ANY) else None
 
 
 def _marked_result(text: str) -> str:
@@ -140,41 +153,59 @@ def _marked_result(text: str) -> str:
     return tagged or (_SENTENCE_END.split(marked[-1])[0] if marked else "")
 
 
-def _content_words(text: str) -> set[tuple[str, bool]]:
+def _content_words(text: str) -> list[tuple[str, bool]]:
     """Return the stem of each word that is not a filler, and whether it is negated."""
     words = read_words(text)
     kept = {*_POLAR, "than"}
-    return {
+    return [
         (word.stem, word.is_negated) for word in words if not word.is_filler or word.stem in kept
-    }
+    ]
 
 
-def _same_numbers(text: str, answer: str, question: str) -> bool:
+def _same_numbers(text: str, answer: str, question: str, *, is_judged: bool) -> bool:
     """Return whether `text` replaces no quantity of `answer`, and drops or invents none.
 
     A solution with a final answer may have more or fewer steps, and the question's numbers and
-    small numbers in words may come and go.
+    small numbers in words may come and go. Omissions, additions and the steps of a calculation are
+    left to the judges, if there are any.
     """
     result = _marked_result(answer)
+    if is_judged and numbers_in(result):
+        return True
     if "\\boxed" in answer:  # Equivalent formulas may have different numbers.
         text = text.replace(f"{{{_marked_result(text)}}}", "")
         answer = answer.replace(f"{{{result}}}", "")
     old, new = quantities(_with_digits(answer)), quantities(_with_digits(text))
     lost = old.keys() - {*new, *new.values()}
     added = {one for one, bare in new.items() if bare not in old} - {*old, *old.values()}
-    if lost and added:
+    in_digits = {one for part in (answer, text) for one in quantities(_RATE.sub("; ", part))}
+    has_same_unit = {one.unit for one in lost} & {one.unit for one in added}
+    if has_same_unit or (lost & in_digits and added & in_digits):
         return False
-    if result or _choice(answer, question):
+    if is_judged or result or _choice(answer, question):
         return True
     asked = quantities(question)
-    in_digits = quantities(answer).keys() | quantities(text).keys()
     return (lost | added) & in_digits <= {*asked, *asked.values()}
 
 
 def _with_digits(text: str) -> str:
+    """Write small numbers as digits, and `daily`, `per day` and `/day` alike as 24 hours."""
+    text = re.sub(r"(?i)\bone of\b|\bno one\b|\bonce (?=it|the|you)", " ", text)
     for value, words in enumerate(_NUMBER_WORDS.split(), start=1):
-        text = re.sub(rf"(?i)\b(?:{words})\b", f" {value}", text)
-    return text
+        text = re.sub(rf"(?i) ?\b(?:{words})\b", f" {value}", text)
+    return _RATE.sub(lambda rate: f"; {_HOURS[rate[1] or rate[2]]} hours", text)
+
+
+def _same_sentences(text: str, answer: str) -> Iterator[tuple[list[Word], list[Word]]]:
+    """Pair the sentences of two texts that differ only in filler words, such as `not`."""
+    new, old = (
+        {
+            tuple(word.stem for word in words if not word.is_filler): words
+            for words in map(read_words, _SENTENCE_END.split(one))
+        }
+        for one in (text, answer)
+    )
+    return ((new[stems], old[stems]) for stems in new.keys() & old.keys())
 
 
 def _drops_negation(words: Sequence[Word], others: Sequence[Word]) -> bool:

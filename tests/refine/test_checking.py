@@ -85,6 +85,11 @@ def test_empty_rewrites_are_rejected() -> None:
         ("Final answer: not warfarin", "Final answer: warfarin", False),
         ("Final answer: vitamin D", "Final answer: vitamin A", False),
         ("No, it is safe.", "Yes, it is safe.", False),
+        ("Final answer: (2, 1)", "Final answer: (1, 2)", False),
+        ("Final answer: x - y", "Final answer: x + y", False),
+        ("Final answer: 5 km/h", "Final answer: 5 mph", False),
+        ("The treatment of choice is vitamin D.", "Vitamin D is the best treatment.", True),
+        ("Hepatitis B is the commonest.", "The most common hepatitis is B. It spreads.", True),
         ("Verdict: guilty", "Verdict: innocent", False),
         ("Sleep helps.", "#### Treatment\nRest.", True),
     ],
@@ -117,6 +122,10 @@ def test_an_option_may_be_chosen_by_its_letter_or_by_its_text() -> None:
         ("Take it.", "Take 5 mg.", "other_numbers"),
         ("Take 5 mg, or up to 500 mg.", "Take 5 mg.", "other_numbers"),
         ("Take 5 mg twice a day.", "Take 5 mg once a day.", "other_numbers"),
+        ("Take 5 mg daily.", "Take 5 mg weekly.", "other_numbers"),
+        ("Take 5 mg daily.", "Take 5 mg/day.", None),
+        ("It lasts two or three weeks.", "It lasts 2 to 3 weeks.", None),
+        ("Smoking causes it in two ways.", "One of the causes is smoking.", None),
         ("Give 250 mg/50 mL.", "Give 250 mg/5 mL.", "other_numbers"),
         ("Store it at 4 °F.", "Store it at 4 °C.", "other_numbers"),
         ("It opened in 1998.", "It opened in 1989.", "other_numbers"),
@@ -148,7 +157,30 @@ def test_an_option_may_be_chosen_by_its_letter_or_by_its_text() -> None:
 def test_changes_that_an_embedding_misses_are_found(
     text: str, answer: str, reason: str | None
 ) -> None:
-    assert changed_content(text, answer, "What should a patient of 65 years do?") == reason
+    question = "What should a patient of 65 years do?"
+    assert changed_content(text, answer, question, is_judged=False) == reason
+
+
+@pytest.mark.parametrize(
+    ("text", "answer", "reason"),
+    [
+        ("Avoid smoking.", "Do not smoke.", None),
+        ("Patients are unable to walk.", "Patients cannot walk.", None),
+        ("A fever above 100.4 °F (38 °C) needs care.", "Fever above 100.4 °F needs care.", None),
+        ("About half of them inherit it.", "About 50% inherit it.", None),
+        ("It is 5/6 of 12.\n#### 10", "12 / 60 = 0.2, and 0.2 * 50 = 10\n#### 10", None),
+        ("It is 5/6 of 12.\n#### 11", "0.2 * 50 = 10\n#### 10", "other_final_answer"),
+        ("Rest well. Take 500 mg.", "Take 5 mg and rest.", "other_numbers"),
+        ("Rest well. Take aspirin.", "Do not take aspirin. Rest.", "other_negation"),
+    ],
+)
+def test_judges_are_overruled_only_by_a_plain_contradiction(text, answer, reason):
+    assert changed_content(text, answer, "", is_judged=True) == reason
+
+
+def test_a_percent_sign_may_be_added_if_the_question_asks_for_a_percentage():
+    assert same_final_answer("The answer is 25%.", "#### 25", "What percent of 80 is 20?")
+    assert not same_final_answer("The answer is 25%.", "#### 25", "What is a quarter of 100?")
 
 
 @pytest.mark.parametrize(

@@ -264,6 +264,25 @@ def test_a_fusion_that_changes_a_number_is_not_kept_whatever_the_judges_say(
     assert json.loads((world.root / "rejected.jsonl").read_text())["excerpt"] == "take 500 mg"
 
 
+def test_a_paraphrase_that_the_judges_accept_is_kept(tmp_path, monkeypatch, serve):
+    server = serve(lambda _, body: "<score>1</score>" if is_judged(body) else "avoid smoking")
+    rows = [{"id": "smoke", "question": "what helps ?", "answer": "do not smoke"}]
+    world = make_world(tmp_path, monkeypatch, rows, **fusion_changes(server))
+    world.run()
+    assert world.refined()[0]["answer"] == "avoid smoking"
+
+
+def test_a_saved_fusion_that_still_has_its_thought_is_not_used(tmp_path, monkeypatch, serve):
+    world = make_world(tmp_path, monkeypatch, **fusion_changes(serve(good_model)))
+    world.run()
+    for file in world.root.glob("stages/fusion/shards/*/output/*.parquet"):
+        rows = read_rows_of(file)
+        for candidate in (one for row in rows for one in row["candidates"]):
+            candidate["text"] = f"<unused94>thought\nBe brief.<unused95>{candidate['text']}"
+        write_rows(file, rows, COLUMNS | {KEY: "string"})
+    assert world.run()["kept_original"] == {"has_thought": 10}
+
+
 def test_a_thought_in_medgemmas_markers_is_not_part_of_a_fusion(serve: Serve) -> None:
     reply = "<unused94>thought\nKeep to the facts.<unused95>A fig."
     row = fuse(serve(lambda _, body: "<score>1</score>" if is_judged(body) else reply))

@@ -21,6 +21,6 @@ def test_stricter_checks_do_not_change_the_answers_of_a_begun_run(bench, tmp_pat
     before = bench.records("raft")
     assert before[0].answer.startswith("indeed")
     RunDir.of(bench.config("raft")).metrics_file.touch()
-    monkeypatch.setattr(assembly, "changed_content", lambda *_: "other_numbers")
+    monkeypatch.setattr(assembly, "changed_content", lambda *_, **__: "other_numbers")
     bench.run(**settings, steps=1)
     assert bench.records("raft") == before
