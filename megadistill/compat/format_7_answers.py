@@ -55,7 +55,8 @@ def _answer(row: Row) -> Row:
     is_from_server = row["num_tokens"] is None
     written = without_leftover_tokens(row["written"]) if is_from_server else row["written"]
     is_empty = is_from_server and row["finish_reason"] == "stop" and not written.strip()
-    lacks_markers = written.startswith(BARE_CHANNEL) and not split_thought(written).is_thinking
+    is_bare = written.rstrip().startswith(BARE_CHANNEL)
+    lacks_markers = is_bare and not split_thought(written).is_thinking
     return row | {"written": written, KEY: None if is_empty or lacks_markers else row[KEY]}
 
 

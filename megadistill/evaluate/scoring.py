@@ -22,6 +22,7 @@ from megadistill.evaluate.shortening import shorten, truncation_fractions
 from megadistill.inference.blocks import KEY, Blocks, Row, RowNamer, read_blocks
 from megadistill.inference.chat import (
     CONTEXT_EXCEEDED,
+    EMPTY_REPLY,
     ChatError,
     ChatModel,
     ContextError,
@@ -90,9 +91,11 @@ def score(directory: Path, arguments: ScoreArguments) -> None:
     key_of = RowNamer(arguments)
     labels = [{KEY: key_of(items[row["item"]].key_fields(), _key_fields(row))} for row in answers]
     blocks = Blocks(directory, COLUMNS, labels, size=arguments.block)
+    # The model may have caused an empty reply, which must not raise the mean by leaving it.
+    scored = ANSWERED if benchmark.multi_turn else (*ANSWERED, EMPTY_REPLY)
     for position in blocks.missing():
         answer = answers[position]
-        if (reason := answer["finish_reason"]) not in ANSWERED:
+        if (reason := answer["finish_reason"]) not in scored:
             missing = Score(value=0.0, weight=0.0, hole=reason)
             row = to_row(items[answer["item"]], answer, missing)
             blocks.add(position, row, failed=answer[KEY] is None)
@@ -136,7 +139,8 @@ def by_judges(
             if any(reply.shortened for reply in replies):
                 verdict = replace(verdict, details={**verdict.details, SHORTENED: 1.0})
             row = to_row(item, answer, verdict, [reply.text for reply in replies])
-            blocks.add(position, row, failed=any(reply.failure for reply in replies))
+            has_failed = any(reply.failure for reply in replies)
+            blocks.add(position, row, failed=has_failed or row["hole"] == EMPTY_REPLY)
 
         run_each(judge, blocks.missing(), chats.values())
     for name, voter in zip(models, judges, strict=True):
@@ -177,7 +181,7 @@ def rule_score(benchmark: Benchmark, item: Item, answer: Row, tools: Tools) -> S
     if benchmark.run is not None:
         return benchmark.run(item, text, tools)
     if benchmark.score_calls is not None:
-        calls = [ToolCall(**call) for call in json.loads(answer[CALLS])]
+        calls = [ToolCall(**call) for call in json.loads(answer[CALLS] or "[]")]
         return benchmark.score_calls(item, text, calls)
     if benchmark.score_response is not None:
         response = response_of(answer["written"], answer["finish_reason"])
@@ -304,7 +308,7 @@ def to_row(item: Item, answer: Row, found: Score, replies: Sequence[str] = ()) -
         **answer,
         "messages": json.dumps(item.messages, ensure_ascii=False),
         "group": item.group,
-        "hole": found.hole,
+        "hole": EMPTY_REPLY if answer["finish_reason"] == EMPTY_REPLY else found.hole,
         "value": found.value,
         "weight": found.weight,
         "extracted": found.extracted,

@@ -55,6 +55,7 @@ MAX_QUOTED = 200
 """Maximum number of characters of a reply that an error message quotes."""
 CONTEXT_EXCEEDED = "context_exceeded"
 ENDPOINT_REFUSED = "endpoint_refused"
+EMPTY_REPLY = "empty_reply"
 CUT_IN_THOUGHT = (
     " (truncated inside its thought; raise `thinking_max_tokens` and the model's context length, "
     "or turn its thinking off)"
@@ -68,7 +69,7 @@ _LEFTOVER_TOKENS = re.compile(
 )
 """The tokens that end a turn, which llamafile and TGI leave in the text, and GLM's answer box."""
 UNUSABLE_REPLIES = {
-    "empty_reply": "a reply is empty. Check the server's chat template and stop strings.",
+    EMPTY_REPLY: "a reply is empty. Check the server's chat template and stop strings.",
     "answer_in_reasoning_field": (
         "a finished reply has text only in its reasoning field. Start the server with this "
         "model's reasoning parser, or with none if the model does not think."
@@ -113,7 +114,6 @@ class _Message:
     reasoning: Any = None
     reasoning_content: Any = None
     """The name of `reasoning` in SGLang, llama.cpp, DeepSeek's API and older versions of vLLM."""
-    refusal: Any = None
 
     @property
     def text(self) -> str:
@@ -362,7 +362,7 @@ class ChatModel:
         usage.prompt_tokens += num_prompt
         usage.completion_tokens += num_written
         choice = completion.choices[0]
-        if choice.reason in FILTERED or choice.message.refusal:
+        if choice.reason in FILTERED:
             usage.failed += 1
             raise ChatError("endpoint_filtered")
         truncated = choice.reason in TRUNCATED
@@ -375,7 +375,7 @@ class ChatModel:
             out_of_context=truncated and is_short and choice.reason != "repetition",
             tool_calls=tuple(ToolCall.of(f.name or "", f.arguments) for f in functions),
         )
-        if reply.text.startswith(BARE_CHANNEL) and not reply.is_thinking:
+        if reply.text.rstrip().startswith(BARE_CHANNEL) and not reply.is_thinking:
             if has_special_tokens:
                 self._reject("thought_markers_dropped", usage)
             self._needs_special_tokens = True
@@ -386,7 +386,7 @@ class ChatModel:
                 self._reject("answer_in_reasoning_field", usage)
             # From our own server, an empty reply is what the model wrote, as in the offline engine.
             if isinstance(self.config, EndpointConfig):
-                self._reject("empty_reply", usage)
+                self._reject(EMPTY_REPLY, usage)
         return reply
 
     def _reject(self, reason: str, usage: Usage) -> NoReturn:

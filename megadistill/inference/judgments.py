@@ -17,7 +17,8 @@ _END = r"(?= ?(?:$|[.,;!](?!\w)|\(|[-\u2013\u2014] ?[^\W\d]))"
 def read_score(reply: str) -> float | None:
     """Read a score such as 0.8, 8/10 or 80%. Return None if there is none from 0 to 1."""
     text = _plain(reply)
-    last_line = re.search(rf"^ *{_SCORE}\.?\Z", text, re.MULTILINE)
+    # `1.` is the start of a list at which the reply was truncated.
+    last_line = re.search(rf"^ *(?!1\.\Z){_SCORE}\.?\Z", text, re.MULTILINE)
     match = _stated(text, "score", "score|rating", _SCORE) or last_line
     if match is None:
         return None

@@ -15,7 +15,7 @@ from megadistill.config.fields import added_setting
 from megadistill.config.refine import FusionConfig
 from megadistill.data.records import Record
 from megadistill.inference.blocks import KEY, Blocks, Row, RowNamer, read_blocks
-from megadistill.inference.chat import ChatError, ChatModel, Usage, run_each
+from megadistill.inference.chat import EMPTY_REPLY, ChatError, ChatModel, Usage, run_each
 from megadistill.inference.judgments import read_score
 from megadistill.inference.model_argument import ModelArgument
 from megadistill.inference.requests import ChatRequest, SamplingParams
@@ -196,7 +196,7 @@ def choose(candidates: Sequence[FusedAnswer], settings: FusionConfig, failure: s
     """
     if not any(one.passes(settings.min_score, settings.accept) for one in candidates):
         causes = {
-            "empty_reply": any(one.fault == EMPTY for one in candidates),
+            EMPTY_REPLY: any(one.fault == EMPTY for one in candidates),
             "no_score": any(None in one.scores.values() for one in candidates),
             "unfinished": len(candidates) < settings.rounds,
             "all_faulty": all(one.fault for one in candidates),

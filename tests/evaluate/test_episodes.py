@@ -114,6 +114,24 @@ def test_local_models_and_endpoints_earn_the_reward_and_retry_only_what_failed(t
 
 
 @pytest.mark.integration
+def test_an_empty_turn_keeps_the_reward_and_only_a_silent_episode_is_retried(tmp_path, start):
+    def script(number, body):
+        if "Balance: 10" in str(body) and len(body["messages"]) == 1:
+            return completion(None, {"name": "deposit", "arguments": '{"amount": 5}'})
+        return ""
+
+    (tmp_path / "bank.py").write_text(BANK)
+    rows = [{"prompt": "Save.", "balance": balance} for balance in (-30, 10)]
+    environment = {"import_path": "bank:Bank"}
+    world, _, endpoint = start(lambda _: "Done.<|im_end|>", script, rows, environment=environment)
+    for _ in range(2):
+        world.run(most_holes=0.5)
+    scores = [(row["value"], row["weight"], row["hole"]) for row in world.results("remote", "game")]
+    assert scores == [(-30, 1, "empty_reply"), (15, 1, None)]
+    assert len(endpoint.bodies) == 3 + 1
+
+
+@pytest.mark.integration
 def test_an_episode_that_reaches_a_length_limit_keeps_its_reward(start):
     def script(number, body):
         if len(body["messages"][0]["content"]) > 9000:

@@ -8,6 +8,7 @@ import pytest
 
 from megadistill.compat.formats import FORMAT_FILE
 from megadistill.evaluate import scoring
+from megadistill.evaluate.answers.options import chosen_option
 from megadistill.evaluate.benchmarks import arena_hard, coser_gca
 from megadistill.evaluate.benchmarks.coser_gca import Line
 from megadistill.inference import chat
@@ -70,6 +71,36 @@ def test_lost_answers_are_missing_with_their_cause_until_a_rerun_gets_them(world
     servers["actor"].script = lambda *_: "noon"
     assert "| actor | 100.0 " in world.run()
     assert len(servers["actor"].bodies) == 4 + 3
+
+
+@pytest.mark.parametrize("kind", ["d_acc", "exact_match"])
+def test_an_empty_reply_stays_in_the_mean_until_a_rerun_replaces_it(world, servers, kind):
+    settings = world.tree["benchmarks"]["d_acc"]
+    benchmarks = {kind: settings if kind == "d_acc" else {"path": settings["path"]}}
+    servers["actor"].script = by_question("noon", "noon", "noon", "")
+    servers["director"].script = lambda _, body: (
+        f"Verdict: {'no' if 'water 3' in str(body) else 'yes'}"
+    )
+    table = world.run(benchmarks=benchmarks, most_holes=0.5)
+    assert "| actor | 75.0 " in table
+    assert "1 empty reply" in table
+    servers["actor"].script = lambda *_: "noon"
+    servers["director"].script = judge
+    assert "| actor | 100.0 " in world.run(benchmarks=benchmarks)
+
+
+@pytest.mark.parametrize(
+    ("text", "letter"),
+    [
+        ("The drug that needs INR checks is **C. Warfarin**.", "C"),
+        ("It inhibits VKOR, so C is correct.", "C"),
+        ("Protein C is the best marker.", None),
+        ("Neither B nor C is correct.", None),
+        ("I would never choose C.", None),
+    ],
+)
+def test_a_letter_counts_only_if_it_is_chosen(text, letter):
+    assert chosen_option(text, {"A": "Aspirin", "B": "Heparin", "C": "Warfarin"}) == letter
 
 
 @pytest.mark.parametrize("failure", ["", (500, "down")])

@@ -41,6 +41,7 @@ def test_a_stated_score_is_read(reply):
         "Score: 0.7-0.8",
         "Score: 1 means perfect",
         "Style score: 1",
+        "It has these errors:\n1.",
         "It keeps 1 of the 3 facts, and the dose is 0.5",
         "<think>Probably <score>1</score></think>It is hard to say.",
         "<think>Probably <score>1</score>",

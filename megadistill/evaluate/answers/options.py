@@ -18,11 +18,14 @@ _ANNOUNCED = re.compile(
 )
 _MENTIONED = re.compile(
     r"(?i:\bans(?:wer)?\b|\b(?:correct|right|best) (?:option|choice)|\u6545\u9009"
-    r"|(?<!not )(?<!n't )\b(?:choose|pick|go with)"
+    r"|(?<!not )(?<!n't )(?<!never )\b(?:choose|pick|go with)"
     r"|\b(?:most|best|closest|correct)\b[^.\n]{0,80}?(?= is\b| would be))"
     r"(?i: is| would be| will be| must be)?[\s:=.*-]*(?i:option |choice )?"
     r"(?=[(\[]?[A-J]\b(?!\)? is (?:not|wrong|incorrect)))"
-    r"|(?=\b[A-J]\)? is (?:the )?(?:correct|right|best|answer)\b)"
+    # After other words, the letter is part of a name or a list: `vitamin D`, `neither B nor C`.
+    r"|(?i:(?<![a-z] )|\b(?:option|choice|so|thus|hence|therefore|but|only|that|think) )"
+    r"(?=\b[A-J]\)? is (?:the )?(?:correct|right|best|answer)\b)"
+    r"|\bis:?\s+(?=\*\*\(?[A-J][.)] )"
 )
 """Less formal ways to state a letter, as in `The most likely cause is (B)` or `B is correct`."""
 _REJECTED = re.compile(

@@ -19,7 +19,14 @@ from megadistill.evaluate.episodes.transcripts import (
 )
 from megadistill.evaluate.generating import Draw
 from megadistill.inference.blocks import Blocks
-from megadistill.inference.chat import ChatError, ChatModel, ContextError, Usage, run_each
+from megadistill.inference.chat import (
+    EMPTY_REPLY,
+    ChatError,
+    ChatModel,
+    ContextError,
+    Usage,
+    run_each,
+)
 from megadistill.inference.requests import ChatRequest, ChatResponse, calls_of
 from megadistill.inference.thoughts import split_thought
 from megadistill.inference.tool_parsers import unparsed_calls
@@ -38,24 +45,27 @@ def play_remotely(
     async def play(position: int) -> None:
         draw = draws[position]
         episode = pool.start(draw.item.messages, draw.item.reference, draw.seed)
+        usages: list[Usage] = []
         try:
-            transcript = await _converse(arguments, chat, draw, episode)
+            transcript = await _converse(arguments, chat, draw, episode, usages)
         except ChatError as error:
             episode.abort()
             blocks.add(position, missing_row(draw.item, str(error)), failed=True)
         else:
-            has_failed = transcript.result.error is not None
-            blocks.add(position, scored_row(draw.item, transcript), failed=has_failed)
+            row = scored_row(draw.item, transcript)
+            if is_silent := all(usage.failed for usage in usages):  # The server may be at fault.
+                row["hole"] = EMPTY_REPLY
+            blocks.add(position, row, failed=is_silent or transcript.result.error is not None)
 
     run_each(play, blocks.missing(), [chat], OPEN_EPISODES * chat.config.concurrency)
 
 
 async def _converse(
-    arguments: PlayArguments, chat: ChatModel, draw: Draw, episode: Episode
+    arguments: PlayArguments, chat: ChatModel, draw: Draw, episode: Episode, usages: list[Usage]
 ) -> Transcript:
+    """Play one episode, and append the usage of each turn to `usages`."""
     opening = await wrap_future(episode.opening)
     messages: list[Message] = []
-    usages: list[Usage] = []
     reply = Reply()
     for number in count():
         room = arguments.sampling.max_tokens - _length(usages)
@@ -75,6 +85,10 @@ async def _converse(
             if not messages:
                 raise
             break
+        except ChatError as error:
+            if str(error) != EMPTY_REPLY:
+                raise
+            response = ChatResponse(text="", cut=False)  # Models often say nothing after a tool.
         turn = _turn_of(response, has_tools=bool(opening.tools))
         messages += [*reply.messages, turn.message]
         reply = await wrap_future(episode.send(turn.text, turn.calls))
