@@ -29,10 +29,16 @@ from megadistill.data.tokens.teacher_prompt import (
     reference_text,
 )
 from megadistill.data.tokens.teacher_view import TeacherViews, teacher_tokenizer
-from megadistill.data.tokens.template import parts_in, template_of
+from megadistill.data.tokens.template import parts_in, render, template_of
 from megadistill.data.tokens.template_diff import first_difference, prompt_text, representatives
 from megadistill.data.tokens.tokenizer import answer_end, generation_ids, text_ids
-from megadistill.inference.thoughts import THOUGHT_BLOCK, THOUGHT_END, may_think, open_thought
+from megadistill.inference.thoughts import (
+    THOUGHT,
+    THOUGHT_BLOCK,
+    THOUGHT_END,
+    may_think,
+    open_thought,
+)
 from megadistill.rollout.teachers.limits import teacher_context
 from megadistill.rundir import RunDir
 from megadistill.types import Prompt
@@ -283,6 +289,11 @@ def _thinks(prompt: Prompt, tokenizer: PreTrainedTokenizerBase) -> bool | None:
         return True
     if (direct := text_with(enable_thinking=False)) != text_with(enable_thinking=True):
         return text_with() != direct
+    # An empty thought marks a direct answer, as in Qwen3-Instruct-2507's original template.
+    answered = [*prompt.messages, {"role": "assistant", "content": "Yes."}]
+    turn = render(answered, tokenizer, prompt.chat).removeprefix(direct)
+    if re.match(rf"\s*{THOUGHT}\s*{THOUGHT_END}", turn):
+        return False
     has_markers = re.search(f"{THOUGHT_BLOCK}|{THOUGHT_END}", str(tokenizer.chat_template), re.S)
     return None if has_markers or template_of(tokenizer).channels else False
 

@@ -13,6 +13,7 @@ from tests.tiny import camopd_tree, make_config, write_model_config
 
 HYBRID = "qwen3"
 DIRECT = "qwen3_instruct_2507"
+ORIGINAL_DIRECT = "qwen3_instruct_2507_v2"
 THINKING = "qwen3_thinking_2507"
 
 
@@ -54,6 +55,8 @@ def warnings_of(tmp_path, caplog):
     [
         (DIRECT, HYBRID, None, "teacher"),
         (HYBRID, DIRECT, None, "student"),
+        (ORIGINAL_DIRECT, HYBRID, None, "teacher"),
+        (HYBRID, ORIGINAL_DIRECT, None, "student"),
         (DIRECT, HYBRID, "own", "teacher"),
         (DIRECT, THINKING, None, "teacher"),
     ],
@@ -66,7 +69,9 @@ def test_the_warning_names_the_thinker_and_both_settings(
         assert part in text
 
 
-@pytest.mark.parametrize(("student", "teacher"), [(HYBRID, HYBRID), (DIRECT, DIRECT)])
+@pytest.mark.parametrize(
+    ("student", "teacher"), [(HYBRID, HYBRID), (DIRECT, DIRECT), (DIRECT, ORIGINAL_DIRECT)]
+)
 def test_models_that_agree_get_no_warning(student, teacher, warnings_of):
     assert not warnings_of(student, teacher)
 
@@ -75,6 +80,8 @@ def test_two_ways_to_think_are_no_mismatch(warnings_of):
     assert "enable_thinking" not in warnings_of(HYBRID, THINKING)
 
 
-@pytest.mark.parametrize(("student", "teacher"), [(DIRECT, HYBRID), (HYBRID, DIRECT)])
+@pytest.mark.parametrize(
+    ("student", "teacher"), [(DIRECT, HYBRID), (HYBRID, DIRECT), (HYBRID, ORIGINAL_DIRECT)]
+)
 def test_the_advice_removes_the_warning(student, teacher, warnings_of):
     assert not warnings_of(student, teacher, "own", enable_thinking=False)
