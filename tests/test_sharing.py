@@ -32,11 +32,11 @@ def test_the_group_can_read_everything_but_the_token(run, tmp_path):
     (run.path / "link").symlink_to(outside)
     run.config_file.chmod(0o666)
     assert run_cli(f"share {run.path} {GROUP.gr_name}") == 0
-    for path in (run.path, run.path / "logs", run.metrics_file, run.config_file):
+    for path in (run.path, token.parent, run.metrics_file, run.config_file):
         assert path.stat().st_gid == GROUP.gr_gid
         assert mode(path) & 0o072 == (0o050 if path.is_dir() else 0o040), path
     assert mode(run.path) & 0o007 == 0
-    assert [mode(path) & 0o777 for path in (token.parent, token, outside)] == [0o700, 0o600, 0o600]
+    assert [mode(path) for path in (token, outside)] == [0o600, 0o600]
 
 
 def test_a_later_checkpoint_is_shared_too(run):

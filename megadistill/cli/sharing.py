@@ -15,9 +15,6 @@ from megadistill.compat.formats import STORED_CONFIGS
 from megadistill.config.core_yaml import read_yaml
 from megadistill.config.credentials import secret_problems
 
-PRIVATE = ("control", "jobs")
-"""The folders with a run's token, and with its job scripts and pickles."""
-
 
 @command(app, example="share runs/camopd_medical my-team")
 def share(
@@ -58,10 +55,7 @@ def _open_to_group(path: Path, group_id: int) -> None:
     if path.is_dir():
         mode |= stat.S_IXGRP | stat.S_ISGID  # New files then belong to the group.
         for child in path.iterdir():
-            if child.is_symlink():
-                continue
-            if child.name in PRIVATE and child.is_dir():
-                child.chmod(stat.S_IRWXU)
+            if child.is_symlink() or (path.name == "control" and "token" in child.name):
                 continue
             with suppress(FileNotFoundError):  # A running job may have just deleted it.
                 _open_to_group(child, group_id)

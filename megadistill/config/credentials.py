@@ -37,6 +37,7 @@ _KNOWN_PREFIX = re.compile(
     r"(?<![\w/-])(?:(?:hf|gh[pos])_[A-Za-z0-9]{30,}|sk-(?=[\w-]*[A-Za-z0-9]{20})[\w-]+)"
 )
 _REFERENCE = re.compile(r"^(?:Bearer|Basic) |\$\(.*|`.*|\$\{\w+(?::[-+?])?|\$[A-Za-z_]\w*|[{}]")
+_VARIABLE = re.compile(r"[$A-Z0-9_{}]*|[A-Za-z_]+[0-9]{0,4}")
 _PATH = re.compile(r"^(?:~|\.\.?)?/|\.[a-z]{3,7}$")
 
 
@@ -67,6 +68,8 @@ def hide_secrets(tree: Any, key: str = "") -> Any:
     if not isinstance(tree, str):
         return tree
     if (name := re.fullmatch(_NAME, key.rpartition(".")[2])) and _is_secret(tree, name):
+        return HIDDEN
+    if key.endswith("api_key_env") and not _VARIABLE.fullmatch(tree):  # It is the key itself.
         return HIDDEN
     # Options are expanded into command lines and job scripts, which other users can read.
     is_option = key.endswith("options")

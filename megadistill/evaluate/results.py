@@ -128,10 +128,7 @@ def estimate(seeds: Sequence[Scores], rules: Rules, *, is_share: bool) -> Estima
     answers = sum(scores.num_answers for scores in seeds)
     holes = sum((Counter(scores.holes) for scores in seeds), Counter[str]())
     faults = sum((Counter(scores.faults) for scores in seeds), Counter[str]())
-    remark = ", ".join(
-        f"{count} {_REASON_LABELS.get(reason, reason.replace('_', ' '))}"
-        for reason, count in (holes + faults).most_common()
-    )
+    remark = _counted(holes + faults)
     values_SI, weights_I = stack_seeds(seeds)
     interval = None
     if are_most(num_cut := sum(scores.num_cut_thoughts for scores in seeds), answers):
@@ -141,8 +138,15 @@ def estimate(seeds: Sequence[Scores], rules: Rules, *, is_share: bool) -> Estima
             values_SI, weights_I, seed=SEED, confidence=rules.confidence, shares=is_share
         )
     else:
-        remark = f"no score, {holes.total()} of {answers} answers are missing: {remark}"
+        remark = f"no score, {holes.total()} of {answers} answers are missing: {_counted(holes)}"
     return Estimate(interval=interval, remark=remark, answers=answers, holes=holes.total())
+
+
+def _counted(reasons: Counter[str]) -> str:
+    return ", ".join(
+        f"{count} {_REASON_LABELS.get(reason, reason.replace('_', ' '))}"
+        for reason, count in reasons.most_common()
+    )
 
 
 def describe(file: Path, kind: BenchmarkKind, rules: Rules) -> dict[str, Any]:

@@ -592,7 +592,7 @@ def open_endpoint(name: str, config: EndpointConfig) -> ChatModel:
     key = NO_KEY
     if config.api_key_env is not None:
         if config.api_key_env not in os.environ:
-            raise ValueError(f"models.{name}.api_key_env: {config.api_key_env} is not set")
+            raise ValueError(f"{name}.api_key_env: {config.api_key_env} is not set")
         key = os.environ[config.api_key_env]
     return ChatModel(name, config.model, config.base_url, key, config)
 

@@ -27,9 +27,9 @@ def grams(words: Sequence[str], n: int) -> Iterator[str]:
 class NearDuplicates:
     """Finds the copies of earlier prompts by how they differ, and not by how much they share.
 
-    Case, punctuation and spacing never make a prompt new, and another number always does. A copy
-    with the same answer may have typos. It may even have other words, if that answer is too long
-    and too rare to be the same by chance.
+    Spacing never makes a prompt new, and another number always does. A copy with the same answer
+    may differ in case and punctuation, and may have typos. It may even have other words, if that
+    answer is too long and too rare to be the same by chance.
 
     With `by_similarity`, any edit of the words makes a copy while the n-grams keep a Jaccard
     similarity of `threshold`. That suits sampled prompts, which have no template.
@@ -40,6 +40,8 @@ class NearDuplicates:
         self._n = n
         self._threshold = threshold
         self._keys: set[int] = set()
+        self._answers_of: dict[int, set[int | None]] = {}
+        """The answers of the texts that differ only in case and punctuation."""
         self._answers: Counter[int] = Counter()
         self._texts: list[str] = []
         self._first_text: dict[int, int] = {}
@@ -48,13 +50,19 @@ class NearDuplicates:
     def is_new(self, text: str, group: str = "", answer: str = "") -> bool:
         """Return whether the text copies no earlier text of its group, and remember it."""
         wording = wording_of(text) if len(text) <= MAX_CHARACTERS else None
-        key = hash((group, wording.key if wording else text))
+        reply = wording_of(answer[:MAX_CHARACTERS])
+        key = hash((group, " ".join(text.split()) if wording else text))
         if key in self._keys:
             return False
         self._keys.add(key)
         if wording is None:
             return True
-        reply = wording_of(answer[:MAX_CHARACTERS])
+        # `ls -r` and `ls -R` are told apart only by their answers.
+        answers = self._answers_of.setdefault(hash((group, wording.key)), set())
+        own_answer = reply.key if answer else None
+        if answers and (own_answer is None or answers & {own_answer, None}):
+            return False
+        answers.add(own_answer)
         self._answers[reply.key] += 1
         is_rare = self._answers[reply.key] <= MAX_RARE
         may_reword = is_rare and size_in_words(reply.tokens) >= MIN_ANSWER_WORDS

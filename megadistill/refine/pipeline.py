@@ -298,8 +298,8 @@ class Pipeline:
             stage.check()
         result = self.assemble(refined, hashes_of(refined, data_stages))
         check_thoughts(result.provenance, self.config)
-        assembly.check_missing_fraction(result.provenance, self.config.most_holes)
         root = self.config.root
+        assembly.check_missing_fraction(result.provenance, self.config.most_holes, root)
         assembly.write_result(root, result)
         report.check()
         for output in report.outputs:

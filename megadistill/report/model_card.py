@@ -1,11 +1,16 @@
 """Collects a run's method, data and results for the model card of its export."""
 
-from collections.abc import Mapping
+from collections.abc import Container, Mapping
+from contextlib import suppress
+from pathlib import Path
 
 from megadistill.config import RunConfig
-from megadistill.config.data import DatasetSource
+from megadistill.config.data import DatasetSource, FileSource
+from megadistill.config.stored_reading import data_as_begun
 from megadistill.convert.model_card import Origin, public_settings, shown
 from megadistill.data.manifest import CORRECTED, FILE, RELEASED
+from megadistill.data.readers.paths import split_files
+from megadistill.data.sources import pool_sources, source_files
 from megadistill.metrics import recent_metrics
 from megadistill.rundir import RunDir, leaves
 from megadistill.support.json_files import read_json
@@ -36,15 +41,31 @@ def origin_of(run: RunDir, config: RunConfig) -> Origin:
         datasets=[source.path for source in sources if isinstance(source, DatasetSource)],
         tables={
             "Held out": [tuple(held_out), *held_out.itertuples(index=False)],
-            "Data": data_table(read_json(run.data_file) or {}),
+            "Data": data_table(read_json(run.data_file) or {}, _unread_files(run, config)),
             "Settings": [("key", "value"), *settings.items()],
         },
     )
 
 
-def data_table(manifest: Mapping[str, str]) -> list[tuple[str, str]]:
+def _unread_files(run: RunDir, config: RunConfig) -> set[str]:
+    """List the files of other splits, which a manifest has although the run has not read them."""
+    unread: set[Path] = set()
+    for pool in data_as_begun(config.data, run.path).pools.values():
+        for source in pool_sources(pool):
+            if isinstance(source, FileSource) and not source.all_splits:
+                with suppress(ValueError):  # The data may be gone by the time of a conversion.
+                    read = split_files(source.path, source.split or "train")
+                    unread |= set(source_files(source)) - set(read)
+    return set(map(str, unread))
+
+
+def data_table(manifest: Mapping[str, str], unread: Container[str] = ()) -> list[tuple[str, str]]:
     """List the hashes in a data manifest, without the entries that only resuming a run needs."""
-    entries = (entry for entry in manifest.items() if not entry[0].endswith((CORRECTED, RELEASED)))
+    entries = (
+        (key, value)
+        for key, value in manifest.items()
+        if not key.endswith((CORRECTED, RELEASED)) and key.partition(FILE)[2] not in unread
+    )
     return [("input", "hash"), *map(_format_entry, entries)]
 
 

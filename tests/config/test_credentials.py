@@ -27,6 +27,7 @@ def nested(key, value):
     ("key", "value"),
     [
         ("cluster.environment.WANDB_API_KEY", SECRET),
+        ("systems.a.api_key_env", f"gsk_{SECRET}"),
         ("cluster.environment.HF_TOKEN", f"${{HF_TOKEN:-{SECRET}}}"),
         ("cluster.environment.AWS_SECRET_ACCESS_KEY", SECRET),
         ("cluster.environment.JUDGE_KEY", SECRET),
@@ -73,6 +74,8 @@ def test_a_secret_is_reported_by_its_key_and_hidden(key, value):
         ("cluster.environment.HF_TOKEN_PATH", "secrets/huggingface"),
         ("cluster.environment.GOOGLE_APPLICATION_CREDENTIALS", "$HOME/keys/google.json"),
         ("cluster.environment.SSL_KEY", "/etc/ssl/site.key"),
+        ("systems.a.api_key_env", "GPT4O_KEY_2"),
+        ("systems.a.api_key_env", "my_key"),
         ("cluster.environment.NCCL_IB_PKEY", "0x8001"),
         ("cluster.environment.TOKENIZERS_PARALLELISM", "disabled"),
         ("cluster.environment.EOS_TOKEN", "<|im_end|>"),

@@ -132,6 +132,12 @@ def test_choosing_a_topic_still_leaves_out_its_test_rows(tmp_path):
     assert prompts(source) == ["train"]
 
 
+@pytest.mark.parametrize(("no", "yes"), [("False", "True"), ("0", "1"), ("", "yes")])
+def test_a_row_that_is_flagged_as_test_data_is_not_trained_on(tmp_path, no, yes):
+    (tmp_path / "rows.csv").write_text(f"prompt,Is Test\nexam,{yes}\nlesson,{no}\n")
+    assert prompts(FileSource(path=str(tmp_path / "rows.csv"))) == ["lesson"]
+
+
 def test_a_dataset_with_a_split_column_is_not_evaluated_on_its_training_rows(tmp_path):
     rows = [{"prompt": split, "split": split} for split in ("train", "dev", "test")]
     datasets.Dataset.from_list(rows).save_to_disk(tmp_path)

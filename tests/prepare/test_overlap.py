@@ -61,6 +61,9 @@ def test_prompts_that_share_a_template_are_distinct(template: str, answer: str) 
         ("5 mg", "50 mg", (ANSWER, ANSWER), True),
         ("5 mg", "5 g", ("", ""), True),
         ("is typical", "is not typical", ("B", "B"), True),
+        ("5 mg", "5 Mg", ("A", "B"), True),
+        ("5 mg", "5 Mg", ("A", "A"), False),
+        ("5 mg", "5  mg", ("A", "B"), False),
         ("nitrite", "nitrate", ("", ""), True),
     ],
 )

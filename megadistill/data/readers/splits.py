@@ -25,7 +25,9 @@ _FILLER = re.compile(rf"{_GENERIC}|of|part|shard|jsonl?|csv|tsv|parquet|arrow|xl
 """The words that say nothing about what a file holds."""
 _EVERYDAY = re.compile("training|tests|testing|development|evaluation", re.IGNORECASE)
 """The names of splits that are more often part of a topic, as in `blood_tests.csv`."""
-_COLUMN = re.compile(r"((data|dataset)_?)?(split|partition)(_?(name|type))?|set|subset")
+_COLUMN = re.compile(
+    r"((data|dataset)_?)?(split|partition)(_?(name|type))?|set|subset|is_(test|val|valid|validation|holdout|heldout)"
+)
 _HOLDERS = ("extra_info", "metadata")
 """The fields in which verl and slime keep a row's split."""
 _PREFERENCES: dict[Split, tuple[Split | None, ...]] = {
@@ -197,6 +199,9 @@ def _split_values(row: Row) -> Iterator[tuple[str, str]]:
     for fields in (holder for holder in holders if isinstance(holder, dict)):
         for column in _split_columns(tuple(fields)):
             value = getattr(fields[column], "name", fields[column])  # It may be a `ClassIndex`.
+            if column.strip().lower().startswith("is"):  # A flag such as `is_test` names its split.
+                is_set = str(value).strip().lower() in ("true", "yes", "1", "1.0")
+                value = column.strip()[len("is_") :] if is_set else "train"
             # `prepare` notes which rows a run will hold out, and the run needs them for that.
             is_prepared = value == "heldout" and "part" in row.content
             yield column, value if isinstance(value, str) and not is_prepared else ""

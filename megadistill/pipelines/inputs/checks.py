@@ -156,7 +156,7 @@ def _check_rows(config: PipelineConfig, key: str, source: Source) -> None:
     """Read a source's first rows. The split, which comes next, reads all of them."""
     domain = documents_domain(config)
     if domain and domain.documents and key == "domain.source":
-        Corpus.read(source, domain.documents, KEY)
+        Corpus.read(source, domain.documents, KEY, config.root / "runs" / "questions")
         return
     if domain and key == "domain.test":
         source = for_split(source, "test")

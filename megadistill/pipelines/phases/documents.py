@@ -78,7 +78,8 @@ class _QuestionWriter:
         assert domain is not None
         settings = domain.documents or DocumentsConfig()
         model = settings.writer or models_of(config).get("rewriter", config.base)
-        corpus = Corpus.read(domain.source, settings, KEY)
+        root = config.root / "runs" / NAME
+        corpus = Corpus.read(domain.source, settings, KEY, root)
         _check_size(corpus, domain)
         writing = cls(machine_for(machine, model), model, domain.source, settings, corpus)
         if writing.machine.base.num_parameters < MIN_REWRITER_PARAMETERS:
@@ -102,7 +103,9 @@ class _QuestionWriter:
             f"that, set {KEY}max_questions."
         )
         settings = settings.model_copy(update={"max_questions": count})
-        return replace(writing, settings=settings, corpus=Corpus.read(domain.source, settings, KEY))
+        return replace(
+            writing, settings=settings, corpus=Corpus.read(domain.source, settings, KEY, root)
+        )
 
     def shards(self, count: int) -> int:
         return min(self.machine.workers, math.ceil(count / SHARD_QUESTIONS))

@@ -39,7 +39,7 @@ algorithm:
 data:
   max_prompt_tokens: {{ prompt_tokens }}  # assumed
   # Held-out prompts are never trained on. Use the same fraction as the run that trained your student.
-  heldout_fraction: {{ heldout_fraction }}
+  heldout_fraction: {{ heldout_fraction if heldout or answers else 0 }}
   pools:
 {% for pool, files in sources.items() if pool == "domain" or kind != "sft" %}
     {{ pool }}:
