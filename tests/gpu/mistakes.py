@@ -101,7 +101,8 @@ def plant_all(directory):
     errors = {}
     for name, plant in MISTAKES.items():
         precision = "fp8_current" if "FP8" in name else "bf16"
-        engine = Engine(run_config(directory / "shallow", {"dp": 2}, precision=precision))
+        settings = {"precision": precision, "checks": {"fp8_scores": True}}
+        engine = Engine(run_config(directory / "shallow", {"dp": 2}, **settings))
         errors[name] = error_of(plant, engine, directory)
         parallel_state.destroy_model_parallel()
         renew_world()

@@ -312,11 +312,15 @@ class Campaign:
                 f"{self.root}: holds a run, a refinement or an evaluation. Change `name` to use a "
                 "new directory."
             )
-        for stage in self.stages.values():  # Check all stages before writing anything.
-            if isinstance(stage, Gang):
-                stage.check_inputs()
+        if not self.root.exists():  # A rejected campaign leaves no directory.
+            self._check_inputs()
         with sole_writer(self.root):
             yield
+
+    def _check_inputs(self) -> None:
+        for stage in self.stages.values():
+            if isinstance(stage, Gang):
+                stage.check_inputs()
 
     def begin(self) -> None:
         """Create the directory with mode 0700 and store the configs in it.
@@ -324,6 +328,7 @@ class Campaign:
         `compat/v0_2.py` first upgrades a directory that version 0.1 wrote.
         """
         with self.writing():
+            self._check_inputs()
             if self.split == "id":  # The new format number would hide that a release began it.
                 write_atomic(self.root / SPLIT_BY_ID, "")
             keep_reading(self.root)
