@@ -110,6 +110,7 @@ def test_an_interrupted_restore_of_results_is_completed(
     run.create(config)
     kept.mkdir(parents=True)
     shutil.copyfile(run.config_file, kept / "config.yaml")
+    shutil.copyfile(run.path / "FORMAT", kept / "FORMAT")
     (kept / "metrics.jsonl").write_text('{"step": 0}\n')
     (kept / "progress.json").write_text('{"step": 3, "done": true}')
     (kept / BEGUN).write_text('{"digest": "x"}')

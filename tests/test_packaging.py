@@ -43,7 +43,7 @@ NEVER = re.compile(
     r"trust_remote_code(?!=False)|shell=True|verify=False"
 )
 INSIDE_THE_SANDBOX = {"evaluate/benchmarks/livecodebench_driver.py"}
-BETWEEN_TRAINER_RANKS = {"megatron/transport.py", "algorithms/peers.py"}
+BETWEEN_TRAINER_RANKS = {"megatron/transport.py", "algorithms/peers.py", "support/signing.py"}
 WEIGHTS_ONLY = {
     "convert/chunks.py",
     "megatron/checkpoint/reading.py",

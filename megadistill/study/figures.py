@@ -11,6 +11,7 @@ import re
 from contextlib import suppress
 from pathlib import Path
 
+from megadistill.compat.formats import FORMAT_FILE
 from megadistill.config.core_yaml import read_yaml, write_yaml
 from megadistill.config.credentials import shareable
 from megadistill.launch.workflow.stages import BEGUN, StageRecord
@@ -50,7 +51,7 @@ def keep(stage: StageRecord, folder: Path) -> None:
         return
     if not has_saved_results(stage, folder):
         saved.mkdir(parents=True, exist_ok=True)
-        results = [*run.report.glob("heldout-step-*.json"), *filter(Path.exists, [run.result_file])]
+        results = [*run.report.glob("heldout-step-*.json"), *filter(Path.exists, _optional(run))]
         for file in (run.config_file, run.metrics_file, run.progress_file, *results):
             text = file.read_text(encoding="utf-8")
             if file == run.config_file:
@@ -61,6 +62,11 @@ def keep(stage: StageRecord, folder: Path) -> None:
             write_atomic(copy, text)
         write_atomic(saved / BEGUN, json.dumps({"digest": stage.digest}))
     _drop_heavy(run)
+
+
+def _optional(run: RunDir) -> list[Path]:
+    """List the saved files that a run may lack. Its format says what its unset settings mean."""
+    return [run.result_file, run.path / FORMAT_FILE]
 
 
 def _drop_heavy(run: RunDir) -> None:
@@ -99,7 +105,7 @@ def restore(stage: StageRecord, folder: Path) -> None:
     # new modification time would cause the run's report to be regenerated.
     for file in (
         *heldout_files,
-        *([run.result_file] if (saved / run.result_file.name).exists() else []),
+        *(file for file in _optional(run) if (saved / file.name).exists()),
         stage.root / BEGUN,
         run.metrics_file,
         run.config_file,

@@ -101,7 +101,6 @@ class Bench:
             },
             "evaluate": {"every": 0},
             "checkpoint": {"every": 2, "export": False},
-            "checks": {"max_mean_log_ratio": 0.08, "max_masked_fraction": 0.02},
             "cluster": {"gpus_per_node": self.gpus},
         }
         file = self.folder / f"{tree['name']}.yaml"

@@ -17,7 +17,7 @@ File = TypeVar("File", bound=PurePath)
 
 _NAMES: dict[Split, str] = {
     "train": r"train(ing|val|dev)?|训练集",
-    "validation": r"val(id|idate|idation)?|dev(el|elopment)?|eval(uation)?|验证集",
+    "validation": r"val(id|idate|idation)?|dev(el|elopment)?|eval|evaluation|验证集",
     "test": r"(dev)?test(s|ing|mini)?|h[eo]ldout|测试集",
 }
 _GENERIC = "set|data|dataset|split"

@@ -32,6 +32,8 @@ _REJECTED = re.compile(
     r"\W*(?:Option )?[A-J]\b\W*(?:(?!because|since)[^.,;]){0,80}?\b(?:is|seems) "
     r"(?:wrong|incorrect|unlikely|not (?:correct|right|the answer))"
 )
+_REMARK = re.compile(r"\W*(?:[A-J]\W+is\b|A[.)] .*\bB[.)] )")
+"""A line that starts with a remark on an option, as `A is weak, so ...` and `A. No. B. Yes.` do."""
 _BULLET = re.compile(r"^[-*# \t]*(?:Option )?|\*", re.MULTILINE)
 _SEVERAL = re.compile(r"\W*[A-J](?:[^\w.):]+[A-J])+\W*")
 """A list of letters, such as `A; C` or `["A", "C"]`."""
@@ -76,8 +78,7 @@ def _chosen(text: str, options: Mapping[str, str]) -> str | None:
     ends_list = options_in(_BULLET.sub("", text)) and _OPTION.match(_BULLET.sub("", lines[-1]))
     edges = [*([] if opens_list else lines[:1]), *([] if ends_list else lines[-1:])]
     edges = [line for line in edges if _may_choose(line, options)]
-    # A line such as `A is weak, so I pick C` starts with a remark on another option.
-    labels = [line for line in edges if not re.match(r"\W*[A-J]\W+is\b", line)]
+    labels = [line for line in edges if not _REMARK.match(line)]
     text = text.replace("\uff1a", ":")
     candidates = (*lines_after(_ANNOUNCED, text), *labels, *lines_after(_MENTIONED, text), *edges)
     return next(filter(None, (_named(line, options) for line in candidates)), None)

@@ -23,6 +23,7 @@ from megadistill.data.batching import balance
 from megadistill.data.batching.packing import num_inputs
 from megadistill.megatron import transport
 from megadistill.megatron.engine import Engine
+from megadistill.support.signing import load_signed
 from megadistill.trainer import rollout_log
 from megadistill.types import Rebalanced, Sample
 from tools.bench.scale.cases import Case
@@ -112,7 +113,7 @@ class SyntheticPeers:
 
 def _copy(sample: Sample) -> Any:
     header, arrays = transport._encode(sample)
-    pickled, _ = pickle.loads(header)
+    pickled, _ = load_signed(header)
     return pickle.loads(pickled, buffers=[array.copy() for array in arrays])
 
 
