@@ -139,6 +139,8 @@ def estimate(seeds: Sequence[Scores], rules: Rules, *, is_share: bool) -> Estima
         )
     else:
         remark = f"no score, {holes.total()} of {answers} answers are missing: {_counted(holes)}"
+        if faults:
+            remark += f"; of the others, {_counted(faults)}"
     return Estimate(interval=interval, remark=remark, answers=answers, holes=holes.total())
 
 
