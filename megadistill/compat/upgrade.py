@@ -4,6 +4,7 @@ import json
 from pathlib import Path
 
 from megadistill.compat import format_1_campaign, format_1_shards
+from megadistill.compat.formats import CURRENT_FORMAT, FormatError
 from megadistill.launch.allowed_paths import check_root
 from megadistill.launch.workflow import records, shards
 from megadistill.launch.workflow.campaign import Campaign
@@ -25,9 +26,15 @@ def upgrade_campaign(campaign: Campaign) -> None:
 
 
 def run_shard(path: Path) -> None:
-    """Run one try of a shard, which 0.1 may have queued or computed in part."""
+    """Run one try of a shard, which 0.1 may have computed in part."""
+    folder = shards.ShardFolder(path)
+    if not folder.done_file.exists() and folder.read().get("format") != CURRENT_FORMAT:
+        raise FormatError(
+            f"{path}: another release of megadistill submitted this shard. Run the command that "
+            "submitted it again, which keeps the finished work."
+        )
     shards.run_shard(path, _reuse)
-    shards.ShardFolder(path).imported_rows_file.unlink(missing_ok=True)
+    folder.imported_rows_file.unlink(missing_ok=True)
 
 
 def _reuse(output: Path, arguments: shards.ShardArguments) -> bool:

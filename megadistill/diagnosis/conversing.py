@@ -32,7 +32,13 @@ from megadistill.inference.sampler import Sampler
 from megadistill.inference.staging import ShardMaker
 from megadistill.inference.thoughts import may_think
 from megadistill.launch.workflow.phases import Phase
-from megadistill.launch.workflow.shards import KnownFile, Runtime, Shard, ShardArguments
+from megadistill.launch.workflow.shards import (
+    KnownFile,
+    Runtime,
+    Shard,
+    ShardArguments,
+    shard_function,
+)
 from megadistill.rollout.backend.vllm_arguments import EngineSettings
 from megadistill.support.atomic import write_atomic
 
@@ -131,8 +137,9 @@ def conversation_phases(
     return dict(zip(names, results, strict=True))
 
 
+@shard_function("diagnosis.conversing:write_references")
 def write_references(directory: Path, arguments: ConversationArguments) -> None:
-    """Give the rows the model's greedy answers as their references (shard function)."""
+    """Give the rows the model's greedy answers as their references."""
     limits = arguments.sizes
     rows = _ROWS.validate_json(arguments.rows.path.read_bytes())[: limits.domain_rows]
     with _started(arguments) as model:
@@ -142,8 +149,9 @@ def write_references(directory: Path, arguments: ConversationArguments) -> None:
     write_atomic(directory / ROWS_FILE, _ROWS.dump_json(rows).decode())
 
 
+@shard_function("diagnosis.conversing:check_model")
 def check_model(directory: Path, arguments: ConversationArguments) -> None:
-    """Write one model's `ConversationScores` (shard function)."""
+    """Write one model's `ConversationScores`."""
     rows = _ROWS.validate_json(arguments.rows.path.read_bytes())
     metric = arguments.metric or choose_metric(
         [row.reference for row in rows], [row.text for row in rows]

@@ -33,7 +33,7 @@ from megadistill.inference.requests import SamplingParams
 from megadistill.inference.sampler import Sampler
 from megadistill.inference.staging import FORMAT
 from megadistill.inference.thoughts import split_thought
-from megadistill.launch.workflow.shards import Runtime, ShardArguments
+from megadistill.launch.workflow.shards import Runtime, ShardArguments, shard_function
 from megadistill.rollout.backend.vllm_arguments import EngineSettings
 from megadistill.rollout.seeds import seed_for
 from megadistill.support.hashing import content_hash
@@ -124,8 +124,9 @@ def items_hash(items: Sequence[Item]) -> str:
     return content_hash([item.key_fields() for item in items])
 
 
+@shard_function("diagnosis.probing:probe_model")
 def probe_model(directory: Path, arguments: ProbeArguments) -> None:
-    """Generate the answers that are not in `directory` yet, and score all (shard function)."""
+    """Generate the answers that are not in `directory` yet, and score all."""
     if weights_hash(arguments.model.path) != arguments.weights:
         raise ValueError(f"{arguments.model.path}: changed after the work was planned.")
     tokenizer = load_tokenizer(arguments.model.path)

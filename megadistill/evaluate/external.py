@@ -15,7 +15,13 @@ from megadistill.config.inference import ServedConfig
 from megadistill.config.variables import expand_argument
 from megadistill.inference.model_argument import ModelArgument
 from megadistill.inference.serving import open_models
-from megadistill.launch.workflow.shards import FAILED, KnownFile, Runtime, ShardArguments
+from megadistill.launch.workflow.shards import (
+    FAILED,
+    KnownFile,
+    Runtime,
+    ShardArguments,
+    shard_function,
+)
 from megadistill.support.atomic import (
     atomic_directory,
     atomic_file,
@@ -48,8 +54,9 @@ class ExternalArguments(ShardArguments):
     gpu: Runtime[bool]
 
 
+@shard_function("evaluate.external:run")
 def run(directory: Path, arguments: ExternalArguments) -> None:
-    """Run LiveBench, resuming from the files of any earlier attempt (shard function)."""
+    """Run LiveBench, resuming from the files of any earlier attempt."""
     checkout = directory / "checkout"
     if not checkout.exists():
         copy_code(arguments.code.path.parents[len(COMMAND.parts) - 1], checkout)

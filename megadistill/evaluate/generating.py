@@ -48,7 +48,7 @@ from megadistill.inference.thoughts import (
 )
 from megadistill.inference.tool_parsers import unparsed_calls
 from megadistill.inference.transcript import with_calls
-from megadistill.launch.workflow.shards import KnownFile, Runtime, ShardArguments
+from megadistill.launch.workflow.shards import KnownFile, Runtime, ShardArguments, shard_function
 from megadistill.rollout.backend.vllm_arguments import EngineSettings
 from megadistill.rollout.seeds import seed_for
 
@@ -137,8 +137,9 @@ class GenerateArguments(ItemsArguments):
         ]
 
 
+@shard_function("evaluate.generating:generate")
 def generate(directory: Path, arguments: GenerateArguments) -> None:
-    """Generate the answers that are not in `directory` yet (shard function)."""
+    """Generate the answers that are not in `directory` yet."""
     draws = arguments.draws()
     key_of = RowNamer(arguments)
     benchmark = get_benchmark(arguments.kind)

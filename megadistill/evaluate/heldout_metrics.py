@@ -36,7 +36,7 @@ from megadistill.inference.blocks import Row, read_rows_of, write_rows
 from megadistill.inference.model_argument import ModelArgument
 from megadistill.inference.requests import BatchRequest, SamplingParams
 from megadistill.inference.sampler import Sampler
-from megadistill.launch.workflow.shards import Runtime, ShardArguments, Upstream
+from megadistill.launch.workflow.shards import Runtime, ShardArguments, Upstream, shard_function
 from megadistill.rollout.backend.vllm_arguments import EngineSettings
 from megadistill.rollout.seeds import seed_for
 from megadistill.types import Prompt
@@ -127,8 +127,9 @@ def title_of(signal: SignalConfig) -> str:
     return f"NLL of {source}, {signal.pool}"
 
 
+@shard_function("evaluate.heldout_metrics:write_texts")
 def write_texts(directory: Path, arguments: TextsArguments) -> None:
-    """Write the texts of one held-out metric (shard function)."""
+    """Write the texts of one held-out metric."""
     signal = arguments.signal
     data = data_as_begun(with_split(arguments.data, "id"), directory)
     tokenizer = load_tokenizer(arguments.writer.served.path)
@@ -172,8 +173,9 @@ def sample(arguments: TextsArguments, prompts: Sequence[Prompt]) -> list[list[in
         return [list(response.token_ids) for response in sampler.sample(requests, sampling)]
 
 
+@shard_function("evaluate.heldout_metrics:measure")
 def measure(directory: Path, arguments: HeldoutArguments) -> None:
-    """Compute all held-out metrics of one system, writing a file for each (shard function)."""
+    """Compute all held-out metrics of one system, writing a file for each."""
     system = arguments.system.name
     models = {system: arguments.system.served}
     tokenizer = load_tokenizer(models[system].path)

@@ -21,7 +21,13 @@ from megadistill.convert.families import parallel_problems, read_spec
 from megadistill.launch.runtime.node import gpus_per_node
 from megadistill.launch.runtime.processes import say
 from megadistill.launch.runtime.ranks import num_ranks, run_ranks
-from megadistill.launch.workflow.shards import KnownFile, Runtime, Shard, ShardArguments
+from megadistill.launch.workflow.shards import (
+    KnownFile,
+    Runtime,
+    Shard,
+    ShardArguments,
+    shard_function,
+)
 from megadistill.launch.workflow.staged_work import StagedWork
 from megadistill.metrics import read_metrics
 from megadistill.preflight import trainer_model_paths
@@ -65,8 +71,9 @@ class ProbeArguments(ShardArguments):
         return load(RunConfig, run.config_file, [f"parallel.dp={parallel.ep}", *self.changes])
 
 
+@shard_function("evaluate.probe_runs:probe_checkpoint")
 def probe_checkpoint(directory: Path, arguments: ProbeArguments) -> None:
-    """Measure one checkpoint, running all ranks on this machine (shard function)."""
+    """Measure one checkpoint, running all ranks on this machine."""
     argv = [arguments.model_dump_json(), str(directory / FOUND)]
     command = [sys.executable, "-m", "megadistill.trainer.gradients", *argv]
     run_ranks(arguments.config(), command, directory)

@@ -33,7 +33,7 @@ from megadistill.inference.model_argument import ModelArgument
 from megadistill.inference.requests import ChatRequest, ToolCall
 from megadistill.inference.serving import open_models
 from megadistill.inference.thoughts import split_thought
-from megadistill.launch.workflow.shards import FAILED, Runtime, Upstream
+from megadistill.launch.workflow.shards import FAILED, Runtime, Upstream, shard_function
 
 log = logging.getLogger(__name__)
 
@@ -78,8 +78,9 @@ class ScoreArguments(ItemsArguments):
     """The rule and its options, for a benchmark that matches answers with references."""
 
 
+@shard_function("evaluate.scoring:score")
 def score(directory: Path, arguments: ScoreArguments) -> None:
-    """Score the answers not yet in `directory` and merge them into one file (shard function)."""
+    """Score the answers not yet in `directory` and merge them into one file."""
     if (directory / SCORES).exists() and not (directory / FAILED).exists():
         return
     # An existing file has missing scores to retry. Its rows are also stored in the blocks.

@@ -22,7 +22,13 @@ from megadistill.inference.requests import BatchRequest, SamplingParams
 from megadistill.inference.sampler import Sampler
 from megadistill.inference.staging import ShardMaker
 from megadistill.inference.thoughts import OPENING_TOKENS, response_text, split_thought
-from megadistill.launch.workflow.shards import KnownFile, Runtime, Shard, ShardArguments
+from megadistill.launch.workflow.shards import (
+    KnownFile,
+    Runtime,
+    Shard,
+    ShardArguments,
+    shard_function,
+)
 from megadistill.resolve import resolve
 from megadistill.rollout.backend.vllm_arguments import EngineSettings
 from megadistill.rollout.seeds import seed_for
@@ -112,8 +118,9 @@ def _with_cache(engine: EngineConfig, path: str, context: int) -> EngineConfig:
     return engine.model_copy(update={"kv_cache_gib": max(engine.kv_cache_gib, needed)})
 
 
+@shard_function("fitting.answers:answer")
 def answer(directory: Path, arguments: AnswerArguments) -> None:
-    """Sample the answers, and store their token IDs (shard function)."""
+    """Sample the answers, and store their token IDs."""
     calibration = Calibration.read(arguments.calibration.path)
     teacher = calibration.teachers[arguments.teacher]
     rows = list(enumerate(_prompts(teacher)))[arguments.part :: arguments.parts]
@@ -177,8 +184,9 @@ def with_answers(calibration: Calibration, outputs: Sequence[Path]) -> Calibrati
     return replace(calibration, teachers=tuple(teachers))
 
 
+@shard_function("fitting.answers:probe")
 def probe(directory: Path, arguments: AnswerArguments) -> None:
-    """Store the lengths of a few answers, which go on only if they reason (shard function)."""
+    """Store the lengths of a few answers, which go on only if they reason."""
     sample = Calibration.read(arguments.calibration.path)
     teacher = sample.teachers[arguments.teacher]
     tokenizer = load_tokenizer(sample.teachers[0].path)

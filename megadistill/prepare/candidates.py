@@ -24,7 +24,7 @@ from megadistill.inference.engine import BatchEngine
 from megadistill.inference.model_argument import ModelArgument
 from megadistill.inference.requests import BatchRequest, BatchResponse, SamplingParams
 from megadistill.inference.sampler import Sampler as EngineSampler  # `Sampler` is an alias here.
-from megadistill.launch.workflow.shards import ShardArguments, Upstream
+from megadistill.launch.workflow.shards import ShardArguments, Upstream, shard_function
 from megadistill.prepare.overlap import grams
 from megadistill.prepare.user_turn import UserTurn
 from megadistill.refine.answer_measures import words_of
@@ -206,6 +206,7 @@ class CandidateSampler:
             yield response.key, rows[response.key] | answer
 
 
+@shard_function("prepare.candidates:sample")
 def sample(directory: Path, arguments: CandidateSampleArguments) -> None:
     """Run a sampling shard, skipping the candidates that are already saved."""
     indices = part_of(range(arguments.limit), arguments.part, arguments.of)
@@ -234,6 +235,7 @@ def sample(directory: Path, arguments: CandidateSampleArguments) -> None:
                 blocks.add(index - indices[0], row)
 
 
+@shard_function("prepare.candidates:score")
 def score(directory: Path, arguments: CandidateScoreArguments) -> None:
     """Run a scoring shard: compute how much less likely its model finds each candidate's span.
 

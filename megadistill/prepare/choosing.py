@@ -12,7 +12,7 @@ from megadistill.config.prepare import ContaminationConfig, DuplicatesConfig
 from megadistill.data.sources import read_pool
 from megadistill.evaluate.benchmarks import read_questions
 from megadistill.inference.blocks import Row, read_blocks
-from megadistill.launch.workflow.shards import Runtime, ShardArguments, Upstream
+from megadistill.launch.workflow.shards import Runtime, ShardArguments, Upstream, shard_function
 from megadistill.prepare.overlap import BenchmarkItems, NearDuplicates
 from megadistill.refine.answer_measures import words_of
 from megadistill.support.atomic import write_atomic
@@ -69,6 +69,7 @@ class PromptSummary:
         )
 
 
+@shard_function("prepare.choosing:choose")
 def choose(directory: Path, arguments: ChooseArguments) -> None:
     """Filter the candidates, and write the best in the order in which they were sampled."""
     candidates = read_blocks(arguments.candidates.outputs)

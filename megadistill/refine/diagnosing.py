@@ -34,7 +34,7 @@ from megadistill.inference.engine import BatchEngine
 from megadistill.inference.requests import BatchRequest, SamplingParams
 from megadistill.inference.sampler import Sampler
 from megadistill.inference.thoughts import response_text, split_thought
-from megadistill.launch.workflow.shards import FAILED, Runtime
+from megadistill.launch.workflow.shards import FAILED, Runtime, shard_function
 from megadistill.refine import answer_measures
 from megadistill.refine.assembly import RefinedArguments, assemble, write_json
 from megadistill.refine.reasoning import without_reasoning
@@ -84,6 +84,7 @@ class DiagnoseArguments(RefinedArguments):
     thinking_max_tokens: int | None = added_setting(None)
 
 
+@shard_function("refine.diagnosing:diagnose")
 def diagnose(directory: Path, arguments: DiagnoseArguments) -> None:
     """Run the diagnostics shard: measure a sample of the records and write the report."""
     settings = arguments.settings

@@ -23,7 +23,7 @@ from megadistill.inference.serving import open_models
 from megadistill.inference.templates import Template, load_template
 from megadistill.inference.thoughts import split_thought
 from megadistill.inference.transcript import transcript
-from megadistill.launch.workflow.shards import ShardFolder, Upstream
+from megadistill.launch.workflow.shards import ShardFolder, Upstream, shard_function
 from megadistill.refine.checking import EMPTY, RewriteRules, names_an_input, rejection_reason
 from megadistill.refine.records import PartArguments, load_records, model_input
 from megadistill.refine.similarity import passes
@@ -236,6 +236,7 @@ def _candidate_row(candidate: FusedAnswer) -> Row:
     return values | {"scores": scores, "mean": candidate.mean}
 
 
+@shard_function("refine.fusing:fuse")
 def fuse(directory: Path, arguments: FuseArguments) -> None:
     """Run a fusion shard on the rewrites that passed the filter."""
     work = pairs_to_fuse(arguments)

@@ -29,7 +29,7 @@ from megadistill.inference.requests import BatchRequest, BatchResponse, Sampling
 from megadistill.inference.sampler import Sampler
 from megadistill.inference.templates import Template, load_template
 from megadistill.inference.thoughts import response_text, split_thought
-from megadistill.launch.workflow.shards import Runtime
+from megadistill.launch.workflow.shards import Runtime, shard_function
 from megadistill.refine.checking import EMPTY, RewriteRules, rejection_reason
 from megadistill.refine.records import PartArguments, model_input
 from megadistill.refine.thinking import CutThoughts, is_cut_rewrite, limit_of, rewriter_engine
@@ -168,6 +168,7 @@ def _special_token_problem(record: Record, specials: Sequence[str]) -> str | Non
     return "special_tokens" if has_special else None
 
 
+@shard_function("refine.rewriting:rewrite")
 def rewrite(directory: Path, arguments: RewriteArguments) -> None:
     """Run a rewrite shard, skipping the rows that are already saved."""
     settings = arguments.settings

@@ -15,7 +15,7 @@ from megadistill.config.fields import added_setting
 from megadistill.config.refine import MULTILINGUAL_ENCODER, FilterConfig
 from megadistill.data.records import Record
 from megadistill.inference.blocks import KEY, Blocks, RowNamer, read_blocks
-from megadistill.launch.workflow.shards import Runtime, Upstream
+from megadistill.launch.workflow.shards import Runtime, Upstream, shard_function
 from megadistill.refine.records import PartArguments
 from megadistill.refine.scripts import LATIN, main_scripts, non_latin_text
 from megadistill.resolve import resolve
@@ -189,6 +189,7 @@ class SentenceEncoder:
         return np.asarray(vectors, dtype=np.float64)
 
 
+@shard_function("refine.similarity:measure")
 def measure(directory: Path, arguments: SimilarityArguments) -> None:
     """Run a filter shard: compute the similarity of each rewrite to its raw answer."""
     records = arguments.read()

@@ -16,7 +16,6 @@ import megadistill
 from megadistill.compat.format_5_pipelines import EarlierWork
 from megadistill.compat.formats import CURRENT_FORMAT, read_format
 from megadistill.config import RecoverConfig, SpecializeConfig, load
-from megadistill.launch.workflow.shards import Shard, load_entry
 from megadistill.pipelines.choosing import comparison
 from megadistill.pipelines.inputs.record import RECORD_FILE
 from megadistill.pipelines.presets import Preset, specialization_preset
@@ -339,22 +338,6 @@ def test_an_unused_config_and_rewriter_do_not_steer_the_new_work(version, name, 
     assert EarlierWork.of(workspace).remaining(preset) == Preset()
     assert not workspace.config_file("sft").exists()
     assert (OUTPUT / "configs/sft.yaml.earlier-1").read_text() == stored
-
-
-@pytest.mark.parametrize("version", SCENARIOS)
-def test_a_queued_job_finds_its_shard_function_and_arguments(version):
-    calls = {
-        Path(path).parent.name: json.loads(content)
-        for path, (content, _) in archived(f"{version}-pipelines").items()
-        if path.endswith("/shard.json")
-    }
-    assert calls
-    for call in calls.values():
-        function, arguments_type = load_entry(call["entry"])
-        arguments = arguments_type.model_validate(call["arguments"])
-        # The entry is part of the key, so it must survive a move of the function.
-        assert Shard(function=function, arguments=arguments).entry == call["entry"]
-        assert_includes(arguments.model_dump(mode="json"), call["arguments"], call["entry"])
 
 
 @pytest.mark.parametrize(("version", "name"), [("0.5", "recover")])

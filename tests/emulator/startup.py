@@ -19,7 +19,7 @@ VLLM_SHARDS = (
     "megadistill.diagnosis.probing:",
     "megadistill.evaluate.generating:",
     "megadistill.fitting.answers:",
-    "megadistill.pipelines.measuring:",
+    "megadistill.pipelines.stages.measuring:",
     "megadistill.pipelines.mixture.answers:",
     "megadistill.prepare.candidates:",
 )

@@ -12,11 +12,12 @@ from megadistill.evaluate.episodes.transcripts import COLUMNS, PlayArguments
 from megadistill.evaluate.scoring import SCORES, ScoreArguments
 from megadistill.inference.blocks import KEY, Blocks, RowNamer, read_blocks, write_rows
 from megadistill.inference.serving import open_models
-from megadistill.launch.workflow.shards import FAILED
+from megadistill.launch.workflow.shards import FAILED, shard_function
 
 
+@shard_function("evaluate.episodes.shards:play")
 def play(directory: Path, arguments: PlayArguments) -> None:
-    """Play and score the episodes that are not in `directory` yet (shard function)."""
+    """Play and score the episodes that are not in `directory` yet."""
     draws = arguments.draws()
     key_of = RowNamer(arguments)
     labels = []
@@ -40,8 +41,9 @@ def play(directory: Path, arguments: PlayArguments) -> None:
                 play_remotely(arguments, chats[arguments.system], pool, draws, blocks)
 
 
+@shard_function("evaluate.episodes.shards:gather")
 def gather(directory: Path, arguments: ScoreArguments) -> None:
-    """Merge a system's episodes, which already have their scores, into a file (shard function)."""
+    """Merge a system's episodes, which already have their scores, into a file."""
     rows = read_blocks(arguments.answers.outputs)
     write_rows(directory / SCORES, rows, COLUMNS)
     if any(row[KEY] is None for row in rows):  # Run again after these episodes are retried.

@@ -10,7 +10,7 @@ from typing import Any
 from megadistill.config.cluster import ClusterConfig, CpuJobsConfig
 from megadistill.config.variables import expand_argument
 from megadistill.config.work import WorkConfig
-from megadistill.launch.workflow.shards import Shard, ShardArguments
+from megadistill.launch.workflow.shards import Shard, ShardArguments, shard_function
 
 
 class CommandArguments(ShardArguments):
@@ -21,6 +21,7 @@ class CommandArguments(ShardArguments):
     """Any JSON value that is hashed into the shard's key."""
 
 
+@shard_function("launch.commands:run_command")
 def run_command(directory: Path, arguments: CommandArguments) -> None:
     """Run a command line in this process, with this node's values of its variables."""
     words = (word if os.path.lexists(word) else expand_argument(word) for word in arguments.words)

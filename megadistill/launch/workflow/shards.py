@@ -36,7 +36,7 @@ from pydantic import (
     WrapSerializer,
 )
 
-from megadistill.config.stored_split import SHARD_OUTPUT
+from megadistill.compat.formats import CURRENT_FORMAT, SHARD_OUTPUT
 from megadistill.launch.foreign_launchers import without_launcher
 from megadistill.launch.runtime.processes import Exit, Processes, last_lines, say
 from megadistill.launch.runtime.roles import threads_per_process, visible_gpus
@@ -82,14 +82,21 @@ def _unless_for_key(
 Runtime = Annotated[T, WrapSerializer(_unless_for_key)]
 """Marks an argument that does not affect the result and is therefore left out of the key."""
 
-_ENTRY_MODULES = {
-    "megadistill.launch.workflow.commands": "megadistill.launch.commands",
-    "megadistill.pipelines.stages.averages": "megadistill.pipelines.averages",
-    "megadistill.pipelines.phases.fits": "megadistill.pipelines.fits",
-    "megadistill.pipelines.stages.general_kl": "megadistill.pipelines.general_kl",
-    "megadistill.pipelines.stages.measuring": "megadistill.pipelines.measuring",
-}
-"""Modules of shard functions that have moved -> the path under which their shards are stored."""
+Function = TypeVar("Function", bound=Callable[..., object])
+_NAME = "shard_function_name"
+
+
+def shard_function(name: str) -> Callable[[Function], Function]:
+    """Give a function the name that the keys of its shards hash, instead of its import path.
+
+    The function can then be moved or renamed. Changing `name` repeats all of its finished shards.
+    """
+
+    def named(function: Function) -> Function:
+        setattr(function, _NAME, f"megadistill.{name}")
+        return function
+
+    return named
 
 
 class ShardArguments(BaseModel):
@@ -134,7 +141,7 @@ class Shard(Generic[Arguments]):
     """
 
     function: Callable[[Path, Arguments], object]
-    """A module-level function. Stored arguments are parsed as the type that it annotates."""
+    """A module-level `shard_function`. Its arguments are parsed as the type that it annotates."""
     arguments: Arguments
     label: str = ""
     """A display name. Like `gpus` and `environment`, it is not part of the key."""
@@ -147,15 +154,20 @@ class Shard(Generic[Arguments]):
 
     @property
     def entry(self) -> str:
-        """The function as `module:name`. It is part of the key, so it must never change."""
-        module = _ENTRY_MODULES.get(self.function.__module__, self.function.__module__)
-        return f"{module}:{self.function.__qualname__}"
+        """The function's import path, as `module:name`."""
+        return f"{self.function.__module__}:{self.function.__qualname__}"
+
+    @property
+    def function_name(self) -> str:
+        """The function's name in the key, which is its import path unless it declares another."""
+        return getattr(self.function, _NAME, self.entry)
 
     @cached_property
     def key(self) -> str:
         """The hash that identifies the work, as 16 hexadecimal digits."""
         arguments = self.arguments.model_dump(mode="json", context=FOR_KEY)
-        return content_hash({"entry": self.entry, "version": self.version, "arguments": arguments})
+        call = {"entry": self.function_name, "version": self.version, "arguments": arguments}
+        return content_hash(call)
 
     @property
     def name(self) -> str:
@@ -216,11 +228,13 @@ class ShardFolder:
         root.mkdir(mode=0o700, parents=True, exist_ok=True)
         for directory in (root / "shards", self.path, self.output):
             directory.mkdir(mode=0o700, exist_ok=True)
-        if not afresh and (self.path / "shard.json").exists():
+        if afresh:
+            self.failures_file.unlink(missing_ok=True)
+            self.waits_file.unlink(missing_ok=True)
+        elif (read_json(self.path / "shard.json") or {}).get("format") == CURRENT_FORMAT:
             return
-        self.failures_file.unlink(missing_ok=True)
-        self.waits_file.unlink(missing_ok=True)
         values = {
+            "format": CURRENT_FORMAT,
             "entry": shard.entry,
             "arguments": shard.arguments.model_dump(mode="json"),
             "name": shard.name,

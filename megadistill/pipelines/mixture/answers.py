@@ -12,7 +12,7 @@ from megadistill.evaluate.protocol import Item
 from megadistill.evaluate.respondent import Exchange, Question, Respondent
 from megadistill.inference.call_format import call_parser
 from megadistill.inference.requests import SamplingParams
-from megadistill.launch.workflow.shards import KnownFile
+from megadistill.launch.workflow.shards import KnownFile, shard_function
 from megadistill.pipelines.mixture.character import recall_questions, recall_rows
 from megadistill.pipelines.mixture.hinted.asking import HintedAnswer, ask_with_hints
 from megadistill.pipelines.mixture.sources import Sources
@@ -68,8 +68,9 @@ class AnswerArguments(ModelArguments):
         return TypeAdapter(Sources).validate_json(self.sources.path.read_bytes())
 
 
+@shard_function("pipelines.mixture.answers:answer")
 def answer(directory: Path, arguments: AnswerArguments) -> None:
-    """Write the `BaseAnswers` of a mixture (shard function)."""
+    """Write the `BaseAnswers` of a mixture."""
 
     def work(output: Path, current: AnswerArguments, model: Respondent) -> None:
         write_answers(output, ask_base(model, current.read_sources()))

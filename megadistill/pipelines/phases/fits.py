@@ -29,6 +29,7 @@ from megadistill.launch.workflow.shards import (
     Runtime,
     ShardArguments,
     Upstream,
+    shard_function,
 )
 from megadistill.launch.workflow.stages import ShardedStage
 from megadistill.pipelines.hardware.machine import Machine
@@ -60,8 +61,9 @@ class FitArguments(ShardArguments):
     target: Runtime[Path]
 
 
+@shard_function("pipelines.fits:fit_round")
 def fit_round(directory: Path, arguments: FitArguments) -> None:
-    """Write the fitted model to `target`, and its summary to `directory` (shard function)."""
+    """Write the fitted model to `target`, and its summary to `directory`."""
     # These import torch.
     from megadistill.fitting.ranks import on_all_ranks  # noqa: PLC0415
     from megadistill.fitting.rounds import Round, RoundStart  # noqa: PLC0415

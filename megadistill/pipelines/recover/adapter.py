@@ -10,7 +10,13 @@ from megadistill.config.pipelines import RecoverConfig
 from megadistill.fitting.calibration import Calibration
 from megadistill.inference.model_argument import model_hash
 from megadistill.launch.workflow.phases import Phase, StageFailedError
-from megadistill.launch.workflow.shards import KnownFile, Runtime, ShardArguments, Upstream
+from megadistill.launch.workflow.shards import (
+    KnownFile,
+    Runtime,
+    ShardArguments,
+    Upstream,
+    shard_function,
+)
 from megadistill.launch.workflow.stages import ShardedStage
 from megadistill.pipelines.choosing.comparison import Comparison, measurements
 from megadistill.pipelines.phases.fits import calibration_file, solver_stage
@@ -41,8 +47,9 @@ class AdapterArguments(ShardArguments):
     merged: Runtime[Path]
 
 
+@shard_function("pipelines.recover.adapter:fit_adapter")
 def fit_adapter(directory: Path, arguments: AdapterArguments) -> None:
-    """Write the adapter, and the base model with it merged in (shard function)."""
+    """Write the adapter, and the base model with it merged in."""
     # These import torch.
     from megadistill.fitting.adapter import AdapterFit, adapter_rows  # noqa: PLC0415
     from megadistill.fitting.ranks import is_first_process, on_all_ranks  # noqa: PLC0415

@@ -2,7 +2,7 @@
 
 from pathlib import Path
 
-from megadistill.launch.workflow.shards import Runtime, ShardArguments
+from megadistill.launch.workflow.shards import Runtime, ShardArguments, shard_function
 from megadistill.resolve import resolve
 from megadistill.support.atomic import write_atomic
 
@@ -19,8 +19,9 @@ class AverageArguments(ShardArguments):
     target: Runtime[Path]
 
 
+@shard_function("pipelines.averages:average")
 def average(directory: Path, arguments: AverageArguments) -> None:
-    """Write the average to `target`, or record why there cannot be one (shard function)."""
+    """Write the average to `target`, or record why there cannot be one."""
     from megadistill.convert.merging import merge_linear  # noqa: PLC0415 - it imports torch
 
     if arguments.target.exists():  # It is written atomically.
@@ -40,8 +41,9 @@ class PairArguments(ShardArguments):
     second: str
 
 
+@shard_function("pipelines.averages:check_pair")
 def check_pair(directory: Path, arguments: PairArguments) -> None:
-    """Check that two models can be merged, and record the reason if not (shard function)."""
+    """Check that two models can be merged, and record the reason if not."""
     from megadistill.convert.merging import open_compatible  # noqa: PLC0415 - it imports torch
 
     models = [resolve("model", name) for name in (arguments.first, arguments.second)]

@@ -14,7 +14,7 @@ from megadistill.config.fields import added_setting
 from megadistill.data.tokens.teacher_view import paired
 from megadistill.evaluate.heldout import load_scorer, measure_texts, text_span
 from megadistill.inference.model_argument import ModelArgument
-from megadistill.launch.workflow.shards import Upstream
+from megadistill.launch.workflow.shards import Upstream, shard_function
 from megadistill.pipelines.hardware.machine import Machine
 from megadistill.pipelines.hardware.sites import PLANS
 from megadistill.pipelines.stages.lengths import LENGTHS
@@ -67,8 +67,9 @@ class GeneralKlArguments(ModelArguments):
     """The name under which `base_answers` holds the answers to these prompts."""
 
 
+@shard_function("pipelines.general_kl:measure_kl")
 def measure_kl(directory: Path, arguments: GeneralKlArguments) -> None:
-    """Write the full-vocabulary KL(base || model) on each general text (shard function)."""
+    """Write the full-vocabulary KL(base || model) on each general text."""
     run_group(directory, arguments, _measure_kl)
 
 

@@ -32,7 +32,13 @@ from megadistill.inference.parts import WHOLE, Part, join_groups
 from megadistill.inference.requests import SamplingParams
 from megadistill.inference.sampler import Sampler
 from megadistill.inference.thoughts import response_text, split_thought
-from megadistill.launch.workflow.shards import KnownFile, Runtime, ShardArguments, Upstream
+from megadistill.launch.workflow.shards import (
+    KnownFile,
+    Runtime,
+    ShardArguments,
+    Upstream,
+    shard_function,
+)
 from megadistill.pipelines.scores.measurement import Answer, Measurement
 from megadistill.pipelines.stages.shard_groups import may_continue, run_group
 from megadistill.rollout.backend.vllm_arguments import EngineSettings
@@ -232,8 +238,9 @@ def _greedy_responses(
     return answers
 
 
+@shard_function("pipelines.measuring:probe")
 def probe(directory: Path, arguments: LengthProbeArguments) -> None:
-    """Take the length sample (shard function).
+    """Take the length sample.
 
     An answer stops after a few tokens unless it has a thought or is wanted in full. The function's
     name is part of stored shard keys.
@@ -252,8 +259,9 @@ def _sample_lengths(directory: Path, arguments: LengthProbeArguments, model: Res
     write_atomic(directory / RESULT, TypeAdapter(Responses).dump_json(responses).decode())
 
 
+@shard_function("pipelines.measuring:sample")
 def sample(directory: Path, arguments: SampleArguments) -> None:
-    """Sample one answer to every prompt at temperature 1 (shard function)."""
+    """Sample one answer to every prompt at temperature 1."""
     run_on_engine(directory, arguments, _sample)
 
 
@@ -265,8 +273,9 @@ def _sample(directory: Path, arguments: SampleArguments, model: Respondent) -> N
     write_atomic(directory / RESULT, TypeAdapter(Responses).dump_json(responses).decode())
 
 
+@shard_function("pipelines.measuring:measure")
 def measure(directory: Path, arguments: MeasureArguments) -> None:
-    """Write the `Measurement` of one model (shard function)."""
+    """Write the `Measurement` of one model."""
     run_on_engine(directory, arguments, _measure)
 
 

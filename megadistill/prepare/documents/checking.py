@@ -8,7 +8,13 @@ from pathlib import Path
 from pydantic import TypeAdapter
 
 from megadistill.inference.blocks import KEY, Blocks, RowNamer, part_of, read_blocks
-from megadistill.launch.workflow.shards import KnownFile, Runtime, ShardArguments, Upstream
+from megadistill.launch.workflow.shards import (
+    KnownFile,
+    Runtime,
+    ShardArguments,
+    Upstream,
+    shard_function,
+)
 from megadistill.prepare.documents.corpus import Corpus
 from megadistill.prepare.documents.entailment import Claim, EntailmentModel
 from megadistill.prepare.documents.grounding import refers_back
@@ -57,6 +63,7 @@ class Written:
     """The index of the sentence that fits the question best."""
 
 
+@shard_function("prepare.documents.checking:check")
 def check(directory: Path, arguments: CheckArguments) -> None:
     """Run a shard, skipping the rows that are already saved."""
     corpus = TypeAdapter(Corpus).validate_json(arguments.records.path.read_bytes())

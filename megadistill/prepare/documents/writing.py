@@ -25,7 +25,7 @@ from megadistill.inference.thought_limits import (
     with_thinking_context,
 )
 from megadistill.inference.thoughts import may_think, response_text
-from megadistill.launch.workflow.shards import KnownFile, ShardArguments
+from megadistill.launch.workflow.shards import KnownFile, ShardArguments, shard_function
 from megadistill.prepare.documents import grounding
 from megadistill.prepare.documents.corpus import Corpus, Task
 from megadistill.rollout.backend.model_files import read_model_config
@@ -58,6 +58,7 @@ class WriteArguments(ShardArguments):
     gpu: bool
 
 
+@shard_function("prepare.documents.writing:write")
 def write(directory: Path, arguments: WriteArguments) -> None:
     """Run a shard, skipping the rows that are already saved."""
     corpus = TypeAdapter(Corpus).validate_json(arguments.records.path.read_bytes())

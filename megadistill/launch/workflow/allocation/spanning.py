@@ -23,6 +23,7 @@ from megadistill.launch.workflow.shards import (
     ShardFolder,
     load_entry,
     run_shard,
+    shard_function,
 )
 from megadistill.launch.workflow.stages import ShardedStage
 from megadistill.support.listening import TOKEN_DIRECTORY
@@ -45,8 +46,9 @@ class NodeArguments(ShardArguments):
     launch_id: str
 
 
+@shard_function("launch.workflow.allocation.spanning:run_on_node")
 def run_on_node(_directory: Path, arguments: NodeArguments) -> None:
-    """Call the spanning shard's function. Node 0 then marks it as done (shard function)."""
+    """Call the spanning shard's function. Node 0 then marks it as done."""
     os.environ[TOKEN_DIRECTORY] = str(arguments.shard)
     NODE_GROUP.set(arguments.group)
     if arguments.group.node == 0:
