@@ -1,7 +1,7 @@
 # yaml-language-server: $schema=../schemas/run.json
-# The medical run with two nodes for the engines and two for the trainers, as in releases up to 0.6. It is slower than
-# medical.yaml, but needs less GPU memory, and its engines never sleep. Only the layout differs, so
-# name=camopd_medical continues a run of that file.
+# The medical run with two nodes for the engines and two for the trainers. It is slower than medical.yaml, but needs
+# less GPU memory, and its engines never sleep. Only the layout differs, so name=camopd_medical continues a run of
+# that file.
 #
 #   sbatch slurm/camopd_medical.sh configs/camopd/medical_dedicated.yaml
 include: medical.yaml

@@ -1,8 +1,8 @@
 # yaml-language-server: $schema=../schemas/refine.json
 # RAFT's first stage on CPUs, with the packaged questions (model-written and unreviewed), a small instruct model and
 # the MiniLM encoder. The same small model fuses and judges, so its scores show only that the pipeline works. It
-# would not write a score unaided, so the judge's output is constrained to one. results/studies/README.md#raft has a
-# command with a larger rewriting model, which gives better answers.
+# would not write a score unaided, so the judge's output is constrained to one. A larger `rewrite.model`, such
+# as SmolLM2-1.7B-Instruct, gives better answers.
 name: raft_refine_embedded
 device: cpu
 input: {path: "packaged:health_answers"}

@@ -27,4 +27,4 @@ args:
   - checkpoint.export=false
 concurrency: 1
 seeds: [0]
-results_dir: results/studies/coherence
+results_dir: ./runs/figures/coherence_embedded

@@ -1,8 +1,7 @@
 # yaml-language-server: $schema=../schemas/study.json
 # The six-method comparison in results/studies/README.md: SmolLM2-135M on published prompts, with five
-# seeds. GKD is the only published baseline, because it beat the others in a pilot with one seed. A
-# run takes about ten minutes on two cores, and runs with stored results are skipped. Fetch the
-# prompts first, as described in configs/embedded/_real_prompts.yaml.
+# seeds. A run takes about ten minutes on two cores. Fetch the prompts first, as described in
+# configs/embedded/_real_prompts.yaml.
 #
 #   megadistill study configs/studies/miniature.yaml --local --minutes 110
 include: main_embedded.yaml
@@ -22,4 +21,4 @@ args:
   - checkpoint.every=16
   - checkpoint.export=false
 seeds: [0, 1, 2, 3, 4]
-results_dir: results/studies/miniature
+results_dir: ./runs/figures/miniature

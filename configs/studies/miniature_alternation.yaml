@@ -19,4 +19,4 @@ args:
   - checkpoint.every=16
   - checkpoint.export=false
 seeds: [0, 1, 2]
-results_dir: results/studies/miniature_alternation
+results_dir: ./runs/figures/miniature_alternation

@@ -1,6 +1,6 @@
 # yaml-language-server: $schema=../schemas/study.json
 # The quality cost of asynchronous and partial rollouts: CaMOPD on SmolLM2-135M, with three seeds. It uses the MedQuAD
-# specialist, whose responses vary enough in length to have a tail. Runs with stored results are skipped.
+# specialist, whose responses vary enough in length to have a tail.
 #
 #   megadistill train configs/recover/medquad_specialist.yaml    # that file says how to get the data
 #   megadistill study configs/studies/miniature_staleness.yaml --local --minutes 110
@@ -35,4 +35,4 @@ args:
   - log.wandb=off
 seeds: [0, 1, 2]
 concurrency: 1
-results_dir: results/studies/miniature_staleness
+results_dir: ./runs/figures/miniature_staleness

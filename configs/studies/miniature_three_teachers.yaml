@@ -34,4 +34,4 @@ args:
   - checkpoint.export=false
 concurrency: 1
 seeds: [0]
-results_dir: results/studies/miniature_three_teachers
+results_dir: ./runs/figures/miniature_three_teachers

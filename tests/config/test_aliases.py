@@ -33,7 +33,7 @@ CASES = [
         "models.verifier.give_up_alike=2",
     ),
     ("studies/miniature.yaml", "results_dir=elsewhere", "figures=elsewhere"),
-    ("campaign/embedded.yaml", "stages.more.command=report", "stages.more.verb=report"),
+    ("campaign/embedded_table.yaml", "stages.more.command=report", "stages.more.verb=report"),
 ]
 
 

@@ -41,8 +41,6 @@ def test_every_input_file_comes_from_a_shipped_config_or_a_documented_command(
     written = path.read_text(encoding="utf-8")
     for text in texts(yaml.safe_load(written)):
         assert not text.startswith("../"), f"{text} lies outside of the working directory"
-        if text.startswith("docs/") and ".json" in text:
-            assert (CONFIGS.parent / text).is_file()
         if text.startswith("./data/") and ".json" in text and "/eval/" not in text:
             file = re.escape(text.removeprefix("./"))
             command = rf" -o {file} https://|(python tools/\w+\.py|data answer) .*{file}"

@@ -14,7 +14,7 @@ from megadistill.rundir import RunDir
 from tests.report.runs import make_run, write_rows
 from tests.tiny import camopd_tree, make_config, raft_tree, sft_tree
 
-STUDIES = Path(__file__).parents[2] / "results" / "studies"
+RECORDED = Path(__file__).with_name("recorded")
 SIZES = {"batch": {"size": 24}, "rollout": {"max_tokens": 48}}
 AVERAGE = {"student": {"path": "cache:average"}}
 EVALUATE = {
@@ -44,7 +44,6 @@ def found(run_config, rows):
     return [(a.kind, a.branch, a.step, a.cleared_step) for a in find_alarms(run_config, rows)]
 
 
-@pytest.mark.skipif(not STUDIES.is_dir(), reason="the results are not part of the distribution")
 @pytest.mark.parametrize(
     ("name", "kinds"),
     [
@@ -57,7 +56,7 @@ def found(run_config, rows):
     ],
 )
 def test_of_the_recorded_runs_only_a_damaged_one_warns(name, kinds):
-    assert [alarm.kind for alarm in read_alarms(RunDir(STUDIES / name))] == kinds
+    assert [alarm.kind for alarm in read_alarms(RunDir(RECORDED / name))] == kinds
 
 
 @pytest.mark.parametrize(

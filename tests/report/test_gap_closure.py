@@ -20,7 +20,7 @@ from megadistill.rundir import RunDir
 from tests.report.runs import make_run, write_rows
 from tests.tiny import camopd_tree, make_config, raft_tree, sft_tree
 
-STUDIES = Path(__file__).parents[2] / "results" / "studies"
+RECORDED = Path(__file__).with_name("recorded")
 HELDOUT = {
     "general": {"pool": "general", "teacher": "general"},
     "domain": {"pool": "medical", "teacher": "domain"},
@@ -203,7 +203,6 @@ def test_the_on_policy_gap_stands_in_only_for_an_evaluation_that_comes_late():
     assert steps(config(evaluate={"every": 120, "heldout": HELDOUT}), rows) == [(25, 120)]
 
 
-@pytest.mark.skipif(not STUDIES.is_dir(), reason="the results are not part of the distribution")
 @pytest.mark.parametrize(
     "name",
     [
@@ -215,7 +214,7 @@ def test_the_on_policy_gap_stands_in_only_for_an_evaluation_that_comes_late():
     ],
 )
 def test_recorded_healthy_runs_do_not_warn_with_or_without_their_evaluations(name):
-    run = RunDir(STUDIES / name)
+    run = RunDir(RECORDED / name)
     run_config = run.look_at_config()
     rows = read_metrics(run.metrics_file)
     unevaluated = [{k: v for k, v in row.items() if "heldout/" not in k} for row in rows]
