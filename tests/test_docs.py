@@ -26,6 +26,7 @@ ALL_PAGES = [
     ROOT / "README.md",
     ROOT / "configs/README.md",
     ROOT / "slurm/README.md",
+    ROOT / "tools/README.md",
 ]
 # The page on older releases lists old names on purpose.
 PAGES = [page for page in ALL_PAGES if page.name != "older-releases.md"]

@@ -1,6 +1,6 @@
 """A soak test that injects random faults into one run on a local Slurm cluster.
 
-    python tools/chaos.py --seed 1 --faults 20 --minutes 30 --out results/measurements/chaos.json
+    python tools/chaos.py --seed 1 --faults 20 --minutes 30 --out chaos.json
 
 It starts four Slurm nodes and a run of a tiny model (two trainers, one engine), and injects the
 faults of `tests/e2e/faults.py` at random times. It then lets the run finish and repeats it

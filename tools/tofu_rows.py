@@ -5,7 +5,6 @@ commit b622294965f8, to `data`. That copy of TOFU has a paraphrase of every ques
 
 `tofu_train.jsonl` holds the training rows. `tofu_paraphrased.jsonl` holds the same facts under the
 same ids, with paraphrased questions and wrong answers, and is only for testing.
-`thinking_tofu_train.jsonl` holds the first training rows, for the thinking model.
 """
 
 import json
@@ -15,7 +14,6 @@ from typing import Any
 
 DATA = Path("data")
 FACTS = 160
-THINKING_FACTS = 96
 FULL_NAME = re.compile(r" [A-Z][\w-]+ [A-Z]\w+")
 OPEN_QUESTION = re.compile(r"(In |For )?(what|which|when|where|who|how many)\b", re.IGNORECASE)
 UNSUITABLE = re.compile(
@@ -45,11 +43,7 @@ def main() -> None:
         row | {"question": fact["paraphrased_question"], "wrong_answers": fact["perturbed_answer"]}
         for row, fact in zip(train, facts, strict=True)
     ]
-    files = {
-        "tofu_train": train,
-        "tofu_paraphrased": paraphrased,
-        "thinking_tofu_train": train[:THINKING_FACTS],
-    }
+    files = {"tofu_train": train, "tofu_paraphrased": paraphrased}
     for name, written in files.items():
         text = "".join(f"{json.dumps(row)}\n" for row in written)
         (DATA / f"{name}.jsonl").write_text(text, encoding="utf-8")

@@ -23,7 +23,7 @@ MIN_ROWS = 16
 """The fewest domain rows that a fit should read, however long they are. It is assumed."""
 TOKENS_PER_INPUT = 10
 GPU_TOKENS_PER_INPUT = 100
-"""Calibration tokens per input of the widest layer on GPUs, the most measured in results/fit."""
+"""Calibration tokens per input of the widest layer on GPUs, where the fit takes little time."""
 MIN_TOKENS = 12_000
 MAX_THOUGHT_FACTOR = 2.5
 """The largest factor by which thoughts raise the tokens that the solver needs."""

@@ -4,7 +4,7 @@ import pytest
 
 from megadistill.config.matching import MatchConfig
 from megadistill.evaluate.matching import choose_metric, metric_warning, score_answer
-from tools.persona_proof.rows import TEXTS
+from tests.sentences import ADVICE
 
 PROMPT = "Example\nA. up\nB. down\n\nWhich wind?\nA. calm\nB. light breeze\nC. gale"
 
@@ -74,5 +74,5 @@ def test_a_tolerance_is_suggested_only_for_continuous_scores():
     ],
 )
 def test_recurring_sentences_are_labels_only_if_they_are_few_or_alike(form, count, expected):
-    references = [form.format(text) for text in TEXTS["advice"].values()][:count]
+    references = [form.format(text) for text in ADVICE[:count]]
     assert choose_metric(references * 4).kind == expected

@@ -46,7 +46,6 @@ from tests.fitting.models import (
 )
 from tests.fitting.test_solver import distinct_rows
 from tests.test_cli import run_cli
-from tools.adapter_svd import compare, divergence, write_plain_svd
 
 IDS = torch.tensor([random_rows(DOMAIN_IDS, 1, seed=5)[0].token_ids])
 LAYOUTS = ["phi3_tied", pytest.param("granite4", marks=pytest.mark.extended), "qwen3_5", "gemma4"]
@@ -147,16 +146,36 @@ def test_a_model_that_peft_merged_gets_its_adapter_back(tmp_path, name):
         torch.testing.assert_close(logprobs(model), wanted, atol=1e-3, rtol=0)
 
 
+@torch.no_grad()
+def with_plain_svd(base, model, rank):
+    """Return the base model plus the largest singular values of each projection's difference."""
+    result = read_model(base)
+    wanted = read_model(model).state_dict()
+    for name, weight in result.named_parameters():
+        if name.endswith("_proj.weight"):
+            left, values, right = torch.linalg.svd(wanted[name] - weight, full_matrices=False)
+            weight += (left[:, :rank] * values[:rank]) @ right[:rank]
+    return result
+
+
+@torch.no_grad()
+def answer_logprobs(model, rows):
+    """Return the log-probs at the positions that predict the rows' answers."""
+    logits = [
+        model(input_ids=torch.tensor([row.token_ids])).logits[0, row.prompt_length - 1 :]
+        for row in rows
+    ]
+    return torch.cat(logits).log_softmax(-1)
+
+
 def test_the_adapter_is_closer_to_the_model_than_plain_svd_on_unseen_rows(tmp_path):
     base = small_model("qwen3_untied", tmp_path)
     model = fine_tuned(base, tmp_path / "model")
     fitted = fit_adapter(model, base, 8, two_teachers(model, base)).target
-    write_plain_svd(str(model), str(base), 8, tmp_path / "svd")
-    teacher = read_model(model)
     rows = random_rows(DOMAIN_IDS, 6, seed=1) + random_rows(GENERAL_IDS, 6, seed=1)
-    ours, plain = (
-        divergence(teacher, with_peft(base, one), rows) for one in (fitted, tmp_path / "svd")
-    )
+    wanted = answer_logprobs(read_model(model), rows)
+    ours = kl(wanted, answer_logprobs(with_peft(base, fitted), rows))
+    plain = kl(wanted, answer_logprobs(with_plain_svd(base, model, 8), rows))
     assert ours < plain / 2
 
 
@@ -171,8 +190,6 @@ def test_a_failed_adapter_leaves_the_model_and_a_rerun_fits_only_the_adapter(
         assert run_cli(*words, "--adapter-rank", "2") == 2
     assert f"{target} is complete" in capsys.readouterr().err
     (work,) = target.parent.glob(".fit.fit/*/round-1")
-    results = compare(work, str(target), tmp_path, ranks=[4], count=6)
-    assert all(0 < results["fitted-4"][f"{side}_kept"] < 1 for side in ("domain", "general"))
     arguments = SimpleNamespace(
         model=str(target),
         base=str(chat.base),

@@ -17,7 +17,7 @@ from megadistill.pipelines.inputs.domain_sources import (
     with_fields_of,
 )
 from megadistill.pipelines.inputs.reference_checks import check_references
-from tools.persona_proof.rows import TEXTS
+from tests.sentences import ADVICE
 
 KEY = "domain.source"
 SETS = [["fog", "gale"], ["ice"], ["gale", "ice"]]
@@ -195,7 +195,7 @@ def test_shifted_or_constant_test_labels_are_reported(tmp_path, caplog, test, me
 
 
 def test_recurring_sentences_may_differ_between_the_files(tmp_path):
-    replies = list(map(TEXTS["reply"].format, TEXTS["advice"].values()))
+    replies = [f"Hoot hoot! {advice}, little fledgling." for advice in ADVICE]
     assert check(tmp_path, replies[:48] * 4, replies[48:] * 4) == []
 
 

@@ -14,7 +14,6 @@ BENCHMARKS = {
     "scale": "host time, host memory and simulated GPU idle time as the batch grows",
     "scale.idle_search": "the simulated GPU-hours of each rollout policy",
     "step": "a training step, against TRL and a lower bound",
-    "targets": "the error and size of stored hidden states, against top-K log-probs",
     "teachers": "served teachers, token alignment and rewards",
     "trajectories": "how busy an engine is with slow tools, and what it prefills again",
 }

@@ -1,1 +1,0 @@
-"""Measures the check of written answers on XQuAD."""
