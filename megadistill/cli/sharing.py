@@ -7,12 +7,11 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Annotated
 
-import yaml
 from typer import Argument
 
 from megadistill.cli.application import app, command, echo
 from megadistill.compat.formats import STORED_CONFIGS
-from megadistill.config.core_yaml import read_yaml
+from megadistill.config.core_yaml import YamlError, read_yaml
 from megadistill.config.credentials import secret_problems
 
 
@@ -30,7 +29,7 @@ def share(
     if not any((directory / name).is_file() for name in STORED_CONFIGS):
         raise ValueError(f"{directory}: found no stored config, expected the directory of a run")
     for file in directory.rglob("*.yaml"):
-        with suppress(yaml.YAMLError):
+        with suppress(YamlError):
             tree = read_yaml(file.read_text("utf-8", errors="replace"))
             if problems := secret_problems({"": tree}):
                 key = problems[0].partition(": ")[0].lstrip(".")

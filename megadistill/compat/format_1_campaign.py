@@ -12,10 +12,9 @@ from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-import yaml
-
 from megadistill.compat import format_1_shards, v0_1
 from megadistill.compat.formats import FORMAT_FILE
+from megadistill.config.core_yaml import read_yaml
 
 if TYPE_CHECKING:
     from megadistill.launch.workflow.campaign import Campaign, StagePlan
@@ -139,12 +138,12 @@ def _old_digest(plan: StagePlan, needs: list[str]) -> str | None:
         changed = changed_settings(run.load_config(), run.as_begun(config))
         if not all(f"{key}.".startswith(MAY_CHANGE + PLACES) for key in changed):
             return None
-        settings = yaml.safe_load(run.config_file.read_text("utf-8"))
+        settings = read_yaml(run.config_file.read_text("utf-8"))
         return digest_with(settings | {"cluster": _DEFAULT_CLUSTER})
     if plan.settings is None:
         return digest_with(None)
     for file in sorted((plan.root / "configs").glob(f"{plan.name}-*.yaml")):
-        digest = digest_with(yaml.safe_load(file.read_text("utf-8")))
+        digest = digest_with(read_yaml(file.read_text("utf-8")))
         if file.stem == f"{plan.name}-{digest}" and read_tree(file) == plan.settings:
             return digest
     return None

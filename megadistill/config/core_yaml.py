@@ -1,20 +1,20 @@
-"""Reads and writes configuration files as YAML 1.2.
-
-ruamel.yaml does the reading, because PyYAML implements YAML 1.1, in which `off` is false, `1:30:00`
-is 5400 and `1e-6` is a string.
-"""
+"""Reads and writes YAML 1.2, in which `off` and `1:30:00` are text and `1e-6` is a number."""
 
 import copy
+import io
 import re
+from collections.abc import Iterator
+from contextlib import contextmanager
 from functools import lru_cache
 from itertools import chain
 from typing import Any, NamedTuple
 
-import yaml
 from ruamel.yaml import YAML
 from ruamel.yaml.constructor import SafeConstructor
 from ruamel.yaml.error import MarkedYAMLError, YAMLError
 from ruamel.yaml.nodes import MappingNode, Node, ScalarNode
+from ruamel.yaml.representer import SafeRepresenter
+from ruamel.yaml.resolver import VersionedResolver
 
 MAX_VALUES = 100_000
 """Maximum number of values in one file after its aliases are expanded."""
@@ -33,41 +33,68 @@ _NUMBERS = {
 }
 
 
+class YamlError(ValueError):
+    """Text that is not valid YAML, or is past a limit. The message has one line."""
+
+
 def read_yaml(text: str) -> Any:
-    """Parse a YAML document. Raises `yaml.YAMLError` with a one-line message."""
-    try:
+    """Parse one of megadistill's own documents, such as a config. Raises `YamlError`."""
+    with _explained_errors():
         return copy.deepcopy(_parse(text))
-    except RecursionError:
-        raise yaml.YAMLError("it is nested too deeply, or an alias contains itself") from None
-    # The built-in errors come from a wrong tag, an unknown %YAML version or an enormous number.
-    except (YAMLError, ValueError, KeyError, AssertionError) as error:
-        raise yaml.YAMLError(in_one_line(error)) from None
+
+
+def read_foreign_yaml(text: str | bytes) -> list[Any]:
+    """Parse the documents that another tool wrote, such as a trainer. Raises `YamlError`.
+
+    Python objects are read as null, and the last value of a repeated key counts.
+    """
+    with _explained_errors():
+        return list(_reader(_ForeignConstructor).load_all(text))
+
+
+def write_yaml(tree: Any) -> str:
+    """Serialize plain values, in order, so that YAML 1.1 and 1.2 readers both get them back."""
+    writer = YAML(typ="safe", pure=True)
+    writer.Representer = _Representer
+    writer.default_flow_style = False
+    writer.sort_base_mapping_type_on_output = False  # type: ignore[assignment]
+    writer.width = MAX_CHARACTERS
+    stream = io.StringIO()
+    writer.dump(tree, stream)
+    return stream.getvalue()
 
 
 @lru_cache(maxsize=256)  # Every run of a study includes the same files.
 def _parse(text: str) -> Any:
     _Size(characters=len(text)).check()
+    return _reader(_Constructor).load(text)
+
+
+def _reader(constructor: type[SafeConstructor]) -> YAML:
     reader = YAML(typ="safe", pure=True)
-    reader.Constructor = _Constructor
+    reader.Constructor = constructor
     reader.composer.warn_double_anchors = False
-    return reader.load(text)
+    return reader
 
 
-def write_yaml(tree: Any) -> str:
-    """Serialize plain values, in order, so that YAML 1.1 and 1.2 readers both get them back."""
-    return yaml.dump(tree, Dumper=CoreDumper, sort_keys=False, allow_unicode=True)
-
-
-def in_one_line(error: Exception) -> str:
+@contextmanager
+def _explained_errors() -> Iterator[None]:
     """Describe a parser's error and its position, without the excerpt of the file."""
-    if not isinstance(error, MarkedYAMLError | yaml.MarkedYAMLError):
-        return " ".join(str(error).split())
-    parts = [(error.context, error.context_mark), (error.problem, error.problem_mark)]
-    return ": ".join(
-        f"{text} (line {mark.line + 1}, column {mark.column + 1})" if mark else text
-        for text, mark in parts
-        if text is not None
-    )
+    try:
+        yield
+    except RecursionError:
+        raise YamlError("it is nested too deeply, or an alias contains itself") from None
+    except MarkedYAMLError as error:
+        parts = [(error.context, error.context_mark), (error.problem, error.problem_mark)]
+        described = (
+            f"{text} (line {mark.line + 1}, column {mark.column + 1})" if mark else text
+            for text, mark in parts
+            if text is not None
+        )
+        raise YamlError(": ".join(described)) from None
+    # The built-in errors come from a wrong tag, an unknown %YAML version or an enormous number.
+    except (YAMLError, ValueError, KeyError, AssertionError) as error:
+        raise YamlError(" ".join(str(error).split())) from None
 
 
 class _Constructor(SafeConstructor):
@@ -91,21 +118,39 @@ class _Constructor(SafeConstructor):
         return node.value
 
 
-class CoreDumper(yaml.SafeDumper):
-    """Also quotes the strings that only YAML 1.2 reads as numbers, such as `1e-6`."""
-
-    def choose_scalar_style(self) -> str:
-        # Only double quotes can escape the Unicode line breaks, which would be read as spaces.
-        assert isinstance(self.event, yaml.ScalarEvent)
-        has_line_break = re.search("[\x85\u2028\u2029]", self.event.value)
-        return '"' if has_line_break else super().choose_scalar_style()
-
-
-for _name, _pattern in _NUMBERS.items():
+for _name in _NUMBERS:
     _Constructor.add_constructor(_TAG + _name, _Constructor.construct_number)
-    CoreDumper.add_implicit_resolver(_TAG + _name, _pattern, None)
 for _name in ("timestamp", "value"):
     _Constructor.add_constructor(_TAG + _name, _Constructor.construct_scalar)
+
+
+class _ForeignConstructor(SafeConstructor):
+    def check_mapping_key(self, *_: Any, **__: Any) -> bool:
+        return True
+
+
+_ForeignConstructor.add_constructor(None, lambda *_: None)
+
+
+class _Representer(SafeRepresenter):
+    """Spells the values that YAML 1.1 would misread, such as `off` and `1e-06`, unambiguously."""
+
+    _yaml_1_1 = VersionedResolver(version=(1, 1))
+
+    def represent_text(self, text: str) -> ScalarNode:
+        is_text = self._yaml_1_1.resolve(ScalarNode, text, (True, False)) == f"{_TAG}str"
+        # Only double quotes can escape the Unicode line breaks, which would be read as spaces.
+        style = '"' if re.search("[\x85\u2028\u2029]", text) else None if is_text else "'"
+        return self.represent_scalar(f"{_TAG}str", text, style)
+
+    def represent_number(self, number: float) -> ScalarNode:
+        node = self.represent_float(number)
+        node.value = re.sub(r"\A(-?\d)e", r"\1.0e", node.value)
+        return node
+
+
+_Representer.add_representer(str, _Representer.represent_text)
+_Representer.add_representer(float, _Representer.represent_number)
 
 
 def _reject_duplicate_keys(node: MappingNode) -> None:

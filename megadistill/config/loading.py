@@ -12,7 +12,6 @@ from pathlib import Path
 from types import UnionType
 from typing import Annotated, Any, Literal, Self, TypeVar, Union, get_args, get_origin
 
-import yaml
 from pydantic import ValidationError
 from pydantic_core import to_jsonable_python
 
@@ -24,7 +23,7 @@ from megadistill.compat.formats import (
     is_stored,
 )
 from megadistill.config.aliases import ALIASES, add_to_schema, alias_at, resolve_aliases
-from megadistill.config.core_yaml import MAX_DEPTH, read_yaml, write_yaml
+from megadistill.config.core_yaml import MAX_DEPTH, YamlError, read_yaml, write_yaml
 from megadistill.config.credentials import hide_in_text, secret_problems
 from megadistill.config.fields import Config, existing_path
 from megadistill.config.hydra_syntax import INTERPOLATION, override_advice
@@ -291,7 +290,7 @@ def _read_file(path: Path) -> dict[str, Any]:
         raise ConfigError(f"{path}: no such file") from None
     except OSError as error:
         raise ConfigError(f"{path}: cannot be read: {error.strerror}") from None
-    except yaml.YAMLError as error:
+    except YamlError as error:
         raise ConfigError(f"{path}: not valid YAML: {error}") from None
     except UnicodeDecodeError as error:
         raise ConfigError(f"{path}: not UTF-8: {error}") from None
@@ -320,7 +319,7 @@ def _merge(old: Any, new: Any, source: str, key: str = "") -> Any:
 def _read_value(text: str, source: str) -> Any:
     try:
         return read_yaml(text)
-    except yaml.YAMLError as error:
+    except YamlError as error:
         raise ConfigError(f"{source}: the value is not valid YAML: {error}") from None
 
 

@@ -12,9 +12,9 @@ from pathlib import Path
 from typing import Any, Literal
 
 import jinja2
-import yaml
-from huggingface_hub import EvalResult, ModelCardData, metadata_load
+from huggingface_hub import EvalResult, ModelCardData
 
+from megadistill.config.core_yaml import read_foreign_yaml
 from megadistill.convert.adjusted import SOURCE_FILE
 from megadistill.resolve import HUB_NAME, local, locate, split_adapter_name, split_hub_name
 from megadistill.support import escaping
@@ -29,6 +29,7 @@ TEXT_ONLY = (
     "This model was made from a multimodal one, but megadistill works only with text. Image and "
     "audio abilities were neither trained nor measured, and may have suffered."
 )
+_FRONT_MATTER = re.compile(r"\s*(---\n.*?)\n---[ \t]*(?:\n|\Z)", re.DOTALL)
 _FREE_FORM = ("kwargs", "extra_body")
 """The settings that hold any values for the user's own code or server."""
 
@@ -152,12 +153,20 @@ def public_settings(value: Any, key: str = "") -> Any:
     return value if is_name or isinstance(value, int | float | None) else "(not shown)"
 
 
+def read_front_matter(file: Path) -> Mapping[str, Any]:
+    """Return the front matter of a model card, if there is one. Raises `ValueError`."""
+    match = _FRONT_MATTER.match(file.read_text("utf-8-sig") if file.is_file() else "")
+    settings = read_foreign_yaml(match[1])[0] if match else None
+    if not isinstance(settings, dict | None):
+        raise ValueError("expected a mapping")
+    return settings or {}
+
+
 def _card_of(name: str) -> Mapping[str, Any]:
     """Return the front matter of a model's card, or an empty mapping if it has none."""
     try:
-        file = locate("model", name, download=False) / CARD_FILE
-        return (metadata_load(file) if file.is_file() else None) or {}
-    except (ValueError, yaml.YAMLError):  # A malformed card must not fail an export.
+        return read_front_matter(locate("model", name, download=False) / CARD_FILE)
+    except ValueError:  # A malformed card must not fail an export.
         return {}
 
 

@@ -10,8 +10,7 @@ from itertools import product
 from pathlib import Path
 from typing import Any
 
-import yaml
-
+from megadistill.config.core_yaml import read_foreign_yaml
 from megadistill.convert.checkpoint import CheckpointReader
 from megadistill.convert.computation import differences, function_settings
 from megadistill.convert.mixtures import MixtureSpec
@@ -79,9 +78,10 @@ def _records(reader: CheckpointReader) -> Iterator[Json]:
 
 def _from_run_config(file: Path) -> Json:
     try:
-        model = yaml.safe_load(file.read_bytes()).get("model", {})
+        (settings,) = read_foreign_yaml(file.read_bytes())
+        model = settings.get("model", {})
         return {**model, **model.get("transformer", {})}
-    except (yaml.YAMLError, AttributeError, TypeError) as error:
+    except (ValueError, AttributeError, TypeError) as error:
         raise ValueError(f"{file}: cannot be read. Copy it again, or pass --force.") from error
 
 

@@ -8,8 +8,6 @@ from itertools import chain, islice
 from pathlib import Path
 from typing import Any, TypeVar
 
-import yaml
-
 from megadistill.config.data import (
     CustomSource,
     DatasetSource,
@@ -359,15 +357,7 @@ def _load_dataset(source: DatasetSource) -> Any:  # `datasets` has no type annot
                 builder.download_and_prepare()
                 return builder.as_dataset(split=source.split)
             saved = datasets.load_from_disk(str(directory))
-    # RuntimeError means that the dataset is a script, which is never run.
-    except (
-        OSError,
-        ValueError,
-        RuntimeError,
-        MemoryError,
-        yaml.YAMLError,
-        datasets.exceptions.DatasetsError,
-    ) as error:
+    except Exception as error:  # `datasets` passes on the errors of all the parsers that it uses.
         cause = f": {error.__cause__}" if error.__cause__ else ""
         if isinstance(error, datasets.exceptions.DatasetsError):
             cause += ". For files of your own, try `kind: file`, which reads more formats."

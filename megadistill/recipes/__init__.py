@@ -13,7 +13,7 @@ from collections.abc import Iterable, Iterator
 from pathlib import Path
 from typing import Any
 
-import yaml
+from megadistill.config.core_yaml import read_yaml
 
 FOLDER = Path(__file__).parent
 _PATH = re.compile(r"[\w.][\w.-]*(?:/[\w.-]+)*")
@@ -81,7 +81,7 @@ def _dependencies(path: Path) -> Iterator[Path]:
     text = path.read_text(encoding="utf-8")
     names: Iterable[str] = []
     if path.suffix == ".yaml":
-        texts = [*_strings(yaml.safe_load(text)), *_SCHEMA.findall(text)]
+        texts = [*_strings(read_yaml(text)), *_SCHEMA.findall(text)]
         names = filter(_PATH.fullmatch, texts)
     elif path.suffix == ".sh":
         names = _PATH.findall(re.sub(r"\$\w+/", "", text))

@@ -6,9 +6,9 @@ from pathlib import Path
 from typing import Any
 
 import jinja2
-import yaml
 from markupsafe import Markup
 
+from megadistill.config.core_yaml import read_yaml
 from megadistill.config.credentials import hide_in_text, shareable
 from megadistill.launch.runtime.attempts import (
     last_error,
@@ -70,7 +70,7 @@ def write_page(run: RunDir, file: Path) -> Path:
         "costs": ledger_table(cost_ledger(run, config)),
         "groups": sample_groups(run, config),
         "bounds": SHADE_BOUNDS,
-        "settings": shareable(yaml.safe_load(run.config_file.read_text(encoding="utf-8"))),
+        "settings": shareable(read_yaml(run.config_file.read_text(encoding="utf-8"))),
     }
     write_atomic(file, render("run.html", values))
     return file

@@ -13,12 +13,12 @@ from pathlib import Path
 from typing import Any, Literal
 
 import torch
-import yaml
 from tokenizers import Tokenizer
 from tokenizers.models import WordLevel
 from tokenizers.pre_tokenizers import WhitespaceSplit
 from transformers import AutoConfig, AutoModelForCausalLM, PreTrainedModel, PreTrainedTokenizerFast
 
+from megadistill.config.core_yaml import write_yaml
 from megadistill.metrics import read_metrics
 from megadistill.rundir import RunDir
 
@@ -168,7 +168,7 @@ def write_run(directory: Path, name: str, **changes: Any) -> Path:
         "log": {"wandb": "off"},
     }
     file = directory / f"{name}.yaml"
-    file.write_text(yaml.safe_dump(tree | changes))
+    file.write_text(write_yaml(tree | changes), encoding="utf-8")
     return file
 
 

@@ -9,7 +9,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from megadistill.config import ConfigError, RunConfig, dump, load, parse
-from megadistill.config.core_yaml import read_yaml, write_yaml
+from megadistill.config.core_yaml import YamlError, read_foreign_yaml, read_yaml, write_yaml
 from tests.tiny import camopd_tree, make_config
 
 
@@ -35,6 +35,17 @@ def test_ambiguous_strings_are_quoted(text: str) -> None:
     assert yaml.safe_load(write_yaml(text)) == text == read_yaml(write_yaml(text))
 
 
+@given(st.floats(allow_nan=False) | st.text() | st.text("0123456789+-._:eEoxbynNY<=~ ", max_size=6))
+def test_a_reader_of_yaml_1_1_gets_back_what_is_written(value) -> None:
+    tree = {"value": value, str(value): [1e-6, -2e20]}
+    assert yaml.safe_load(write_yaml(tree)) == tree
+
+
+def test_another_tools_file_may_have_python_objects_and_repeated_keys() -> None:
+    text = "dtype: !!python/name:torch.bfloat16\nlr: 1\nlr: 2e-5\n---\n[a]"
+    assert read_foreign_yaml(text) == [{"dtype": None, "lr": 2e-5}, ["a"]]
+
+
 def test_a_duplicate_key_is_rejected_with_both_line_numbers(tmp_path: Path) -> None:
     file = tmp_path / "run.yaml"
     file.write_text("steps: 3\nbatch:\n  size: 4\n  size: 8\n")
@@ -45,7 +56,7 @@ def test_a_duplicate_key_is_rejected_with_both_line_numbers(tmp_path: Path) -> N
     assert "'size'" in message
     assert "line 3" in message
     assert "line 4" in message
-    with pytest.raises(yaml.YAMLError, match="'a'"):
+    with pytest.raises(YamlError, match="'a'"):
         read_yaml("{<<: {b: 1}, a: 1, a: 2}")
 
 
@@ -97,7 +108,7 @@ def test_merged_keys_can_be_overridden() -> None:
     ids=lambda text: text[:20],
 )
 def test_aliases_and_depth_are_bounded(text: str, problem: str) -> None:
-    with pytest.raises(yaml.YAMLError, match=problem):
+    with pytest.raises(YamlError, match=problem):
         read_yaml(text)
 
 

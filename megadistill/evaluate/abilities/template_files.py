@@ -18,8 +18,7 @@ from importlib.resources import files
 from itertools import cycle
 from typing import Any
 
-import yaml
-
+from megadistill.config.core_yaml import read_yaml
 from megadistill.config.rows import Message, Tool
 from megadistill.evaluate.abilities.tasks import Sampler, Task, Template
 
@@ -32,7 +31,7 @@ _CALL_ID = "call00001"
 def read_file(name: str) -> Mapping[str, Any]:
     """Parse a file in `templates/`."""
     file = files("megadistill.evaluate.abilities") / "templates" / f"{name}.yaml"
-    content: Mapping[str, Any] = yaml.safe_load(file.read_text(encoding="utf-8"))
+    content: Mapping[str, Any] = read_yaml(file.read_text(encoding="utf-8"))
     return content
 
 

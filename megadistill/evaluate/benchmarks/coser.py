@@ -12,8 +12,7 @@ from dataclasses import replace
 from itertools import islice
 from typing import Any
 
-import yaml
-
+from megadistill.config.core_yaml import read_yaml
 from megadistill.config.rows import Message
 from megadistill.evaluate.benchmarks import coser_gca
 from megadistill.evaluate.benchmarks.coser_gca import DIMENSIONS, ENVIRONMENT, Line
@@ -212,7 +211,7 @@ def _question(item: Item, dimension: str, lines: Sequence[Line]) -> ChatRequest:
 def _dimensions() -> dict[str, dict[str, str]]:
     """Load each dimension's `question` for the judge and its types of `flaws`."""
     file = resolve("data", f"{PACKAGE}megadistill/inference/templates/coser-dimensions-v1.yaml")
-    dimensions: dict[str, dict[str, str]] = yaml.safe_load(file.read_text(encoding="utf-8"))
+    dimensions: dict[str, dict[str, str]] = read_yaml(file.read_text(encoding="utf-8"))
     return dimensions
 
 

@@ -12,9 +12,9 @@ from itertools import islice
 from pathlib import Path
 from typing import TypeVar
 
-import yaml
 from pydantic import TypeAdapter
 
+from megadistill.config.core_yaml import read_yaml
 from megadistill.config.data import FileSource
 from megadistill.config.rows import Message, Tool
 from megadistill.data.records import Record
@@ -65,7 +65,7 @@ class ItemSet:
 def read_set(split: Split) -> ItemSet:
     """Read the model-written texts of a split."""
     file = files("megadistill.evaluate.conversations") / "sets" / f"{split}.yaml"
-    return TypeAdapter(ItemSet).validate_python(yaml.safe_load(file.read_text(encoding="utf-8")))
+    return TypeAdapter(ItemSet).validate_python(read_yaml(file.read_text(encoding="utf-8")))
 
 
 def read_rows(path: Path, count: int | None = None) -> list[Item]:

@@ -5,9 +5,9 @@ from dataclasses import dataclass, replace
 from functools import cache
 from importlib.resources import files
 
-import yaml
 from pydantic import TypeAdapter
 
+from megadistill.config.core_yaml import read_yaml
 from megadistill.config.rows import Tool
 from megadistill.evaluate.conversations import Split
 from megadistill.evaluate.conversations.items import reference_of
@@ -75,7 +75,7 @@ class MixedItem:
 def read_wordings(split: Split) -> dict[str, tuple[Wording, ...]]:
     """Read the model-written wordings of a split, by task. Thinking needs no wording."""
     file = files("megadistill.evaluate.mixed_use") / "sets" / f"{split}.yaml"
-    tree = yaml.safe_load(file.read_text(encoding="utf-8"))
+    tree = read_yaml(file.read_text(encoding="utf-8"))
     return TypeAdapter(dict[str, tuple[Wording, ...]]).validate_python(tree)
 
 

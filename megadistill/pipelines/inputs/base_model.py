@@ -10,11 +10,8 @@ from itertools import dropwhile, takewhile
 from pathlib import Path
 from typing import Any
 
-import yaml
-from huggingface_hub import metadata_load
-
 from megadistill.config import cache_dir, read_tree
-from megadistill.convert.model_card import CARD_FILE, shown
+from megadistill.convert.model_card import CARD_FILE, read_front_matter, shown
 from megadistill.convert.same_weights import have_same_weights
 from megadistill.convert.weight_checks import check_model_weights
 from megadistill.resolve import (
@@ -178,8 +175,8 @@ def _origins(directory: Path, visited: frozenset[Path]) -> Iterator[str]:
 def _front_matter(directory: Path) -> Mapping[str, Any]:
     file = directory / CARD_FILE
     try:
-        return (metadata_load(file) if file.is_file() else None) or {}
-    except (ValueError, yaml.YAMLError) as error:
+        return read_front_matter(file)
+    except ValueError as error:
         raise ValueError(f"{file}: its front matter cannot be read: {error}. {ADVICE}") from None
 
 

@@ -8,8 +8,7 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any
 
-import yaml
-
+from megadistill.config.core_yaml import read_foreign_yaml
 from megadistill.convert.model_card import CARD_FILE
 from megadistill.data.rows.prompt_formats import (
     NAMED_FORMATS,
@@ -67,7 +66,7 @@ def read_trainer_record(directory: Path) -> TrainerRecord:
             for settings in _settings_in(file):
                 if record := _record_of(settings, directory):
                     return replace(record, origin=f"{record.origin}'s {file.name}")
-        except (OSError, ValueError, yaml.YAMLError, RecursionError) as error:
+        except (OSError, ValueError, RecursionError) as error:
             log.warning(
                 "%s: cannot be read: %s. If it records a system prompt or a prompt format, pass "
                 "--system-prompt or --prompt-format.",
@@ -77,22 +76,15 @@ def read_trainer_record(directory: Path) -> TrainerRecord:
     return TrainerRecord()
 
 
-class _Loader(yaml.SafeLoader):
-    """Reads the Python objects in a trainer's YAML as null."""
-
-
-_Loader.add_multi_constructor("", lambda *_: None)
-
-
 def _settings_in(file: Path) -> Iterator[Settings]:
     if file.suffix == ".json":
         trees = [json.loads(file.read_bytes())]
     elif file.name == CARD_FILE:
         text = file.read_text(encoding="utf-8-sig", errors="replace")
         matches = filter(None, (regex.search(text) for regex in _CARD_YAML))
-        trees = [yaml.load(match[1], _Loader) for match in matches]
+        trees = [tree for match in matches for tree in read_foreign_yaml(match[1])]
     else:
-        trees = list(yaml.load_all(file.read_bytes(), _Loader))
+        trees = read_foreign_yaml(file.read_bytes())
     return (tree for tree in trees if isinstance(tree, dict))
 
 

@@ -19,7 +19,7 @@ from importlib.resources import files
 from string import digits
 from typing import Any
 
-import yaml
+from megadistill.config.core_yaml import read_yaml
 
 Options = str | Sequence[str]
 Row = dict[str, Any]
@@ -32,7 +32,7 @@ _RANGE = re.compile(r"(\d+)\.\.(\d+)")
 def read_templates(name: str) -> dict[str, Any]:
     """Read a file of `templates/`. Callers must not change the result."""
     file = files(__package__) / "templates" / f"{name}.yaml"
-    return dict(yaml.safe_load(file.read_text(encoding="utf-8")))
+    return dict(read_yaml(file.read_text(encoding="utf-8")))
 
 
 class Grammar:
