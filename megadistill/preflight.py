@@ -252,7 +252,7 @@ def _architecture_problems(specs: Mapping[str, ModelSpec], config: RunConfig) ->
         *_lora_problems(specs, config),
         *_replay_problems(specs, config),
         *draft_problems(specs, config),
-        *_heldout_problems(specs, config),
+        *_sampled_teacher_problems(specs, config),
     ]
 
 
@@ -554,19 +554,23 @@ def _replay_problems(specs: Mapping[str, ModelSpec], config: RunConfig) -> list[
     return []
 
 
-def _heldout_problems(specs: Mapping[str, ModelSpec], config: RunConfig) -> list[str]:
-    """Check that held-out teachers have the student's shape, so its engines can load them.
+def _sampled_teacher_problems(specs: Mapping[str, ModelSpec], config: RunConfig) -> list[str]:
+    """Check that the teachers that are sampled have the student's shape, as its engines need.
 
     `sampling_teacher` resizes a teacher's embedding and unties its LM head to that end.
     """
     problems: list[str] = []
-    for name, heldout in config.evaluate.heldout.items():
-        if (teacher := specs.get(f"teachers.{heldout.teacher}")) is None:
+    algorithm = config.algorithm
+    uses = {f"evaluate.heldout.{n}.teacher": h.teacher for n, h in config.evaluate.heldout.items()}
+    for name, branch in algorithm.generating_branches.items():
+        uses[algorithm.generate_key(name)] = str(branch.teacher)
+    for use, name in uses.items():
+        if (teacher := specs.get(f"teachers.{name}")) is None:
             continue
         student = specs.get("student", teacher)
         is_tied = teacher.tied_embeddings and student.tied_embeddings
         loaded = replace(teacher, tied_embeddings=is_tied)
-        if config.teachers[heldout.teacher].tokenizer != "own":
+        if config.teachers[name].tokenizer != "own":
             loaded = replace(loaded, vocab_size=student.vocab_size)
         actual = asdict(replace(loaded, max_positions=0))
         expected = asdict(replace(student, max_positions=0))
@@ -575,7 +579,7 @@ def _heldout_problems(specs: Mapping[str, ModelSpec], config: RunConfig) -> list
             details = ", ".join(f"{key} {actual[key]} ({expected[key]})" for key in numbers)
             details = details or "different attention windows, rotary embeddings or layer shapes"
             problems.append(
-                f"evaluate.heldout.{name}.teacher: teachers.{heldout.teacher} has {details}, "
+                f"{use}: teachers.{name} has {details}, "
                 "expected the same architecture as the student (whose values are in parentheses), "
                 "because the student's rollout engines sample this teacher's texts"
             )

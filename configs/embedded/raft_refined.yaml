@@ -1,7 +1,7 @@
 # yaml-language-server: $schema=../schemas/run.json
-# RAFT's second stage on the answers that raft_refine.yaml refined. It measures the NLL of held-out answers, both
+# The paper's second stage on the answers that raft_refine.yaml refined. It measures the NLL of held-out answers, both
 # refined and original, and the KL to the original model on held-out general prompts.
-include: [_models.yaml, _raft_data.yaml]
+include: [_models.yaml, _raft_data.yaml, ../raft/_paper.yaml]
 name: raft_refined_embedded
 steps: 18
 student: {path: HuggingFaceTB/SmolLM2-135M-Instruct@12fd25f77366fa6b3b4b768ec3050bf629380bac}

@@ -1,6 +1,7 @@
 # yaml-language-server: $schema=../schemas/run.json
 # RAFT's second stage on Llama-3.2-3B-Instruct (arXiv:2606.00147): 3 epochs over about 2,000 refined answers with a
 # batch size of 16. Settings that the paper does not give use the defaults.
+include: _paper.yaml
 name: raft_llama32_3b
 steps: 375
 precision: bf16

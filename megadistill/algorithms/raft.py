@@ -35,6 +35,9 @@ from megadistill.types import (
 
 BRANCH = "domain"
 
+DEFAULT_WEIGHT = 0.3
+"""The fixed lambda. results/long_answers/README.md compares it with other balances."""
+
 TINY = 1e-8
 """Keeps lambda finite, Eq. (12)."""
 
@@ -148,7 +151,7 @@ class Raft:
             answer_conditioned, temperature=config.temperature, tail_bucket=config.tail_bucket
         )
         if config.balance == "fixed":
-            self.balance = config.weight
+            self.balance = config.weight or DEFAULT_WEIGHT
         else:
             moments = self.moments
             if config.lambda_mode == "exact" or moments.steps == 0:

@@ -89,7 +89,8 @@ def show_data(
 def _trains_on_answers(config: RunConfig, pool: str) -> bool:
     algorithm = config.algorithm
     if isinstance(algorithm, DistillationConfig):
-        return any(b.fixed for b in algorithm.all_branches().values() if b.pool == pool)
+        branches = algorithm.all_branches().values()
+        return any(b.fixed and not b.generate for b in branches if b.pool == pool)
     return pool in algorithm.answered_pools
 
 

@@ -25,6 +25,8 @@ OLD_DEFAULTS: dict[str, Any] = {
     "data.pools.*.turns": "last_unless_weighted",
 }
 """Dotted key -> the value that does what earlier formats did if it was unset. `*` is any name."""
+STORED_DEFAULTS = ("algorithm.teacher_prompt_style", "algorithm.balance", "algorithm.weight")
+"""The other settings whose default has changed. Stored configs have always had their values."""
 
 
 def has_trained(run: Path) -> bool:
@@ -54,7 +56,7 @@ def with_old_defaults(stored: dict[str, Any]) -> dict[str, Any]:
 
 def with_begun_defaults(config: Section, stored: Section) -> Section:
     """Take each of these settings from a run's `stored` config, unless `config` sets it."""
-    for key in OLD_DEFAULTS:
+    for key in (*OLD_DEFAULTS, *STORED_DEFAULTS):
         config = _inherit(config, stored, key.split("."))
     return config
 

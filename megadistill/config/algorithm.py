@@ -38,7 +38,7 @@ from megadistill.config.fields import (
     PositiveInt,
     added_setting,
 )
-from megadistill.config.teacher_context import AnswerContext, TeacherContext
+from megadistill.config.teacher_context import AnswerContext, AnswerStyle, TeacherContext
 
 TEACHER_WORDS = 64
 """Upper bound on the template tokens around the question and answer in RAFT's teacher prompt."""
@@ -170,6 +170,15 @@ class BaseAlgorithmConfig(Config):
         return f"algorithm.{self.branch_key.format(branch)}.teacher_context"
 
     @property
+    def generating_branches(self) -> dict[str, BranchConfig]:
+        """The branches whose teacher writes their fixed answers, by name."""
+        return {name: branch for name, branch in self.all_branches().items() if branch.generate}
+
+    def generate_key(self, branch: str) -> str:
+        """Return the full config key of a branch's `fixed.generate`."""
+        return f"algorithm.{self.branch_key.format(branch)}.fixed.generate"
+
+    @property
     def conditioned_branches(self) -> list[BranchConfig]:
         """The branches whose teacher sees a reference answer."""
         contexts = self.teacher_contexts.items()
@@ -285,7 +294,7 @@ class DistillationConfig(BaseAlgorithmConfig):
 
     @property
     def answered_pools(self) -> Collection[str]:
-        fixed = [branch for branch in self.all_branches().values() if branch.fixed]
+        fixed = [b for b in self.all_branches().values() if b.fixed and not b.generate]
         return {branch.pool for branch in (*fixed, *self.conditioned_branches)}
 
     def fixed_losses(self) -> dict[str, FixedLoss]:
@@ -369,7 +378,7 @@ class DistillationConfig(BaseAlgorithmConfig):
         changed = self.model_dump(exclude_defaults=True)
         if not self.answered_pools and "max_tokens" in changed:
             yield (
-                f"max_tokens: found {self.max_tokens}, but no branch has `fixed` answers. The "
+                f"max_tokens: found {self.max_tokens}, but no branch uses its pool's answers. The "
                 "limit on sampled responses is rollout.max_tokens."
             )
         for name, loss in losses.items():
@@ -565,10 +574,12 @@ class RaftConfig(BaseAlgorithmConfig):
     context: Literal["answer", "none", "other"] = "answer"
     """The teacher's context for a question: its reference answer, nothing, or another
     question's answer (an ablation)."""
-    teacher_prompt_style: Literal["chat", "raw"] = "chat"
-    """Whether the teacher's prompt is rendered with the chat template or used as raw text."""
+    teacher_prompt_style: AnswerStyle = "unframed"
+    """How the teacher is shown the answer. `unframed` puts it before the question, with no other
+    words. `chat` and `raw` use the paper's wording, with and without the chat template. That calls
+    the answer a reference, which the student then learns to cite."""
     teacher_context: TeacherContext | None = added_setting(None)
-    """A prompt for the teacher in place of the paper's, such as one that also has a document."""
+    """A prompt for the teacher in place of that one, such as one that also has a document."""
     temperature: PositiveFloat = 1.5
     """Softmax temperature of both distributions in the distillation loss."""
     top_k: PositiveInt = 512
@@ -576,16 +587,17 @@ class RaftConfig(BaseAlgorithmConfig):
     renormalized."""
     tail_bucket: bool = False
     """Put all other tokens in one extra bucket instead of renormalizing, as SDPO does."""
-    balance: Literal["ema", "fixed"] = "ema"
-    """How lambda, the weight of the distillation loss, is set: from moving averages of the two
-    losses, or to `weight`."""
-    weight: PositiveFloat = 1.0
-    """The value of lambda with `balance: fixed`."""
+    balance: Literal["ema", "fixed"] = "fixed"
+    """How lambda, the weight of the distillation loss, is set: to `weight`, or as in the paper to
+    the ratio of the two losses' moving averages. That ratio makes the distillation gradient
+    several times the other, and so keeps the student from learning facts."""
+    weight: PositiveFloat | None = None
+    """The value of lambda with `balance: fixed`. The default is 0.3."""
     beta: Annotated[float, Field(ge=0, lt=1)] = 0.9
-    """Decay of the moving averages of both losses."""
+    """Decay of the moving averages of both losses, with `balance: ema`."""
     lambda_mode: Literal["exact", "lagged"] = "lagged"
-    """`lagged` computes lambda from earlier steps. `exact` includes the current step's losses, at
-    the cost of one more forward pass."""
+    """With `balance: ema`, `lagged` computes lambda from earlier steps. `exact` includes the
+    current step's losses, at the cost of one more forward pass."""
     lambda_max: PositiveFloat = 100.0
     """Upper bound on lambda, which would otherwise diverge as the distillation loss goes to 0."""
 
@@ -621,13 +633,13 @@ class RaftConfig(BaseAlgorithmConfig):
         return 2 if self.context == "other" else super().answers_in_context
 
     def contradictions(self) -> Iterator[str]:
-        changed = self.model_dump(exclude_defaults=True)
-        for key in ("context", "teacher_prompt_style"):
-            if self.teacher_context is not None and key in changed:
-                yield f"{key}: found {changed[key]}, but teacher_context replaces it. Remove one."
+        # `chat` may come from the paper's settings, to which a run adds its own context.
+        for key, default in (("context", "answer"), ("teacher_prompt_style", "unframed")):
+            if self.teacher_context and (value := getattr(self, key)) not in (default, "chat"):
+                yield f"{key}: found {value}, but teacher_context replaces it. Remove one."
         if not self.sft and self.balance == "ema":
             yield "balance: found ema with sft: false, which leaves only one loss. Use fixed."
-        if self.balance == "ema" and self.weight != 1.0:
+        if self.balance == "ema" and self.weight not in (None, 1.0):
             yield f"weight: found {self.weight}, but balance ema ignores it. Set balance: fixed."
 
 

@@ -56,6 +56,28 @@ def teacher_problems(config: RunConfig) -> Iterator[str]:
             yield from equal_teacher_problems(config, name)
 
 
+def generation_problems(config: RunConfig) -> Iterator[str]:
+    """Report the branches with `fixed.generate` whose answers the rollout engines cannot write."""
+    for name, branch in config.algorithm.generating_branches.items():
+        key = config.algorithm.generate_key(name)
+        teacher = config.teachers.get(branch.teacher or "")
+        if branch.teacher is None:
+            yield f"{key}: needs a `teacher` in its branch to write the answers"
+        elif teacher and (teacher.is_served or teacher.has_own_template or branch.teacher_context):
+            yield (
+                f"{key}: teacher {branch.teacher!r} is served, or does not read the student's own "
+                "prompt. Store its answers with `megadistill data answer` instead."
+            )
+        limit = branch.generate.max_tokens if branch.generate else None
+        if config.rollout is None:
+            yield f"rollout: this section is missing, and {key} needs its engines"
+        elif limit is not None and limit > config.rollout.max_tokens:
+            yield (
+                f"{key}.max_tokens: found {limit}, expected at most rollout.max_tokens = "
+                f"{config.rollout.max_tokens}"
+            )
+
+
 def equal_teacher_problems(config: RunConfig, teacher: str) -> Iterator[str]:
     """Report the branches that select by the gaps to a served teacher that equals the student."""
     algorithm = config.algorithm

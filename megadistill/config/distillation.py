@@ -258,12 +258,27 @@ FOR_FIXED = "cross_entropy, forward_kl, reverse_kl, jsd or top_k"
 TOOLS_TWICE = "tools: cannot be combined with `environment`. Move them to environment.tools."
 
 
-class FixedConfig(Config):
-    """Training on the answers that a pool stores, in place of responses that the student samples.
+class GenerateConfig(Config):
+    """How a branch's teacher writes its fixed answers."""
 
-    They can be reference answers, or answers that the teacher wrote beforehand.
+    temperature: Annotated[float, Field(ge=0)] = 1.0
+    """Sampling temperature. 0 is greedy, which suits facts that the teacher has memorized."""
+    max_tokens: PositiveInt | None = None
+    """Maximum length of an answer, in tokens, up to the default of `rollout.max_tokens`. A longer
+    answer is trained on as far as it goes, without an end token.
     """
 
+
+class FixedConfig(Config):
+    """Training on stored answers, in place of responses that the student samples.
+
+    They are the pool's own answers, or with `generate` those of the branch's teacher.
+    """
+
+    generate: GenerateConfig | None = added_setting(None)
+    """Let the teacher answer the prompts on the run's rollout engines, once, before the first step.
+    The pool then needs no answers. `{}` selects the default settings.
+    """
     share: Annotated[float, Field(ge=0, le=1)] = 1.0
     """Fraction of the branch's prompts that use their stored answer; 1 - lambda in GKD. The student
     samples responses to the others.
@@ -359,6 +374,11 @@ class BranchConfig(Config):
         return 0.0 if self.fixed is None else self.fixed.warmup
 
     @property
+    def generate(self) -> GenerateConfig | None:
+        """How the teacher writes the fixed answers, or None if it does not."""
+        return None if self.fixed is None else self.fixed.generate
+
+    @property
     def samples(self) -> bool:
         """Whether the student samples any responses in this branch."""
         return self.fixed_share < 1
@@ -389,7 +409,7 @@ class BranchConfig(Config):
         if self.rewards:
             yield f"rewards: found {', '.join(self.rewards)} {why} to reward. Remove them."
         loss = self.fixed.loss if self.fixed else None
-        if loss is not None and self.teacher is not None and not uses_teacher(loss):
+        if loss is not None and self.teacher and not (uses_teacher(loss) or self.generate):
             yield (
                 f"teacher: found {self.teacher!r}, but cross-entropy on fixed answers uses none. "
                 "Remove it, or set fixed.loss.kl."

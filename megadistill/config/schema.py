@@ -8,7 +8,12 @@ from pydantic import Field, model_validator
 
 from megadistill.config.algorithm import AlgorithmConfig, DistillationConfig
 from megadistill.config.auto_layout import with_auto_layout
-from megadistill.config.capabilities import environment_problems, reward_problems, teacher_problems
+from megadistill.config.capabilities import (
+    environment_problems,
+    generation_problems,
+    reward_problems,
+    teacher_problems,
+)
 from megadistill.config.cluster import ClusterConfig
 from megadistill.config.data import DataConfig
 from megadistill.config.fields import (
@@ -455,7 +460,7 @@ class RunConfig(Config):
     parallel: ParallelConfig = Field(default_factory=ParallelConfig)
     rollout: RolloutConfig | None = None
     """Rollout engines. Required for on-policy algorithms. SFT, and a run whose answers are all
-    fixed, need them only for `evaluate.heldout`.
+    fixed, need them only for `evaluate.heldout` and `fixed.generate`.
     """
     evaluate: HeldoutEvalConfig = Field(default_factory=HeldoutEvalConfig)
     checkpoint: CheckpointConfig = Field(default_factory=CheckpointConfig)
@@ -527,17 +532,19 @@ class RunConfig(Config):
     def contradictions(self) -> Iterator[str]:
         yield from self._reference_problems()
         algorithm = self.algorithm
+        samples = algorithm.needs_rollouts or algorithm.generating_branches
         if algorithm.needs_rollouts and self.rollout is None:
             yield f"rollout: this section is missing, and {algorithm.kind} needs it"
         elif self.rollout is None and self.evaluate.heldout:
             yield "evaluate.heldout: needs rollout engines to sample the teachers' answers"
-        elif not algorithm.needs_rollouts and self.rollout and not self.evaluate.heldout:
+        elif self.rollout and not (samples or self.evaluate.heldout):
             what = "a run on fixed answers" if algorithm.fixed_losses() else algorithm.kind
             yield f"rollout: {what} only uses this for evaluate.heldout; remove it"
         if self.student.offload and self.rollout is not None:
             yield "student.offload: found true with `rollout`, expected a run on fixed answers only"
         yield from algorithm.misfits(self.batch.size, self.batch.responses)
         yield from teacher_problems(self)
+        yield from generation_problems(self)
         yield from reward_problems(self)
         yield from environment_problems(self)
         if isinstance(algorithm, DistillationConfig) and algorithm.selection == "kept_graph":

@@ -8,6 +8,8 @@ from pydantic import Field
 
 from megadistill.config.fields import Config
 
+AnswerStyle = Literal["unframed", "chat", "raw"]
+
 
 class BaseContext(Config):
     """What a context needs from a row besides the student's prompt."""
@@ -37,8 +39,10 @@ class AnswerContext(BaseContext):
     """The teacher sees the reference answer in the last user turn, as in RAFT (Appendix H)."""
 
     kind: Literal["answer"] = "answer"
-    style: Literal["chat", "raw"] = "chat"
-    """Whether the teacher's prompt is rendered with the chat template or used as raw text."""
+    style: AnswerStyle = "chat"
+    """`chat` and `raw` use the paper's wording, with and without the chat template. `unframed` puts
+    the answer before the question with no other words, so that there is no phrase to copy.
+    """
 
     @property
     def shows_answer(self) -> bool:

@@ -4,10 +4,11 @@ Rank 0 schedules the rollout engines and broadcasts a small ticket for each fini
 rank derives the same owner of each ticket. The owning data-parallel replica fetches the rollout,
 scores it and keeps it, so no rank holds the whole batch.
 
-A branch's fixed answers bypass the engines: each replica reads its share of them from the pool.
+A branch's fixed answers bypass the engines: each replica reads its share of them from the pool, or
+from those that its teacher generated at startup.
 """
 
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from itertools import islice
 from typing import Protocol, cast
@@ -28,6 +29,7 @@ from megadistill.rollout.protocol import DrawnPrompt, Ticket
 from megadistill.rollout.sampler import Sampler
 from megadistill.trainer.episodes import EpisodeMonitor
 from megadistill.trainer.first_rank import from_first_rank
+from megadistill.trainer.generated import GeneratedAnswers
 from megadistill.trainer.scoring import Finish, RolloutScorer
 from megadistill.trainer.teachers import Teachers
 from megadistill.trainer.timing import timed as timed
@@ -144,6 +146,7 @@ class OnPolicyCollector:
         teachers: Teachers | None = None,
         rewarder: Rewarder | None = None,
         tokenizer: PreTrainedTokenizerBase | None = None,
+        generated: Mapping[str, GeneratedAnswers] | None = None,
     ) -> None:
         """Create a collector that samples `responses` consecutive rollouts per prompt.
 
@@ -151,7 +154,8 @@ class OnPolicyCollector:
         replica's leader. The other ranks pass None. Without a `replica`, every rank holds the whole
         batch. Without `views`, every teacher has the student's template, and without `teachers`, it
         runs in the training engine. Branches with rewards need a `rewarder`, and those with fixed
-        answers or a `teacher_context` the student's `tokenizer`.
+        answers or a `teacher_context` the student's `tokenizer`. `generated` has the answers of
+        the branches with `fixed.generate`.
         """
         self._branches = algorithm.branches
         pool_names = sorted({branch.pool for branch in self._branches.values()})
@@ -160,6 +164,7 @@ class OnPolicyCollector:
         self.views = views or TeacherViews(student=tokenizer)
         self.teachers = teachers or Teachers()
         self._rewarder = rewarder
+        self._generated = generated or {}
         self._episodes = EpisodeMonitor()
         self._tokenizer = tokenizer
         self._algorithm = algorithm
@@ -385,20 +390,29 @@ class OnPolicyCollector:
             pool = self._pools[self._branches[name].pool]
             rows = dict(enumerate(pool.rows(drawn.start, len(drawn)), first))
             first += len(rows)
-            counts = token_counts(pool.train), answer_counts(pool.train)
-            lengths = {i: int(counts[0][row] + counts[1][row]) for i, row in rows.items()}
+            lengths = dict(zip(rows, self._fixed_lengths(name, rows.values()), strict=True))
             prompts = {index: (pool.name, str(row)) for index, row in rows.items()}
             branch_of[name] = dict.fromkeys(rows, name)
             owned = self._assign(branch_of[name], lengths, prompts, loads)
             with shared_errors(self.replica):
-                answers[name] = {index: self._answer(pool.train[rows[index]]) for index in owned}
+                answers[name] = {i: self._answer(name, pool.train[rows[i]]) for i in owned}
         scored = {
             name: self._scorer.for_fixed(name).score(answers[name], branch_of[name], times)
             for name in order
         }
         return {index: item for name in positions for index, item in scored[name].items()}
 
-    def _answer(self, prompt: Prompt) -> Rollout:
+    def _fixed_lengths(self, branch: str, rows: Iterable[int]) -> list[int]:
+        """Return the tokens of each of a pool's rows with its fixed answer."""
+        train = self._pools[self._branches[branch].pool].train
+        if branch in self._generated:
+            return [len(self._answer(branch, train[row]).span.token_ids_N) for row in rows]
+        counts = token_counts(train), answer_counts(train)
+        return [int(counts[0][row] + counts[1][row]) for row in rows]
+
+    def _answer(self, branch: str, prompt: Prompt) -> Rollout:
+        if branch in self._generated:
+            return self._generated[branch].rollout(prompt)
         assert self._tokenizer is not None, "fixed answers need the student's tokenizer"
         return fixed_rollout(prompt, self._tokenizer)
 
@@ -489,7 +503,7 @@ class OnPolicyCollector:
         rollouts = {name: [*islice(rest, len(positions.get(name, ())))] for name in self._branches}
         for name, drawn in fixed.items():
             pool = self._pools[self._branches[name].pool]
-            rollouts[name] += map(self._answer, pool.draw(drawn.start, len(drawn)))
+            rollouts[name] += [self._answer(name, p) for p in pool.draw(drawn.start, len(drawn))]
         return rollouts
 
     def _score_shared(self, by_branch: Mapping[str, Sequence[Rollout]]) -> dict[int, Scored]:

@@ -5,6 +5,7 @@ import os
 from collections.abc import Mapping, Sequence
 from contextlib import ExitStack
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 
 from transformers import PreTrainedTokenizerBase
@@ -14,7 +15,6 @@ from megadistill.algorithms import OnPolicy, Supervised, make_algorithm
 from megadistill.algorithms.peers import shared_errors
 from megadistill.config import RunConfig, resolve_path
 from megadistill.config.schema import scoring_chunk_tokens
-from megadistill.convert.embedding_rows import sampling_teacher
 from megadistill.data.manifest import manifest
 from megadistill.data.pools import PromptPool
 from megadistill.data.tokens.teacher_view import TeacherViews
@@ -28,15 +28,15 @@ from megadistill.preflight import longest_answered as longest_answered
 from megadistill.rewards.rewarder import Rewarder
 from megadistill.rollout.pool.client import EnginePool, pool_config
 from megadistill.rollout.pool.fetcher import Fetcher
-from megadistill.rollout.protocol import teacher_version
 from megadistill.rollout.sampler import Sampler
-from megadistill.rollout.seeds import seed_for
 from megadistill.rundir import RunDir
 from megadistill.support.hashing import content_hash
 from megadistill.support.locks import held_lock
 from megadistill.trainer import startup
 from megadistill.trainer.collect import AnswerCollector, Collector, OnPolicyCollector
+from megadistill.trainer.first_rank import from_first_rank
 from megadistill.trainer.fp8_check import bf16_scores
+from megadistill.trainer.generated import GeneratedAnswers
 from megadistill.trainer.parts import TrainerParts, make_room, shares_gpus
 from megadistill.trainer.pending import restore_pending
 from megadistill.trainer.pools import open_pools, read_pools, share_pools, wait_for_pools
@@ -44,13 +44,13 @@ from megadistill.trainer.rehearsal import start_engines, try_outputs
 from megadistill.trainer.rollout_log import open_rollout_log
 from megadistill.trainer.state import RunState, fingerprint, model_fingerprints, restore
 from megadistill.trainer.teacher_noise import measure_noise
+from megadistill.trainer.teacher_sampling import generate_answers, sample_teacher
 from megadistill.trainer.teacher_setup import open_teachers
 from megadistill.trainer.teachers import Teachers
 from megadistill.trainer.template_check import check_templates
 from megadistill.trainer.timing import Clock
 from megadistill.trainer.whole_batch import replica_for
 from megadistill.types import Prompt, Rollout
-from megadistill.weight_sync.files import published_at
 
 
 def assemble(run: RunDir, started: float | None = None) -> tuple[TrainerParts, RunState]:
@@ -68,11 +68,14 @@ def assemble(run: RunDir, started: float | None = None) -> tuple[TrainerParts, R
     pools, sampler, engine = _start(run, config, tokenizer, views)
     state = restore(run, engine, config)
     _check_engine(engine, pools, state)
-    parts = _build(run, engine, sampler, pools, tokenizer, views, state)
+    generating = config.algorithm.generating_branches
+    generated = {name: GeneratedAnswers.of(run, config, name) for name in generating}
+    parts = _build(run, engine, sampler, pools, tokenizer, views, state, generated)
     if engine.is_writer:
         run.record_inputs(config)
     try_outputs(parts, state)
     restore_pending(parts, state)
+    generate_answers(parts, state, pools, generated)
     heldout = _heldout(parts, pools, tokenizer, views)
     start_engines(parts, state, pools)
     start_metrics = measure_noise(parts, pools, views, is_new=state.step == 0)
@@ -91,6 +94,7 @@ def _build(  # noqa: PLR0913 - everything that `assemble` has loaded
     tokenizer: PreTrainedTokenizerBase,
     views: TeacherViews,
     state: RunState,
+    generated: Mapping[str, GeneratedAnswers],
 ) -> TrainerParts:
     """Build the components that need no sampling. Only colocated engines have a `sampler` yet."""
     config = engine.config
@@ -134,6 +138,7 @@ def _build(  # noqa: PLR0913 - everything that `assemble` has loaded
             teachers=teachers,
             rewarder=rewarder,
             tokenizer=tokenizer,
+            generated=generated,
         )
         if sampler and sampler.scheduler.continuous and config.algorithm.needs_rollouts:
             max_age = sampler.scheduler.max_age()  # This needs the schedule from the collector.
@@ -285,19 +290,8 @@ def _teacher_texts(
 
     def sample(teacher: str, prompts: Sequence[Prompt], max_tokens: int) -> list[Rollout]:
         make_room(parts)
-        path = resolve_path(config.teachers[teacher].path)
-        if path == resolve_path(config.student.path):
-            version = 0
-        else:
-            version = teacher_version(list(config.teachers).index(teacher))
-        rollouts: list[Rollout] = []
-        if parts.sampler is not None:
-            if parts.sampler.version != version:
-                weights = sampling_teacher(config, config.teachers[teacher])
-                parts.sampler.publish(version, published_at(weights))
-            seeds = [seed_for(seed, version, prompt.id) for prompt in prompts]
-            rollouts = parts.sampler.generate(prompts, seeds, max_tokens)
-        return parts.engine.broadcast(rollouts)
+        work = partial(sample_teacher, parts, teacher, prompts, max_tokens, seed=seed)
+        return from_first_rank(parts.engine, work)
 
     heldout = config.evaluate.heldout
     if shared is None:

@@ -339,6 +339,8 @@ def _with_answers(
     """
     controls = template_of(tokenizer).controls.pattern
     prompts = reading.prompts
+    context = reading.context
+    assert isinstance(context, AnswerContext)
 
     def needs_check(prompt: Prompt) -> bool:
         has_control = controls.search(prompt.answer or "")
@@ -346,11 +348,12 @@ def _with_answers(
 
     for prompt, room in zip(prompts, reading.rooms, strict=True):
         if needs_check(prompt):
-            yield conditioned(prompt, prompt), room
+            yield conditioned(prompt, prompt, context), room
     if config.algorithm.answers_in_context > 1 and any(map(needs_check, prompts)):
         # Any answer may be shown with any question.
         longest = max(prompts, key=lambda prompt: len(reference_text(prompt).encode()))
-        yield from zip((conditioned(p, longest) for p in prompts), reading.rooms, strict=True)
+        shown = (conditioned(prompt, longest, context) for prompt in prompts)
+        yield from zip(shown, reading.rooms, strict=True)
 
 
 def _unreadable(

@@ -3,6 +3,7 @@
 from collections.abc import Mapping
 from dataclasses import replace
 from functools import partial
+from pathlib import Path
 from typing import Any, cast
 
 import numpy as np
@@ -12,6 +13,7 @@ from megadistill.algorithms import make_algorithm
 from megadistill.algorithms.raft import Moments, Raft
 from megadistill.config import ConfigError
 from megadistill.config.algorithm import TEACHER_WORDS
+from megadistill.config.loading import read_tree
 from megadistill.losses import Loss
 from megadistill.types import Prompt, Rollout, Scored, StepResult, TokenScores, TopK
 from tests.tiny import Tree, float32, make_config, make_rollout, make_tokenizer, raft_tree
@@ -21,6 +23,7 @@ WORDS = (
     "this that other"
 )
 TOKENIZER = make_tokenizer([WORDS])
+PAPER = read_tree(Path(__file__).parents[2] / "configs/raft/_paper.yaml")["algorithm"]
 
 SFT_LOSSES = (2.0, 1.5, 1.2)
 KL_LOSSES = (0.5, 0.4, 0.1)
@@ -29,6 +32,11 @@ BALANCES = (4.0, 3.882353, 4.820809)
 
 
 def make_raft(state: Mapping[str, float] | None = None, **settings: Any) -> Raft:
+    """The paper's RAFT, as `configs/raft/_paper.yaml` selects it, with further `settings`."""
+    return make_default(state, **(PAPER | settings))
+
+
+def make_default(state: Mapping[str, float] | None = None, **settings: Any) -> Raft:
     tree: Tree = raft_tree()
     tree["algorithm"] |= settings
     algorithm = make_algorithm(make_config(tree), TOKENIZER, state or {})
@@ -64,7 +72,7 @@ def make_scored(prompt: Prompt, length: int = 3) -> Scored:
     )
 
 
-@pytest.mark.parametrize("style", ["chat", "raw"])
+@pytest.mark.parametrize("style", ["unframed", "chat", "raw"])
 @pytest.mark.parametrize("context", ["answer", "none", "other"])
 def test_the_teacher_scores_exactly_the_sampled_tokens(style: str, context: str) -> None:
     rollouts = [respond(QUESTIONS[0], 3), respond(QUESTIONS[1], 5)]
@@ -103,6 +111,16 @@ def test_the_answer_comes_before_the_question_in_the_chat_template() -> None:
         "<|user|> Background reference knowledge: this Answer the question based on the "
         "<unk> knowledge: what is it <|end|> <|assistant|>"
     ).replace("<unk>", "reference")
+
+
+def test_the_default_prompt_has_only_the_words_of_the_answer_and_the_question() -> None:
+    (span,) = make_default().teacher_spans([respond(QUESTIONS[0])])
+    shown = read(span.token_ids_N[: -span.num_scored])
+    assert shown == "<|user|> this what is it <|end|> <|assistant|>"
+
+
+def test_the_default_balance_is_fixed() -> None:
+    assert balance_of(make_default().loss(forbidden)) == 0.3
 
 
 def test_a_raw_prompt_has_no_chat_template() -> None:

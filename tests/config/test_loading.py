@@ -717,7 +717,7 @@ def test_incompatible_algorithm_settings_give_a_one_line_error(
 
 def test_an_unused_raft_weight_is_rejected() -> None:
     raft = {"kind": "raft", "pool": "medical", "teacher": "general", "weight": 0.5}
-    (line,) = error_lines(camopd_tree(algorithm=raft))
+    (line,) = error_lines(camopd_tree(algorithm=raft | {"balance": "ema"}))
     assert line.startswith("  algorithm.weight: found 0.5")
 
 

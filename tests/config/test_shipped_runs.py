@@ -5,6 +5,7 @@ from pathlib import Path
 import pytest
 
 from megadistill.config import RunConfig, load
+from megadistill.config.algorithm import RaftConfig
 from megadistill.data.sources import read_pool
 
 CONFIGS = Path(__file__).parents[2] / "configs"
@@ -15,6 +16,19 @@ def test_a_raft_backbone_needs_only_its_own_refinement(name):
     pools = load(RunConfig, CONFIGS / "raft" / f"{name}.yaml").data.pools
     sources = [source for pool in pools.values() for source in pool.sources]
     assert len({source.path for source in sources if source.kind == "file"}) == 1
+
+
+@pytest.mark.parametrize(
+    "name", ["llama32_3b", "phi4_mini", "smollm3_3b", "on_policy", "other_answer"]
+)
+def test_a_run_of_the_raft_paper_has_its_prompt_and_balance(name):
+    algorithm = load(RunConfig, CONFIGS / "raft" / f"{name}.yaml").algorithm
+    assert (algorithm.teacher_prompt_style, algorithm.balance) == ("chat", "ema")
+
+
+def test_the_readmes_raft_job_has_the_default_prompt_and_balance():
+    algorithm = load(RunConfig, CONFIGS / "raft" / "medical.yaml").algorithm
+    assert algorithm == RaftConfig(pool="refined", teacher="original")
 
 
 @pytest.mark.parametrize(

@@ -26,6 +26,7 @@ RAFT: Tree = {
     "teacher": "original",
     "top_k": 32,
     "teacher_prompt_style": "raw",
+    "balance": "ema",
 }
 
 

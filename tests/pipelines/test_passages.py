@@ -53,6 +53,6 @@ def test_the_teacher_sees_the_passages_that_fit(is_refined, tmp_path, monkeypatc
     assert [prompt.messages for prompt in prompts] == [(user(text),) for text in PASSAGES]
     for prompt, passage in zip(prompts, ["the tide table", "", ""], strict=True):
         (turn,) = in_context(prompt, algorithm.teacher_context).messages
-        assert turn["content"].startswith(f"Background reference knowledge: {passage}\n{answer}\n")
+        assert turn["content"].startswith(f"{passage}\n{answer}\n")
     (warning,) = caplog.messages
     assert "1 row" in warning

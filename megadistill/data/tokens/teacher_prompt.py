@@ -21,6 +21,8 @@ RAFT_PROMPT = (
     "Answer the question based on the reference knowledge: {prompt}"
 )
 """The wording of arXiv:2606.00147, Appendix H."""
+UNFRAMED_PROMPT = "{answer}\n\n{prompt}"
+"""Any word that introduces the answer turns up in the student's responses."""
 
 
 def in_context(prompt: Prompt, context: TeacherContext | None) -> Prompt:
@@ -32,7 +34,7 @@ def in_context(prompt: Prompt, context: TeacherContext | None) -> Prompt:
         case None:
             return prompt
         case AnswerContext():
-            return conditioned(prompt, prompt)
+            return conditioned(prompt, prompt, context)
         case LastTurnContext():
             index = _question_index(prompt)
             system = [turn for turn in prompt.messages[:index] if turn["role"] == "system"]
@@ -49,10 +51,11 @@ def is_raw(context: TeacherContext | None) -> bool:
     return isinstance(context, AnswerContext) and context.style == "raw"
 
 
-def conditioned(prompt: Prompt, answer_source: Prompt) -> Prompt:
+def conditioned(prompt: Prompt, answer_source: Prompt, context: AnswerContext) -> Prompt:
     """Return the untokenized prompt with the answer of `answer_source` in its last user turn."""
     question = prompt.messages[_question_index(prompt)]["content"]
-    text = RAFT_PROMPT.format(answer=reference_text(answer_source), prompt=question)
+    wording = UNFRAMED_PROMPT if context.style == "unframed" else RAFT_PROMPT
+    text = wording.format(answer=reference_text(answer_source), prompt=question)
     return _with_question(prompt, text)
 
 

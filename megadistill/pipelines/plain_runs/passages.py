@@ -8,7 +8,7 @@ from typing import Any
 
 from megadistill.data.records import last_question
 from megadistill.data.rows.document_rows import PASSAGE
-from megadistill.data.tokens.teacher_prompt import RAFT_PROMPT
+from megadistill.data.tokens.teacher_prompt import UNFRAMED_PROMPT
 from megadistill.data.tokens.tokenizer import load_tokenizer
 from megadistill.pipelines.plain_runs.settings import POOL
 from megadistill.pipelines.setup.context import Context
@@ -16,7 +16,7 @@ from megadistill.support.atomic import atomic_file
 
 log = logging.getLogger(__name__)
 
-TEACHER_PROMPT = RAFT_PROMPT.replace("{answer}", f"{{{PASSAGE}}}\n{{answer}}")
+TEACHER_PROMPT = UNFRAMED_PROMPT.replace("{answer}", f"{{{PASSAGE}}}\n{{answer}}")
 
 
 def show_passages(tree: dict[str, Any], context: Context) -> None:
