@@ -4,8 +4,8 @@ Only UTF-8, UTF-16 and UTF-32 are read. A code page, as in Excel's plain CSV, ca
 reliably.
 """
 
-import codecs
 import io
+import json
 from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
@@ -87,16 +87,11 @@ def open_text(file: Path, longest: Longest, newline: str = "\n") -> TextIO:
 
 
 def _encoding(file: Path, start: bytes) -> str:
-    """Detect the encoding from a byte order mark, or from the zero bytes of ASCII in UTF-16."""
+    """Name the Unicode encoding of a text. Raises `ValueError` for a known binary format."""
     for signature, found in _BINARY_FORMATS.items():
         if start.startswith(signature):
             raise ValueError(f"{file}: expected text, but found {found}.")
-    if start.startswith((codecs.BOM_UTF32_LE, codecs.BOM_UTF32_BE)):
-        return "utf-32"
-    if start.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)):
-        return "utf-16"
-    zeros = [index for index, byte in enumerate(start[:4]) if not byte]
-    return "utf-16-le" if zeros == [1, 3] else "utf-16-be" if zeros == [0, 2] else "utf-8-sig"
+    return json.detect_encoding(start)
 
 
 def lines_of(stream: TextIO, longest: Longest) -> Iterator[str]:
