@@ -101,15 +101,13 @@ def test_quotes_are_text_in_a_tsv_file_that_never_quotes(tmp_path):
     [
         "prompt\nint a; int b\nx; y\n",
         "snippet\na;b\nc;d\ne;f\n",
-        "Word\napple\ntext\nquestion\n",
         ",Frage\n0,Wer\n1,Wo\n2,Was\n",
         "Body,Kind\nHello,text\nWhy,question\n",
         "Frage:,Antwort:\nWer,Ich\nWo,Hier\n",
         "a;b,c\n1;2,3\n",
-        "Kind,Label\nquestion,answer\ntext,output\n",
+        'text,kind\n"Sort this:\n| Input | Output |\nBy size.",table\nHello,chat\n',
         "Q:,Antwort\nWer,Ich\nWo,Hier\n",
         "# id,Body\nx,Hello\ny,Bye\n",
-        "Word\napple\nprompt\npear\n",
         "Code\na; b\nc; d\n",
         "Frage,Antwort,\nWer,Ich,neu\nWo,Hier,alt\n",
     ],
@@ -193,10 +191,9 @@ def test_what_a_workbook_does_not_show_is_not_read(tmp_path):
     }
 
 
-def test_a_title_that_could_be_the_header_is_kept_with_a_warning(tmp_path, caplog):
-    assert read(write(tmp_path, "My prompts\nprompt\nWhy?\n")) == [{"prompt": "Why?"}]
-    assert len(read(write(tmp_path, "Quiz\nprompt\nWhy?\n"))) == 2
-    assert "row 1, ['prompt']" in caplog.text
+@pytest.mark.parametrize("title", ["Quiz\n", "My prompts\n\n", "# Exported: today\n# By: Ann\n"])
+def test_a_title_above_a_single_column_is_skipped(tmp_path, title):
+    assert read(write(tmp_path, f"{title}prompt\nWhy?\n")) == [{"prompt": "Why?"}]
 
 
 @pytest.mark.parametrize(

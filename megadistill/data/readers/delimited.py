@@ -73,48 +73,43 @@ def _detect_layout(file: Path, longest: Longest) -> _Layout:
     if sample.startswith("```"):
         raise ValueError(f"{file}: is a Markdown code block; remove its lines that start with ```.")
     if declared := _SEP_LINE.match(sample):
-        layout = _fit(sample[declared.end() :], declared[1].replace("\\t", "\t"), is_expected=True)[
-            1
-        ]
+        _, layout = _fit(sample[declared.end() :], declared[1].replace("\\t", "\t"))
         titles = ([declared[0].strip()], ["sep="], *layout.titles)
         return replace(layout, lines_above=layout.lines_above + 1, titles=titles)
     separators = "\t" + SEPARATORS if ".tsv" in map(str.lower, file.suffixes) else SEPARATORS
-    fits = [_fit(sample, each, is_expected=each == separators[0]) for each in separators]
-    return max(fits, key=lambda fit: fit[0])[1]
+    return max((_fit(sample, each) for each in separators), key=lambda fit: fit[0])[1]
 
 
-def _fit(sample: str, separator: str, *, is_expected: bool) -> tuple[tuple[float, ...], _Layout]:
-    """Return a score for how well a separator fits the sample, and the layout that it gives."""
+def _fit(sample: str, separator: str) -> tuple[tuple[int, int], _Layout]:
+    """Return how well a separator fits the sample, and the layout that it gives.
+
+    The score is the header's number of common names, and then the number of lines in the table.
+    """
     reader = csv.reader(io.StringIO(sample, newline=""), delimiter=separator)
     rows = []
     starts = [0]
     for cells in islice(reader, header.SAMPLE_ROWS):
         rows.append(cells)
         starts.append(reader.line_num)
-    index = header.find_header(rows)
-    if index is None:
-        return (0, 0, 0), _Layout(separator=separator)
-    names = rows[index]
-    below = [cells for cells in rows[index + 1 :] if not header.is_blank(cells)]
-    matching = sum(
-        len(cells) >= len(names) and header.is_blank(cells[len(names) :]) for cells in below
-    )
-    agreement = matching / len(below) if below else 1
-    is_table = len(names) > 1 and (separator == "," or agreement >= 0.5)
+    top = header.find_header(rows)
+    if top is None:
+        return (0, 0), _Layout(separator=separator)
+    names = rows[top]
     layout = _Layout(
         separator=separator,
-        lines_above=starts[index],
-        titles=tuple(rows[:index]),
+        lines_above=starts[top],
+        titles=tuple(rows[:top]),
         is_spaced=any(names[1:]) and all(name[:1] in ("", " ") for name in names[1:]),
     )
+    filled = [index for index in range(top, len(rows)) if not header.is_blank(rows[index])]
+    fitting = [n for n in filled if len(rows[n]) > 1 and header.is_blank(rows[n][len(names) :])]
     common = header.num_common(names)
-    has_title = not all(map(header.is_blank, rows[:index]))
-    # Cells often contain the other separators, so one that only fits further down must fit well.
-    is_clean = not layout.is_spaced and "".join(names).count(",") < len(names)
-    is_doubtful = has_title and common < 2 and not (is_clean and below and agreement >= 0.9)
-    if not is_expected and separator != "," and (len(names) == 1 or is_doubtful):
-        return (0, 0, 0), layout
-    return (common, is_table, agreement if is_table else 0), layout
+    # Cells often contain the other separators, so one that only fits below a title must fit well.
+    is_doubtful = 2 * len(fitting) <= len(filled) or (layout.is_spaced and not common)
+    if len(names) > 1 and is_doubtful and not all(map(header.is_blank, rows[:top])):
+        return (0, 0), layout
+    num_lines = sum(starts[n + 1] - starts[n] for n in fitting) if len(names) > 1 else 0
+    return (common, num_lines), layout
 
 
 def _has_literal_quotes(file: Path, longest: Longest, layout: _Layout) -> bool:

@@ -4,6 +4,7 @@ import re
 from collections import Counter
 from collections.abc import Iterable, Sequence
 from pathlib import Path
+from statistics import median_high
 from typing import Any
 
 from megadistill.data.readers import limits
@@ -46,98 +47,46 @@ def num_common(cells: Cells) -> int:
 def find_header(rows: Sequence[Cells]) -> int | None:
     """Return the index of the header among a table's first rows, or None if all are blank.
 
-    It is the first row with content, unless a later row is evidently the header: it has more of
-    the common names, or it is wider than everything above it and the rows below it are too.
+    It is the first row that is not a title, unless a later row has more of the common names and
+    either is wider than all rows above it, or stands out just below it.
     """
     filled = [index for index, cells in enumerate(rows) if not is_blank(cells)]
     if not filled:
         return None
-    top = names_in(rows[filled[0]])
-    common_at_top = num_common(top)
-    if common_at_top and len(top) > 1:
-        return filled[0]
-    # Titles are written for people, so names in snake case are a header.
-    may_be_title = not all(map(_IDENTIFIER.fullmatch, top))
-    if _names_every_column(rows, filled[0]):
-        return _header_below_wide_title(rows, filled) if may_be_title else filled[0]
-    # pandas leaves the column of its index unnamed.
-    has_index = list(rows[filled[0]][:1]) == [""] and len(rows[filled[0]]) == len(top) + 1
-    widest_above = _width(top) + (has_index and filled[0] == 0)
-    guess = None
-    for position, index in enumerate(filled[1:], start=1):
-        names = names_in(rows[index])
-        is_wider = _width(rows[index]) > widest_above and all(map(_may_be_name, names))
-        # A header that leaves one column unnamed is more likely than a title of that shape.
-        if len(rows[filled[0]]) >= len(names) == widest_above + 1 > 2 and num_common(names) < 2:
-            is_wider = False
-        is_near_title = may_be_title and position <= MAX_TITLE_ROWS
-        if num_common(names) > common_at_top and (
-            is_wider or (is_near_title and _stands_out(names, rows[index - 1]))
-        ):
-            return index
-        may_guess = is_wider and may_be_title and not common_at_top and guess is None
-        if may_guess and not _recurs(names, rows[index + 1 :]):
-            below = [len(names_in(rows[other])) for other in filled[position + 1 :]]
-            if 2 * sum(widest_above < width <= len(rows[index]) for width in below) > len(below):
-                guess = index
-        widest_above = max(widest_above, _width(rows[index]))
-    return filled[0] if guess is None else guess
+    widths = [len(names_in(rows[index])) for index in filled]
+    start = 0
+    while (below := widths[start + 1 :]) and _is_title(
+        rows[filled[start]], median_high(below), is_first=start == 0
+    ):
+        start += 1
+    common = num_common(rows[filled[start]])
+    if common and widths[start] > 1:
+        return filled[start]
+    for n, index in enumerate(filled[start + 1 :], start=start + 1):
+        if num_common(rows[index]) > common:
+            is_near = n <= start + MAX_TITLE_ROWS and widths[n] >= median_high(widths)
+            if widths[n] > max(widths[:n]) or (is_near and _stands_out(rows, index)):
+                return index
+    return filled[start]
 
 
-def _names_every_column(rows: Sequence[Cells], index: int) -> bool:
-    """Return whether all content below a row has a name in it, except for an index on the left."""
-    top = rows[index]
-    unnamed = [column for column in range(1, len(top)) if is_blank([top[column]])]
-    return all(
-        is_blank(cells[len(top) :]) and is_blank(cells[c] for c in unnamed if c < len(cells))
-        for cells in rows[index + 1 :]
-    )
-
-
-def _header_below_wide_title(rows: Sequence[Cells], filled: list[int]) -> int:
-    """Return the index of the header, given that the first row would make a complete one.
-
-    It is passed over only if it reads like a title, and a row of common names stands out.
-    """
-    first = filled[0]
-    marked = [index for index in filled if num_common(rows[index])]
-    if not marked or marked[0] not in filled[1:-1][:MAX_TITLE_ROWS]:
-        return first
-    index = marked[0]
-    names = names_in(rows[index])
-    if 10 * len(marked[1:]) > len(filled) or not _stands_out(names, rows[index - 1]):
-        return first
-    top = names_in(rows[first])
-    is_prose = " " in top[0] if len(top) == 1 else str(rows[first][-1]).startswith(" ")
-    is_misfit = all(len(names_in(rows[other])) != _width(top) for other in filled[1:])
-    is_set_apart = is_blank(rows[first + 1])
-    return index if is_set_apart or is_prose or is_misfit else first
-
-
-def _recurs(names: list[str], below: Sequence[Cells]) -> bool:
-    """Return whether a row is data, because it repeats a value or most of them occur below it."""
-    values = {name for cells in below for name in names_in(cells)}
-    return len(set(names)) < len(names) or 2 * len(values.intersection(names)) > len(names)
-
-
-def _stands_out(names: list[str], previous: Cells) -> bool:
-    """Return whether a row with common names is a header, and not data that has these words."""
-    common = num_common(names)
-    if is_blank(previous):
-        return common > 1 or common == len(names)
-    return common == len(names) and (common > 1 or names[0].lower() in ("prompt", "messages"))
-
-
-def _width(cells: Cells) -> int:
-    """Count the columns that a row would name. A comment or a `Label: value` pair names one."""
+def _is_title(cells: Cells, width: int, *, is_first: bool) -> bool:
+    """Return whether a row is a title or a note, given the `width` that the rows below it fill."""
     names = names_in(cells)
-    if names[0].startswith("# ") or (names[0].endswith(":") and not names[-1].endswith(":")):
-        return 1
-    return len(names)
+    # Titles are written for people, so names in snake case are a header.
+    if num_common(cells) or all(map(_IDENTIFIER.fullmatch, names)):
+        return False
+    # A first row may name every column but the first, which is how pandas writes its index.
+    if is_first and len(cells) == width and all(cells[1:]):
+        return False
+    is_note = names[0].startswith("# ") or (names[0].endswith(":") and not names[-1].endswith(":"))
+    return is_note or 2 * len(names) <= width or len(cells) < width
 
 
-def _may_be_name(text: str) -> bool:
-    return len(text) <= MAX_NAME_LENGTH and not text.endswith(("?", "!")) and not _is_number(text)
+def _stands_out(rows: Sequence[Cells], index: int) -> bool:
+    """Return whether a row with common names is a header, and not data that has these words."""
+    common = num_common(rows[index])
+    return common == len(names_in(rows[index])) or (common > 1 and is_blank(rows[index - 1]))
 
 
 def _is_number(text: str) -> bool:
@@ -169,11 +118,6 @@ def named_rows(
             why = f"is a second header, {names_in(cells)}; keep one header in each file"
             yield number, BadRowError("second_header", why)
         elif texts not in labels:
-            if number <= MAX_TITLE_ROWS and _is_better_header(cells, header):
-                warn_once(
-                    f"{file}: row {number}, {names_in(cells)}, is read as data. If it is the "
-                    "header, remove the title above it."
-                )
             yield number, _named(names, cells)
 
 
@@ -198,10 +142,6 @@ def _without_totals(file: Path, rows: Iterable[Cells | BadRowError], names: set[
             yield number, cells
     if held_back:
         warn_once(f"{file}: not reading row {held_back[0]}, which holds totals.")
-
-
-def _is_better_header(cells: Cells, header: Cells) -> bool:
-    return num_common(cells) == len(names_in(cells)) >= len(names_in(header)) > num_common(header)
 
 
 def repeats_header(content: Any) -> bool:
@@ -244,8 +184,8 @@ def _named(names: list[str], cells: Cells) -> dict[str, Any] | BadRowError:
     """Drop the blank cells that have no column name. Content past the last column is an error."""
     if not is_blank(cells[len(names) :]):
         why = (
-            f"has more cells than the header, {names[:20]}; name every column, and in CSV, quote "
-            "any cell that contains the separator"
+            f"has more cells than the header, {names[:20]}; name every column, remove any title "
+            "above the names, and in CSV, quote any cell that contains the separator"
         )
         return BadRowError("too_many_cells", why)
     values = dict.fromkeys(filter(None, names))
