@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterable, Iterator
 from functools import partial
 
 from megadistill.api.inputs import ConfigSource, load_run, source_name
-from megadistill.config import ConfigError, EvaluateConfig, RunConfig, load
+from megadistill.config import ConfigError, EvaluateConfig, RunConfig, parse
 from megadistill.config.loading import FILES, Overrides
 from megadistill.config.stored_reading import data_as_begun
 from megadistill.config.variables import names_in, split
@@ -133,7 +133,7 @@ def check_on_export(config: RunConfig) -> None:
     # Only the CLI's own parser can tell, and the CLI imports this module.
     from megadistill.cli.application import check_words  # noqa: PLC0415
 
-    config_file = [] if work.config is None else [work.config]
+    config_file = [] if work.config is None else [work.config_name]
     check_words("checkpoint.on_export", [work.verb, *config_file, *work.args])
 
 
@@ -154,11 +154,12 @@ def work_custom_problems(work: WorkConfig) -> list[str]:
     if work.config is None or work.verb not in ("train", "eval"):
         return []
     try:
+        settings = work.read_config(work_overrides(work))
         if work.verb == "train":
-            config = load(RunConfig, work.config, work_overrides(work))
+            config = parse(RunConfig, settings)
             problems = extension_problems(config, pools=used_pools(config))
             return problems + _environment_problems(config, models=False)
-        return extension_problems(load(EvaluateConfig, work.config, work_overrides(work)))
+        return extension_problems(parse(EvaluateConfig, settings))
     except ConfigError:  # it may name a file that earlier work has yet to write
         return []
 

@@ -57,14 +57,19 @@ def submit(config: Source, overrides: Overrides = None, local: Local = False) ->
     """Submit a campaign's unfinished stages.
 
     On a machine without Slurm the stages run here, one after another, unless the campaign was
-    submitted to Slurm before.
+    submitted to Slurm before. The results of its refinements and evaluations are printed at the
+    end, and by `megadistill report DIR`.
     """
     from megadistill.launch.workflow.campaign import Campaign
 
     loaded = Campaign.load(config, overrides or ())
     check_stages(loaded)
     if local or (shutil.which("sbatch") is None and not loaded.was_submitted):
-        return 0 if loaded.run_here() else 1
+        if not loaded.run_here():
+            return 1
+        if text := workflows.campaign_results(loaded.root):
+            echo(f"\n{text}")
+        return 0
     loaded.submit()
     echo(f"follow it with: megadistill status {shell_word(loaded.root)}")
     return 0

@@ -3,6 +3,7 @@
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import partial
 from pathlib import Path
+from tempfile import TemporaryDirectory
 
 from megadistill.api.checks import Check, check_run, collect_problems, work_overrides
 from megadistill.api.inputs import load_run
@@ -22,7 +23,8 @@ from megadistill.config import (
     load,
     read_tree,
 )
-from megadistill.config.campaign import SiteConfig
+from megadistill.config.campaign import SiteConfig, StageConfig
+from megadistill.config.core_yaml import write_yaml
 from megadistill.config.fields import Config
 from megadistill.config.inference import ChatModelConfig, ServedConfig
 from megadistill.config.loading import unknown_kind
@@ -201,13 +203,19 @@ def _stage_checks(config: Config, with_endpoints: bool) -> Iterator[Check]:
     if isinstance(config, CampaignConfig):
         for name, stage in config.stages.items():
             if stage.config is not None:
-                overrides = work_overrides(stage)
-                yield partial(_check_stage, name, stage.config, overrides, with_endpoints)
+                yield partial(_check_stage, name, stage, with_endpoints)
 
 
-def _check_stage(name: str, file: str, overrides: Sequence[str], with_endpoints: bool) -> None:
-    if problem := problem_of(file, overrides, with_models=False, with_endpoints=with_endpoints):
-        raise ValueError(f"stages.{name}: {problem}")
+def _check_stage(name: str, stage: StageConfig, with_endpoints: bool) -> None:
+    with TemporaryDirectory() as directory:
+        file = stage.config_name
+        if isinstance(stage.config, dict):  # The stage's command also gets them as a file.
+            file = f"{directory}/{name}.yaml"
+            Path(file).write_text(write_yaml(stage.config), encoding="utf-8")
+        overrides = work_overrides(stage)
+        problem = problem_of(file, overrides, with_models=False, with_endpoints=with_endpoints)
+    if problem:
+        raise ValueError(f"stages.{name}: {problem.replace(file, stage.config_name)}")
 
 
 def _served_model_checks(section: str, models: Mapping[str, ChatModelConfig]) -> Iterator[Check]:

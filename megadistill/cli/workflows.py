@@ -2,10 +2,11 @@
 
 import json
 import sys
+from contextlib import chdir, suppress
 from pathlib import Path
 
 from megadistill.cli.application import echo
-from megadistill.config import kind_of
+from megadistill.config import CampaignConfig, kind_of, load, parse
 from megadistill.support.escaping import shell_word
 
 
@@ -39,6 +40,8 @@ def results(root: Path) -> str:
     has_result = any((root / name).exists() for name in ("summary.json", "report/table.md"))
     if not (state.is_finished or (is_copy and has_result)):
         raise ValueError(f"{root}: its work has not finished. Check it with {status}.")
+    if (root / "campaign.yaml").exists() and (text := campaign_results(root)):
+        return text
     config = root / "config.yaml"
     match kind_of(config) if config.exists() else None:
         case "refine":
@@ -51,9 +54,29 @@ def results(root: Path) -> str:
             summary = json.loads((root / "results.json").read_bytes())["summary"]
             return f"{summary}\nThe scores and answers are in {root / 'report.html'}"
     raise ValueError(
-        f"{root}: has no report of its own. For a campaign, pass the directories of its runs, "
-        f"refinements or evaluations. {status} lists its stages."
+        f"{root}: has no report of its own. For a campaign, pass the directories of its runs. "
+        f"{status} lists its stages."
     )
+
+
+def campaign_results(root: Path) -> str:
+    """Return the results of a campaign's refinements and evaluations, which may be none."""
+    from megadistill.api.checks import work_overrides
+    from megadistill.compat.upgrade import read_plan
+    from megadistill.config.campaign import in_order
+    from megadistill.config.staged import StagedConfig
+
+    stages = load(CampaignConfig, root / "campaign.yaml").stages
+    texts = []
+    for name in in_order(stages):
+        stage = stages[name]
+        if stage.verb in ("refine", "eval") and stage.config is not None and not stage.array:
+            # The stage's config, its directory or its result may have been removed since.
+            with suppress(ValueError, OSError), chdir(read_plan(root).directory):
+                settings = stage.read_config(work_overrides(stage))
+                directory = parse(StagedConfig, settings, unknown="ignore").root
+                texts.append(f"{name} ({directory})\n\n{results(directory).rstrip()}")
+    return "\n\n".join(texts)
 
 
 def cancel(directory: str) -> int:

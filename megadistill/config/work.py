@@ -1,11 +1,12 @@
 """Settings for running a megadistill command as a job, in a campaign or after an export."""
 
-from collections.abc import Iterator
-from typing import Annotated
+from collections.abc import Iterator, Sequence
+from typing import Annotated, Any
 
 from pydantic import Field
 
 from megadistill.config.fields import Config, NaturalInt, PositiveInt
+from megadistill.config.loading import apply_overrides, read_tree
 
 Verb = Annotated[str, Field(pattern=r"^[a-z][a-z-]*$")]
 NOT_WORK = ("campaign", "cancel", "doctor", "node", "shard", "status", "submit")
@@ -49,9 +50,9 @@ class WorkConfig(LimitsConfig):
     """The command to run, such as `train`, `refine`, `eval`, `convert` or `report`. Alias:
     `command`.
     """
-    config: str | None = None
-    """The command's configuration file. It is copied at submission, so later edits do not affect
-    the job.
+    config: str | dict[str, Any] | None = None
+    """The command's configuration: a file, or the settings themselves, without `include`. It is
+    copied at submission, so later edits do not affect the job.
     """
     args: list[str] = Field(default_factory=list)
     """Additional arguments. In an array, `{shard}` is replaced by the task's index, starting from
@@ -65,11 +66,23 @@ class WorkConfig(LimitsConfig):
     """Maximum number of array tasks that run at the same time."""
     resources: ResourcesConfig = Field(default_factory=ResourcesConfig)
 
+    @property
+    def config_name(self) -> str:
+        """The configuration's file, or else its key, for messages."""
+        return self.config if isinstance(self.config, str) else "config"
+
+    def read_config(self, overrides: Sequence[str] = ()) -> dict[str, Any]:
+        """Return the settings in `config`, without validating them."""
+        assert self.config is not None
+        if isinstance(self.config, str):
+            return read_tree(self.config, overrides)
+        return apply_overrides(self.config, overrides)
+
     def contradictions(self) -> Iterator[str]:
         if self.verb in NOT_WORK:
             yield f"verb: found {self.verb!r}, which cannot run as a stage; use one such as 'train'"
         if self.verb == "train" and self.config is None:
-            yield "verb: train needs `config`, the path of the run's configuration file"
+            yield "verb: train needs `config`, the run's configuration file or settings"
         if self.verb == "train" and self.array and not any(map(has_per_task_name, self.args)):
             yield "args: an array of runs needs a `name=` argument that contains {shard}"
         if not self.array and any("{shard" in word for word in self.args):

@@ -159,6 +159,34 @@ def test_a_failed_stage_blocks_only_its_dependents(
     assert states["apart"][0] == "done"
 
 
+@pytest.mark.parametrize("verb", ["train", "eval"])
+def test_a_stage_may_hold_its_config_instead_of_naming_a_file(folder: Path, verb: str) -> None:
+    tree = settings(runs_dir=str(folder / "runs"))
+    (folder / "stage.yaml").write_text(yaml.safe_dump(tree))
+
+    def begun(config: object) -> Campaign:
+        stages = {"one": {"verb": verb, "config": config, "args": ["seed=3"]}}
+        campaign = Campaign.load(write_campaign(folder, stages=stages))
+        campaign.begin()
+        return campaign
+
+    from_file = begun(str(folder / "stage.yaml")).plans["one"]
+    inline = Campaign.load(begun(tree).root).plans["one"]
+    assert (inline.digest, inline.settings) == (from_file.digest, from_file.settings)
+    assert begun(tree | {"steps": 77}).plans["one"].digest != inline.digest
+
+
+def test_a_problem_in_a_stages_own_config_is_reported_with_its_key(
+    folder: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    file = write_campaign(folder, stages={"one": {"verb": "train", "config": settings()}})
+    assert run_cli("config", "check", str(file)) == 0
+    for command in (["config", "check"], ["campaign", "submit"]):
+        assert run_cli(*command, str(file), "stages.one.config.steps=0") != 0
+        printed = "".join(capsys.readouterr())
+        assert re.search(r"stages\.one.{1,2}config: .*\s+steps: found 0", printed), printed
+
+
 def test_requesting_memory_does_not_repeat_a_stage(folder: Path) -> None:
     def digest(**cluster: int) -> str:
         (folder / "eval.yaml").write_text(yaml.safe_dump({"cluster": {"nodes": 1, **cluster}}))

@@ -26,7 +26,7 @@ from megadistill.config.campaign import StageConfig, in_order, merge_clusters
 from megadistill.config.cluster import ClusterConfig
 from megadistill.config.core_yaml import write_yaml
 from megadistill.config.fields import existing_path
-from megadistill.config.loading import Kind, config_path, with_replacements
+from megadistill.config.loading import Kind, apply_overrides, config_path, with_replacements
 from megadistill.config.stored_reading import keep_reading
 from megadistill.config.stored_split import SPLIT_BY_ID, Split, campaign_split, with_split
 from megadistill.launch.allowed_paths import check_root
@@ -109,15 +109,15 @@ class StagePlan:
 
     @cached_property
     def settings(self) -> dict[str, Any] | None:
-        """The contents of the stage's config file, with its includes merged.
+        """The stage's config, with its includes merged.
 
         For a training run, these are only the settings that affect its results.
         """
         if self.is_gang:
             config, run = self.open_run()
             return self._without_split(computed(run.with_first_paths(config)))
-        file = self.config.config
-        return None if file is None else self._without_split(read_tree(file))
+        has_config = self.config.config is not None
+        return self._without_split(self.config.read_config()) if has_config else None
 
     def _without_split(self, settings: dict[str, Any]) -> dict[str, Any]:
         """Remove a `data.split` that equals the campaign's, since stored hashes do not have it."""
@@ -175,22 +175,29 @@ class StagePlan:
 
     def open_run(self) -> tuple[RunConfig, RunDir]:
         """Return a training stage's config, with the campaign's resources, and its directory."""
-        assert self.config.config is not None
-        source = config_path(self.config.config)
+        work = self.config
+        shape = work.resources.model_dump(include={"nodes", "gpus_per_node"}, exclude_none=True)
+        sizes = [f"cluster.{key}={value}" for key, value in shape.items()]
+        if isinstance(work.config, str):
+            config, run = self._open_file(config_path(work.config), sizes)
+        else:
+            settings = work.read_config(work.args)
+            settings = apply_overrides(settings, sizes if settings.get("auto_layout") else ())
+            config, run = open_run(parse(RunConfig, settings, f"stages.{self.name}.config"), ())
+        site = inherit(config.cluster, self.campaign.cluster, work.config_name)
+        data = config.data if run.config_file.exists() else with_split(config.data, self.split)
+        changes = {"cluster": with_resources(site, self.config), "data": data}
+        return config.model_copy(update=changes), run
+
+    def _open_file(self, source: Path, sizes: list[str]) -> tuple[RunConfig, RunDir]:
+        """Open a config file or a run directory. `sizes` apply if its layout follows the job."""
         overrides = list(self.config.args)
         if overrides_replace(self.root):
             file = RunDir(source).config_file if source.is_dir() else source
             overrides = with_replacements(read_tree(file), overrides, self.root)
-        shape = self.config.resources.model_dump(
-            include={"nodes", "gpus_per_node"}, exclude_none=True
-        )
-        if shape and follows_job(source, overrides):
-            overrides += [f"cluster.{key}={value}" for key, value in shape.items()]
-        config, run = open_run(source, overrides)
-        site = inherit(config.cluster, self.campaign.cluster, str(source))
-        data = config.data if run.config_file.exists() else with_split(config.data, self.split)
-        changes = {"cluster": with_resources(site, self.config), "data": data}
-        return config.model_copy(update=changes), run
+        if sizes and follows_job(source, overrides):
+            overrides += sizes
+        return open_run(source, overrides)
 
     def shards(self) -> list[Shard[CommandArguments]]:
         """Return the shards of a stage that is not a single run. They read the stored config."""
@@ -203,7 +210,7 @@ class StagePlan:
     def commands(self) -> list[list[str]]:
         """Return the stage's command lines."""
         if self.is_gang:
-            return [["train", str(self.config.config), *self.config.args]]
+            return [["train", self.config.config_name, *self.config.args]]
         return [list(shard.arguments.words) for shard in self.shards()]
 
     @property
@@ -222,7 +229,7 @@ class StagePlan:
         if not (cluster := settings.get("cluster")):
             return settings
         site = self.campaign.cluster.model_dump(mode="json", exclude_defaults=True)
-        return settings | {"cluster": merge_clusters(site, cluster, str(self.config.config))}
+        return settings | {"cluster": merge_clusters(site, cluster, self.config.config_name)}
 
 
 def without_site_settings(settings: dict[str, Any] | None) -> dict[str, Any] | None:

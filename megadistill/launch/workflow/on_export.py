@@ -13,7 +13,7 @@ import traceback
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from megadistill.config import read_tree, resolve_path
+from megadistill.config import resolve_path
 from megadistill.config.core_yaml import write_yaml
 from megadistill.config.work import WorkConfig
 from megadistill.launch.slurm import JOBS, live_jobs
@@ -178,7 +178,7 @@ def submit_work(run: RunDir, export: Path) -> list[str]:
     stored_config = root / "config.yaml"
     if work.config is not None:
         root.mkdir(mode=0o700, parents=True, exist_ok=True)
-        write_atomic(stored_config, write_yaml(read_tree(work.config)))
+        write_atomic(stored_config, write_yaml(work.read_config()))
     shards = work_shards(filled, label=f"step-{step}", config=stored_config, depends=str(export))
     one_node = config.cluster.model_copy(update={"rollout_gpus_per_node": None})
     stage = ShardedStage(
