@@ -28,7 +28,7 @@ def results(root: Path) -> str:
     from megadistill.compat.upgrade import read_plan
     from megadistill.launch.workflow.status import WorkflowState
     from megadistill.pipelines.report.outcome import Outcome
-    from megadistill.refine.assembly import describe
+    from megadistill.refine.summary import describe
     from megadistill.study import work as study
 
     if (root / study.FILE).exists():  # A study also reports on some of its runs.

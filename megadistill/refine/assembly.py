@@ -328,47 +328,8 @@ def sum_usage(rows: Iterable[Row]) -> dict[str, dict[str, int]]:
     return {name: dict(counts) for name, counts in total.items()}
 
 
-def describe(summary: Mapping[str, Any], root: Path) -> str:
-    """Format the summary for the terminal."""
-    lines = [
-        f"{summary['rows_read']} rows read: {summary['records']} records, "
-        f"{sum(summary['rejected'].values())} rejected{_reasons(summary['rejected'])}",
-        f"decisions: {_counts(summary['decisions'])}",
-        f"original answer kept{_reasons(summary['kept_original'])}",
-    ]
-    if missing := summary.get("missing"):
-        lines.append(
-            f"{sum(missing.values())} answers could not be rewritten, fused or judged "
-            f"({_counts(missing)}). Rerun the same command to retry them.{_advice(missing)}"
-        )
-    for key, count in summary.get("truncated", {}).items():
-        lines.append(f"{count} answers were not refined because of the length limit. Raise {key}.")
-    if count := summary["kept_original"].get(UNREAD):
-        lines.append(f"{count} answers are in a script that filter.encoder cannot read.")
-    similarity = summary["similarity"]
-    if similarity["measured"]:
-        lines.append(
-            f"similarity: {similarity['pass_rate']:.1%} of {similarity['measured']} rewrites pass "
-            f"the threshold of {similarity['tau']}"
-        )
-    for name, usage in summary["models"].items():
-        lines.append(
-            f"{name}: {usage['requests']} requests ({usage['retries']} retries, {usage['failed']} "
-            f"failed, {usage['unparsable']} without a score), {usage['prompt_tokens']} prompt + "
-            f"{usage['completion_tokens']} completion tokens, cost {usage['cost']:g}"
-        )
-    lines.append(f"refined set: {root / 'refined.jsonl'}")
-    if "diagnose" in summary["stages"] and (page := root / "report" / "refinement.html").exists():
-        lines.append(f"report: {page}")
-    return "\n".join(lines)
-
-
 def _counts(counts: Mapping[str, int]) -> str:
     return ", ".join(f"{count} {name}" for name, count in sorted(counts.items())) or "none"
-
-
-def _reasons(counts: Mapping[str, int]) -> str:
-    return f" ({_counts(counts)})" if counts else ": none"
 
 
 def copy_report(output: Path, report: Path) -> None:

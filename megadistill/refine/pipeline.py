@@ -6,7 +6,7 @@ Directory layout:
     RUN/input/KEY/                parsed input: records.parquet and rejected.json
     RUN/stages/NAME/shards/KEY/   one shard of a stage; KEY hashes what its result depends on
     RUN/refined.jsonl, refined.parquet, provenance.parquet, rejected.jsonl, summary.json
-    RUN/report/                   diagnostics
+    RUN/report/                   diagnostics, which are measured after the files above are written
 
 A shard's key also covers the keys of its upstream shards. Rerunning therefore skips completed
 shards, and changing a setting reruns only its own stage and the later ones.
@@ -28,6 +28,7 @@ from megadistill.inference.blocks import part_of
 from megadistill.inference.model_argument import ModelArgument, gpus_of, model_hash
 from megadistill.inference.staging import FORMAT, ShardMaker, begin, uses_gpu
 from megadistill.inference.templates import load_template
+from megadistill.launch.runtime.processes import say
 from megadistill.launch.workflow.shards import FAILED, KnownFile, Shard
 from megadistill.launch.workflow.staged_work import StagedWork
 from megadistill.launch.workflow.stages import ShardedStage
@@ -43,6 +44,7 @@ from megadistill.refine.records import (
     stored_row,
     write_records,
 )
+from megadistill.refine.summary import describe
 from megadistill.refine.thinking import check_thoughts
 from megadistill.resolve import resolve
 from megadistill.support.hashing import content_hash, fingerprint, sampled_fingerprints
@@ -97,8 +99,11 @@ class Pipeline:
         )
         needs = ["fusion" if self.config.fusion else "filter"]
         report = work.stage("diagnose", self.diagnoses(refined), needs=needs)
-        if all(stage.is_done for stage in work.stages if stage is not report):
+        data_stages = [stage for stage in work.stages if stage is not report]
+        if all(stage.is_done for stage in data_stages):
             self.mark_for_retry(refined, work.stages, report)
+        if report.shards:
+            work = replace(work, before_last=partial(self.write_early, refined, data_stages))
         return work, partial(self.finish, refined, work.stages, report)
 
     def mark_for_retry(
@@ -289,11 +294,10 @@ class Pipeline:
         )
         return [self.shard("diagnose 0", diagnosing.diagnose, arguments, self.config.engine.tp)]
 
-    def finish(
-        self, refined: RefinedArguments, stages: Sequence[ShardedStage], report: ShardedStage
-    ) -> str:
-        """Write the results of the finished stages, and return a printable summary."""
-        data_stages = [stage for stage in stages if stage is not report]
+    def write_rows(
+        self, refined: RefinedArguments, data_stages: Sequence[ShardedStage]
+    ) -> assembly.Result:
+        """Write the refined rows. Raises `ValueError` if too much work is missing."""
         for stage in data_stages:
             stage.check()
         result = self.assemble(refined, hashes_of(refined, data_stages))
@@ -301,11 +305,29 @@ class Pipeline:
         root = self.config.root
         assembly.check_missing_fraction(result.provenance, self.config.most_holes, root)
         assembly.write_result(root, result)
+        return result
+
+    def write_early(self, refined: RefinedArguments, data_stages: Sequence[ShardedStage]) -> None:
+        """Write the refined rows and their summary before the statistics are measured."""
+        root = self.config.root
+        assembly.write_summary(
+            root, self.config, self.write_rows(refined, data_stages), data_stages
+        )
+        say(
+            f"{root / 'refined.jsonl'} is ready for training. Only the report's statistics remain, "
+            "which diagnose=null skips."
+        )
+
+    def finish(
+        self, refined: RefinedArguments, stages: Sequence[ShardedStage], report: ShardedStage
+    ) -> str:
+        """Write the results of the finished stages, and return a printable summary."""
+        root = self.config.root
+        result = self.write_rows(refined, [stage for stage in stages if stage is not report])
         report.check()
         for output in report.outputs:
             assembly.copy_report(output, root / "report")
-        summary = assembly.write_summary(root, self.config, result, stages)
-        return assembly.describe(summary, root)
+        return describe(assembly.write_summary(root, self.config, result, stages), root)
 
 
 def hashes_of(refined: RefinedArguments, stages: Sequence[ShardedStage]) -> str:

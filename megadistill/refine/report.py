@@ -9,6 +9,15 @@ from megadistill.support.escaping import html_text, single_line
 
 Values = Mapping[str, Any]  # Contents of refinement.json
 MAX_CHARACTERS = 1500
+OVERLAPS = {
+    "containment_1": "share of a changed answer's words that are in the original",
+    "containment_4": "share of its runs of four words that are in the original",
+    "copy_rate": "share of it that is the longest copied passage",
+}
+LEGEND = (
+    "Pairs are original -> refined, and brackets hold a 95% interval of the difference. "
+    "refinement.json has further statistics."
+)
 STYLE = (
     "body{font-family:sans-serif}table{border-collapse:collapse}img{max-width:100%}"
     "td,th{padding:.2em .6em;border:1px solid #ccc;text-align:left;vertical-align:top}"
@@ -20,32 +29,23 @@ def write_report(directory: Path, values: Values) -> None:
     rows = table_rows(values)
     width = max(len(name) for name, _ in rows)
     text = "".join(f"{single_line(name):<{width}}  {value}\n" for name, value in rows)
-    (directory / "refinement.txt").write_text(text, encoding="utf-8")
+    (directory / "refinement.txt").write_text(f"{text}\n{LEGEND}\n", encoding="utf-8")
     draw(directory / "refinement.png", values)
     (directory / "refinement.html").write_text(to_page(values, rows), encoding="utf-8")
 
 
 def table_rows(values: Values) -> list[tuple[str, str]]:
-    """Return a (label, formatted value) pair for each metric."""
+    """Return a (label, formatted value) pair for each of the main metrics."""
     embedding, nll, length = values["embedding"], values["base_nll"], values["length"]
     rows = [
-        ("records measured", f"{values['records']}, {values['changed']} of them changed"),
-        ("embedding divergence 1 - cos(y, refined)", _number(embedding["divergence"])),
-        ("embedding divergence of changed records", _number(embedding["divergence_of_changed"])),
-        ("MMD² to the base model, raw", _number(embedding.get("mmd2_raw"))),
-        ("MMD² to the base model, refined", _number(embedding.get("mmd2_refined"))),
-        ("base-model NLL per token, raw -> refined", _paired(nll)),
-        *(
-            (f"{name.replace('_', ' ')} of changed records", _number(value))
-            for name, value in values["overlap"].items()
-        ),
-        ("length ratio in tokens", _number(length["mean_ratio"])),
-        ("length: Kolmogorov-Smirnov", f"{length['ks']:.3f} (p = {length['ks_p']:.3g})"),
-        ("length: Wasserstein-1 in tokens", _number(length["wasserstein"])),
-        *(
-            (f"{name} per 100 tokens, raw -> refined", _paired(data))
-            for name, data in values["style"].items()
-        ),
+        ("answers measured", f"{values['records']}, {values['changed']} of them changed"),
+        ("loss of the base model, in nats per token (lower is easier to learn)", _paired(nll)),
+        ("distance from the base model's own answers (MMD² of embeddings)", _distances(embedding)),
+        ("change in meaning (1 - cosine similarity)", _number(embedding["divergence"])),
+        ("the same for changed answers only", _number(embedding["divergence_of_changed"])),
+        *((OVERLAPS[name], _number(values["overlap"][name])) for name in OVERLAPS),
+        ("length in tokens, as a multiple of the original's", _number(length["mean_ratio"])),
+        *((f"{name} per 100 tokens", _paired(data)) for name, data in values["style"].items()),
     ]
     pairs = values["judges"].get("agreement", [])
     return rows + [(f"judges {' and '.join(pair['judges'])}", _agreement(pair)) for pair in pairs]
@@ -53,6 +53,10 @@ def table_rows(values: Values) -> list[tuple[str, str]]:
 
 def _number(value: float | None) -> str:
     return "-" if value is None else f"{value:.4f}"
+
+
+def _distances(embedding: Values) -> str:
+    return f"{_number(embedding.get('mmd2_raw'))} -> {_number(embedding.get('mmd2_refined'))}"
 
 
 def _paired(data: Values) -> str:
@@ -66,9 +70,9 @@ def _paired(data: Values) -> str:
 
 def _agreement(pair: Values) -> str:
     return (
-        f"{pair['candidates']} candidates, mean |difference| "
+        f"{pair['candidates']} candidates, scores differ on average by "
         f"{pair['mean_absolute_difference']:.3f}, correlation {_number(pair['correlation'])}, "
-        f"kappa at the acceptance threshold {_number(pair['kappa'])}"
+        f"agreement on accepting (Cohen's kappa: 0 is chance, 1 is full) {_number(pair['kappa'])}"
     )
 
 
@@ -101,6 +105,7 @@ def to_page(values: Values, rows: Sequence[tuple[str, str]]) -> str:
     return (
         f'<!doctype html><meta charset="utf-8"><style>{STYLE}</style>\n<h1>Refinement</h1>\n'
         f"<table>{''.join(_row('td', row) for row in rows)}</table>\n"
+        f"<p>{html_text(LEGEND)}</p>\n"
         '<img src="refinement.png" alt="similarities, lengths, NLL and scores">\n'
         f"{blocks}"
     )

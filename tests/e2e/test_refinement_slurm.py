@@ -27,16 +27,16 @@ SCRIPTED = """
 import sys
 import tests.site.sitecustomize
 shard = sys.orig_argv[-1] if sys.orig_argv[-2:-1] == ["shard"] else ""
-if "/stages/rewrite/" in shard or "/stages/filter/" in shard:
+if any(f"/stages/{name}/" in shard for name in ("rewrite", "filter", "diagnose")):
     from megadistill.data.tokens.tokenizer import load_tokenizer
     from megadistill.inference import sampler
-    from megadistill.refine import similarity
+    from megadistill.refine import diagnosing, similarity
     from tests.inference.scripted import ScriptedEngine
     from tests.refine.world import WordEncoder, echo_or_stray
     def start(given, **_):
         return ScriptedEngine(load_tokenizer(given.model), echo_or_stray)
     sampler.start_batch_engine = start
-    similarity.SentenceEncoder = WordEncoder
+    diagnosing.SentenceEncoder = similarity.SentenceEncoder = WordEncoder
 """
 
 
@@ -113,3 +113,19 @@ def test_refinement_on_slurm_matches_a_local_run(
     again = cluster.call(*command, "refine", str(config))
     assert ": job " not in again
     assert len(endpoint.bodies) == 2 * asked  # all was done
+
+
+@pytest.mark.extended
+def test_the_result_job_writes_the_rows_before_it_submits_the_diagnostics(
+    cluster: Cluster, world: World
+) -> None:
+    changes = {"cluster": {"partition": "main", **SHARED}, "fusion": None, "diagnose": {}}
+    config = world.path / "refine.yaml"
+    config.write_text(dump(world.config(**changes, shards={"tries": 1})))
+    command = (sys.executable, "-m", "megadistill")
+    assert "diagnose" not in cluster.call(*command, "refine", str(config))
+    wait_until((world.root / "stages" / "diagnose" / "shards").exists)
+    assert len(world.refined()) == len(PAIRS)
+    page = world.root / "report" / "refinement.html"
+    wait_until(page.exists, lambda: cluster.call(*command, "status", str(world.root)))
+    wait_until(lambda: not cluster.call("squeue", "--noheader"))

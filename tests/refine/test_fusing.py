@@ -21,7 +21,6 @@ from megadistill.inference.blocks import KEY, read_blocks, read_rows_of, write_r
 from megadistill.inference.chat import open_endpoint
 from megadistill.inference.templates import load_template
 from megadistill.launch.workflow.shards import ShardFolder
-from megadistill.refine.assembly import describe
 from megadistill.refine.checking import RewriteRules
 from megadistill.refine.fusing import (
     COLUMNS,
@@ -30,6 +29,7 @@ from megadistill.refine.fusing import (
     FusedAnswer,
     Fuser,
 )
+from megadistill.refine.summary import describe
 from tests.inference.scripted import Endpoint, completion, endpoint_tree
 from tests.refine.test_pipeline import fusion_changes, good_model, whole
 from tests.refine.world import is_judged, make_world

@@ -15,11 +15,11 @@ from megadistill.cli import main
 from megadistill.config import RefineConfig, load
 from megadistill.config.data import FileSource, PoolConfig
 from megadistill.data.sources import read_pool
-from megadistill.refine.assembly import describe
 from megadistill.refine.pipeline import run_refinement
+from megadistill.refine.summary import REASONS, describe
 from tests.inference.scripted import Endpoint, Killed, endpoint_tree
 from tests.launch.in_process import shards_in_process
-from tests.refine.world import PAIRS, WordEncoder, World, echo, is_judged, make_world
+from tests.refine.world import PAIRS, WordEncoder, World, echo, echo_or_stray, is_judged, make_world
 from tests.tiny import CHAT_TEMPLATE, set_today
 
 pytestmark = pytest.mark.integration
@@ -274,6 +274,17 @@ def test_killed_diagnostics_do_not_ask_the_model_again(
     assert names == {f"refinement.{kind}" for kind in ("json", "txt", "png", "html")}
 
 
+def test_the_rows_do_not_wait_for_the_diagnostics(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    world = make_world(tmp_path, monkeypatch, diagnose={"sample": 6})
+    world.engine.kill_at = len(PAIRS)
+    with pytest.raises(Killed):
+        world.run()
+    assert world.runs[-1] == "diagnose 0"
+    assert [row["answer"] for row in world.refined()] == [f"indeed {p['answer']}" for p in PAIRS]
+
+
 POISON: list[Any] = [
     {"id": "ok", "question": "what is fig ?", "answer": "fig is a plain thing"},
     {"id": "long", "question": "what is fig ?", "answer": "a" * 200_000},
@@ -321,6 +332,7 @@ def test_pathological_records_are_kept_or_rejected_with_a_reason(
         "special_tokens": 1,
         "below_tau": 1,
     }
+    assert summary["kept_original"].keys() <= REASONS.keys()
     for name in ("long", "wordy", "nul", "special"):
         assert rows[name]["answer"] == rows[name]["original"]
     assert rows["nul"]["question"] == "what is \x00 fig ?"
@@ -361,12 +373,16 @@ def test_a_rerun_retries_only_the_empty_rewrites(
     assert [r["retries"] for f in files for r in pq.read_table(f).to_pylist()].count(2) == 1
 
 
-def test_the_summary_names_the_length_limit_and_the_report(
+def test_the_summary_names_the_settings_to_change_and_the_files(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     world = make_world(tmp_path, monkeypatch, diagnose={"sample": 2, "base_max_tokens": 8})
-    world.engine.reply = lambda prompt: "fig " * 99 if "fig" in prompt else echo(prompt)
+    world.engine.reply = lambda prompt: "fig " * 99 if "fig" in prompt else echo_or_stray(prompt)
     text = describe(world.run(), world.root)
+    assert re.search(r"^10 answers: 8 rewritten, 2 kept", text)
+    assert re.search(r"^ +1 below_tau: .*filter\.tau \(0\.8\)", text, re.MULTILINE)
+    assert str(world.root / "refined.jsonl") in text
+    assert str(world.root / "rejected.jsonl") in text
     assert re.search(r"^1 answers .*rewrite\.max_tokens", text, re.MULTILINE)
     assert str(world.root / "report" / "refinement.html") in text
 

@@ -8,7 +8,7 @@ can be submitted at once as dependent arrays.
 """
 
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any
 
@@ -40,6 +40,8 @@ class StagedWork:
     """Writes the config. Another command may have replaced it before `run` took the lock."""
     stages: list[ShardedStage] = field(default_factory=list)
     """The stages, in dependency order."""
+    before_last: Callable[[], None] | None = None
+    """Writes the part of the result that does not need the last stage, before that one starts."""
 
     def stage(
         self, name: str, shards: Sequence[Shard[Any]], needs: Sequence[str] = ()
@@ -78,8 +80,23 @@ class StagedWork:
             if not driver.is_continuing:
                 for stage in self.stages:
                     stage.reopen()
-            if self.cluster is None:
-                driver.run_here(self.stages)
-            elif job := driver.run_as_jobs(self.stages, wait=wait):
+            remaining = self.stages
+            if self.before_last is not None and not self.stages[-1].is_done:
+                if job := self._run_stages(driver, self.stages[:-1], wait=wait):
+                    return driver.hint(RESULT, job)
+                self.before_last()
+                remaining = self.stages[-1:]
+                # A job counts its waits as tries, and one was for the earlier stages.
+                driver = replace(driver, tries=driver.tries + driver.is_continuing)
+            if job := self._run_stages(driver, remaining, wait=wait):
                 return driver.hint(RESULT, job)
             return finish()
+
+    def _run_stages(
+        self, driver: WorkflowDriver, stages: Sequence[ShardedStage], *, wait: bool
+    ) -> str | None:
+        """Return the job that continues after the stages, or None once they have ended."""
+        if self.cluster is not None:
+            return driver.run_as_jobs(stages, wait=wait)
+        driver.run_here(stages)
+        return None
