@@ -116,7 +116,7 @@ def answer(  # noqa: PLR0913 - one per option
     """Store a model's answers to a file of prompts, to train on as fixed answers.
 
     This runs vLLM on this machine, on GPUs if it has any. Answers that reach the token limit are
-    left out.
+    marked, so that a KL loss trains on them and cross-entropy skips them.
     """
     import torch
 

@@ -170,6 +170,18 @@ class BaseAlgorithmConfig(Config):
         return f"algorithm.{self.branch_key.format(branch)}.teacher_context"
 
     @property
+    def distilled_pools(self) -> set[str]:
+        """The pools whose answers are used only in divergences, which need not see them end."""
+        losses = self.fixed_losses()
+        branches = self.all_branches()
+        stored = {
+            name: one.pool for name, one in branches.items() if one.fixed and not one.generate
+        }
+        whole = {pool for name, pool in stored.items() if losses[name].kind == "cross_entropy"}
+        whole |= {branch.pool for branch in self.conditioned_branches}
+        return set(stored.values()) - whole - self.rewarded_pools
+
+    @property
     def generating_branches(self) -> dict[str, BranchConfig]:
         """The branches whose teacher writes their fixed answers, by name."""
         return {name: branch for name, branch in self.all_branches().items() if branch.generate}

@@ -104,6 +104,7 @@ def make_pools(  # noqa: PLR0913 - the released arguments, and four more
     max_answered: float | None = None,
     answered: Collection[str] = (),
     supervised: Collection[str] = (),
+    distilled: Collection[str] = (),
     with_columns: Collection[str] = (),
     split_by_columns: Collection[str] = (),
     teacher_columns: Mapping[str, Collection[str]] | None = None,
@@ -123,6 +124,7 @@ def make_pools(  # noqa: PLR0913 - the released arguments, and four more
         supervised: The pools from which nothing is sampled, if `max_answered` is given. Their
             training prompts come with their targets, and the turns of a conversation share one
             prompt wherever the chat template allows it.
+        distilled: The pools whose answers only divergences train on. They keep truncated ones.
         with_columns: The pools whose prompts keep the other fields of their rows.
         split_by_columns: Those of them in which these fields also decide what is held out.
         teacher_columns: The fields that hold teachers' prompts, by pool.
@@ -153,6 +155,7 @@ def make_pools(  # noqa: PLR0913 - the released arguments, and four more
             columns=name in with_columns,
             teacher_columns=(teacher_columns or {}).get(name, ()),
             needs_answers=name in answered,
+            keeps_unfinished=name in distilled,
         )
         for outcome in read_examples(records, template_of(tokenizer), settings):
             builder.add(outcome)

@@ -56,6 +56,7 @@ def read_pool(
     columns: bool = False,
     teacher_columns: Collection[str] = (),
     needs_answers: bool = False,
+    keeps_unfinished: bool = False,
 ) -> Generator[Record, None, None]:
     """Yield all records of a pool as chats, source by source, in a deterministic order.
 
@@ -63,7 +64,7 @@ def read_pool(
     a bad record. Each source warns once, under `key`, of the fields that it does not use. With
     `columns`, the records also keep those fields and their options, and a row's ground truth is its
     answer unless the run `needs_answers` to train on. `teacher_columns` names the fields that hold
-    their `teacher_prompts`.
+    their `teacher_prompts`. `keeps_unfinished` is passed to `to_record`.
     """
     counts: Counter[str] = Counter()
     is_medical = config.template == "medical"
@@ -78,6 +79,7 @@ def read_pool(
                     columns=columns,
                     teacher_columns=teacher_columns,
                     for_rewards=columns and not needs_answers,
+                    keeps_unfinished=keeps_unfinished,
                 )
             elif isinstance(source, PackagedSource):
                 records = _read_packaged(source)
@@ -237,11 +239,12 @@ def source_records(  # noqa: PLR0913 - all but one are optional
     unused: UnusedFields | None = None,
     teacher_columns: Collection[str] = (),
     for_rewards: bool = False,
+    keeps_unfinished: bool = False,
 ) -> Iterator[Record]:
     """Yield a source's records. Given its `key`, warn of the fields that they do not use.
 
     With `columns`, the records keep all fields but the prompt and those in `ignore`. `unused`
-    replaces the default collector of that warning. `for_rewards` is passed to `to_record`.
+    replaces the default collector of that warning. The last two are passed to `to_record`.
     """
     if unused is None and key:
         unused = UnusedFields(key, known=source.where, passed_on=columns)
@@ -251,6 +254,7 @@ def source_records(  # noqa: PLR0913 - all but one are optional
         columns=columns,
         teacher_columns=teacher_columns,
         for_rewards=for_rewards,
+        keeps_unfinished=keeps_unfinished,
     )
     records = read(source, unused)
     if isinstance(source, CustomSource):
@@ -270,7 +274,7 @@ def source_records(  # noqa: PLR0913 - all but one are optional
             unused.warn()
 
 
-def _to_records(
+def _to_records(  # noqa: PLR0913 - those of `source_records`
     source: RowsSource,
     unused: UnusedFields | None,
     *,
@@ -278,6 +282,7 @@ def _to_records(
     columns: bool,
     teacher_columns: Collection[str],
     for_rewards: bool,
+    keeps_unfinished: bool,
 ) -> Iterator[Record]:
     fields: RowConfig | RowsSource = source
     named = field_names(source.answer, source.options)
@@ -292,7 +297,12 @@ def _to_records(
         if index == 0 and unused is not None and not columns and may_be_document(source, row):
             warn_of_documents(source, list(islice(source_rows(source), SAMPLE_ROWS)))
         record = to_record(
-            row, student_fields, medical=medical, for_rewards=for_rewards, unused=unused
+            row,
+            student_fields,
+            medical=medical,
+            for_rewards=for_rewards,
+            keeps_unfinished=keeps_unfinished,
+            unused=unused,
         )
         if teacher_columns:
             record = replace(record, teacher_prompts=read_teacher_prompts(row, teacher_columns))

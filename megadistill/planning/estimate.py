@@ -141,6 +141,7 @@ def step_seconds(job: PlannedJob) -> dict[str, float]:
     if shares := fixed_shares(config):
         fixed_score_s, fixed_train_s = _fixed_s(job, shares)
         seconds["train"] += fixed_train_s
+        seconds["rollout"] = _generating_s(job, shares)
         job = _with_batch(job, 1 - sum(shares.values()), config.batch.responses)
     elif not isinstance(algorithm, DistillationConfig):
         answers_s = _pass_s(job, job.student, lengths.prompt, lengths.answer)
@@ -164,7 +165,7 @@ def step_seconds(job: PlannedJob) -> dict[str, float]:
         seconds["publish"] = publish_s(job)
     seconds["score"] += fixed_score_s + teacher_copies(job) * _teacher_copy_s(job)
     if algorithm.needs_rollouts:
-        seconds["rollout"] = _waiting_s(job, seconds)
+        seconds["rollout"] += _waiting_s(job, seconds)
     return seconds
 
 
@@ -197,21 +198,34 @@ def _fixed_s(job: PlannedJob, shares: Mapping[str, float]) -> tuple[float, float
     total = sum(shares.values())
     answers = _with_batch(job, total, 1)
 
-    def pass_s(spec: ModelSpec) -> float:
-        return _pass_s(answers, spec, lengths.prompt, lengths.answer)
+    def pass_s(spec: ModelSpec, branch: str) -> float:
+        is_generated = branch in job.config.algorithm.generating_branches
+        length = lengths.response if is_generated else lengths.answer
+        return shares[branch] / total * _pass_s(answers, spec, lengths.prompt, length)
 
     specs = {**job.served, **job.teachers}
-    score_s = sum(
-        shares[name] / total * pass_s(specs[teacher])
-        for name, teacher in teachers.items()
-        if teacher in specs
-    )
-    train_s = training_passes(job) * pass_s(job.student)
+    score_s = sum(pass_s(specs[one], name) for name, one in teachers.items() if one in specs)
+    train_s = training_passes(job) * sum(pass_s(job.student, name) for name in shares)
     if job.offloads_student:
         score_bytes, train_bytes = _swapped_bytes(job)
         score_s += score_bytes / HOST_LINK
         train_s += train_bytes / HOST_LINK
     return score_s, train_s
+
+
+def _generating_s(job: PlannedJob, shares: Mapping[str, float]) -> float:
+    """Estimate a step's share of the seconds in which teachers write answers at startup.
+
+    This assumes that no prompt is drawn twice, and so is too high for a small pool.
+    """
+    config = job.config
+    share = sum(shares[name] for name in config.algorithm.generating_branches)
+    if not share or config.rollout is None:
+        return 0.0
+    engines = config.rollout.engines
+    count = max(math.ceil(config.batch.size / engines), config.rollout.max_num_seqs)
+    work = Workload(engine=engine_model(job), engines=engines, count=count, lengths=job.lengths)
+    return batch_s(work, None) * share * config.batch.size / (engines * count)
 
 
 def teacher_copies(job: PlannedJob) -> float:

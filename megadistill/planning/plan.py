@@ -171,7 +171,8 @@ def _lengths(
 ) -> Lengths:
     algorithm = config.algorithm
     rollout = config.rollout
-    cap = rollout.max_tokens if rollout and algorithm.needs_rollouts else 0
+    samples = algorithm.needs_rollouts or algorithm.generating_branches
+    cap = rollout.max_tokens if rollout and samples else 0
     if cap and (response_tokens or 0) > cap:
         raise ValueError(
             f"--response-tokens: found {response_tokens:.0f}, expected at most {cap} "
@@ -206,6 +207,7 @@ def _lengths_in_data(config: RunConfig) -> tuple[float, float, int]:
             names,
             max_answered=algorithm.longest_answered,
             answered=algorithm.answered_pools,
+            distilled=algorithm.distilled_pools,
             supervised=() if algorithm.all_branches() else names,
             with_columns=algorithm.pools_with_columns,
             split_by_columns=algorithm.reset_pools,

@@ -47,7 +47,6 @@ from megadistill.support.user_files import set_aside
 
 MAX_TOKENS = 1024
 """The default of `--max-tokens`, which an answer that thinks may exceed."""
-TRUNCATED = "the answer reached --max-tokens"
 CUT_IN_THOUGHT = "the thought reached the length limit"
 EMPTY = "the answer is empty"
 TOO_LONG = "the prompt leaves no room for --max-tokens in the model's context"
@@ -70,7 +69,7 @@ def write_answers(  # noqa: PLR0913 - one per option of the command
 ) -> str:
     """Answer the first `count` prompts of a file on this machine, and return a summary.
 
-    A truncated answer is left out, because training on it would teach a model to stop there.
+    A truncated answer gets `finish_reason: length`, so that only divergences train on it.
     Raises `ValueError` if `output` exists, if no prompt gets an answer, or if most thoughts are
     truncated.
     """
@@ -105,19 +104,21 @@ def write_answers(  # noqa: PLR0913 - one per option of the command
     for response in responses:
         prompt = token_ids[response.key]
         split = split_thought(response_text(tokenizer, prompt, response.token_ids))
-        if response.finish_reason == "length":
-            dropped[CUT_IN_THOUGHT if split.is_unfinished else TRUNCATED] += 1
+        if response.finish_reason == "length" and split.is_unfinished:
+            dropped[CUT_IN_THOUGHT] += 1
         elif not split.answer:
             dropped[EMPTY] += 1
         else:
             turn = _answer_turn(tokenizer, prompt, response)
-            rows.append(_row(records[response.key], turn, thinking))
+            mark = {"finish_reason": "length"} if response.finish_reason == "length" else {}
+            rows.append(_row(records[response.key], turn, thinking) | mark)
     _check_thoughts(dropped[CUT_IN_THOUGHT], responses)
     if not rows:
-        raise ValueError(f"{prompts}: no prompt got a complete answer.{_describe(dropped)}")
+        raise ValueError(f"{prompts}: no prompt got an answer.{_describe(dropped)}")
     set_aside(output)  # A file may have appeared there while the model was answering.
     write_atomic(output, "".join(json.dumps(row, ensure_ascii=False) + "\n" for row in rows))
-    return f"Wrote {len(rows)} of {len(records)} answers to {output}.{_describe(dropped)}"
+    summary = f"Wrote {len(rows)} of {len(records)} answers to {output}."
+    return summary + _describe_truncated(rows) + _describe(dropped)
 
 
 def _tokenize(
@@ -181,3 +182,9 @@ def _row(record: Record, answer: dict[str, str], thinking: bool | None) -> dict[
 
 def _describe(dropped: Counter[str]) -> str:
     return "".join(f" Left out {count} because {why}." for why, count in dropped.items())
+
+
+def _describe_truncated(rows: Sequence[dict[str, Any]]) -> str:
+    count = sum("finish_reason" in row for row in rows)
+    use = "A KL loss trains on them, and cross-entropy skips them."
+    return f" {count} of them reached --max-tokens. {use}" if count else ""

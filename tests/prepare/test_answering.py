@@ -14,9 +14,10 @@ from megadistill.data.tokens.tokenizer import chat_options, load_tokenizer
 from megadistill.inference import sampler
 from megadistill.inference.requests import BatchResponse, SamplingParams
 from megadistill.prepare import answering
+from megadistill.trainer.pools import read_pools
 from tests.inference.scripted import ScriptedEngine, use_engines
 from tests.thinking_models import QUESTION, exchange, thinking_tokenizer, write_thinking_model
-from tests.tiny import write_model
+from tests.tiny import make_config, write_model
 
 ROWS = [
     {"id": "kept", "prompt": "a", "answer": "old", "split_key": "group"},
@@ -61,16 +62,47 @@ def read(file):
 
 def test_complete_answers_read_back_with_their_prompts_and_split(answer, tmp_path):
     summary = answer(tmp_path / "new" / "answers.jsonl")
-    written = read(tmp_path / "new" / "answers.jsonl")
+    written = [record for record in read(tmp_path / "new" / "answers.jsonl") if not record.masked]
     first, *_, last = read(tmp_path / "prompts.jsonl")
     assert [record.answer for record in written] == ["b c", "c"]
     for record, original in zip(written, (first, last), strict=True):
         assert (record.id, record.messages) == (original.id, original.messages)
         assert record_key(record) == record_key(original)
         assert record.template_kwargs == {"enable_thinking": False}
-    assert "2 of 5" in summary
-    for reason in (answering.TRUNCATED, answering.EMPTY, answering.TOO_LONG):
+    assert "3 of 5" in summary
+    assert "1 of them reached --max-tokens" in summary
+    for reason in (answering.EMPTY, answering.TOO_LONG):
         assert f"1 because {reason}" in summary
+
+
+@pytest.mark.parametrize(
+    ("losses", "answers"),
+    [
+        (["forward_kl"], ["b c", "a", "c"]),
+        (["cross_entropy"], ["b c", "c"]),
+        (["forward_kl", "cross_entropy"], ["b c", "c"]),
+    ],
+)
+def test_only_a_divergence_trains_on_a_truncated_answer(answer, tmp_path, losses, answers):
+    answer(tmp_path / "answers.jsonl")
+    model = {"path": str(tmp_path / "model")}
+    branches = {
+        kind: {"pool": "stored", "fixed": {"loss": {"kind": kind}}}
+        | ({"teacher": "base"} if kind == "forward_kl" else {})
+        for kind in losses
+    }
+    source = {"kind": "file", "path": str(tmp_path / "answers.jsonl")}
+    tree = {
+        "name": "stored",
+        "runs_dir": str(tmp_path),
+        "steps": 1,
+        "student": model,
+        "teachers": {"base": model},
+        "algorithm": {"kind": "mopd", "branches": branches},
+        "data": {"heldout_fraction": 0, "pools": {"stored": {"sources": [source]}}},
+    }
+    pools = read_pools(make_config(tree), load_tokenizer(tmp_path / "model"))
+    assert [prompt.answer for prompt in pools["stored"].train] == answers
 
 
 def test_an_existing_file_is_not_overwritten(answer, tmp_path):
@@ -90,7 +122,7 @@ def test_a_file_that_appears_during_sampling_is_kept(answer, tmp_path):
     output = tmp_path / "answers.jsonl"
     sampler.start_batch_engine(None).close = lambda: output.write_text("mine")
     answer(output)
-    assert len(read(output)) == 2
+    assert len(read(output)) == 3
     assert (tmp_path / "answers.jsonl.kept-1").read_text() == "mine"
 
 

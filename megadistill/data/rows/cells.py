@@ -25,7 +25,16 @@ _DEFAULTS = SidecarConfig()
 class Cells:
     """The fields of one row. A name such as `extra_info.answer` refers to a nested field."""
 
-    __slots__ = ("for_rewards", "is_corrected", "is_padded", "notes", "settings", "used", "values")
+    __slots__ = (
+        "for_rewards",
+        "is_corrected",
+        "is_padded",
+        "keeps_unfinished",
+        "notes",
+        "settings",
+        "used",
+        "values",
+    )
 
     def __init__(
         self,
@@ -34,6 +43,7 @@ class Cells:
         is_padded: bool = False,
         settings: SidecarConfig = _DEFAULTS,
         for_rewards: bool = False,
+        keeps_unfinished: bool = False,
     ) -> None:
         self.values = values
         self.settings = settings
@@ -41,6 +51,8 @@ class Cells:
         """Whether a null in an object stands for a missing key, as in Parquet and Arrow."""
         self.for_rewards = for_rewards
         """Whether the answer is only a reference for rewards, which prefer a ground truth."""
+        self.keeps_unfinished = keeps_unfinished
+        """Whether an answer that was cut off is used, as it can be in a divergence."""
         self.is_corrected = False
         """Whether the row has something that an earlier release misread (see `data.manifest`)."""
         self.used: set[str] = set()

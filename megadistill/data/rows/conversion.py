@@ -59,21 +59,28 @@ def to_record(  # noqa: PLR0913 - all but two are optional keywords
     prompt_only: bool = False,
     medical: bool = False,
     for_rewards: bool = False,
+    keeps_unfinished: bool = False,
     unused: UnusedFields | None = None,
 ) -> Record:
     """Convert a row to a record, using the field names and format in `fields`.
 
     With `answered`, the row must have an answer. With `prompt_only`, its answer is not read. With
     `medical`, a question gets CaMOPD's medical prompt. With `for_rewards`, a ground truth takes
-    precedence over a written answer. `unused` collects what the record omits.
-    Raises `BadRowError` with the row's location.
+    precedence over a written answer. With `keeps_unfinished`, an answer that was cut off is not
+    masked. `unused` collects what the record omits. Raises `BadRowError` with the row's location.
     """
     if isinstance(fields, RowConfig) and not prompt_only:
         check_numbering(row, fields)
     try:
         values = standard_values(row, fields)
         is_padded = pads_objects(row.source)
-        cells = Cells(values, is_padded=is_padded, settings=fields, for_rewards=for_rewards)
+        cells = Cells(
+            values,
+            is_padded=is_padded,
+            settings=fields,
+            for_rewards=for_rewards,
+            keeps_unfinished=keeps_unfinished,
+        )
         name = _record_name(cells, fields) or row.name
         draft = _read(cells, fields, prompt_only=prompt_only)
         split_key = row_key(values, draft.turns)

@@ -1,4 +1,7 @@
-"""Recognizes stored rollouts that were cut off, which would teach a model to stop in mid-answer."""
+"""Recognizes stored rollouts that were cut off, which would teach a model to stop in mid-answer.
+
+That holds only for cross-entropy. A divergence takes its targets from the teacher at every token.
+"""
 
 from collections.abc import Mapping
 from typing import Any
@@ -33,8 +36,11 @@ def is_unfinished(cells: Cells, prompt_name: str, answer_name: str | None) -> bo
     if name is None:
         return False
     cells.is_corrected = True
+    reason = cells.take(name)
+    if cells.keeps_unfinished:
+        return False
     cells.notes.append(
-        f"Rows with {cells.take(name)!r:.60} in {name!r} have an unfinished answer, which is not "
+        f"Rows with {reason!r:.60} in {name!r} have an unfinished answer, which is not "
         "used. To use it anyway, list that field in `ignore`."
     )
     return True
@@ -50,6 +56,8 @@ def is_unfinished_turn(raw: Mapping[str, Any], name: str, cells: Cells) -> bool:
     if name == "response.output" and cells.peek("response.status") in _RESPONSE_STATES:
         return False  # `is_unfinished` decides for the whole response.
     cells.is_corrected = True
+    if cells.keeps_unfinished:
+        return False
     cells.notes.append(
         f"Turns with `{key}: {_word(raw[key])}` in {name!r} are unfinished, and are not trained on."
     )
