@@ -15,6 +15,7 @@ from ruamel.yaml.error import MarkedYAMLError, YAMLError
 from ruamel.yaml.nodes import MappingNode, Node, ScalarNode
 from ruamel.yaml.representer import SafeRepresenter
 from ruamel.yaml.resolver import VersionedResolver
+from ruamel.yaml.scanner import Scanner
 
 MAX_VALUES = 100_000
 """Maximum number of values in one file after its aliases are expanded."""
@@ -72,6 +73,7 @@ def _parse(text: str) -> Any:
 
 def _reader(constructor: type[SafeConstructor]) -> YAML:
     reader = YAML(typ="safe", pure=True)
+    reader.Scanner = _Scanner
     reader.Constructor = constructor
     reader.composer.warn_double_anchors = False
     return reader
@@ -95,6 +97,14 @@ def _explained_errors() -> Iterator[None]:
     # The built-in errors come from a wrong tag, an unknown %YAML version or an enormous number.
     except (YAMLError, ValueError, KeyError, AssertionError) as error:
         raise YamlError(" ".join(str(error).split())) from None
+
+
+class _Scanner(Scanner):
+    """Applies `MAX_DEPTH` to open brackets, which take quadratic time to scan."""
+
+    def fetch_more_tokens(self) -> Any:
+        _Size(depth=self.flow_level).check()
+        return super().fetch_more_tokens()
 
 
 class _Constructor(SafeConstructor):

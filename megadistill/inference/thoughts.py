@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from functools import lru_cache
 from typing import TYPE_CHECKING
 
-from megadistill.data.tokens.channels import HEADER, MESSAGE_END, channels_as_tags
+from megadistill.data.tokens.channels import HEADER, MESSAGE_END, RECIPIENT, channels_as_tags
 from megadistill.data.tokens.controls import any_of, special_by_id
 from megadistill.data.tokens.template import template_of
 from megadistill.data.tokens.tokenizer import with_content_as_text
@@ -108,7 +108,7 @@ _BLOCKS = (
     *_MARKERS,
     _Markers(r"<\|channel\|>analysis<\|message\|>", r"<\|end\|>"),
     # As in vLLM, the next header also ends Muse Glimmer's thought.
-    _Markers(r"to=self<\|message\|>", r"<\|eom\|>|(?=to=[^\s<]+<\|message\|>)"),
+    _Markers(r"to=self<\|message\|>", rf"<\|eom\|>|(?=to={RECIPIENT}<\|message\|>)"),
 )
 _BEGUN_HEADER = re.compile(r" t(?:o(?:=[^\s<]*)?)?")
 _THINKING_VARIABLE = re.compile(r"(?<![.\w])enable_thinking(?!\s*=[^=])")

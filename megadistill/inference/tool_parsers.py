@@ -15,6 +15,7 @@ from functools import partial
 from typing import Any
 
 from megadistill.config.rows import Tool
+from megadistill.data.tokens.channels import RECIPIENT
 from megadistill.inference.requests import STRICT_JSON, ToolCall
 from megadistill.inference.thoughts import THOUGHT_BLOCK
 
@@ -214,7 +215,7 @@ def _atem(cursor: _Cursor) -> Iterator[ToolCall]:
 
 
 def _harmony(cursor: _Cursor) -> Iterator[ToolCall]:
-    name = cursor.expect(r"([^\s<]+)(?:<\|channel\|>|<\|constrain\|>|[\w ])*<\|message\|>")[1]
+    name = cursor.expect(r"([^\s<]++)(?:<\|channel\|>|<\|constrain\|>|[\w ])*<\|message\|>")[1]
     yield _call(name, cursor.json())
 
 
@@ -355,16 +356,20 @@ def _declared_types(tools: Sequence[Tool], function: str, parameter: str) -> set
 def _types_of(schema: Any) -> set[str]:
     if not isinstance(schema, Mapping):
         return set()
-    declared = schema.get("type")
-    types = {str(name) for name in (declared if isinstance(declared, list) else [declared])}
+    types = set(map(str, _listed(schema.get("type"))))
     if any(re.match(r"str\b", name) for name in types):
         types.add("string")
-    if any(isinstance(value, str) for value in schema.get("enum") or ()):
+    if any(isinstance(value, str) for value in _listed(schema.get("enum"))):
         types.add("string")
     if schema.get("nullable"):
         types.add("null")
-    choices = [*(schema.get("anyOf") or ()), *(schema.get("oneOf") or ())]
+    choices = [*_listed(schema.get("anyOf")), *_listed(schema.get("oneOf"))]
     return types.union(*map(_types_of, choices))
+
+
+def _listed(value: Any) -> Sequence[Any]:
+    """Return a schema's list, or a list of the single value that stands in its place."""
+    return value if isinstance(value, list | tuple) else [value]
 
 
 HERMES = CallFormat("Hermes", "<tool_call>", _hermes)
@@ -404,7 +409,7 @@ HARMONY = CallFormat(
 )
 ATEM = CallFormat(
     "Muse Glimmer",
-    r"to=(?!(?:self|user)<)[^\s<]+<\|message\|>|\A(?=<atem:function_calls>)",
+    rf"to=(?!(?:self|user)<){RECIPIENT}<\|message\|>|\A(?=<atem:function_calls>)",
     _atem,
 )
 """A message to a tool, or what remains of it in a decoded reply."""

@@ -77,9 +77,7 @@ def _arrow_batches(file: Path) -> Iterator[Arrow]:
             batches = map(reader.get_batch, range(reader.num_record_batches))
         else:
             batches = pa.ipc.open_stream(stream)
-        for batch in batches:
-            batch.validate(full=True)  # Wrong offsets would crash the process.
-            yield batch
+        yield from batches
 
 
 def _open_parquet(file: Path, dictionary_columns: list[str] | None = None) -> Arrow:
@@ -136,9 +134,8 @@ def _rows(
     import pyarrow as pa  # noqa: PLC0415 - slow to import
 
     total = 0
-    slices = (b.slice(i, BATCH_ROWS) for b in batches for i in range(0, b.num_rows, BATCH_ROWS))
     try:
-        for batch in slices:
+        for batch in _slices(batches):
             size, _ = _measure(batch.columns)
             total += size
             limits.check_expansion(file, total, stored, limits.expansion_allowance(longest))
@@ -155,6 +152,12 @@ def _rows(
         raise
     except (pa.ArrowException, OverflowError) as error:
         raise OSError(error) from None
+
+
+def _slices(batches: Iterable[Arrow]) -> Iterator[Arrow]:
+    for batch in batches:
+        batch.validate(full=True)  # Wrong offsets or dictionary indices would crash the process.
+        yield from (batch.slice(i, BATCH_ROWS) for i in range(0, batch.num_rows, BATCH_ROWS))
 
 
 def _convert(row: Arrow, encoded: list[Arrow], longest: Longest, *, is_large: bool) -> Any:

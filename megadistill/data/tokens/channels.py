@@ -42,8 +42,10 @@ ATEM = Channels(
     thought_end="<|eom|>",
     answer=" to=user<|message|>",
 )
+RECIPIENT = r"[^\s<]{1,256}+"
+"""The name after `to=`. Without a bound, a reply that repeats `to=` would take quadratic time."""
 HEADER = re.compile(
-    r"(?:<\|(?:end|eom)\|>\s*)?(?:<\|start\|>assistant)?(?: ?to=([^\s<]+))?"
+    rf"(?:<\|(?:end|eom)\|>\s*)?(?:<\|start\|>assistant)?(?: ?to=({RECIPIENT}))?"
     r"(?:<\|channel\|>(\w*+)(?:<\|constrain\|>|[^<\n])*(?:<\|message\|>|\Z)|<\|message\|>)"
 )
 """A header, with its recipient and its channel. It may be truncated if it has a channel."""
