@@ -6,6 +6,7 @@ control/           token, engine addresses and stop request, renewed by every at
 state/             progress.json and other state for the launcher and for `status`
 checkpoints/       step-000010/ ..., each written atomically
 rollouts/          step-000010.parquet ..., every rollout with its scores
+answers/           BRANCH/batch-*.arrow, the answers that teachers generated for `fixed.generate`
 weights/           weights that the trainer syncs to the engines through files
 metrics.jsonl      one line per step
 result.json        the validated steps and why the run ended, with `minutes` or `evaluate.best`
@@ -28,25 +29,13 @@ from dataclasses import asdict, dataclass, replace
 from pathlib import Path
 from typing import Any
 
-from megadistill.compat.changed_defaults import (
-    FIRST_FORMAT,
-    MARK,
-    began_with_old_defaults,
-    has_old_defaults,
-    with_begun_defaults,
-)
-from megadistill.compat.formats import (
-    CURRENT_FORMAT,
-    check_format,
-    check_number,
-    read_format,
-    write_format,
-)
+from megadistill.compat.changed_defaults import with_begun_defaults
+from megadistill.compat.formats import CURRENT_FORMAT, check_format, check_number
+from megadistill.compat.kept_defaults import kept_defaults
+from megadistill.compat.migration import migrate
 from megadistill.config import RunConfig, dump, first_day, load, parse, read_tree, resolve_path
 from megadistill.config.algorithm import DistillationConfig
 from megadistill.config.credentials import hide_secrets
-from megadistill.config.loading import with_released_settings
-from megadistill.config.stored_reading import keep_reading
 from megadistill.config.stored_split import stored_split, with_split
 from megadistill.run_inputs import KnownInput, content_of, inputs_of, move_advice, name_of, renamed
 from megadistill.run_result import RunResult
@@ -175,13 +164,7 @@ class RunDir:
                 self._inputs_file.unlink(missing_ok=True)
             elif changed:
                 self._record_earlier_paths(config)
-            if has_old_defaults(self.path):  # The new format number would hide them.
-                write_atomic(self.config_file, dump(self.load_config()))
-                (self.path / MARK).touch()
-            elif (read_format(self.path) or 0) < FIRST_FORMAT:  # Its rows are read anew.
-                self.data_file.unlink(missing_ok=True)
-        keep_reading(self.path)
-        write_format(self.path)
+        migrate(self.path)
         if self._changes_length(changed, config) and self.read_progress().step:
             self._change_num_steps(config)
         if changed:
@@ -201,7 +184,7 @@ class RunDir:
 
     def look_at_config(self) -> RunConfig:
         """Load the config for display, ignoring keys that another version wrote."""
-        tree = with_released_settings(read_tree(self.config_file), self.path)
+        tree = read_tree(self.config_file)
         return parse(RunConfig, tree, str(self.config_file), unknown="ignore", stored=True)
 
     def has_done(self, config: RunConfig) -> bool:
@@ -221,7 +204,7 @@ class RunDir:
 
     def as_begun(self, config: RunConfig) -> RunConfig:
         """Give the unset date, split and changed defaults the values that the run began with."""
-        if began_with_old_defaults(self.path) and self.config_file.exists():
+        if kept_defaults(self.path).inherits_settings and self.config_file.exists():
             config = with_begun_defaults(config, self.load_config())
         date = config.data.date or first_day(self.config_file, "data", "date")
         data = with_split(config.data, stored_split(self.config_file))

@@ -12,14 +12,8 @@ from typing import Any, TypeVar
 
 from pydantic import BaseModel
 
-from megadistill.compat.formats import read_format
-
 Section = TypeVar("Section")
 
-FIRST_FORMAT = 8
-"""The first format whose runs began with today's defaults."""
-MARK = "OLD_DEFAULTS"
-"""The file that marks a directory which an earlier format began, once its number is raised."""
 OLD_DEFAULTS: dict[str, Any] = {
     "checks.fp8_scores": True,
     "data.pools.*.turns": "last_unless_weighted",
@@ -37,18 +31,8 @@ def has_trained(run: Path) -> bool:
     return any(run.glob("checkpoints/step-*"))
 
 
-def has_old_defaults(run: Path) -> bool:
-    """Return whether a run has trained, and only with releases before `FIRST_FORMAT`."""
-    return (read_format(run) or 0) < FIRST_FORMAT and has_trained(run)
-
-
-def began_with_old_defaults(run: Path) -> bool:
-    """Return whether such a release began the run, even if this one has resumed it since."""
-    return has_old_defaults(run) or (run / MARK).exists()
-
-
 def with_old_defaults(stored: dict[str, Any]) -> dict[str, Any]:
-    """Add the old defaults that such a run's stored config leaves out."""
+    """Add the old defaults that the stored config of an older run leaves out."""
     for key, value in OLD_DEFAULTS.items():
         stored = _with_default(stored, key.split("."), value)
     return stored

@@ -12,7 +12,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from megadistill.compat import format_1_shards, v0_1
+from megadistill.compat import format_1_shards
 from megadistill.compat.formats import FORMAT_FILE
 from megadistill.config.core_yaml import read_yaml
 
@@ -127,7 +127,7 @@ def _old_digest(plan: StagePlan, needs: list[str]) -> str | None:
 
     def digest_with(settings: Any) -> str:
         inputs = [format_1_shards.fingerprint(Path(path)) for path in plan.config.inputs]
-        work = {"verb": plan.config.verb, "args": plan.config.args, "array": plan.config.array}
+        work = {"verb": plan.hashed.verb, "args": plan.hashed.args, "array": plan.config.array}
         return content_hash(work | {"config": settings, "inputs": inputs, "needs": needs})
 
     # The stored files are read as YAML 1.1, which is how 0.1 wrote and hashed them.
@@ -151,7 +151,10 @@ def _old_digest(plan: StagePlan, needs: list[str]) -> str | None:
 
 def _old_keys(plan: StagePlan, digest: str) -> list[str]:
     from megadistill.launch.workflow.commands import work_shards
+    from megadistill.support.hashing import content_hash
 
     config = plan.root / "configs" / f"{plan.name}-{digest}.yaml"
-    shards = work_shards(plan.config, label=plan.name, config=config)
-    return [v0_1.command_shard(shard.arguments.words, depends=digest).key for shard in shards]
+    shards = work_shards(plan.hashed, label=plan.name, config=config)
+    calls = ({"words": list(shard.arguments.words), "depends": digest} for shard in shards)
+    entry = "megadistill.launch.shards:run_command"
+    return [content_hash({"entry": entry, "arguments": arguments}) for arguments in calls]

@@ -10,15 +10,12 @@ from pathlib import Path
 
 import pyarrow.parquet as pq
 
-from megadistill.compat.formats import read_format
 from megadistill.evaluate import generating, scoring
 from megadistill.inference.blocks import KEY, Row, read_rows_of, write_rows
 from megadistill.inference.chat import BARE_CHANNEL, without_leftover_tokens
 from megadistill.inference.thoughts import has_plain_markers, split_thought
-from megadistill.launch.workflow.ownership import sole_writer
 from megadistill.launch.workflow.shards import FAILED
 
-FIRST_FORMAT = 8
 _UNKNOWN_THOUGHT = re.compile(r"<unused9[45]>|<\|im_start\|>think|<\|content_thinking\|>")
 _DOUBLED_NAME = re.compile(
     r'\A(?=\[\[).*\["([^"]+)", "(?:(?:[^"\\]|\\.)*?(?:\\n|\]))?[ *]*\1\**[:\uff1a]'
@@ -27,12 +24,9 @@ _DOUBLED_NAME = re.compile(
 
 
 def reopen_misread_answers(root: Path) -> None:
-    """Mark such rows as failed, so that the evaluation retries them. Call it before `begin`."""
-    if not (root / "stages" / "generate").is_dir() or (read_format(root) or 0) >= FIRST_FORMAT:
-        return
-    with sole_writer(root):
-        _update(root / "stages" / "generate", generating.COLUMNS, _answer)
-        _update(root / "stages" / "score", scoring.COLUMNS, _score)
+    """Mark such rows as failed, so that the evaluation retries them."""
+    _update(root / "stages" / "generate", generating.COLUMNS, _answer)
+    _update(root / "stages" / "score", scoring.COLUMNS, _score)
 
 
 def _update(stage: Path, columns: Iterable[str], update: Callable[[Row], Row]) -> None:

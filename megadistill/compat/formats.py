@@ -1,19 +1,19 @@
 """The format number of the directories that megadistill writes.
 
 Version 0.1 wrote format 1 and version 0.2.0 wrote format 2, both without recording the number.
-Version 0.3 wrote format 3, which splits held-out data by content (see `config.stored_split`).
+Version 0.3 wrote format 3, which splits held-out data by content.
 In format 4, `recover` and `specialize` fit models. Version 0.3 would take such a directory for one
 of its own, and would replace its phases.
 In format 5, they plan and select their candidates differently, so version 0.4 would do the same.
 Format 6 keeps version 0.5 from resuming work that a later version has planned or migrated.
 Format 7 may have config keys that version 0.6 does not know, and its overrides merge mappings.
-In format 8, a run's unset settings have other defaults (see `changed_defaults`).
+In format 8, unset settings have other defaults (see `kept_defaults`).
 
-Raise `CURRENT_FORMAT` whenever this version would misread a directory that the next one writes.
+Raise `CURRENT_FORMAT` whenever this version would misread a directory that the next one writes, and
+add the steps that lead to it to `migration`.
 """
 
 import os
-import secrets
 from pathlib import Path
 
 CURRENT_FORMAT = 8
@@ -21,13 +21,6 @@ FORMAT_FILE = "FORMAT"
 """The file with a directory's format number. It has no suffix, so it is never read as data."""
 STORED_CONFIGS = ("config.yaml", "campaign.yaml", "study.yaml")
 """The names under which a directory stores its resolved config."""
-ACCEPTED_BY_0_1 = ("signal_seconds:", "optimizer.warmup_steps:", "checkpoint.export_every:")
-"""The conflicts between settings that 0.1 did not reject, so that its runs may have them."""
-SHARD_OUTPUT = "MEGADISTILL_SHARD_OUTPUT"
-"""The environment variable with the output directory of the shard that a process belongs to."""
-OVERRIDES_REPLACE = "OVERRIDES_REPLACE"
-"""The file that marks work in which a `key={...}` override replaces the section."""
-FIRST_MERGING_FORMAT = 7
 
 
 class FormatError(ValueError):
@@ -81,29 +74,6 @@ def is_stored(file: Path) -> bool:
     return any(os.path.isfile(parent / FORMAT_FILE) for parent in file.parents)  # noqa: PTH113 - never raises
 
 
-def overrides_replace(directory: Path) -> bool:
-    """Return whether version 0.6 or earlier began work in the directory, which need not exist."""
-    if not any(os.path.isfile(directory / name) for name in STORED_CONFIGS):  # noqa: PTH113 - never raises
-        return False
-    is_older = (read_format(directory) or 0) < FIRST_MERGING_FORMAT
-    return is_older or (directory / OVERRIDES_REPLACE).exists()
-
-
-def write_format(directory: Path) -> None:
-    """Record the current format in an existing directory, unless it has a newer one."""
-    number = read_format(directory)
-    check_number(directory, number)
-    if number == CURRENT_FORMAT:
-        return
-    if overrides_replace(directory):  # The new number would hide that.
-        (directory / OVERRIDES_REPLACE).touch()
-    # `support.atomic` is in a higher layer, because loading a config checks the format.
-    temporary = directory / f".{FORMAT_FILE}.{secrets.token_hex(4)}.tmp"
-    try:
-        with temporary.open("w") as stream:
-            stream.write(f"{CURRENT_FORMAT}\n")
-            stream.flush()
-            os.fsync(stream.fileno())
-        temporary.replace(directory / FORMAT_FILE)
-    finally:
-        temporary.unlink(missing_ok=True)
+def has_stored_config(directory: Path) -> bool:
+    """Return whether work has begun in a directory, which need not exist."""
+    return any(os.path.isfile(directory / name) for name in STORED_CONFIGS)  # noqa: PTH113 - never raises

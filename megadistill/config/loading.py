@@ -15,13 +15,12 @@ from typing import Annotated, Any, Literal, Self, TypeVar, Union, get_args, get_
 from pydantic import ValidationError
 from pydantic_core import to_jsonable_python
 
-from megadistill.compat.changed_defaults import has_old_defaults, with_old_defaults
 from megadistill.compat.formats import (
-    ACCEPTED_BY_0_1,
     check_stored_config,
     is_config_of_run,
     is_stored,
 )
+from megadistill.compat.stored_configs import TOLERATED_CONFLICTS, current_config
 from megadistill.config.aliases import ALIASES, add_to_schema, alias_at, resolve_aliases
 from megadistill.config.core_yaml import MAX_DEPTH, YamlError, read_yaml, write_yaml
 from megadistill.config.credentials import hide_in_text, secret_problems
@@ -36,7 +35,6 @@ from megadistill.config.merging import (
     without_markers,
 )
 from megadistill.config.notices import warn_once
-from megadistill.config.stored_overrides import older_work
 
 Kind = TypeVar("Kind", bound=Config)
 FILES = (".yaml", ".yml")
@@ -77,16 +75,7 @@ def load(kind: type[Kind], path: str | Path, overrides: Overrides = ()) -> Kind:
     """
     tree = read_tree(path, overrides)
     is_of_run = is_config_of_run(config_path(path))
-    if is_of_run:
-        tree = with_released_settings(tree, config_path(path).parent)
     return parse(kind, tree, source=str(path), stored=is_of_run and not overrides)
-
-
-def with_released_settings(stored: dict[str, Any], run: Path) -> dict[str, Any]:
-    """Add to a run's stored config what the release that began it did without saying so."""
-    if isinstance(data := stored.get("data"), dict):
-        stored = stored | {"data": {"split": "id", **data}}
-    return with_old_defaults(stored) if has_old_defaults(run) else stored
 
 
 def parse(
@@ -100,10 +89,10 @@ def parse(
     """Validate a plain mapping as a configuration of class `kind`.
 
     Raises `ConfigError` for invalid values and, unless `unknown` is `ignore`, for unknown keys. The
-    `stored` config of an existing run may have conflicts that only later releases reject.
+    `stored` config of an existing run may have the conflicts that it was accepted with.
     """
     tree = _resolve(tree, source)
-    context = {"tolerated": ACCEPTED_BY_0_1 if stored else ()}
+    context = {"tolerated": TOLERATED_CONFLICTS if stored else ()}
     try:
         return kind.model_validate(tree, extra=unknown, context=context)
     except ValidationError as error:
@@ -161,13 +150,10 @@ def config_path(path: str | Path) -> Path:
 def apply_overrides(tree: Mapping[str, Any], overrides: Overrides) -> dict[str, Any]:
     """Return a copy of the settings with each `key.path=value` or YAML file applied in turn.
 
-    Up to version 0.6, `key={...}` replaced the section. Work begun then keeps that meaning, and
-    wherever the two meanings differ, a warning says which one applies.
+    A warning lists the keys that a `key={...}` keeps.
     """
     words = override_strings(overrides)
     result, inherited = _apply_overrides(tree, words)
-    if inherited and (directory := older_work(result)):
-        return _apply_overrides(tree, with_replacements(tree, words, directory))[0]
     for override, keys in inherited.items():
         more = f" and {len(keys) - 5} more" if len(keys) > 5 else ""
         warn_once(
@@ -176,24 +162,6 @@ def apply_overrides(tree: Mapping[str, Any], overrides: Overrides) -> dict[str, 
             f"keys or `{REPLACE}: false` merge without this warning."
         )
     return result
-
-
-def with_replacements(
-    tree: Mapping[str, Any], overrides: Sequence[str], directory: Path
-) -> list[str]:
-    """Make each `key={...}` replace its section of `tree`, for the older work in `directory`."""
-    _, inherited = _apply_overrides(tree, overrides)
-    words = []
-    for override in overrides:
-        if override in inherited:
-            key = override.partition("=")[0]
-            warn_once(
-                f"override {override!r} drops the other settings of {key}, as it did in the "
-                f"release that began {directory}. To keep them, use dotted keys."
-            )
-            words.append(f"{key}=null")
-        words.append(override)
-    return words
 
 
 def override_strings(overrides: Overrides) -> list[str]:
@@ -297,7 +265,7 @@ def _read_file(path: Path) -> dict[str, Any]:
     if not isinstance(tree, dict):
         found = "nothing" if tree is None else json.dumps(tree, default=str)[:60]
         raise ConfigError(f"{path}: found {found}, expected a mapping of settings")
-    tree = _resolve(tree, str(path))
+    tree = current_config(path.absolute(), _resolve(tree, str(path)))
     if (problems := secret_problems(tree)) and not is_stored(path.absolute()):
         raise ConfigError.listing(str(path), problems)
     return dict(tree)

@@ -1,23 +1,19 @@
-"""Decides what an unset `data.split` means, so that stored work keeps the split it began with.
-
-Versions 0.1 and 0.2 split by ID and did not store the setting. New work stores it.
-"""
+"""Decides what an unset `data.split` means, so that stored work keeps the split it began with."""
 
 import os
+from dataclasses import replace
 from pathlib import Path
 from typing import Literal
 
-from megadistill.compat.formats import SHARD_OUTPUT as SHARD_OUTPUT
-from megadistill.compat.formats import is_config_of_run, read_format
+from megadistill.compat.formats import is_config_of_run
+from megadistill.compat.kept_defaults import keep_defaults, kept_defaults
 from megadistill.config.data import DataConfig
 from megadistill.config.loading import read_tree
 
 Split = Literal["content", "id"]
 
-SPLIT_BY_ID = "SPLIT_BY_ID"
-"""The file that marks a campaign in whose stages an unset `data.split` means `id`."""
-FIRST_CONTENT_FORMAT = 3
-"""The first directory format whose work is split by content."""
+SHARD_OUTPUT = "MEGADISTILL_SHARD_OUTPUT"
+"""The environment variable with the output directory of the shard that a process belongs to."""
 
 
 def with_split(data: DataConfig, split: Split) -> DataConfig:
@@ -30,34 +26,33 @@ def stored_split(config_file: Path) -> Split:
     if not config_file.exists():
         return inherited_split()
     data = read_tree(config_file).get("data")
-    if data is None and not _is_from_release(config_file.parent):
+    if data is None and kept_defaults(config_file.parent).split == "content":
         return inherited_split()  # The evaluation has had no held-out metrics so far.
     return "content" if (data or {}).get("split") == "content" else "id"
 
 
 def campaign_split(root: Path) -> Split:
     """Return the split of the stages of the campaign or study in `root`, which need not exist."""
-    if (root / SPLIT_BY_ID).exists():
-        return "id"
-    if not (root / "campaign.yaml").exists():
-        return inherited_split()
-    return "id" if _is_from_release(root) else "content"
+    split = kept_defaults(root).split
+    return split if split == "id" or (root / "campaign.yaml").exists() else inherited_split()
+
+
+def keep_split(root: Path, split: Split) -> None:
+    """Record the split of a campaign's stages, for those that have not begun."""
+    keep_defaults(root, replace(kept_defaults(root), split=split))
 
 
 def inherited_split() -> Split:
-    """Return the split of new work: that of the campaign or run that starts it, or `content`.
-
-    The owner is found from the shard's directory, because shards that a release has already queued
-    cannot be given a new argument.
-    """
-    output = os.environ.get(SHARD_OUTPUT)
-    for directory in Path(output).parents if output else ():
-        if (directory / "campaign.yaml").exists() and (directory / "stages").is_dir():
+    """Return the split of new work: that of the campaign or run that starts it, or `content`."""
+    for directory in shard_owners():
+        if (directory / "campaign.yaml").exists():
             return campaign_split(directory)
         if is_config_of_run(file := directory / "config.yaml") and file.exists():
             return stored_split(file)
     return "content"
 
 
-def _is_from_release(directory: Path) -> bool:
-    return (read_format(directory) or 0) < FIRST_CONTENT_FORMAT
+def shard_owners() -> list[Path]:
+    """List the workflows and runs around the shard of this process, innermost first."""
+    parents = Path(output).parents if (output := os.environ.get(SHARD_OUTPUT)) else ()
+    return [one for one in parents if (one / "stages").is_dir() or (one / "state").is_dir()]

@@ -6,7 +6,8 @@ from collections.abc import Callable, Generator, Iterator
 from dataclasses import replace
 from pathlib import Path
 
-from megadistill.compat.formats import check_format, write_format
+from megadistill.compat.formats import check_format
+from megadistill.compat.migration import migrate
 from megadistill.config import ConfigError, dump, first_day
 from megadistill.config.diagnose import DiagnosisConfig
 from megadistill.config.inference import ServedConfig
@@ -166,7 +167,7 @@ def _program(
     config: DiagnosisConfig, prompted: DiagnosisConfig, domain: DomainRows | None
 ) -> Generator[Phase, None, Diagnosis]:
     root = config.root
-    write_format(root)
+    migrate(root)
     write_atomic(root / CONFIG_FILE, dump(config))
     probed = config
     if config.abilities is None:

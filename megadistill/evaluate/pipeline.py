@@ -11,7 +11,6 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from megadistill.compat.format_7_answers import reopen_misread_answers
 from megadistill.config import ConfigError, EvaluateConfig, resolve_path
 from megadistill.config.evaluate import BenchmarkKind
 from megadistill.config.inference import ServedConfig
@@ -89,7 +88,6 @@ class Evaluation:
     def plan(self) -> tuple[StagedWork, Callable[[], str]]:
         """Return the stages without running them, and the function to call once they are done."""
         files = requirements.find_files(self.config, download=True)
-        reopen_misread_answers(self.config.root)
         work = begin(self.config, "eval", "run")
         items = {name: self.items(name, self.file(name, files)) for name in self.config.benchmarks}
         current = self.with_versions()

@@ -6,10 +6,10 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from megadistill.compat.formats import check_format, write_format
+from megadistill.compat.formats import check_format
+from megadistill.compat.migration import migrate
 from megadistill.config import KINDS, dump, kind_of
 from megadistill.config.staged import StagedConfig
-from megadistill.config.stored_reading import keep_reading
 from megadistill.launch.allowed_paths import check_root
 from megadistill.launch.workflow.ownership import sole_writer
 from megadistill.launch.workflow.shards import Arguments, Shard
@@ -38,8 +38,7 @@ def begin(config: StagedConfig, *verb: str) -> StagedWork:
         )
     store_config = partial(write_atomic, config_file, dump(config))
     with sole_writer(config.root):
-        keep_reading(config.root)
-        write_format(config.root)
+        migrate(config.root)
         store_config()
     return StagedWork(
         name=config.name,

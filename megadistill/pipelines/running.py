@@ -5,7 +5,8 @@ from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 
-from megadistill.compat.formats import check_format, write_format
+from megadistill.compat.formats import CURRENT_FORMAT, check_format, read_format
+from megadistill.compat.migration import migrate
 from megadistill.config import ConfigError, dump, first_day
 from megadistill.config.pipelines import PipelineConfig, RecoverConfig
 from megadistill.fitting.adapter_checks import adapter_problem
@@ -204,7 +205,9 @@ def _store(
     record = InputsRecord.of(config, hashes)
     text = dump(config)
     if record == old and file.exists() and file.read_text(encoding="utf-8") == text:
-        write_format(root)  # An earlier version may have begun the work.
+        if read_format(root) != CURRENT_FORMAT:
+            with sole_writer(root):
+                migrate(root)
         return
     busy = f"{root}: its work is in progress. Stop it with `megadistill cancel {shell_word(root)}`."
     with sole_writer(root):
@@ -220,5 +223,5 @@ def _store(
             set_work_aside(root)
         if record != old:
             record.write(root)
-        write_format(root)
+        migrate(root)
         write_atomic(file, text)

@@ -8,7 +8,8 @@ from contextlib import ExitStack
 from pathlib import Path
 from typing import Any
 
-from megadistill.compat.formats import check_format, write_format
+from megadistill.compat.formats import check_format
+from megadistill.compat.migration import migrate
 from megadistill.config import PrepareConfig, resolve_path
 from megadistill.config.prepare import MixtureConfig
 from megadistill.data.records import Record
@@ -64,7 +65,7 @@ def run_preparation(config: PrepareConfig, download_only: bool = False) -> str:
                     f"{folder}: another command is preparing {config.name!r}. Wait for it, or "
                     "change `name`."
                 )
-            write_format(staging)
+            migrate(staging)
             return _write(config, cleaner, staging)
     except OSError as error:
         raise ValueError(f"{error.filename or folder}: {error.strerror}") from error

@@ -12,6 +12,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from megadistill.compat.formats import FORMAT_FILE
+from megadistill.compat.kept_defaults import KEPT_DEFAULTS
 from megadistill.config.core_yaml import read_yaml, write_yaml
 from megadistill.config.credentials import shareable
 from megadistill.launch.workflow.stages import BEGUN, StageRecord
@@ -65,8 +66,8 @@ def keep(stage: StageRecord, folder: Path) -> None:
 
 
 def _optional(run: RunDir) -> list[Path]:
-    """List the saved files that a run may lack. Its format says what its unset settings mean."""
-    return [run.result_file, run.path / FORMAT_FILE]
+    """List the saved files that a run may lack. The last two say what its unset settings mean."""
+    return [run.result_file, run.path / KEPT_DEFAULTS, run.path / FORMAT_FILE]
 
 
 def _drop_heavy(run: RunDir) -> None:

@@ -15,7 +15,8 @@ from contextlib import nullcontext
 from dataclasses import dataclass
 from pathlib import Path
 
-from megadistill.config import CampaignConfig, RunConfig, StudyConfig, dump, load, read_tree
+from megadistill.compat.stored_configs import has_results_split_by_id
+from megadistill.config import CampaignConfig, RunConfig, StudyConfig, dump, load
 from megadistill.config.campaign import StageConfig
 from megadistill.config.stored_split import Split
 from megadistill.config.study import METHOD, PAGE, cell_name
@@ -76,9 +77,8 @@ def campaign_of(config: StudyConfig) -> CampaignConfig:
 
 
 def _saved_split(config: StudyConfig) -> Split | None:
-    """Return `id` if a release saved results of the study, so that further runs are comparable."""
-    saved = Path(config.kept).glob("*/config.yaml") if config.kept is not None else ()
-    return "id" if any("split" not in read_tree(file).get("data", {}) for file in saved) else None
+    """Return `id` if saved results imply that split, so that further runs are comparable."""
+    return "id" if config.kept is not None and has_results_split_by_id(config.kept) else None
 
 
 def check_trade(config: StudyConfig) -> None:

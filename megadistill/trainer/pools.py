@@ -11,11 +11,10 @@ from dataclasses import fields
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from megadistill.compat.changed_defaults import began_with_old_defaults
 from megadistill.config import RunConfig
 from megadistill.config.algorithm import DistillationConfig
 from megadistill.config.data import FileSource, PoolConfig
-from megadistill.config.stored_reading import data_as_begun
+from megadistill.config.stored_reading import data_as_begun, defaults_of
 from megadistill.data.pools import PromptPool, make_pools
 from megadistill.data.prompt_table import PromptTable
 from megadistill.data.readers.files import files_of
@@ -43,7 +42,7 @@ def read_pools(
     root = RunDir.of(config).path
     pools: dict[str, PromptPool] = {}
     for name in used_pools(config) if names is None else names:
-        if began_with_old_defaults(root) and not config.data.pools[name].heldout:
+        if defaults_of(root).all_splits and not config.data.pools[name].heldout:
             _warn_of_test_files(config.data.pools[name])
         # A branch that only samples keeps its prompts, however long their answers are.
         only_samples = isinstance(algorithm, DistillationConfig) and name not in answered
@@ -55,6 +54,7 @@ def read_pools(
             [name],
             max_answered=None if only_samples else longest_answered(config),
             answered=answered,
+            distilled=algorithm.distilled_pools,
             supervised=() if algorithm.all_branches() else answered,
             with_columns=algorithm.pools_with_columns,
             split_by_columns=algorithm.reset_pools,
@@ -64,7 +64,7 @@ def read_pools(
 
 
 def _warn_of_test_files(pool: PoolConfig) -> None:
-    """Name a test file that a run keeps training on, because an earlier release began with it."""
+    """Name a test file that a run keeps training on, because it began with that file."""
     for source in pool.sources:
         files = files_of(source.location) if isinstance(source, FileSource) else []
         if len(files) < 2:

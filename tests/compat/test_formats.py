@@ -5,7 +5,8 @@ import shutil
 
 import pytest
 
-from megadistill.compat.formats import CURRENT_FORMAT, FormatError, read_format, write_format
+from megadistill.compat.formats import CURRENT_FORMAT, FormatError, read_format
+from megadistill.compat.migration import migrate
 from megadistill.config import RunConfig, load
 from megadistill.launch.workflow.campaign import Campaign
 from megadistill.rundir import WHOLE, RunDir
@@ -101,5 +102,5 @@ def test_every_new_directory_records_the_format(work, monkeypatch):
 def test_a_corrupt_format_version_is_reported_and_not_overwritten(tmp_path, text):
     (tmp_path / "FORMAT").write_text(text)
     with pytest.raises(FormatError, match=f"{tmp_path}/FORMAT: damaged, found '{text}'"):
-        write_format(tmp_path)
+        migrate(tmp_path)
     assert (tmp_path / "FORMAT").read_text() == text

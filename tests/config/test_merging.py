@@ -5,15 +5,12 @@ from pathlib import Path
 
 import pytest
 
-from megadistill.compat.formats import CURRENT_FORMAT, SHARD_OUTPUT, read_format
-from megadistill.config import CampaignConfig, ConfigError, RunConfig, load, parse, read_tree
+from megadistill.config import ConfigError, RunConfig, load, read_tree
 from megadistill.config.cluster import ClusterConfig
 from megadistill.config.loading import apply_overrides
 from megadistill.config.notices import warn_once
-from megadistill.config.stored_overrides import older_work
-from megadistill.launch.workflow.campaign import Campaign, inherit
+from megadistill.launch.workflow.campaign import inherit
 from megadistill.pipelines.inputs.request import ClusterOptions, PipelineRequest, placed
-from megadistill.rundir import RunDir
 from tests.tiny import sft_tree
 
 SCHEDULE = {"lr": 1e-5, "warmup_steps": 2, "decay": "cosine"}
@@ -126,61 +123,3 @@ def test_a_recipes_cluster_profile_is_merged_like_any_file(marker, expected):
     request = PipelineRequest(target="model", placement=ClusterOptions(profile=profile))
     tree = placed({"cluster": {"environment": {"A": "1"}, "gpus_per_node": 8}}, request)
     assert tree["cluster"] == {"environment": expected, "gpus_per_node": 8}
-
-
-def test_a_run_that_a_release_began_resumes_with_the_same_command(caplog):
-    file = write("run.yaml", sft_tree(optimizer=SCHEDULE))
-    begun = parse(RunConfig, sft_tree(optimizer={"lr": 2e-5}))
-    run = RunDir.of(begun)
-    run.create(begun)
-    run.metrics_file.touch()
-    assert load(RunConfig, file, [FASTER]).optimizer.warmup_steps == 2
-
-    (run.path / "FORMAT").write_text("6\n")
-    for _ in range(2):  # The first resume raises the format.
-        config = load(RunConfig, file, [FASTER])
-        assert config == begun
-        run.create(config)
-        assert read_format(run.path) == CURRENT_FORMAT
-    assert "runs/tiny" in caplog.text
-
-
-def test_all_stages_of_a_campaign_that_a_release_began_keep_their_meaning(monkeypatch, caplog):
-    file = write("run.yaml", sft_tree(optimizer=SCHEDULE))
-
-    def campaign(override):
-        stages = {"train": {"command": "train", "config": file, "args": [override]}}
-        return Campaign.of(parse(CampaignConfig, {"name": "old", "stages": stages}))
-
-    released = campaign("optimizer={_replace_: true, lr: 2e-5}")
-    released.begin()
-    digest = released.plans["train"].digest
-    assert campaign(FASTER).plans["train"].digest != digest
-
-    (released.root / "FORMAT").write_text("6\n")
-    campaign(FASTER).begin()
-    assert campaign(FASTER).plans["train"].digest == digest
-    caplog.clear()
-    campaign(f"optimizer={json.dumps(SCHEDULE)}").plans["train"].open_run()
-    assert not caplog.messages  # This override drops nothing.
-    # A queued shard has only its command line and its own directory.
-    monkeypatch.setenv(SHARD_OUTPUT, str(released.root / "stages/sweep/shards/key/output"))
-    assert read_tree(file, [FASTER])["optimizer"] == {"lr": 2e-5}
-
-
-def test_a_study_config_in_the_working_directory_is_not_older_work():
-    write("study.yaml", {})
-    file = write("run.yaml", sft_tree(optimizer=SCHEDULE))
-    assert load(RunConfig, file, [FASTER]).optimizer.warmup_steps == 2
-
-
-@pytest.mark.parametrize("study_format", [6, CURRENT_FORMAT])
-def test_a_study_decides_for_its_runs_which_have_no_format_if_they_were_restored(study_format):
-    for name in ("study/runs/one", "study/stages"):
-        Path(name).mkdir(parents=True)
-    for name in ("study/study.yaml", "study/runs/one/config.yaml"):
-        write(name, {})
-    write("study/FORMAT", study_format)
-    for name in ("one", "not-begun"):
-        directory = older_work({"runs_dir": "study/runs", "name": name})
-        assert directory == (Path("study") if study_format == 6 else None)

@@ -9,11 +9,11 @@ import pyarrow as pa
 import pyarrow.parquet as pq
 import pytest
 
-from megadistill.compat.formats import write_format
+from megadistill.compat.migration import migrate
 from megadistill.config.data import DataConfig, DatasetSource, FileSource, PoolConfig
 from megadistill.config.refine import InputConfig
 from megadistill.config.rows import RowConfig
-from megadistill.config.stored_reading import keep_reading, source_as_begun
+from megadistill.config.stored_reading import source_as_begun
 from megadistill.data.pools import make_pools
 from megadistill.data.readers import columnar
 from megadistill.data.readers.files import BadRowError, read_rows
@@ -196,8 +196,7 @@ def test_work_that_version_0_7_began_keeps_its_rows(tmp_path, number, expected):
     source = FileSource(path=str(folder(tmp_path, "train test")))
     (tmp_path / "config.yaml").touch()
     (tmp_path / "FORMAT").write_text(f"{number}\n")
-    keep_reading(tmp_path)
-    write_format(tmp_path)
+    migrate(tmp_path)
     assert prompts(source_as_begun(source, tmp_path)) == expected
 
 

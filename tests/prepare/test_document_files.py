@@ -9,10 +9,9 @@ from matplotlib import rc_context
 from matplotlib.backends.backend_pdf import PdfPages
 from matplotlib.figure import Figure
 
-from megadistill.compat.formats import write_format
+from megadistill.compat.migration import migrate
 from megadistill.config.data import FileSource
 from megadistill.config.documents import DocumentSettings
-from megadistill.config.stored_reading import keep_reading
 from megadistill.pipelines.inputs.domain_documents import find_documents
 from megadistill.prepare.documents.corpus import Corpus
 
@@ -136,8 +135,7 @@ def test_work_of_version_0_7_keeps_the_documents_that_it_began_with(tmp_path, is
     write_files(tmp_path, {"docs/train.md": FACT, "docs/test.md": FACT, "docs/train-2.pdf": "?"})
     write_files(tmp_path, {"work/config.yaml": "", "work/FORMAT": "7\n"})
     if is_resumed:
-        keep_reading(tmp_path / "work")
-        write_format(tmp_path / "work")
+        migrate(tmp_path / "work")
     source = FileSource(path=str(tmp_path / "docs"))
     assert Corpus.read(source, DocumentSettings(), root=tmp_path / "work").num_documents == 2
     with pytest.raises(ValueError, match=r"train-2\.pdf"):

@@ -1,7 +1,6 @@
 """Campaigns: stages of different sizes that run as dependent Slurm jobs, or locally in order.
 
     RUNS/NAME/FORMAT                the directory's format number
-    RUNS/NAME/SPLIT_BY_ID           exists if an unset `data.split` means `id` in the stages
     RUNS/NAME/campaign.yaml         the resolved campaign, which is itself a valid input
     RUNS/NAME/configs/STAGE-*.yaml  the stages' configs at the time of submission
     RUNS/NAME/stages/STAGE/         the stage's shards (see `stages.py`), or for a training stage,
@@ -15,20 +14,21 @@ current hash, so changing a config also reruns everything that depends on it.
 import os
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import cached_property
 from pathlib import Path
 from typing import Any
 
-from megadistill.compat.formats import check_format, overrides_replace, write_format
-from megadistill.config import CampaignConfig, RunConfig, dump, load, parse, read_tree
+from megadistill.compat.formats import check_format
+from megadistill.compat.migration import migrate
+from megadistill.compat.stored_commands import StoredCommands
+from megadistill.config import CampaignConfig, RunConfig, dump, load, parse
 from megadistill.config.campaign import StageConfig, in_order, merge_clusters
 from megadistill.config.cluster import ClusterConfig
 from megadistill.config.core_yaml import write_yaml
 from megadistill.config.fields import existing_path
-from megadistill.config.loading import Kind, apply_overrides, config_path, with_replacements
-from megadistill.config.stored_reading import keep_reading
-from megadistill.config.stored_split import SPLIT_BY_ID, Split, campaign_split, with_split
+from megadistill.config.loading import Kind, apply_overrides, config_path
+from megadistill.config.stored_split import Split, campaign_split, keep_split, with_split
 from megadistill.launch.allowed_paths import check_root
 from megadistill.launch.job_shape import follows_job
 from megadistill.launch.runtime.node import open_run
@@ -76,6 +76,11 @@ class StagePlan:
     """The held-out split of the campaign's stages, unless their configs set another."""
 
     @cached_property
+    def hashed(self) -> StageConfig:
+        """The stage, with its command spelled as its directory has hashed it."""
+        return StoredCommands(self.root).hashed(self.name, self.config)
+
+    @cached_property
     def digest(self) -> str:
         """The hash of the stage and of everything that it depends on.
 
@@ -98,8 +103,8 @@ class StagePlan:
     def _current_digest(self, needs: list[str]) -> str:
         return content_hash(
             {
-                "verb": self.config.verb,
-                "args": [] if self.is_gang else self.config.args,  # A run's are in its settings.
+                "verb": self.hashed.verb,
+                "args": [] if self.is_gang else self.hashed.args,  # A run's are in its settings.
                 "array": self.config.array,
                 "config": without_site_settings(self.settings),
                 "inputs": [fingerprint(self.input_path(path)) for path in self.config.inputs],
@@ -192,9 +197,6 @@ class StagePlan:
     def _open_file(self, source: Path, sizes: list[str]) -> tuple[RunConfig, RunDir]:
         """Open a config file or a run directory. `sizes` apply if its layout follows the job."""
         overrides = list(self.config.args)
-        if overrides_replace(self.root):
-            file = RunDir(source).config_file if source.is_dir() else source
-            overrides = with_replacements(read_tree(file), overrides, self.root)
         if sizes and follows_job(source, overrides):
             overrides += sizes
         return open_run(source, overrides)
@@ -205,7 +207,12 @@ class StagePlan:
 
     def _shards(self, digest: str) -> list[Shard[CommandArguments]]:
         config = self._config_copy(digest)
-        return work_shards(self.config, label=self.name, config=config, depends=digest)
+        shards, hashed = (
+            work_shards(stage, label=self.name, config=config, depends=digest)
+            for stage in (self.config, self.hashed)
+        )
+        pairs = zip(shards, hashed, strict=True)
+        return [replace(shard, hashed_as=other.arguments) for shard, other in pairs]
 
     def commands(self) -> list[list[str]]:
         """Return the stage's command lines."""
@@ -287,6 +294,9 @@ class Campaign:
         root = (Path(config.runs_dir) / config.name).absolute()
         check_format(root)
         split = split or campaign_split(root)
+        commands = StoredCommands(root)
+        stages = {name: commands.current(name, stage) for name, stage in config.stages.items()}
+        config = config.model_copy(update={"stages": stages})
         plans: dict[str, StagePlan] = {}
         for name in in_order(config.stages):
             stage = config.stages[name]
@@ -336,10 +346,9 @@ class Campaign:
         """
         with self.writing():
             self._check_inputs()
-            if self.split == "id":  # The new format number would hide that a release began it.
-                write_atomic(self.root / SPLIT_BY_ID, "")
-            keep_reading(self.root)
-            write_format(self.root)
+            migrate(self.root)
+            if self.split == "id":
+                keep_split(self.root, self.split)
             (self.root / "configs").mkdir(exist_ok=True)
             for name, plan in self.plans.items():
                 (self.root / "stages" / name).mkdir(exist_ok=True)

@@ -36,7 +36,8 @@ from pydantic import (
     WrapSerializer,
 )
 
-from megadistill.compat.formats import CURRENT_FORMAT, SHARD_OUTPUT
+from megadistill.compat.formats import CURRENT_FORMAT
+from megadistill.config.stored_split import SHARD_OUTPUT
 from megadistill.launch.foreign_launchers import without_launcher
 from megadistill.launch.runtime.processes import Exit, Processes, last_lines, say
 from megadistill.launch.runtime.roles import threads_per_process, visible_gpus
@@ -151,6 +152,8 @@ class Shard(Generic[Arguments]):
     """Additional environment variables of the shard's process."""
     version: int = 1
     """Raise this when the function's result changes for the same arguments."""
+    hashed_as: Arguments | None = None
+    """Another spelling of `arguments`, under which the same work is already stored."""
 
     @property
     def entry(self) -> str:
@@ -165,7 +168,7 @@ class Shard(Generic[Arguments]):
     @cached_property
     def key(self) -> str:
         """The hash that identifies the work, as 16 hexadecimal digits."""
-        arguments = self.arguments.model_dump(mode="json", context=FOR_KEY)
+        arguments = (self.hashed_as or self.arguments).model_dump(mode="json", context=FOR_KEY)
         call = {"entry": self.function_name, "version": self.version, "arguments": arguments}
         return content_hash(call)
 

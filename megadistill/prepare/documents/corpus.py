@@ -9,7 +9,7 @@ from typing import NamedTuple, Self
 
 from megadistill.config.data import Source
 from megadistill.config.documents import DocumentSettings
-from megadistill.config.stored_reading import skips_documents, source_as_begun
+from megadistill.config.stored_reading import defaults_of, source_as_begun
 from megadistill.data.split import stable_hash
 from megadistill.prepare.documents.passages import Passage, split_document
 from megadistill.prepare.documents.reading import read_documents
@@ -40,7 +40,7 @@ class Corpus:
         Raises `ValueError` as `read_documents` does.
         """
         source = source_as_begun(source, root) if root else source
-        may_skip = root is not None and skips_documents(root)
+        may_skip = root is not None and defaults_of(root).skips_documents
         by_text: dict[str, tuple[Passage, tuple[str, ...]]] = {}
         num_documents = 0
         for document in read_documents(source, settings, key, may_skip=may_skip):
