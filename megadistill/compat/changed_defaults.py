@@ -19,8 +19,8 @@ OLD_DEFAULTS: dict[str, Any] = {
     "data.pools.*.turns": "last_unless_weighted",
 }
 """Dotted key -> the value that does what earlier formats did if it was unset. `*` is any name."""
-STORED_DEFAULTS = ("algorithm.teacher_prompt_style", "algorithm.balance", "algorithm.weight")
-"""The other settings whose default has changed. Stored configs have always had their values."""
+OLD_RAFT_DEFAULTS = {"teacher_prompt_style": "chat", "balance": "ema", "weight": 1.0}
+"""The earlier defaults of RAFT's `algorithm`. Stored configs have always had these settings."""
 
 
 def has_trained(run: Path) -> bool:
@@ -40,9 +40,19 @@ def with_old_defaults(stored: dict[str, Any]) -> dict[str, Any]:
 
 def with_begun_defaults(config: Section, stored: Section) -> Section:
     """Take each of these settings from a run's `stored` config, unless `config` sets it."""
-    for key in (*OLD_DEFAULTS, *STORED_DEFAULTS):
+    for key in (*OLD_DEFAULTS, *(f"algorithm.{name}" for name in OLD_RAFT_DEFAULTS)):
         config = _inherit(config, stored, key.split("."))
     return config
+
+
+def without_old_defaults(hashed: dict[str, Any], algorithm: BaseModel) -> dict[str, Any]:
+    """Leave out of an older run's `hashed` settings what was the default then, instead of now."""
+    section = dict(hashed["algorithm"])
+    for name, default in OLD_RAFT_DEFAULTS.items() if section["kind"] == "raft" else ():
+        section[name] = getattr(algorithm, name)
+        if section[name] == default:
+            del section[name]
+    return hashed | {"algorithm": section}
 
 
 def _with_default(tree: Any, path: Sequence[str], value: object) -> Any:

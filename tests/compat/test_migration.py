@@ -12,8 +12,9 @@ from megadistill.compat.formats import CURRENT_FORMAT, STORED_CONFIGS, read_form
 from megadistill.compat.kept_defaults import MARKERS, KeptDefaults, kept_defaults
 from megadistill.config import KINDS, CampaignConfig, RunConfig, kind_of, load, parse, read_tree
 from megadistill.launch.workflow.campaign import Campaign
+from megadistill.rundir import RunDir
 from tests.compat.support import contents
-from tests.tiny import sft_tree
+from tests.tiny import raft_tree, sft_tree
 
 FASTER = "optimizer={lr: 2e-5}"
 
@@ -136,3 +137,27 @@ def test_a_respelled_command_keeps_its_shards_until_it_is_changed(campaign, old,
         assert [command, *arguments] == new.split()
         resumed.begin()
     assert identities(campaign(work=[*new.split(), "more"])) != expected
+
+
+@pytest.mark.parametrize(
+    ("override", "balance", "digest"),  # Release 0.7 computed the digests.
+    [
+        ("seed=0", "ema", "d7a7298660ee75cc"),
+        ("algorithm.balance=ema", "ema", "d7a7298660ee75cc"),
+        ("algorithm.balance=fixed", "fixed", "0b88732b4e7f79db"),
+    ],
+)
+def test_a_raft_run_of_0_7_keeps_its_defaults_and_its_hash(campaign, override, balance, digest):
+    Path("run.yaml").write_text(json.dumps(raft_tree()))
+    old = {"teacher_prompt_style": "chat", "balance": balance, "weight": 1.0}
+    config = load(RunConfig, "run.yaml", {f"algorithm.{name}": old[name] for name in old})
+    run = RunDir.of(config)
+    run.create(config)
+    run.write_progress({"step": 1})
+    run.metrics_file.touch()
+    (run.path / "FORMAT").write_text("7\n")
+    for _ in range(2):  # The first pass migrates the run.
+        stage = campaign(run=["train", override]).stages["run"]
+        assert stage.digest == digest
+        stage.begin()
+        assert run.load_config().algorithm == config.algorithm

@@ -38,7 +38,7 @@ from megadistill.launch.workflow.commands import CommandArguments, with_resource
 from megadistill.launch.workflow.driver import WorkflowDriver
 from megadistill.launch.workflow.ownership import sole_writer
 from megadistill.launch.workflow.records import PLAN, Stage, read_plan, write_plan
-from megadistill.launch.workflow.run_stage import Gang, computed
+from megadistill.launch.workflow.run_stage import Gang, hashed_settings
 from megadistill.launch.workflow.shards import Shard
 from megadistill.launch.workflow.stages import BEGUN, ShardedStage
 from megadistill.launch.workflow.submit import submit_stages
@@ -120,7 +120,7 @@ class StagePlan:
         """
         if self.is_gang:
             config, run = self.open_run()
-            return self._without_split(computed(run.with_first_paths(config)))
+            return self._without_split(hashed_settings(run.with_first_paths(config), run))
         has_config = self.config.config is not None
         return self._without_split(self.config.read_config()) if has_config else None
 

@@ -12,6 +12,8 @@ from typing import Any, TextIO
 
 from pydantic_core import to_jsonable_python
 
+from megadistill.compat.changed_defaults import without_old_defaults
+from megadistill.compat.kept_defaults import kept_defaults
 from megadistill.config import RunConfig
 from megadistill.config.fields import Config
 from megadistill.launch.gang import submit_gang
@@ -59,6 +61,14 @@ def computed(value: Any, key: str = "") -> Any:
     if isinstance(value, list | tuple):
         return [computed(item, key) for item in value]
     return to_jsonable_python(value, fallback=str)
+
+
+def hashed_settings(config: RunConfig, run: RunDir) -> dict[str, Any]:
+    """Return the `computed` settings of a run, relative to the defaults that it began with."""
+    settings: dict[str, Any] = computed(config)
+    if not kept_defaults(run.path).inherits_settings:
+        return settings
+    return without_old_defaults(settings, run.as_begun(config).algorithm)
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -26,7 +26,7 @@ from megadistill.config.core_yaml import write_yaml
 from megadistill.config.fields import Config
 from megadistill.config.pipelines import PipelineConfig
 from megadistill.config.work import LimitsConfig
-from megadistill.launch.workflow.run_stage import Gang, computed
+from megadistill.launch.workflow.run_stage import Gang, hashed_settings
 from megadistill.launch.workflow.shards import Shard
 from megadistill.launch.workflow.stages import BEGUN, ShardedStage
 from megadistill.rundir import MAY_CHANGE, RunDir, changed_settings
@@ -92,7 +92,7 @@ class Workspace:
         """
         name = run_config.name
         run = RunDir.of(run_config)
-        settings = computed(run_config)
+        settings = hashed_settings(run_config, run)
         if settings.pop("minutes", None) is not None:  # Such a run continues with higher limits.
             del settings["steps"]
         text = json.dumps(settings)
