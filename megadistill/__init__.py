@@ -12,7 +12,6 @@ The names in `__all__` are the Python API. Each is imported on first use, and wi
 from importlib import import_module
 from typing import TYPE_CHECKING
 
-from megadistill.compat import importer
 from megadistill.support.media_packages import guard_against_broken_packages
 from megadistill.support.openmp import limit_spinning
 
@@ -84,5 +83,4 @@ else:  # hidden from type checkers, which would otherwise accept any misspelled 
 
 
 limit_spinning()
-importer.install()
 guard_against_broken_packages()

@@ -8,7 +8,7 @@ import yaml
 from pydantic import BaseModel
 
 from megadistill.algorithms.mopd import SCORES
-from megadistill.config import ConfigError, EvaluateConfig, algorithm, parse, schema
+from megadistill.config import ConfigError, EvaluateConfig, algorithm, data, parse
 from megadistill.config.distillation import BranchConfig
 from megadistill.data import sources
 from tests.tiny import Tree, camopd_tree, decisions, raft_tree, sft_tree
@@ -47,8 +47,8 @@ def test_every_algorithm_of_the_configuration_is_implemented(kind: str) -> None:
 
 
 def test_every_packaged_set_is_shipped() -> None:
-    for name in get_args(schema.PackagedSource.__annotations__["name"]):
-        pool = schema.PoolConfig(sources=[schema.PackagedSource(name=name)])
+    for name in get_args(data.PackagedSource.__annotations__["name"]):
+        pool = data.PoolConfig(sources=[data.PackagedSource(name=name)])
         assert next(sources.read_pool(pool)).messages
 
 
@@ -72,7 +72,7 @@ def test_every_kind_is_used_by_a_shipped_config_or_is_user_supplied() -> None:
     configs = Path(__file__).parents[1] / "configs"
     used = {found for path in configs.rglob("*.yaml") for found in kinds_in(path)}
     users_own = {"reasoning_gym", "file", "dataset", "custom"}
-    assert used | users_own >= kinds(algorithm.AlgorithmConfig) | kinds(schema.Source)
+    assert used | users_own >= kinds(algorithm.AlgorithmConfig) | kinds(data.Source)
 
 
 def kinds_in(path: Path) -> set[str]:

@@ -60,10 +60,12 @@ def submit(config: Source, overrides: Overrides = None, local: Local = False) ->
     submitted to Slurm before. The results of its refinements and evaluations are printed at the
     end, and by `megadistill report DIR`.
     """
+    from megadistill.compat.upgrade import upgrade_campaign
     from megadistill.launch.workflow.campaign import Campaign
 
     loaded = Campaign.load(config, overrides or ())
     check_stages(loaded)
+    upgrade_campaign(loaded)
     if local or (shutil.which("sbatch") is None and not loaded.was_submitted):
         if not loaded.run_here():
             return 1

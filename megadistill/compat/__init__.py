@@ -1,1 +1,1 @@
-"""Keeps the programs and the stored directories of earlier releases working."""
+"""Opens the stored directories of earlier releases."""

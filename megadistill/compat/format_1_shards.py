@@ -65,23 +65,6 @@ class _OldShard:
         return {row["index"]: row["rewrite"] for shard in shards for row in shard.rows()}
 
 
-def upgrade_call(folder: Path, call: dict[str, Any]) -> dict[str, Any]:
-    """Convert the contents of a format 1 `shard.json`, whose job may have been queued by 0.1."""
-    if "name" in call:
-        return call
-    if call["entry"].startswith(("megadistill.refine.", "megadistill.evaluate.")):
-        raise ValueError(
-            f"{folder}: version 0.1 submitted this shard. Run its `megadistill refine` or "
-            "`megadistill eval` command again, which keeps the finished rows."
-        )
-    return {
-        "entry": "megadistill.compat.v0_1:call_entry",
-        "arguments": {"entry": call["entry"], "arguments": call["arguments"]},
-        "name": f"{call['label']} [{folder.name}]" if call["label"] else folder.name,
-        "environment": {},
-    }
-
-
 def reusable_rows(output: Path) -> dict[int, Row]:
     """Return the rows that 0.1 computed for the shard with this output directory, by position."""
     stage = output.parent.parent.parent

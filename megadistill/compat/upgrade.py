@@ -1,4 +1,4 @@
-"""Opens directories of format 1, for the commands and for the adapters in `v0_2.py`."""
+"""Opens directories of format 1 for the commands."""
 
 import json
 from pathlib import Path
@@ -22,7 +22,9 @@ def read_plan(root: Path) -> records.StagesRecord:
 def upgrade_campaign(campaign: Campaign) -> None:
     """Make the stages that 0.1 began or finished count. Call it before the campaign begins."""
     check_root("runs_dir", campaign.root)
-    format_1_campaign.upgrade(campaign)
+    if campaign.root.exists():
+        with campaign.writing():
+            format_1_campaign.upgrade(campaign)
 
 
 def run_shard(path: Path) -> None:

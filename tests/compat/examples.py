@@ -1,4 +1,4 @@
-"""The Python examples in each release's README and manual, stored exactly as it showed them."""
+"""The Python examples in the last release's README and manual, stored exactly as it showed them."""
 
 import json
 import re
@@ -40,11 +40,10 @@ def kind_of(code):
 
 
 def of_kind(kind):
-    """List the distinct examples of all releases, in the order of the releases and their pages."""
+    """List the distinct examples, in the order of their pages."""
     codes = (
         "\n".join(lines) + "\n"
-        for version in RELEASES
-        for blocks in snapshot(version, "examples").values()
+        for blocks in snapshot(max(RELEASES), "examples").values()
         for lines in blocks
     )
     return [code for code in dict.fromkeys(codes) if kind_of(code) == kind]

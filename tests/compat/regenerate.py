@@ -332,16 +332,14 @@ def pack(work, archive):
             tar.addfile(member, io.BytesIO(content))
 
 
-def write_interface(version, source, work):
-    """Record the release's interface, known results and shipped configs."""
+def write_snapshots(version, source, work):
+    """Record the release's shipped configs and, for the last release, what its manual shows."""
     scripts = Path(__file__).parent
-    outputs = (FIXTURES / f"{version}-interface.json", work / "resolved_configs.json")
-    run_release(source, source, scripts / "interface.py", *outputs)
-    if version >= "0.7":
+    run_release(source, source, scripts / "resolved_configs.py", work / "resolved_configs.json")
+    if version == max(RELEASES):
+        write_examples(version, source)
         names = FIXTURES / f"{version}-names.json"
         run_release(source, source, scripts / "documented_names.py", names)
-    if version == "0.1":
-        run_release(source, source, scripts / "known_values.py", FIXTURES / "0.1-known_values.json")
     if version == "0.2":
         run_release(source, source, scripts / "old_rows.py", FIXTURES / "0.2-old_rows.json")
     ignored = shutil.ignore_patterns("*.json", "*.md")
@@ -370,8 +368,7 @@ def regenerate(version, scratch):
     archive = subprocess.run(command, cwd=REPOSITORY, check=True, capture_output=True).stdout
     with tarfile.open(fileobj=io.BytesIO(archive)) as tar:
         tar.extractall(source)
-    write_examples(version, source)
-    write_interface(version, source, work)
+    write_snapshots(version, source, work)
     write_directories(version, source, work)
     if version in STOPPED_RUNS:
         write_stopped_run(version, source, work)

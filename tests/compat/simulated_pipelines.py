@@ -23,18 +23,26 @@ from unittest import mock
 
 import psutil
 
-from megadistill.data.tokenizer import load_tokenizer  # The path that every release has.
 from megadistill.launch.workflow import phases
 from megadistill.launch.workflow.run_stage import Gang
 from megadistill.launch.workflow.stages import ShardedStage
-from megadistill.pipelines import machine  # The path that every release has.
-from megadistill.pipelines.recover import recover_program
-from megadistill.pipelines.specialize import specialize_program
 from tests.chat_templates import chat_tokenizer
 from tests.compat.support import HERE, run_cli, unpack
 from tests.inference.scripted import ScriptedEngine
 from tests.pipelines.simulation import TWO_CORES, Simulation
 from tests.tiny import write_model
+
+if __name__ == "__main__":  # Every release that this records has these paths.
+    from megadistill.data.tokenizer import load_tokenizer
+    from megadistill.pipelines.machine import Probe as DetectedHardware
+    from megadistill.pipelines.machine import probe as detect_hardware
+    from megadistill.pipelines.recover import recover_program
+    from megadistill.pipelines.specialize import specialize_program
+else:
+    from megadistill.data.tokens.tokenizer import load_tokenizer
+    from megadistill.pipelines.hardware.machine import DetectedHardware, detect_hardware
+    from megadistill.pipelines.recover.pipeline import recover_program
+    from megadistill.pipelines.specialize.pipeline import specialize_program
 
 INPUTS = Path(HERE, "inputs")
 OUTPUT = Path(HERE, "out")  # `Simulation` recognizes a pipeline's own models by this name.
@@ -314,8 +322,8 @@ def simulated(scenario, on_start=None, failing=None, keeps_best=True):
         stage.run.write_progress({"step": steps, "steps": steps, "done": True})
 
     # This also runs under the releases, so it uses their names where it must.
-    detected = machine.Probe(hardware=TWO_CORES, bf16=False)
-    detect = machine.probe.__name__
+    detected = DetectedHardware(hardware=TWO_CORES, bf16=False)
+    detect = detect_hardware.__name__
     size = scenario.memory_gib * 2**30
     memory = psutil.virtual_memory()._replace(total=size, available=size)
     with (

@@ -10,11 +10,11 @@ from pathlib import Path
 import pandas as pd
 import pytest
 
+from megadistill.compat.upgrade import read_plan
 from megadistill.config import KINDS, ConfigError, RunConfig, kind_of, load, read_tree
 from megadistill.config.core_yaml import write_yaml
 from megadistill.inference.blocks import read_rows_of
-from megadistill.launch.workflow.campaign import Campaign
-from megadistill.launch.workflow.staged_work import read_states
+from megadistill.launch.workflow.status import WorkflowState
 from megadistill.metrics import read_metrics
 from megadistill.rundir import MAY_CHANGE, RunDir, changed_settings, damaged_files
 from tests.compat import examples
@@ -244,21 +244,20 @@ def test_only_a_question_that_has_changed_is_asked_again(work, started, endpoint
     assert "changed" in prompt
 
 
+def statuses(root):
+    return [state.status for state in WorkflowState.of(root, read=read_plan).states()]
+
+
 def test_a_campaign_is_shown_and_resumed_without_running_a_stage(work, started):
     root = Path(HERE, "runs", "campaign")
     before = contents(work / "runs")
-    assert [state.status for state in read_states(root)] == ["done"] * 3
+    assert statuses(root) == ["done"] * 3
     assert run_cli("campaign status runs/campaign") == 0
     assert run_cli("campaign cancel runs/campaign") == 0
     assert contents(work / "runs") == before
     for line in ("campaign resume runs/campaign --local", "campaign campaign.yaml --local"):
         assert run_cli(line) == 0
-        assert [state.status for state in read_states(root)] == ["done"] * 3
-    assert started == []
-
-
-def test_a_campaign_resumes_from_python_too(work, started):
-    assert Campaign.load("runs/campaign").run_here()
+        assert statuses(root) == ["done"] * 3
     assert started == []
 
 

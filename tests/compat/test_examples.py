@@ -1,4 +1,4 @@
-"""The Python examples that each release documented run unchanged.
+"""The Python examples that the last release documented run unchanged.
 
 `test_directories.py` runs those that read a rollout log, on a log that today's trainer writes.
 """
@@ -23,7 +23,7 @@ from megadistill.evaluate.custom_metric import custom_score
 from megadistill.pipelines.choosing import comparison
 from megadistill.pipelines.report import delivery
 from megadistill.rundir import RunDir
-from megadistill.support.extensions import extension_problems, import_object
+from megadistill.support.extensions import extension_problems
 from tests.compat import examples, scripted_commands
 from tests.compat.simulated_pipelines import INPUTS, OUTPUT, Scenario, simulated
 from tests.compat.support import unpack
@@ -72,11 +72,11 @@ def test_the_examples_of_recover_and_specialize_run(monkeypatch, capsys):
 
     for code in examples.of_kind("pipeline"):
         outcome = examples.run(code)["outcome"]
-        assert outcome.returned == ("fit" if 'method="fit"' in code else "specialized")
-        assert outcome.metrics["domain"].figures.keys() >= {"base", "sft", "fit"}
+        assert outcome.returned == "fit"
+        assert outcome.metrics["domain"].figures.keys() >= outcome.models.keys()
     for code in examples.of_kind("outcome"):
         assert examples.run(code, {"megadistill": megadistill})["score"].value == pytest.approx(0.8)
-    assert len(outcomes) == 4
+    assert len(outcomes) == 2
     assert "'recovered': " in capsys.readouterr().out
 
 
@@ -98,7 +98,7 @@ def stored_run():
     return RunDir(Path("runs/camopd"))
 
 
-def test_the_examples_that_submit_a_run_work(stored_run, monkeypatch, capsys):
+def test_the_examples_that_submit_a_run_work(stored_run, monkeypatch):
     submitted = []
 
     def finish_at_once(config, run):
@@ -120,9 +120,7 @@ def test_the_examples_that_submit_a_run_work(stored_run, monkeypatch, capsys):
     for code in examples.of_kind("submission"):
         shutil.rmtree("runs/new", ignore_errors=True)
         examples.run(code, variables)
-    assert {config.cluster.partition for config in submitted} == {None, "hopper"}
-    assert {config.optimizer.lr for config in submitted} == {0.01, 1e-6, 2e-6, 4e-6, 5e-6}
-    assert "student.path: found './no-such-model'" in capsys.readouterr().out
+    assert {config.optimizer.lr for config in submitted} == {0.01, 1e-6, 4e-6}
 
 
 def test_the_complete_scripts_run(stored_run, monkeypatch, capsys):
@@ -149,11 +147,6 @@ def mopd(**branch):
 
 def select(algorithm, gaps):
     return algorithm.select([make_scored([-9.0], [-9.0 + gap], prompt_id="a") for gap in gaps])
-
-
-def use_algorithm_factory():
-    algorithm = import_object("mine:make")(run_with(**mopd()), None, {})
-    assert select(algorithm, (0.1, -0.9, 0.4)).selected == [1, 2]
 
 
 def use_algorithm():
@@ -192,7 +185,6 @@ def use_metric():
 
 
 USES = {
-    "Strongest": use_algorithm_factory,
     "GroupBaseline": use_algorithm,
     "clipped_k3": use_loss,
     "sums": use_source,

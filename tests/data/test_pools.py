@@ -15,11 +15,11 @@ from megadistill.config.data import DataConfig, FileSource, PackagedSource, Pool
 from megadistill.data.pools import (
     PromptPool,
     answer_ids,
-    is_heldout,
     make_pools,
     stable_hash,
 )
 from megadistill.data.sources import read_pool
+from megadistill.data.split import is_heldout
 from megadistill.types import Prompt
 from tests.tiny import make_prompt, make_tokenizer
 

@@ -6,8 +6,8 @@ from pathlib import Path
 import pytest
 
 from megadistill.config import EvaluateConfig, RunConfig, load, parse
-from megadistill.data.pools import is_heldout
 from megadistill.data.sources import OPTIONS, read_pool
+from megadistill.data.split import is_heldout
 from megadistill.evaluate.benchmarks import get_benchmark, read_items
 from megadistill.evaluate.benchmarks.letters import final_letter
 from megadistill.evaluate.benchmarks.medical import choice_item, score

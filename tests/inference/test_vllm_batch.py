@@ -19,7 +19,7 @@ import json, sys
 from pathlib import Path
 import torch  # before the engine's variables are set, as a tokenizer does
 torch.set_num_threads(2)
-from megadistill.config.refine import EngineConfig
+from megadistill.config.inference import EngineConfig
 from megadistill.inference.engine import start_batch_engine
 from megadistill.inference.requests import BatchRequest, SamplingParams
 from megadistill.rollout.backend.vllm_arguments import EngineSettings

@@ -16,7 +16,6 @@ from megadistill.algorithms.coherence import coherence, interference
 from megadistill.config.algorithm import CamopdConfig, SelectiveBranchConfig
 from megadistill.config.schema import BatchConfig, ModelConfig, OptimizerConfig, ParallelConfig
 from megadistill.convert.families import read_spec
-from megadistill.data.batching.packing import PackingRules
 from megadistill.head import VocabularyHead
 from megadistill.losses import answer_conditioned, full_vocabulary, policy_gradient
 from megadistill.megatron.engine import STUDENT, Engine
@@ -68,22 +67,6 @@ def test_a_single_process_engine_reports_its_rank_and_size(engine: Engine) -> No
 
 def test_scoring_an_empty_batch_returns_an_empty_list(engine: Engine) -> None:
     assert engine.score(STUDENT, []) == []
-
-
-def test_the_helpers_of_version_0_2_regroup_and_check_samples(engine: Engine) -> None:
-    from megadistill.megatron.samples import check_samples
-    from megadistill.megatron.scoring import by_sample, own_batches
-
-    samples = [
-        Sample(span=span, weights_R=np.ones(span.num_scored, np.float32))
-        for span in random_spans((9, 14, 5))
-    ]
-    batches = own_batches(samples, PackingRules(max_tokens=16), engine.world)
-    targets = by_sample(samples, batches, [batch.targets_W for batch in batches], engine.world)
-    for sample, targets_R in zip(samples, targets, strict=True):
-        assert targets_R.tolist() == sample.span.token_ids_N[-sample.span.num_scored :].tolist()
-    with pytest.raises(ValueError, match=r"samples\[0\].weights_R"):
-        check_samples([replace(samples[0], weights_R=np.ones(99, np.float32))], len)
 
 
 def test_spans_without_scored_tokens_keep_their_place(engine: Engine) -> None:

@@ -29,7 +29,7 @@ from megadistill.rollout.sampler import Sampler
 from megadistill.rundir import RunDir
 from megadistill.trainer.collect import OnPolicyCollector
 from megadistill.trainer.loop import learning_rate, train
-from megadistill.trainer.parts import Parts, TrainerParts
+from megadistill.trainer.parts import TrainerParts
 from megadistill.trainer.pending import restore_pending
 from megadistill.trainer.rollout_log import open_rollout_log
 from megadistill.trainer.state import RunState, restore
@@ -245,18 +245,6 @@ def test_a_run_is_marked_done_before_it_waits_for_wandb(tmp_path, monkeypatch):
     )
     stage.train()
     assert was_done == [True]
-
-
-def test_a_program_can_assign_its_parts_as_in_earlier_releases(tmp_path: Path) -> None:
-    expected = attempt(tmp_path / "new").train()
-    stage = attempt(tmp_path / "old")
-    parts = Parts(stage.run, stage.parts.config, stage.parts.engine)
-    for name in ("algorithm", "collector", "sampler", "metrics", "heldout"):
-        setattr(parts, name, getattr(stage.parts, name))
-    train(parts, stage.state)
-    assert list(map(numbers, stage.rows)) == list(map(numbers, expected.rows))
-    assert parts.published == 5
-    assert stage.run.rollout_file(5).exists()
 
 
 def test_a_step_with_a_non_finite_gradient_is_skipped(tmp_path: Path) -> None:
