@@ -191,8 +191,8 @@ def paired_bootstrap(
 
 def paired_difference(first_I: Array, second_I: Array, weights_AI: Array) -> Interval:
     """Compute a 95% paired bootstrap interval of the first weighted mean minus the second."""
-    first, second = _paired_means([first_I, second_I], weights_AI)
-    return _percentile_interval(first - second)
+    first, second = paired_means([first_I[None], second_I[None]], weights_AI)
+    return percentile_interval(first - second)
 
 
 def paired_ratio(
@@ -203,26 +203,30 @@ def paired_ratio(
     Returns None unless the denominator is significantly different from zero, because the interval
     would then be unbounded.
     """
-    value, full, zero = _paired_means([value_I, full_I, zero_I], weights_AI)
+    value, full, zero = paired_means([value_I[None], full_I[None], zero_I[None]], weights_AI)
     sign = np.sign(full[0] - zero[0])
     denominators = sign * (full - zero)
     p_value = compare(full_I[None], zero_I[None], weights_AI[1:], seed=0)
     if p_value >= 0.05 or (denominators <= 0).mean() >= 0.024:
         return None
     # A denominator that crosses zero must make the ratio extreme instead of flipping its sign.
-    return _percentile_interval(sign * (value - zero) / np.maximum(denominators, 1e-12))
+    return percentile_interval(sign * (value - zero) / np.maximum(denominators, 1e-12))
 
 
-def _paired_means(arrays: Sequence[Array], weights_AI: Array) -> Array:
-    """Return a row for each array: its weighted mean, followed by those of shared resamples."""
+def paired_means(arrays: Sequence[Array], weights_AI: Array, *, seed: int = 0) -> Array:
+    """Return a row for each [S, I] array: its weighted mean, then those of shared resamples.
+
+    Only the items that have a weight in every array count.
+    """
     counted_I = (weights_AI > 0).all(0)
-    values_AI = np.stack(arrays)[:, counted_I]
+    arrays = [values_SI[:, counted_I] for values_SI in arrays]
     weights_AI = weights_AI[:, counted_I]
-    means_AB = bootstrap_means(list(values_AI[:, None]), weights_AI, seed=0)
+    values_AI = np.stack([values_SI.mean(0) for values_SI in arrays])
+    means_AB = bootstrap_means(arrays, weights_AI, seed=seed)
     return np.column_stack([np.average(values_AI, axis=1, weights=weights_AI), means_AB])
 
 
-def _percentile_interval(estimates: Array) -> Interval:
+def percentile_interval(estimates: Array) -> Interval:
     """Summarize an estimate that is followed by its bootstrap replicates."""
     low, high = np.quantile(estimates[1:], (0.025, 0.975))
     return Interval(value=float(estimates[0]), low=float(low), high=float(high))

@@ -11,10 +11,8 @@ from typing import Self
 import numpy as np
 
 from megadistill.report import stats
-from megadistill.report.stats import Array, Interval
+from megadistill.report.stats import Array, Interval, percentile_interval
 from megadistill.study.scores import BenchmarkScores
-
-TAILS = (0.025, 0.975)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -38,28 +36,16 @@ class Sample:
         )
 
 
-def resampled_means(samples: Sequence[Sample], seed: int = 0) -> list[Array]:
+def resampled_means(samples: Sequence[Sample], seed: int = 0) -> Array:
     """Return each sample's mean and its bootstrap replicates, on the items that all have."""
     weights_AI = np.stack([sample.weights_I for sample in samples])
-    counted_I = (weights_AI > 0).all(0)
-    weights_AI = weights_AI[:, counted_I]
-    arrays = [sample.values_SI[:, counted_I] for sample in samples]
-    replicates = stats.bootstrap_means(arrays, weights_AI, seed=seed)
-    return [
-        np.append(np.average(values_SI.mean(0), weights=weights_I), means)
-        for values_SI, weights_I, means in zip(arrays, weights_AI, replicates, strict=True)
-    ]
-
-
-def _summarize(estimates_B: Array) -> Interval:
-    low, high = np.quantile(estimates_B[1:], TAILS)
-    return Interval(value=float(estimates_B[0]), low=float(low), high=float(high))
+    return stats.paired_means([sample.values_SI for sample in samples], weights_AI, seed=seed)
 
 
 def difference(first: Sample, second: Sample) -> Interval:
     """Estimate the first mean minus the second."""
     first_B, second_B = resampled_means([first, second])
-    return _summarize(first_B - second_B)
+    return percentile_interval(first_B - second_B)
 
 
 def p_value(first: Sample, second: Sample) -> float:
@@ -75,9 +61,9 @@ def share(sample: Sample, *, zero: Sample, full: Sample) -> Interval | None:
     """
     sample_B, zero_B, full_B = resampled_means([sample, zero, full])
     gaps_B = full_B - zero_B
-    if np.quantile(gaps_B, TAILS[0]) <= 0:
+    if np.quantile(gaps_B, 0.025) <= 0:
         return None
-    return _summarize((sample_B - zero_B) / np.maximum(gaps_B, np.finfo(float).eps))
+    return percentile_interval((sample_B - zero_B) / np.maximum(gaps_B, np.finfo(float).eps))
 
 
 def lead_at_equal_domain_score(
@@ -97,7 +83,7 @@ def lead_at_equal_domain_score(
     if not domain_BP[0, 0] <= domain_B[0] <= domain_BP[0].max():
         return None
     equal_B = np.array(list(map(_first_crossing, domain_B, domain_BP, general_BP)))
-    return _summarize(equal_B), _summarize(general_B - equal_B)
+    return percentile_interval(equal_B), percentile_interval(general_B - equal_B)
 
 
 def _first_crossing(level: float, xs: Array, ys: Array) -> float:
