@@ -167,11 +167,6 @@ class RecoverConfig(PipelineConfig):
     """
 
     @property
-    def asks_for_teaching(self) -> bool:
-        """Whether mixed use or thinking was explicitly requested. It is public since 0.5."""
-        return self.asks_for_mixed_use or self.domain_thinking is True
-
-    @property
     def fits_first(self) -> bool:
         return self.method in ("auto", "fit") and self.start is None
 

@@ -12,7 +12,6 @@ from megadistill.data.batching.packing import (
     empty_micro_batch,
     micro_batch,
     plan_micro_batches,
-    shares,
 )
 from megadistill.megatron.hidden import join_columns
 from megadistill.megatron.world import World
@@ -57,16 +56,6 @@ def replica_batches(samples: Sequence[Sample], rules: PackingRules, world: World
     """Plan at least one micro-batch for the replica's samples. Must be called on all ranks."""
     plan = plan_micro_batches([sample.span for sample in samples], range(len(samples)), rules)
     return MicroBatches(samples=samples, plan=padded(plan, world), rules=rules, world=world)
-
-
-def local_micro_batches(
-    samples: Sequence[Sample], rules: PackingRules, world: World
-) -> list[MicroBatch]:
-    """Pack this replica's share of a whole batch at once. Must be called on all ranks."""
-    spans = [sample.span for sample in samples]
-    indices = shares(spans, world.groups.dp.size(), rules)[world.groups.dp.rank()]
-    plan = padded(plan_micro_batches(spans, indices, rules), world)
-    return list(MicroBatches(samples=samples, plan=plan, rules=rules, world=world))
 
 
 def padded(work: list[list[Value]], world: World) -> list[list[Value]]:

@@ -37,7 +37,7 @@ from megadistill.losses import (
 )
 from megadistill.losses.divergence_rows import LOGPROBS
 from megadistill.megatron import export, scoring, training
-from megadistill.megatron.batches import local_micro_batches
+from megadistill.megatron.batches import replica_batches
 from megadistill.megatron.engine import STUDENT, Engine
 from megadistill.types import (
     FloatArray,
@@ -131,7 +131,7 @@ def _sharing(engine: Engine) -> dict[str, float]:
     batch = engine.config.batch.model_copy(update={"share_prefixes": True})
     with patch.object(engine, "config", engine.config.model_copy(update={"batch": batch})):
         shared = computed()
-        batches = local_micro_batches(samples, engine._rules, engine.world)
+        batches = replica_batches(samples, engine._rules, engine.world)
         shares = any(one.copies_A is not None for one in batches)
         assert any(engine.join([shares])) == (engine.config.parallel.cp == 1)
     pairs = zip(("shared", "shared gradient"), shared, computed(), strict=True)
