@@ -98,16 +98,6 @@ def assert_includes(new, old, path=""):
         assert new == old, f"{path}: found {new!r}, expected {old!r}"
 
 
-def key_paths(value, path=""):
-    """List the path of every key in a JSON value. All items of a list share one path."""
-    if isinstance(value, list):
-        return {found for item in value for found in key_paths(item, f"{path}[]")}
-    if not isinstance(value, dict):
-        return set()
-    nested = (key_paths(child, f"{path}.{key}") for key, child in value.items())
-    return {f"{path}.{key}" for key in value}.union(*nested)
-
-
 class ScriptedEndpoint(ThreadingHTTPServer):
     """An OpenAI-compatible server on loopback that answers, fuses and judges by fixed rules."""
 

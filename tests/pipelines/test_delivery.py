@@ -130,28 +130,14 @@ def test_the_page_the_card_and_the_results_have_the_same_figures(tmp_path):
 
 
 @pytest.mark.parametrize(
-    ("command", "made", "notes"),
+    ("command", "made"),
     [
-        (
-            "specialize",
-            {"base": "base", "specialized": "raft"},
-            dict.fromkeys(("sft", "fit", "raft", "fit_ifeval_difference"), "--method all"),
-        ),
-        (
-            "recover",
-            {key: key for key in ("base", "specialist", "recovered")},
-            {"average": "without --minutes", "ifeval_regained": "ifeval=64"},
-        ),
-        (
-            "recover",
-            {key: key for key in ("base", "specialist")},
-            dict.fromkeys(("average", "recovered", "domain_kept", "gain_kept"), "verdict"),
-        ),
+        ("specialize", {"base": "base", "specialized": "raft"}),
+        ("recover", {key: key for key in ("base", "specialist", "recovered")}),
+        ("recover", {key: key for key in ("base", "specialist")}),
     ],
 )
-def test_a_released_key_that_was_not_computed_has_a_note_but_no_row(
-    tmp_path, monkeypatch, command, made, notes
-):
+def test_the_results_hold_only_what_was_measured(tmp_path, monkeypatch, command, made):
     monkeypatch.setattr(results_page, "_charts", lambda *_: [])
     tested = {key: on_test_rows(tmp_path, like) for key, like in made.items()}
     returned = next(iter(made.keys() - {"base", "specialist"}), None)
@@ -159,27 +145,15 @@ def test_a_released_key_that_was_not_computed_has_a_note_but_no_row(
         specialization(tmp_path), command=command, tested=tested, returned=returned, verdict=""
     )
     workspace = workspace_in(tmp_path, command)
-    delivered = deliver(workspace, findings)
+    outcome = deliver(workspace, findings)
+    assert pickle.loads(pickle.dumps(Outcome.read(workspace.root))) == outcome
     stored = json.loads((workspace.root / "results.json").read_text())
-    for outcome in (delivered, pickle.loads(pickle.dumps(Outcome.read(workspace.root)))):
-        assert outcome == delivered
-        figures = {name: one.figure for name, one in outcome.headlines.items()}
-        figures |= outcome.metrics["domain"].figures
-        for key, advice in notes.items():
-            assert figures[key].value is None
-            assert advice in figures[key].note
-        assert "ifeval=64" in outcome.metrics["ifeval"].figures["base"].note
-        assert list(outcome.models) == list(outcome.examples[-1].answers) == list(made)
-        for model, note in outcome.omitted.items():
-            assert outcome.models[model] == stored["models"][model] == ""
-            assert math.isnan(outcome.examples[-1].answers[model].score)
-            assert stored["examples"][-1]["answers"][model]["score"] is None
-            figure = stored["metrics"]["general_kl"]["figures"][model]
-            assert (figure["value"], figure["unit"], figure["note"]) == (None, "nats", note)
-        with pytest.raises(KeyError):
-            outcome.models["typo"]
-    pages = [delivered.report, *workspace.root.glob("model/README.md")]
-    for text in (delivered.summary, *(page.read_text() for page in pages)):
+    assert list(stored["models"]) == list(stored["examples"][-1]["answers"]) == list(made)
+    assert list(stored["metrics"]["domain"]["figures"]) == list(made)
+    assert "ifeval" not in stored["metrics"]
+    assert all(headline.figure.count for headline in outcome.headlines.values())
+    pages = [outcome.report, *workspace.root.glob("model/README.md")]
+    for text in (outcome.summary, *(page.read_text() for page in pages)):
         assert not re.search(r"IF-Eval|n/a|>not measured|minus SFT", text)
 
 

@@ -22,10 +22,8 @@ from megadistill.pipelines.report.outcome import (
     RESULTS_FILE,
     Example,
     Outcome,
-    with_blank_lookups,
 )
 from megadistill.pipelines.report.refusals import lost_refusals, refusal_caveats, refusal_warnings
-from megadistill.pipelines.report.released_keys import with_released_keys
 from megadistill.pipelines.report.results_card import results_card
 from megadistill.pipelines.report.results_page import results_page
 from megadistill.pipelines.scores.findings import Findings
@@ -59,10 +57,8 @@ def deliver(workspace: Workspace, findings: Findings) -> Outcome:
         card = results_card(workspace.config, outcome)
         _place(workspace, source, root / MODEL_DIR, card)
     write_atomic(outcome.report, page)
-    # The page and the card show only what was measured.
-    outcome = with_released_keys(outcome, dict(workspace.config))
     outcome.write(root)
-    return with_blank_lookups(outcome)
+    return outcome
 
 
 def _with_placed_adapter(workspace: Workspace, findings: Findings) -> Findings:

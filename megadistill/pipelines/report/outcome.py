@@ -9,12 +9,12 @@ from typing import Annotated, Literal
 
 from pydantic import ConfigDict, Field, TypeAdapter, with_config
 
+from megadistill.compat.format_7_results import without_blank_models
 from megadistill.diagnosis import table
 from megadistill.diagnosis.conversation_table import ConversationTable
 from megadistill.diagnosis.results import AbilityResult, Diagnosis
 from megadistill.evaluate.abilities import PROVENANCE
 from megadistill.fitting.adapter_checks import ADAPTER_DIR
-from megadistill.pipelines.report import model_tables
 from megadistill.pipelines.scores.findings import ADAPTER, Candidate, Choice
 from megadistill.pipelines.scores.measurement import Answer
 from megadistill.support.atomic import write_atomic
@@ -82,7 +82,7 @@ class Metric:
 
     title: str
     figures: Mapping[str, Figure]
-    """The figure of each model, by its key in `Outcome.models` or `Outcome.omitted`."""
+    """The figure of each model, by its key in `Outcome.models`."""
     scope: str
     """The items measured, such as "100 of 541 prompts"."""
     meaning: str
@@ -90,7 +90,7 @@ class Metric:
 
     @property
     def is_measured(self) -> bool:
-        """Whether any model was measured. If not, each figure's note says how to get it."""
+        """Whether any model was measured."""
         return any(figure.count for figure in self.figures.values())
 
 
@@ -168,8 +168,8 @@ class Outcome:
     """`domain`, `general_kl`, `ended`, `general_full`, and each benchmark by its name.
 
     `refusal` and `over_refusal` are the shares of harmful and harmless requests that are refused.
-    `recover` adds `text_agreement` if it does not trust the domain metric. `ifeval` is present
-    unless that setting is 0, but has no values if the plan had no time for it.
+    `recover` adds `text_agreement` if it does not trust the domain metric. `ifeval` is absent
+    if that setting is 0, or if the plan had no time for it.
     """
     headlines: Mapping[str, Headline]
     """`general_kl_regained`, `ifeval_regained`, `gain_kept` and `domain_kept` for `recover`.
@@ -177,8 +177,8 @@ class Outcome:
     An adapter adds `adapter_domain_kept` and `adapter_general_kl_kept`.
 
     For `specialize`, they are the fit minus SFT (`fit_domain_difference`, ...) and RAFT minus SFT
-    (`domain_difference`, `general_kl_difference`, ...). With the default method, which makes none
-    of these models, they have no value.
+    (`domain_difference`, `general_kl_difference`, ...). The default method makes none of these
+    models. A headline is absent unless its models were measured.
     """
     abilities: Mapping[str, AbilityOutcome] = field(default_factory=dict)
     """The results of `recover` on each probed ability, by a name such as `tool_calls`."""
@@ -202,12 +202,6 @@ class Outcome:
     """The errors of the stages that failed without stopping the pipeline."""
     adapter_dir: Annotated[Path | None, Field(exclude_if=lambda path: path is None)] = None
     """The PEFT adapter that imitates the returned model. Its key in `models` is `adapter`."""
-    omitted: Mapping[str, str] = field(default_factory=dict)
-    """The models that earlier releases made and this run did not, each with how to get it.
-
-    Their figures have no value. Looking one up in `models`, `conversations` or `examples` gives a
-    blank entry, whose scores are NaN, but iterating over those tables skips it.
-    """
 
     @property
     def is_complete(self) -> bool:
@@ -224,18 +218,13 @@ class Outcome:
                 f"{root}: found no {RESULTS_FILE}. Rerun `megadistill recover` or `megadistill "
                 "specialize` to finish the work."
             )
-        outcome = as_kind(cls, model_tables.without_blank_entries(results), root / RESULTS_FILE)
-        if "omitted" not in results:  # Version 0.6 or earlier wrote it.
-            from megadistill.pipelines.report.released_keys import with_released_keys  # noqa: PLC0415 - it imports this module
-
-            record = read_json(root / "inputs.json") or {}
-            outcome = with_released_keys(outcome, record.get("settings", {}))
+        outcome = as_kind(cls, without_blank_models(results), root / RESULTS_FILE)
         model_dir = outcome.model_dir and root / MODEL_DIR  # The directory may have been moved.
         closest = outcome.closest_dir
         if closest is not None and closest.is_relative_to(outcome.report.parent):
             closest = root / closest.relative_to(outcome.report.parent)
         return replace(
-            with_blank_lookups(outcome),
+            outcome,
             model_dir=model_dir,
             closest_dir=closest,
             adapter_dir=outcome.adapter_dir and root / ADAPTER_DIR,
@@ -244,7 +233,7 @@ class Outcome:
 
     def write(self, output: Path) -> None:
         """Write `results.json`, which marks the pipeline as finished."""
-        results = model_tables.with_blank_entries(json.loads(TypeAdapter(Outcome).dump_json(self)))
+        results = json.loads(TypeAdapter(Outcome).dump_json(self))
         write_atomic(output / RESULTS_FILE, json.dumps(results, indent=1, ensure_ascii=False))
 
     @property
@@ -308,15 +297,6 @@ class Outcome:
         if self.adapter_dir is not None:
             yield f"Adapter: {self.adapter_dir}"
         yield f"Report: {self.report}"
-
-
-def with_blank_lookups(outcome: Outcome) -> Outcome:
-    """Let the omitted models be looked up in every table that has an entry per model."""
-    tables = {
-        name: model_tables.with_blank_lookups(getattr(outcome, name), outcome.omitted)
-        for name in model_tables.FIELDS
-    }
-    return replace(outcome, **tables)
 
 
 def best_model_setting(method: str) -> str:
