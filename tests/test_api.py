@@ -178,19 +178,7 @@ def test_an_invalid_copy_of_a_config_is_rejected(config):
         submit(config.model_copy(update={"batch": misspelled}), dry_run=True)
 
 
-def test_the_keywords_of_earlier_releases_work(run_dir):
-    assert submit(config_path=run_dir.path, verb="train", dry_run=True).run_dir == run_dir.path
-    with pytest.raises(ValueError, match="verb: found 'eval'"):
-        submit(run_dir.path, verb="eval")
-    run_dir.write_progress({"step": 3, "steps": 3, "done": True})
-    assert run_here(source=run_dir.path) == run_here(config_path=run_dir.path) == 0
-
-
-def test_a_missing_repeated_or_foreign_config_is_a_type_error(config):
-    with pytest.raises(TypeError, match=r"^config: "):
-        submit()
-    with pytest.raises(TypeError, match=r"^config, config_path: "):
-        submit(config, config_path="other.yaml")
+def test_another_kind_of_config_is_a_type_error():
     with pytest.raises(TypeError, match="found EvaluateConfig"):
         run_here(EvaluateConfig.model_construct())
 

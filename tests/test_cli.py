@@ -39,7 +39,7 @@ ROOT_COMMAND = typer.main.get_command(app)
 LINES = [[name] for name in ROOT_COMMAND.commands]
 LINES += [[name, verb] for name in FAMILIES for verb in FAMILIES[name]]
 HIDDEN = {
-    "": {"node", "job-config", "job-setup", "shard", "prepare-model", "probe"},
+    "": {"node", "job-config", "job-setup", "shard"},
     "campaign": {"status", "cancel"},
 }
 
@@ -105,17 +105,6 @@ def test_top_level_help_is_grouped_by_task(capsys):
     assert "  recover  " in sections["Recipes (experimental)"]
 
 
-@pytest.mark.parametrize(
-    ("command", "new", "old"),
-    [("eval compare", "--max-missing-fraction", "--most-holes"), ("report", "--plot", "--picture")],
-)
-def test_help_shows_only_the_new_name_of_an_option(command, new, old, capsys):
-    assert run_cli(*command.split(), "--help") == 0
-    text = capsys.readouterr().out
-    assert new in text
-    assert old not in text
-
-
 def test_the_help_of_recover_names_the_settings_that_size_its_checks(capsys):
     assert run_cli("recover", "--help") == 0
     assert {"probes=N", "ifeval=N"} <= set(capsys.readouterr().out.split())
@@ -129,27 +118,18 @@ def test_help_names_the_stages_of_verify(capsys):
 
 
 @pytest.mark.parametrize(
-    ("before", "now"),
+    ("short", "full"),
     [
         ("campaign CONFIG --local k=v", "campaign submit CONFIG --local k=v"),
         ("campaign --local CONFIG", "campaign submit --local CONFIG"),
         ("eval CONFIG k=v", "eval run CONFIG k=v"),
-        ("eval --compare --output DIR a b", "eval compare --output DIR a b"),
-        ("eval a b --compare --confidence 0.9", "eval compare a b --confidence 0.9"),
-        ("eval --compare run b", "eval compare run b"),
-        ("eval compare a --most-holes 0.2", "eval compare a --max-missing-fraction 0.2"),
-        ("report RUN --picture a.png", "report RUN --plot a.png"),
         ("convert fit A B --domain D rounds=1", "fit A B --domain D rounds=1"),
-        ("probe RUN --every k=v", "gradients RUN --every k=v"),
-        ("prepare-model org/name", "download org/name"),
-        ("submit train CONFIG k=v", "submit CONFIG k=v"),
-        ("submit --dry-run train CONFIG more.yaml", "submit CONFIG more.yaml --dry-run"),
         ("campaign --local resume DIR", "campaign resume DIR --local"),
         ("convert --model hf fapm A B", "convert fapm A B --model hf"),
     ],
 )
-def test_legacy_spellings_are_equivalent(
-    before: str, now: str, monkeypatch: pytest.MonkeyPatch
+def test_both_forms_of_a_command_line_are_equivalent(
+    short: str, full: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     called = []
     monkeypatch.setattr(
@@ -157,23 +137,14 @@ def test_legacy_spellings_are_equivalent(
         "invoke",
         lambda _, ctx: called.append((ctx.command.callback.__wrapped__, ctx.params)),
     )
-    for line in (before, now):
+    for line in (short, full):
         assert run_cli(*line.split()) == 0
     assert called[0] == called[1]
 
 
-def test_a_run_directory_called_train_can_be_submitted(tmp_path, monkeypatch, capsys):
-    monkeypatch.chdir(tmp_path)
-    RunDir(tmp_path / "train").create(make_config(camopd_tree(name="resumed")))
-    other = write(tmp_path / "other.yaml", camopd_tree(name="other"))
-    for words, name in (([], "resumed"), (["name=renamed"], "renamed"), ([other], "other")):
-        assert run_cli("submit", "train", *words, "--dry-run") == 0
-        assert f"--job-name={name}\n" in capsys.readouterr().out
-
-
 def test_a_command_line_is_validated_without_running_it() -> None:
     check_words("key", ["train", "nowhere.yaml", "steps=3"])
-    check_words("key", ["eval", "--compare", "a"])
+    check_words("key", ["eval", "compare", "a"])
     for words, said in {
         ("train",): "Missing argument 'CONFIG'",
         ("trian", "a"): "No such command 'trian'. Did you mean 'train'?",
@@ -222,7 +193,7 @@ def test_the_module_runs_as_a_command() -> None:
     assert re.fullmatch(r"megadistill: nowhere: .*config\.yaml.*run directory.*\n", done.stderr)
 
 
-@pytest.mark.parametrize("verb", [["train"], ["config", "show"], ["submit", "train"]], ids=" ".join)
+@pytest.mark.parametrize("verb", [["train"], ["config", "show"], ["submit"]], ids=" ".join)
 def test_an_invalid_config_prints_one_message_and_exits_with_code_2(
     verb: list[str], tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -235,7 +206,7 @@ def test_an_invalid_config_prints_one_message_and_exits_with_code_2(
     assert [line.split(":")[0].strip() for line in lines[1:3]] == ["steps", "bogus"]
 
 
-@pytest.mark.parametrize("verb", [["train"], ["submit"], ["submit", "train"]], ids=" ".join)
+@pytest.mark.parametrize("verb", [["train"], ["submit"]], ids=" ".join)
 def test_missing_models_are_found_before_anything_starts(
     verb: list[str], tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -256,7 +227,7 @@ def test_an_invalid_on_export_command_is_reported_before_anything_starts(
 
 
 @pytest.mark.parametrize(
-    "arguments", [[], ["dance"], ["train"], ["submit", "train"], ["convert", "jax", "a", "b"]]
+    "arguments", [[], ["dance"], ["train"], ["submit"], ["convert", "jax", "a", "b"]]
 )
 def test_an_invalid_command_line_prints_usage_and_exits_with_code_2(
     arguments: list[str], capsys: pytest.CaptureFixture[str]
@@ -579,7 +550,7 @@ def test_report_writes_the_plot_to_the_given_path(
 ) -> None:
     assert run_cli("report", str(run.path)) == 0
     assert (run.report / "effect.png").exists()
-    assert run_cli("report", str(run.path), "--picture", str(tmp_path / "mine.png")) == 0
+    assert run_cli("report", str(run.path), "--plot", str(tmp_path / "mine.png")) == 0
     assert (tmp_path / "mine.png").exists()
     assert str(tmp_path / "mine.png") in capsys.readouterr().out
 

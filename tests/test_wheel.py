@@ -113,7 +113,7 @@ def test_the_installed_command_copies_checks_and_tries_a_recipe(
     recipe = "configs/embedded/camopd_medical.yaml"
     assert run(command, "config", "check", recipe, cwd=tmp_path) == "1 of 1 files are valid\n"
     assert "--help" in run(command, "train", "--help", cwd=tmp_path)
-    tried = run(command, "submit", "train", recipe, "--dry-run", cwd=tmp_path)
+    tried = run(command, "submit", recipe, "--dry-run", cwd=tmp_path)
     assert "#SBATCH --job-name=camopd_medical_embedded" in tried
     assert f'exec "$@"\' node {python}' in tried
     assert "2 trainer rank(s), 2 engine(s), 1 node(s)" in tried

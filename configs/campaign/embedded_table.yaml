@@ -11,7 +11,7 @@ include: ../clusters/_local.yaml
 name: embedded_table
 stages:
   model:
-    command: prepare-model
+    command: download
     resources: {exclusive: false, memory_gib: 6}
   specialist:
     command: train

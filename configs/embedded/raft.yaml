@@ -9,7 +9,7 @@
 include: ../clusters/_local.yaml
 name: raft_embedded
 stages:
-  model: {command: prepare-model, resources: {exclusive: false, memory_gib: 6}}
+  model: {command: download, resources: {exclusive: false, memory_gib: 6}}
   refine: {command: refine, config: configs/embedded/raft_refine.yaml, needs: [model]}
   # The runs are sequential because each needs 15 GB of memory while it saves.
   sft_0: &sft
@@ -36,7 +36,7 @@ stages:
       - runs/raft_embedded_raft_1
       - runs/raft_embedded_raft_2
       - --page=runs/raft_embedded/comparison.html
-      - --picture=runs/raft_embedded/comparison.png
+      - --plot=runs/raft_embedded/comparison.png
     needs: [raft_2]
     resources: {exclusive: false, memory_gib: 6}
   evaluate:

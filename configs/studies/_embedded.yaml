@@ -3,7 +3,7 @@
 # Runs execute one at a time, because each needs 20 GB of memory.
 include: ../clusters/_local.yaml
 before:
-  model: {command: prepare-model, resources: {exclusive: false, memory_gib: 6}}
+  model: {command: download, resources: {exclusive: false, memory_gib: 6}}
   specialist: {command: train, config: configs/embedded/sft_medical.yaml, needs: [model]}
 args: [configs/embedded/_medical.yaml, steps=30, checkpoint.every=10, checkpoint.keep=1, checkpoint.export=false]
 concurrency: 1

@@ -3,7 +3,7 @@
 # the runs train on the filtered answers.
 include: ../clusters/_local.yaml
 before:
-  model: {command: prepare-model, resources: {exclusive: false, memory_gib: 6}}
+  model: {command: download, resources: {exclusive: false, memory_gib: 6}}
   refine: {command: refine, config: configs/embedded/raft_refine.yaml, needs: [model], resources: {exclusive: false, memory_gib: 6}}
 methods:
   raft: [configs/embedded/raft_refined.yaml]

@@ -8,7 +8,7 @@
 include: ../clusters/_local.yaml
 name: coherence_embedded
 before:
-  model: {command: prepare-model, resources: {exclusive: false, memory_gib: 6}}
+  model: {command: download, resources: {exclusive: false, memory_gib: 6}}
   specialist: {command: train, config: configs/embedded/sft_medical.yaml, needs: [model]}
 methods:
   vanilla: [configs/mopd/medical.yaml]

@@ -7,7 +7,7 @@
 include: ../clusters/_local.yaml
 name: miniature_three_teachers
 before:
-  model: {command: prepare-model, resources: {exclusive: false, memory_gib: 6}}
+  model: {command: download, resources: {exclusive: false, memory_gib: 6}}
   medical: {command: train, config: configs/embedded/sft_medical.yaml, needs: [model]}
   roleplay: {command: train, config: configs/embedded/sft_roleplay.yaml, needs: [model]}
   merge:

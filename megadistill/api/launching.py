@@ -52,15 +52,13 @@ class Submitted:
         return Run(self.run_dir)
 
 
-def submit(  # noqa: PLR0913 - two of them are the keywords of earlier releases
-    config: ConfigSource | None = None,
+def submit(
+    config: ConfigSource,
     overrides: Overrides = (),
     *,
     dry_run: bool = False,
     wait: bool = False,
     check: bool = True,
-    verb: str = "train",
-    config_path: str | Path | None = None,
 ) -> Submitted:
     """Submit a training run as a Slurm job that requeues itself until the run is done.
 
@@ -76,21 +74,16 @@ def submit(  # noqa: PLR0913 - two of them are the keywords of earlier releases
         wait: Return only after the job has ended.
         check: Run the preflight checks of `check_run` first, and download any Hub models and
             datasets that they find missing.
-        verb: The command that the job runs. Only "train" is supported.
-        config_path: The earlier name of `config`.
 
     Raises:
         ValueError: The run cannot start, its directory holds a different run, it is already
             queued or running, or Slurm rejected the job.
         RuntimeError: With `wait`, the job did not complete.
     """
-    if verb != "train":
-        raise ValueError(f"verb: found {verb!r}, expected 'train'")
-    source = _only_source(config=config, config_path=config_path)
     overrides = override_strings(overrides)
     if check and not dry_run:
-        _check_and_download(source, overrides)
-    config, run = load_run(source, overrides)
+        _check_and_download(config, overrides)
+    config, run = load_run(config, overrides)
     check_run_roots(config, run.path)
     table = describe(layout(config, config.cluster.nodes, gpus_per_node(config)))
     script = hide_in_text(batch_executor(config.name, config.cluster, run.path).script())
@@ -164,12 +157,10 @@ def run_task(config: ConfigSource, overrides: Overrides = (), *, check: bool = T
 
 
 def run_here(
-    config: ConfigSource | None = None,
+    config: ConfigSource,
     overrides: Overrides = (),
     *,
     check: bool = True,
-    source: str | Path | None = None,
-    config_path: str | Path | None = None,
 ) -> int:
     """Train on this machine, without Slurm, and return when the run has ended.
 
@@ -180,8 +171,6 @@ def run_here(
         config: A `RunConfig`, a YAML file, or the directory of a run to resume.
         overrides: Changes to the config, as for `submit`.
         check: Run the preflight checks first, as for `submit`.
-        source: An earlier name of `config`.
-        config_path: Another name of `config`, as in `submit`.
 
     Returns:
         The exit code of `megadistill train`: 0 if the run is done, 75 if it was stopped and can
@@ -191,7 +180,6 @@ def run_here(
         ValueError: The run cannot start, its directory holds a different run, or it is already
             running.
     """
-    config = _only_source(config=config, source=source, config_path=config_path)
     overrides = override_strings(overrides)
     context = local_context()
     if caller_shard() is None and (warning := local_run_warning(os.environ)):
@@ -213,7 +201,7 @@ def run_here(
 def _check_and_download(
     source: ConfigSource, overrides: Overrides, context: NodeContext | None = None
 ) -> None:
-    """Run the preflight checks. Programs for release 0.2 rely on missing models being fetched."""
+    """Run the preflight checks, and download the models and datasets that they find missing."""
     config, _ = load_run(source, overrides)
     try:
         check_run(source, overrides, context)
@@ -223,14 +211,3 @@ def _check_and_download(
     else:
         return
     check_run(source, overrides, context)
-
-
-def _only_source(**arguments: ConfigSource | None) -> ConfigSource:
-    """Return the config, which must have been passed under exactly one of its names."""
-    given = {name: value for name, value in arguments.items() if value is not None}
-    if not given:
-        raise TypeError("config: missing. Pass a RunConfig, a YAML file or a run directory.")
-    if len(given) > 1:
-        raise TypeError(f"{', '.join(given)}: these all name the config, so pass only one.")
-    (source,) = given.values()
-    return source

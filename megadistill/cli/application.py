@@ -134,13 +134,10 @@ class Group(GroupHelp):
 
 
 class DefaultGroup(Group):
-    """A group whose first subcommand is the default. `--NAME` selects any of the others."""
+    """A group whose first subcommand is the default."""
 
     def subcommand_first(self, args: list[str]) -> list[str]:
-        default, *others = self.commands
-        for name in others:
-            if f"--{name}" in args:
-                return [name, *(word for word in args if word != f"--{name}")]
+        default = next(iter(self.commands))
         args = super().subcommand_first(args)
         return args if args[0] in self.commands else [default, *args]
 
@@ -151,7 +148,6 @@ def command(
     *,
     example: str | Sequence[str],
     hidden: bool = False,
-    cls: type[Command] = Command,
 ) -> Callable[[Function], Function]:
     """Return a decorator that registers a function as a command of `group`.
 
@@ -159,7 +155,7 @@ def command(
     `help_pages.SECTIONS`.
     """
     lines = [example] if isinstance(example, str) else example
-    return group.command(name, cls=cls, epilog=examples(*lines), hidden=hidden)
+    return group.command(name, cls=Command, epilog=examples(*lines), hidden=hidden)
 
 
 def command_group(name: str, text: str, *, example: str, implied: bool = False) -> typer.Typer:

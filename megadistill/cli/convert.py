@@ -25,11 +25,6 @@ Force = Annotated[
     bool, Option("--force", help="Write the result even if the models do not belong together.")
 ]
 
-# In 0.1, every conversion accepted all of these options and ignored those it had no use for.
-_UnusedModel = Annotated[str | None, Option("--model", hidden=True)]
-_UnusedKeep = Annotated[float | None, Option("--keep", hidden=True)]
-_UnusedMaxFileGb = Annotated[float | None, Option("--max-file-gb", hidden=True)]
-
 
 def claim_target(target: str) -> str:
     """Return `target`. In a campaign stage, first clear what that stage wrote there earlier.
@@ -80,8 +75,6 @@ def megatron(
     ],
     target: Target,
     max_file_gb: MaxFileGb = 5,
-    _model: _UnusedModel = None,
-    _keep: _UnusedKeep = None,
 ) -> None:
     """Convert a Hugging Face model to a Megatron checkpoint.
 
@@ -121,7 +114,6 @@ def hf(
     ] = None,
     max_file_gb: MaxFileGb = 5,
     force: Force = False,
-    _keep: _UnusedKeep = None,
 ) -> None:
     """Convert a run or a checkpoint to a Hugging Face model.
 
@@ -175,7 +167,6 @@ def fapm(
         float, Option(metavar="FRACTION", help="The fraction of weight changes to keep.")
     ] = 0.1,
     force: Force = False,
-    _max_file_gb: _UnusedMaxFileGb = None,
 ) -> None:
     """Prune a fine-tuned model's weight changes with FAPM.
 

@@ -26,9 +26,6 @@ def run(
         bool,
         Option("--download-only", help="Only download the benchmarks into the Hugging Face cache."),
     ] = False,
-    # 0.1 accepted the options of `compare` here too, and ignored them.
-    _output: Annotated[str | None, Option("--output", hidden=True)] = None,
-    _confidence: Annotated[float | None, Option("--confidence", hidden=True)] = None,
 ) -> None:
     """Run benchmarks and write a table of scores.
 
@@ -63,7 +60,6 @@ def compare(
         float,
         Option(
             "--max-missing-fraction",
-            "--most-holes",
             min=0,
             max=1,
             metavar="FRACTION",

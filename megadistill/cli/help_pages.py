@@ -19,9 +19,6 @@ SECTIONS = {
 }
 """The headings of the top-level help, and the commands under each."""
 
-OLD_OPTION_NAMES = ("--most-holes", "--picture")
-"""Second names of options, which still work but are not shown."""
-
 
 def summary(help_text: str | None) -> str:
     """Return the first paragraph of a help text, on one line."""
@@ -43,7 +40,7 @@ class CommandHelp(TyperCommand):
         return summary(self.help)
 
     def format_options(self, ctx: Any, formatter: Any) -> None:
-        """List arguments without their Python types, and options without their old names."""
+        """List arguments without their Python types."""
         sections: dict[str, list[tuple[str, str]]] = {"Arguments": [], "Options": []}
         for parameter in self.get_params(ctx):
             if (record := parameter.get_help_record(ctx)) is None:
@@ -51,10 +48,8 @@ class CommandHelp(TyperCommand):
             name, text = record
             if parameter.param_type_name == "argument":
                 sections["Arguments"].append((name.partition(" ")[0], text))
-                continue
-            for old_name in OLD_OPTION_NAMES:
-                name = name.replace(f", {old_name}", "")
-            sections["Options"].append((name, text))
+            else:
+                sections["Options"].append((name, text))
         for heading, rows in sections.items():
             if rows:
                 with formatter.section(heading):

@@ -13,7 +13,6 @@ SMALL_ENCODER = "sentence-transformers/all-MiniLM-L6-v2"
 """The sentence encoder of the CPU-scale refinements."""
 
 
-@command(app, "prepare-model", hidden=True, example="prepare-model")
 @command(app, example=["download", "download Qwen/Qwen3-8B"])
 def download(
     names: Annotated[

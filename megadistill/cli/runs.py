@@ -1,12 +1,12 @@
 """Commands that start a training run, follow it and report on it."""
 
 from pathlib import Path
-from typing import Annotated, Any
+from typing import Annotated
 
 from typer import Argument, Option
 
 from megadistill.cli import workflows
-from megadistill.cli.application import Command, app, command, echo
+from megadistill.cli.application import app, command, echo
 from megadistill.cli.arguments import Overrides, Run, RunOrSource, WorkDirectory
 from megadistill.support.escaping import shell_word
 
@@ -28,22 +28,8 @@ def train(config: RunOrSource, overrides: Overrides = None) -> int:
     return run_here(config, overrides or (), check=False)
 
 
-class _SubmitCommand(Command):
-    """`submit`, which also accepts its earlier spelling, `submit train CONFIG`."""
-
-    def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
-        positionals = [arg for arg in args if not arg.startswith("-")]
-        first, second, *_ = [*positionals, "", ""]
-        # `submit train` can also resume a run whose directory is called "train".
-        is_run = Path("train/config.yaml").exists() and ("=" in second or not second)
-        if first == "train" and not is_run:
-            args.remove("train")
-        return super().parse_args(ctx, args)
-
-
 @command(
     app,
-    cls=_SubmitCommand,
     example=[
         "submit configs/camopd/medical.yaml cluster.partition=hopper",
         "submit configs/camopd/medical.yaml --dry-run",
@@ -150,7 +136,6 @@ def report(
         str | None,
         Option(
             "--plot",
-            "--picture",
             metavar="FILE",
             help="The PNG file to write. By default, a single run's plot goes to RUN/report.",
         ),
@@ -204,7 +189,6 @@ def report(
         print_answers(run, side_by_side)
 
 
-@command(app, "probe", hidden=True, example="probe runs/camopd_medical")
 @command(app, example="gradients runs/camopd_medical --every --jobs")
 def gradients(
     run: Run,

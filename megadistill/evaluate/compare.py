@@ -106,9 +106,7 @@ def parse_systems(words: Sequence[str]) -> dict[str, list[Path]]:
         directories = [paths] if Path(paths).is_dir() else paths.split(",")
         name = name or Path(directories[0]).absolute().name
         if name in systems:
-            raise ValueError(
-                f"--compare: two systems are called {name!r}; use NAME=DIR to name them"
-            )
+            raise ValueError(f"compare: two systems are called {name!r}; use NAME=DIR to name them")
         systems[name] = [Path(directory) for directory in directories]
     return systems
 

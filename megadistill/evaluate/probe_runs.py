@@ -109,7 +109,7 @@ def measure_run(
     work = StagedWork(
         name=f"{config.name}-probe",
         root=root,
-        command=["probe", str(run.path), *changes, *flags],
+        command=["gradients", str(run.path), *changes, *flags],
         limits=LimitsConfig(concurrency=len(checkpoints) if jobs else 1, tries=1),
         cluster=config.cluster if jobs else None,
     )

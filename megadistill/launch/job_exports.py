@@ -4,12 +4,10 @@ The job script exports them on the first node, for `cluster.setup` and srun. The
 several nodes then expand them again, since a variable such as SLURM_TMPDIR may differ by node.
 """
 
-import re
 from collections.abc import Iterator
 from dataclasses import dataclass
 
 from megadistill.config.cluster import ClusterConfig
-from megadistill.config.notices import warn_once
 from megadistill.config.variables import (
     in_dependency_order,
     names_in,
@@ -99,12 +97,6 @@ def _exports(cluster: ClusterConfig) -> Iterator[_Export]:
 def _environment_export(name: str, text: str) -> _Export:
     key = f"cluster.environment.{name}"
     warn_of_shell_syntax(text, key)
-    # Version 0.6 expanded nothing here. That broke paths, but other text may have relied on it.
-    if "/" not in text and (match := re.search(r"[^:\\$]\$([A-Za-z_]\w*)", text, re.ASCII)):
-        warn_once(
-            f"{key}: the job expands ${match[1]}, which releases up to 0.6 did not. Write "
-            f"${{{match[1]}}} to confirm that, or \\${match[1]} to keep the text."
-        )
     parts = split_assignment(name, text)
     warnings = undefined_warnings(parts, key)
     return _Export(name=name, word=shell_word(parts), uses=names_in(parts), warnings=warnings)

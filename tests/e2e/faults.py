@@ -519,4 +519,4 @@ def small_disk(directory: Path) -> Iterator[bool]:
 
 
 def submit_command(config: Path) -> list[str]:
-    return [sys.executable, "-m", "megadistill", "submit", "train", str(config)]
+    return [sys.executable, "-m", "megadistill", "submit", str(config)]

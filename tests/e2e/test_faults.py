@@ -103,7 +103,7 @@ def test_the_run_resumes_after_a_fault(world: World, fault: str) -> None:
 
 @pytest.fixture(scope="module")
 def undisturbed(world: World) -> RunDir:
-    """The run of as many steps that nothing befell, by `megadistill submit train`.
+    """The run of as many steps that nothing befell, by `megadistill submit`.
 
     So jobs of submitit give what those of the job script give.
     """

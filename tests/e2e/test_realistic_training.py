@@ -98,7 +98,7 @@ class Training:
         if self.launcher == "submitit":
             container = self.site.container if self.in_image else None
             self.write_config(partition=partition, requeue=requeue, container=container)
-            command = (sys.executable, "-m", "megadistill", "submit", "train", "run.yaml")
+            command = (sys.executable, "-m", "megadistill", "submit", "run.yaml")
             self.site.run(*command, cwd=self.folder)
             return
         self.write_config()

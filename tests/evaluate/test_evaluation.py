@@ -196,17 +196,17 @@ def test_results_of_several_runs_and_seeds_are_compared_by_the_command(
     words = [f"three={results}/better,{results}/base,{results}/better", f"{results}/stubborn"]
     output = world.path / "compared"
     with pytest.raises(SystemExit) as ended:
-        main(["eval", "--compare", f"{results}/base", *words, "--output", str(output)])
+        main(["eval", "compare", f"{results}/base", *words, "--output", str(output)])
     assert ended.value.code == 0
     assert "| three | **69.4 [" in capsys.readouterr().out
     assert "three" in (output / "table.tex").read_text()
     summary = results / "stubborn/summary.json"
     summary.write_text(summary.read_text().replace('"temperature": 0', '"temperature": 1'))
     with pytest.raises(SystemExit):
-        main(["eval", "--compare", f"{results}/base", f"{results}/stubborn", f"--output={output}"])
+        main(["eval", "compare", f"{results}/base", f"{results}/stubborn", f"--output={output}"])
     assert re.search("MedQA-USMLE: sampling .*differ", capsys.readouterr().out)
     with pytest.raises(SystemExit) as ended:
-        main(["eval", "--compare", str(world.path)])
+        main(["eval", "compare", str(world.path)])
     assert ended.value.code == 2
     assert "RUN/results/SYSTEM" in capsys.readouterr().err
 

@@ -14,7 +14,7 @@ STUDIES = sorted((ROOT / "configs/studies").glob("[!_]*.yaml"))
 
 
 def test_a_grid_expands_to_runs_in_lanes_followed_by_a_report_stage(tmp_path: Path) -> None:
-    before = {"model": {"verb": "prepare-model"}}
+    before = {"model": {"verb": "download"}}
     stages = campaign_of(make_study(tmp_path, before=before, args=["steps=3"])).stages
     names = [
         f"{m}-{lr}-s{s}" for s in (0, 1) for m in ("vanilla", "camopd") for lr in ("low", "high")

@@ -165,7 +165,7 @@ def test_a_missing_model_is_reported_before_any_run_starts(
     assert capsys.readouterr().err.count("student.path: ") == 1
     assert not trained
     assert len(Study.load(file).ready()) == 4
-    assert not Study.load(file, ["before.model.verb=prepare-model"]).ready()
+    assert not Study.load(file, ["before.model.verb=download"]).ready()
 
 
 def test_a_directory_that_holds_a_run_is_left_alone(tmp_path: Path) -> None:
@@ -237,7 +237,7 @@ def test_a_study_stops_at_its_time_limit(
 
 
 def test_the_report_stage_comes_after_all_other_stages(tmp_path: Path) -> None:
-    config = make_study(tmp_path, before={"model": StageConfig(verb="prepare-model")})
+    config = make_study(tmp_path, before={"model": StageConfig(verb="download")})
     names = [stage.name for stage in study_of(config).begin()]
     assert set(names) == {"model", *config.runs(), PAGE}
     assert names[-1] == PAGE
