@@ -125,12 +125,12 @@ def test_a_scratch_directory_that_cannot_be_created_leaves_slurms_fallback(run_j
     assert [task["TMPDIR"] for task in tasks] == ["/tmp", "/tmp"]
 
 
-def test_text_that_a_released_config_meant_literally_stays_or_gets_a_warning(run_job, caplog):
+def test_text_that_is_no_defined_variable_stays_as_written(run_job, caplog):
     environment = {"A": "/usr/$LIB/a.so", "B": "pa$$word", "C": "$(hostname)", "D": "hi $USER"}
     done, _, tasks = run_job({"environment": environment}, USER="ada")
     assert {name: tasks[0][name] for name in environment} == environment | {"D": "hi ada"}
     assert "cluster.environment.A: $LIB" in done.stderr
-    assert [message.split(": ")[1][-1] for message in caplog.messages] == ["C", "D"]
+    assert [message.split(": ")[1][-1] for message in caplog.messages] == ["C"]
 
 
 @pytest.mark.parametrize("kind", ["pyxis", "apptainer"])
