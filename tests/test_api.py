@@ -298,11 +298,10 @@ def test_cancel_ends_the_jobs_of_a_campaign(queue, tmp_path, capsys):
     campaign.begin()
     add_job(campaign.root / "stages" / "first", "7")
     add_job(campaign.root / "stages" / "second", "8")
-    for command in (["cancel", str(campaign.root)], ["campaign", "cancel", str(file)]):
-        queue.write_text("7 7 RUNNING\n8 8 PENDING\n9 9 RUNNING\n")
-        assert run_cli(*command) == 0
-        assert capsys.readouterr().out.endswith(" 8, 7\n")
-    assert (tmp_path / "cancelled").read_text() == "8 7\n8 7\n"
+    queue.write_text("7 7 RUNNING\n8 8 PENDING\n9 9 RUNNING\n")
+    assert run_cli("cancel", str(campaign.root)) == 0
+    assert capsys.readouterr().out.endswith(" 8, 7\n")
+    assert (tmp_path / "cancelled").read_text() == "8 7\n"
     assert run_cli("cancel", str(campaign.root)) == 0
     assert "nothing to cancel" in capsys.readouterr().out
 

@@ -28,7 +28,7 @@ from tests.tiny import (
 )
 
 FAMILIES = {
-    "campaign": ["submit", "status", "cancel", "resume"],
+    "campaign": ["submit", "resume"],
     "eval": ["run", "compare"],
     "config": ["show", "check", "schema"],
     "study": ["run", "report"],
@@ -40,7 +40,6 @@ LINES = [[name] for name in ROOT_COMMAND.commands]
 LINES += [[name, verb] for name in FAMILIES for verb in FAMILIES[name]]
 HIDDEN = {
     "": {"node", "job-config", "job-setup", "shard"},
-    "campaign": {"status", "cancel"},
 }
 
 

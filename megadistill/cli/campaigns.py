@@ -1,14 +1,13 @@
 """Commands for campaigns, which run several stages as dependent jobs."""
 
 import shutil
-from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
-from typer import Argument, Option
+from typer import Argument
 
 from megadistill.cli import workflows
 from megadistill.cli.application import check_words, command, command_group, echo
-from megadistill.cli.arguments import Local, Overrides, Source, WorkDirectory
+from megadistill.cli.arguments import Local, Overrides, Source
 from megadistill.support.escaping import shell_word
 
 if TYPE_CHECKING:
@@ -26,8 +25,6 @@ campaign = command_group(
 Directory = Annotated[
     str, Argument(metavar="DIR", help="The campaign's directory, such as runs/embedded_table.")
 ]
-# In 0.1, `campaign status` and `campaign cancel` accepted this option and ignored it.
-_UnusedLocal = Annotated[bool, Option("--local", hidden=True)]
 
 
 def check_stages(chosen: "Campaign") -> None:
@@ -81,33 +78,3 @@ def submit(config: Source, overrides: Overrides = None, local: Local = False) ->
 def resume(directory: Directory, overrides: Overrides = None, local: Local = False) -> int:
     """Resubmit the stages that are neither done nor queued."""
     return submit(directory, overrides, local)
-
-
-@command(campaign, hidden=True, example="campaign status runs/embedded_table")
-def status(
-    directory: WorkDirectory, overrides: Overrides = None, _local: _UnusedLocal = False
-) -> None:
-    """Show each stage's progress and latest error, like `megadistill status`."""
-    workflows.show(_root_of(directory, overrides), watch=False)
-
-
-@command(campaign, hidden=True, example="campaign cancel runs/embedded_table")
-def cancel(
-    directory: WorkDirectory, overrides: Overrides = None, _local: _UnusedLocal = False
-) -> None:
-    """Cancel the Slurm jobs of every stage, like `megadistill cancel`."""
-    from megadistill.compat.upgrade import read_plan
-    from megadistill.launch.workflow.status import cancel as cancel_workflow
-
-    jobs, was_running = cancel_workflow(_root_of(directory, overrides), read_plan)
-    otherwise = "its process" if was_running else "nothing was in the queue"
-    echo(f"cancelled: {', '.join(jobs) or otherwise}")
-
-
-def _root_of(source: str, overrides: list[str] | None) -> Path:
-    """Return the directory that `source` names. As in 0.1, it may be the campaign's config."""
-    from megadistill.launch.workflow.campaign import Campaign
-
-    if overrides or Path(source).is_file():
-        return Campaign.load(source, overrides or ()).root
-    return Path(source).absolute()

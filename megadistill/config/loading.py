@@ -27,14 +27,11 @@ from megadistill.config.credentials import hide_in_text, secret_problems
 from megadistill.config.fields import Config, existing_path
 from megadistill.config.hydra_syntax import INTERPOLATION, override_advice
 from megadistill.config.merging import (
-    REPLACE,
     allow_marker,
-    inherited_keys,
     list_index,
     merge,
     without_markers,
 )
-from megadistill.config.notices import warn_once
 
 Kind = TypeVar("Kind", bound=Config)
 FILES = (".yaml", ".yml")
@@ -148,20 +145,15 @@ def config_path(path: str | Path) -> Path:
 
 
 def apply_overrides(tree: Mapping[str, Any], overrides: Overrides) -> dict[str, Any]:
-    """Return a copy of the settings with each `key.path=value` or YAML file applied in turn.
-
-    A warning lists the keys that a `key={...}` keeps.
-    """
-    words = override_strings(overrides)
-    result, inherited = _apply_overrides(tree, words)
-    for override, keys in inherited.items():
-        more = f" and {len(keys) - 5} more" if len(keys) > 5 else ""
-        warn_once(
-            f"override {override!r} is merged, so it keeps {', '.join(keys[:5])}{more}. To replace "
-            f"the section, as releases up to 0.6 did, add `{REPLACE}: true` to the mapping. Dotted "
-            f"keys or `{REPLACE}: false` merge without this warning."
-        )
-    return result
+    """Return a copy of the settings with each `key.path=value` or YAML file applied in turn."""
+    result: dict[str, Any] = _resolve(tree, "config")
+    for override in override_strings(overrides):
+        if override.endswith(FILES) and ("=" not in override or Path(override).exists()):
+            result = _merge(result, _read_tree(config_path(override)), override)
+        else:
+            _apply_override(result, override)
+    merged: dict[str, Any] = without_markers(result)
+    return merged
 
 
 def override_strings(overrides: Overrides) -> list[str]:
@@ -291,22 +283,8 @@ def _read_value(text: str, source: str) -> Any:
         raise ConfigError(f"{source}: the value is not valid YAML: {error}") from None
 
 
-def _apply_overrides(
-    tree: Mapping[str, Any], overrides: Sequence[str]
-) -> tuple[dict[str, Any], dict[str, list[str]]]:
-    """Return the new settings, and override -> the keys that replacing would have dropped."""
-    result: dict[str, Any] = _resolve(tree, "config")
-    inherited = {}
-    for override in overrides:
-        if override.endswith(FILES) and ("=" not in override or Path(override).exists()):
-            result = _merge(result, _read_tree(config_path(override)), override)
-        elif keys := _apply_override(result, override):
-            inherited[override] = keys
-    return without_markers(result), inherited
-
-
-def _apply_override(tree: dict[str, Any], override: str) -> list[str]:
-    """Merge one `key.path=value` into `tree`, and list the keys that replacing would drop."""
+def _apply_override(tree: dict[str, Any], override: str) -> None:
+    """Merge one `key.path=value` into `tree`."""
     key, separator, text = override.partition("=")
     source = f"override {hide_in_text(override)!r}"
     if advice := override_advice(override):
@@ -322,10 +300,7 @@ def _apply_override(tree: dict[str, Any], override: str) -> list[str]:
     if problems := secret_problems({key: new}):
         raise ConfigError.listing("overrides", problems)
     # Merging an empty mapping would do nothing, so `key={}` can only be meant to empty the section.
-    merged = new if new == {} else _merge(old, new, source, key)
-    section[path[-1]] = merged
-    is_explicit = isinstance(new, dict) and REPLACE in new
-    return [] if is_explicit else list(inherited_keys(merged, new, key))
+    section[path[-1]] = new if new == {} else _merge(old, new, source, key)
 
 
 def _find_setting(tree: dict[str, Any], key: str, source: str) -> tuple[Any, list[Any]]:

@@ -1,7 +1,6 @@
 """The rule by which later settings are merged into earlier ones, in files and overrides alike."""
 
 import re
-from collections.abc import Iterator
 from typing import Any
 
 REPLACE = "_replace_"
@@ -66,16 +65,6 @@ def list_index(items: list[Any], name: object, key: str) -> int:
         f"{key}: found {name!r} after this list, expected {expected}. To add an item, give the "
         "whole list."
     )
-
-
-def inherited_keys(merged: Any, new: Any, key: str) -> Iterator[str]:
-    """Yield the dotted keys that `merged` has in addition to the mapping `new`."""
-    if isinstance(merged, dict) and isinstance(new, dict):
-        for name, value in merged.items():
-            if name in new:
-                yield from inherited_keys(value, new[name], _join(key, name))
-            elif name != REPLACE:
-                yield _join(key, name)
 
 
 def _is_index(name: object) -> bool:

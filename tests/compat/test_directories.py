@@ -252,8 +252,8 @@ def test_a_campaign_is_shown_and_resumed_without_running_a_stage(work, started):
     root = Path(HERE, "runs", "campaign")
     before = contents(work / "runs")
     assert statuses(root) == ["done"] * 3
-    assert run_cli("campaign status runs/campaign") == 0
-    assert run_cli("campaign cancel runs/campaign") == 0
+    assert run_cli("status runs/campaign") == 0
+    assert run_cli("cancel runs/campaign") == 0
     assert contents(work / "runs") == before
     for line in ("campaign resume runs/campaign --local", "campaign campaign.yaml --local"):
         assert run_cli(line) == 0

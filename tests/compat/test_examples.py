@@ -120,7 +120,7 @@ def test_the_examples_that_submit_a_run_work(stored_run, monkeypatch):
     for code in examples.of_kind("submission"):
         shutil.rmtree("runs/new", ignore_errors=True)
         examples.run(code, variables)
-    assert {config.optimizer.lr for config in submitted} >= {1e-6, 4e-6}
+    assert {config.optimizer.lr for config in submitted} == {0.01, 1e-6, 4e-6}
 
 
 def test_the_complete_scripts_run(stored_run, monkeypatch, capsys):

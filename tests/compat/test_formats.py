@@ -23,7 +23,7 @@ COMMANDS = {
         "status runs/camopd --watch",
         "cancel runs/camopd",
         "report runs/camopd",
-        "probe runs/camopd",
+        "gradients runs/camopd",
         "profile runs/camopd",
         "config check runs/camopd/config.yaml --models",
     ],
@@ -31,8 +31,6 @@ COMMANDS = {
     "runs/campaign": [
         "campaign campaign.yaml --local",
         "campaign resume runs/campaign --local",
-        "campaign status runs/campaign",
-        "campaign cancel runs/campaign",
         "status runs/campaign",
         "cancel runs/campaign",
     ],

@@ -1,4 +1,4 @@
-"""One rule for merging, in files and on the command line, and what becomes of older work."""
+"""One rule for merging, in files and on the command line."""
 
 import json
 from pathlib import Path
@@ -58,13 +58,10 @@ def test_includes_files_and_overrides_merge_alike(old, new, expected):
     assert trees == [{"s": expected}] * len(trees)
 
 
-def test_a_mapping_override_keeps_the_schedule_and_says_so_once(caplog):
+def test_a_mapping_override_keeps_the_schedule():
     file = write("run.yaml", sft_tree(optimizer=SCHEDULE))
-    for _ in range(2):
-        optimizer = load(RunConfig, file, [FASTER]).optimizer
+    optimizer = load(RunConfig, file, [FASTER]).optimizer
     assert (optimizer.lr, optimizer.warmup_steps, optimizer.decay) == (2e-5, 2, "cosine")
-    (message,) = caplog.messages
-    assert "optimizer.warmup_steps, optimizer.decay" in message
 
 
 @pytest.mark.parametrize(
@@ -77,9 +74,8 @@ def test_a_mapping_override_keeps_the_schedule_and_says_so_once(caplog):
         ("s={_replace_: false, b: 2}", {"a": 1, "b": 2}),
     ],
 )
-def test_an_override_whose_meaning_is_not_in_doubt_gets_no_warning(override, expected, caplog):
+def test_an_override_merges_unless_it_is_empty_or_asks_to_replace(override, expected):
     assert apply_overrides({"s": {"a": 1}}, [override]) == {"s": expected}
-    assert not caplog.messages
 
 
 def test_a_dotted_key_opens_a_section_that_is_null():

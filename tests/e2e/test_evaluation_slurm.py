@@ -142,7 +142,7 @@ def test_a_failure_cancels_dependent_stages_and_appears_in_the_status(
     endpoint.script = lambda number, body: (401, "{}")
     megadistill(cluster, "eval", "run", str(config), "shards.tries=1")
     wait_for_states(root, "failed", "stopped", "failed")
-    shown = megadistill(cluster, "campaign", "status", str(root))
+    shown = megadistill(cluster, "status", str(root))
     assert "0 of 2, 2 failed" in shown
     assert "models.sys: the endpoint answered 401" in " ".join(shown.split())
     endpoint.script = answer
@@ -157,8 +157,8 @@ def test_cancel_stops_all_stages(
     endpoint.script = lambda number, body: 600.0
     megadistill(cluster, "eval", "run", str(config))
     jobs = jobs_of(root)
-    said = megadistill(cluster, "campaign", "cancel", str(root))
-    cancelled = said.removeprefix("cancelled: ").split(", ")
+    said = megadistill(cluster, "cancel", str(root))
+    cancelled = said.rpartition("cancelled Slurm jobs ")[2].strip().split(", ")
     assert sorted(cancelled) == sorted(job for stage in STAGES for job in jobs[stage])
     wait_for_states(root, "stopped", "stopped", "stopped")
 

@@ -151,7 +151,7 @@ def test_a_failed_stage_blocks_only_its_dependents(
     printed = capsys.readouterr().out
     assert re.search("after: not run.* bad", printed)
     assert "apart: done" in printed
-    assert run_cli("campaign", "status", str(folder / "runs" / "small")) == 0
+    assert run_cli("status", str(folder / "runs" / "small")) == 0
     rows = capsys.readouterr().out.splitlines()[1:]
     states = {row.split()[0]: row.split()[2:4] for row in rows if row[0].isalpha()}
     assert states["bad"][0] == "failed"
@@ -425,7 +425,7 @@ def test_status_and_resume_work_from_any_directory(
     (folder / "elsewhere").mkdir()
     monkeypatch.chdir(folder / "elsewhere")
     capsys.readouterr()
-    assert run_cli("campaign", "status", "../runs/small") == 0
+    assert run_cli("status", "../runs/small") == 0
     assert capsys.readouterr().out.splitlines()[1].split() == [
         *("first", "config", "done", "1", "of", "1"),
     ]
@@ -519,9 +519,9 @@ def test_a_stage_that_submits_jobs_from_a_container_is_reported(
 def test_a_directory_without_stages_is_reported(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    assert run_cli("campaign", "status", str(tmp_path)) == 2
+    assert run_cli("status", str(tmp_path)) == 2
     error = capsys.readouterr().err
-    assert re.search(rf"{re.escape(str(tmp_path))}: .*stages\.json.*campaign", error)
+    assert re.search(rf"{re.escape(str(tmp_path))}: .*config\.yaml", error)
 
 
 @pytest.mark.parametrize("text", ["{nope", "[]", "{}", '{"stages": 3}'])

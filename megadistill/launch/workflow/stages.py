@@ -69,7 +69,7 @@ Status = Literal["done", "running", "queued", "submitted", "failed", "stopped", 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class StageState:
-    """One row of `megadistill campaign status`."""
+    """One row of `megadistill status`."""
 
     name: str
     verb: str = ""
