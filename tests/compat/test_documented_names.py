@@ -5,7 +5,26 @@ import pytest
 from tests.compat.documented_names import ROOT, exists
 from tests.compat.support import snapshot
 
-REMOVED = {}
+REMOVED = {
+    "command campaign cancel": "campaign cancel",
+    "command campaign cancel --local": "campaign cancel",
+    "command campaign status": "campaign status",
+    "command campaign status --local": "campaign status",
+    "command convert hf --keep": "convert hf --keep",
+    "command convert megatron --keep": "convert megatron --keep",
+    "command convert megatron --model": "convert megatron --model",
+    "command eval run --output": "eval run --output",
+    "command probe": "probe",
+    "python megadistill.Outcome.omitted": "Outcome.omitted",
+    "word config_schema": "config_schema",
+    "word dump_config": "dump_config",
+    "word forward_kl_loss": "forward_kl_loss",
+    "word gkd_loss": "gkd_loss",
+    "word parse_config": "parse_config",
+    "word reverse_kl_loss": "reverse_kl_loss",
+    "word teacher_top_k": "teacher_top_k",
+    "word topk_temperature_kl": "topk_temperature_kl",
+}
 """A name that no longer exists -> its spelling in the changelog, which has the upgrade step."""
 
 
