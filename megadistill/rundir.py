@@ -98,7 +98,7 @@ MODEL_FILE = re.compile(
     """,
     re.VERBOSE,
 )
-"""Matches the files that an export may have. Version 0.3 did not record which ones it wrote."""
+"""Matches the files that an export may have, for an export whose files are not recorded."""
 
 READ_BYTES = 16 << 20
 _UNREADABLE = "which cannot be read"
@@ -308,7 +308,7 @@ class RunDir:
     def _trainer_checks_inputs(self, config: RunConfig) -> bool:
         """Return whether a trainer will compare the inputs with the hashes in a checkpoint.
 
-        Runs that version 0.6 or earlier began have no other record of their models.
+        A run without `state/inputs.json` has no other record of its models.
         """
         progress = self.read_progress()
         changed = changed_settings(self.load_config(), config)
@@ -721,7 +721,7 @@ def _effective_settings(config: RunConfig) -> dict[str, Any]:
         settings[f"teachers.{name}.chat_template"] = (
             "own" if teacher.has_own_template else "student"
         )
-    # Version 0.1 stored the default bounds as numbers, whereas later versions store None.
+    # Setting a bound to its default changes nothing.
     if isinstance(config.algorithm, DistillationConfig):
         low, high = config.algorithm.importance.bounds
         settings |= {"algorithm.importance.low": low, "algorithm.importance.high": high}

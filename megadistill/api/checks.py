@@ -188,7 +188,7 @@ def _check_tokenizers(config: RunConfig) -> None:
 
 def _record_checks(config: RunConfig) -> Iterator[Check]:
     """Yield checks that read each pool once, and count held-out prompts as if none were dropped."""
-    # A run that has trained has passed this check, perhaps with the split of an earlier release.
+    # A run that has trained has passed this check, with the split that it began with.
     is_new = not RunDir.of(config).whole_checkpoints()
     counted = {section.pool for section in heldout_sections(config).values() if is_new}
     sizes: dict[str, int] = {}

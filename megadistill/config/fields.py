@@ -45,7 +45,7 @@ def existing_path(path: str | Path) -> Path:
 
 
 def _relative(path: str, parent: Path) -> str:
-    """Expand a relative path, unless an earlier release has left a `$` in a directory's name."""
+    """Expand a relative path, unless an existing directory has the `$` in its name."""
     if "$" not in path:
         return path
     head, dollar, tail = path.rpartition("$")
@@ -96,7 +96,7 @@ Folder = Annotated[str, AfterValidator(resolve_path)]
 
 
 def added_setting(default: T) -> T:
-    """Declare a setting that earlier releases lack. It is not serialized while it has its default.
+    """Declare a new setting, which is not serialized while it has its default.
 
     Shard keys are hashes of serialized configs, so a plain field would change the key of stored
     work, which would then be done again.

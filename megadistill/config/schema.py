@@ -114,7 +114,7 @@ class TeacherConfig(ModelConfig):
     @model_validator(mode="before")
     @classmethod
     def _accept_model_config(cls, value: object) -> object:
-        """Accept a plain `ModelConfig`, which is how version 0.2 described a teacher."""
+        """Accept a plain `ModelConfig`, which describes a teacher in the trainer."""
         if isinstance(value, ModelConfig) and not isinstance(value, cls):
             return {"path": value.path, "precision": value.precision}
         return value

@@ -45,7 +45,7 @@ def unchanged_model_problems(config: RunConfig) -> list[str]:
 
 
 def _adapter_problems(key: str, path: str, merged: Path) -> Iterator[str]:
-    """Check a merged adapter again, because an earlier release may have put it into the cache."""
+    """Check a merged adapter again, because a cached merge may never have been checked."""
     adapter = locate("model", path, download=False)
     if (adapter / ADAPTER_CONFIG).is_file():
         base = base_of_adapter(adapter, download=False, base=split_adapter_name(path)[1])

@@ -17,7 +17,7 @@ from megadistill.rundir import RunDir
 from megadistill.support.json_files import read_as
 
 RECORD_FILE = "student.json"
-"""The file in a checkpoint that holds its `StudentRecord`. Versions before 0.7 wrote none."""
+"""The file in a checkpoint that holds its `StudentRecord`. A checkpoint may lack it."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

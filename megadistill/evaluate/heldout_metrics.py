@@ -54,7 +54,7 @@ TEXT_COLUMNS = {
     "messages": "string",
     "token_ids": pa.list_(pa.int32()),
     "num_scored": "int64",
-    "prompt": "string",  # JSON without token IDs. Earlier versions did not write it.
+    "prompt": "string",  # JSON without token IDs. A stored file may lack it.
 }
 
 

@@ -1,7 +1,7 @@
 """Notices the changes to an evaluation's models that `model_hash` misses.
 
 That hash samples large files, takes a Hub model's name for its content, and ignores the base model
-that an adapter's config names. Released versions stored their answers under it. So the first files
+that an adapter's config names. Stored answers are keyed by that hash. So the first files
 that an evaluation sees under a hash keep it, and any others add their exact hash to it.
 """
 

@@ -85,7 +85,7 @@ class Item:
     def key_fields(self) -> dict[str, Any]:
         """Return the fields that identify the item in the key of a stored score.
 
-        Releases up to 0.2 had no `chat_inputs`, so empty ones are omitted.
+        Empty `chat_inputs` are omitted, since stored keys do not have them.
         """
         values = asdict(self)
         del values["tools"], values["template_kwargs"]

@@ -109,7 +109,7 @@ def score(directory: Path, arguments: ScoreArguments) -> None:
 
 
 def _key_fields(answer: Row) -> Row:
-    """Omit absent tool calls, so that an answer has the key that it had in version 0.2."""
+    """Omit absent tool calls, since the keys of stored answers do not have them."""
     return {name: value for name, value in answer.items() if name != CALLS or value is not None}
 
 

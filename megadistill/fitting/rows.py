@@ -17,7 +17,7 @@ PREFIX_FACTOR = 3
 MAX_PACKED_ROW = 10_240
 """A longer row has its own sequence, because the mask of a shared one grows quadratically."""
 OMITTED_IF_EMPTY = Field(exclude_if=lambda value: not value)
-"""Marks a field that version 0.4 lacks, so that the shards that it finished keep their keys."""
+"""Marks a field that is left out while it is empty, so that stored shards keep their keys."""
 
 
 @dataclass(frozen=True, slots=True, order=True)

@@ -156,7 +156,7 @@ def decide(
         return kept | {"reason": "below_tau"}
 
     def change_in(text: str, *, is_judged: bool) -> str | None:
-        if split_thought(text).is_thinking:  # An earlier release did not know these markers.
+        if split_thought(text).is_thinking:  # A stored rewrite may still have its thought.
             return "has_thought"
         if not check_content:
             return None

@@ -1,6 +1,6 @@
 """Warnings that a run is not working, derived from its config and its metrics alone.
 
-Nothing is stored, so the warnings survive resuming and also show for runs of earlier releases.
+Nothing is stored, so the warnings survive resuming and show for any run that has metrics.
 docs/reference/metrics.md lists the thresholds, and results/defaults.md their calibration.
 
 A signal's baseline is the branch's first step, or the teacher's held-out responses if the student

@@ -188,7 +188,7 @@ def recovering_branches(config: RunConfig) -> list[str]:
 
 
 def with_closed_gaps(config: RunConfig, rows: Iterable[Row]) -> Iterator[Row]:
-    """Add the closed fractions to a run's metrics, which releases up to 0.6 did not log."""
+    """Add the closed fractions to the metrics of a run, which may not have logged them."""
     tracker = GapTracker(config)
     for row in rows:
         tracker.add(row)

@@ -41,7 +41,7 @@ class Guard:
             branch: [[loss, norm] for loss, norm in steps if norm >= MIN_GRAD_NORM]
             for branch, steps in state.get("seen", {}).items()
         }
-        """Each branch's latest accepted steps with a gradient. Older releases stored all."""
+        """Each branch's latest accepted steps with a gradient."""
         self._streaks: dict[str, Steps] = dict(state.get("streaks", {}))
         """The steps that each branch has skipped since its last accepted one."""
         self._origins: dict[str, Steps] = dict(state.get("origins", {}))

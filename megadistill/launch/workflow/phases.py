@@ -304,7 +304,7 @@ class Driver(WorkflowDriver):
         return ProgressPrinter(self.read_alarms)
 
     def _has_separate_jobs(self, record: PhaseRecord) -> bool:
-        """Return whether the phase must end as it began, such as in jobs that 0.3 submitted."""
+        """Return whether the phase must end as it began, such as in jobs that are queued."""
         return self._submissions() > 0 or bool(queued_jobs(record.stages))
 
     def _submit_allocation(self, record: PhaseRecord) -> None:

@@ -57,6 +57,6 @@ def read_plan(root: Path) -> StagesRecord:
     if plan is None:
         raise ValueError(
             f"{root}: found no {PLAN}, expected the directory of a campaign, a refinement or an "
-            "evaluation. If an older version wrote it, rerun its command first."
+            "evaluation. If it is one, rerun its command first."
         )
     return plan

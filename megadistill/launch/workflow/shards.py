@@ -222,7 +222,7 @@ class ShardFolder:
 
     @property
     def imported_rows_file(self) -> Path:
-        """Position -> row, for the rows that an older version has already computed."""
+        """Position -> row, for the rows that are taken over from a shard with another key."""
         return self.path / "imported-rows.json"
 
     def create(self, shard: Shard[Any], *, afresh: bool = True) -> None:

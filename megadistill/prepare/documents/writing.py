@@ -80,7 +80,7 @@ def write(directory: Path, arguments: WriteArguments) -> None:
 
 
 def _inputs(corpus: Corpus, task: Task) -> list[str | int]:
-    """List what identifies a task's row. Plain prose keeps the rows that version 0.5 wrote."""
+    """List what identifies a task's row. Only a passage with facts adds its sentence."""
     passage = corpus.passages[task.passage]
     fact = [passage.sentences[task.sentence]] if passage.facts else []
     return [passage.text, task.sentence, task.attempt, *fact]
