@@ -1,7 +1,6 @@
 """The configuration of `megadistill campaign`: named stages and their dependencies."""
 
 from collections.abc import Iterator, Mapping
-from contextlib import suppress
 from graphlib import CycleError, TopologicalSorter
 from typing import Any
 
@@ -9,9 +8,8 @@ from pydantic import Field
 
 from megadistill.config.cluster import ClusterConfig
 from megadistill.config.fields import Config, Folder, Name
-from megadistill.config.loading import ConfigError, parse, read_tree
+from megadistill.config.loading import parse, read_tree
 from megadistill.config.merging import merge, without_markers
-from megadistill.config.notices import warn_once
 from megadistill.config.work import WorkConfig
 
 
@@ -72,19 +70,9 @@ class SiteConfig(Config):
     cluster: ClusterConfig = Field(default_factory=ClusterConfig)
 
 
-def merge_clusters(base: dict[str, Any], top: dict[str, Any], source: str) -> dict[str, Any]:
-    """Merge two `cluster` sections as files are merged. `source` names where `top` comes from.
-
-    Version 0.6 let a nested section of `top` replace that of `base`, so a difference is logged.
-    """
+def merge_clusters(base: dict[str, Any], top: dict[str, Any]) -> dict[str, Any]:
+    """Merge two `cluster` sections as files are merged."""
     merged: dict[str, Any] = without_markers(merge(base, top, "cluster"))
-    with suppress(ConfigError):  # The caller reports it, and a marker leaves no doubt.
-        new, old = (parse(ClusterConfig, tree) for tree in (merged, base | top))
-        if names := [name for name in top if getattr(new, name) != getattr(old, name)]:
-            warn_once(
-                f"{source}: cluster.{names[0]} is merged with the other `cluster` settings. "
-                "Releases up to 0.6 replaced that section."
-            )
     return merged
 
 

@@ -8,7 +8,6 @@ import pytest
 from megadistill.config import ConfigError, RunConfig, load, read_tree
 from megadistill.config.cluster import ClusterConfig
 from megadistill.config.loading import apply_overrides
-from megadistill.config.notices import warn_once
 from megadistill.launch.workflow.campaign import inherit
 from megadistill.pipelines.inputs.request import ClusterOptions, PipelineRequest, placed
 from tests.tiny import sft_tree
@@ -20,7 +19,6 @@ SOURCES = [{"kind": "file", "path": "a", "limit": 3}, {"kind": "file", "path": "
 
 @pytest.fixture(autouse=True)
 def _in_a_new_directory(tmp_path, monkeypatch):
-    warn_once.cache_clear()
     monkeypatch.chdir(tmp_path)
 
 
@@ -104,11 +102,10 @@ def test_a_wrong_index_or_marker_is_named(override, message):
         apply_overrides({"s": SOURCES}, [override])
 
 
-def test_a_campaigns_environment_reaches_a_stage_that_has_its_own(caplog):
+def test_a_campaigns_environment_reaches_a_stage_that_has_its_own():
     site = ClusterConfig(environment={"NCCL_IB_HCA": "mlx5", "A": "site"})
     merged = inherit(ClusterConfig(environment={"A": "own"}), site)
     assert merged.environment == {"NCCL_IB_HCA": "mlx5", "A": "own"}
-    assert "cluster.environment" in caplog.text
 
 
 @pytest.mark.parametrize(

@@ -236,7 +236,7 @@ class StagePlan:
         if not (cluster := settings.get("cluster")):
             return settings
         site = self.campaign.cluster.model_dump(mode="json", exclude_defaults=True)
-        return settings | {"cluster": merge_clusters(site, cluster, self.config.config_name)}
+        return settings | {"cluster": merge_clusters(site, cluster)}
 
 
 def without_site_settings(settings: dict[str, Any] | None) -> dict[str, Any] | None:
@@ -251,7 +251,7 @@ def inherit(own: ClusterConfig, site: ClusterConfig, source: str = "config") -> 
     explicit = own.model_dump(exclude_defaults=True)
     nested = {name for name, value in explicit.items() if isinstance(value, dict)}
     base, top = (one.model_dump(include=nested, exclude_unset=True) for one in (site, own))
-    merged = parse(ClusterConfig, merge_clusters(base, top, source), source)
+    merged = parse(ClusterConfig, merge_clusters(base, top), source)
     changes = {name: getattr(merged if name in nested else own, name) for name in explicit}
     return site.model_copy(update=changes)
 
@@ -340,10 +340,7 @@ class Campaign:
                 stage.check_inputs()
 
     def begin(self) -> None:
-        """Create the directory with mode 0700 and store the configs in it.
-
-        `compat/v0_2.py` first upgrades a directory that version 0.1 wrote.
-        """
+        """Create the directory with mode 0700 and store the configs in it."""
         with self.writing():
             self._check_inputs()
             migrate(self.root)

@@ -182,7 +182,7 @@ def placed(tree: Tree, request: PipelineRequest) -> Tree:
         site = read_layer(profile)
         if "cluster" not in site:
             raise ValueError(f"--cluster: {profile} has no `cluster` section")
-        tree["cluster"] = merge_clusters(before, site["cluster"] or {}, profile)
+        tree["cluster"] = merge_clusters(before, site["cluster"] or {})
     for key, value in (("nodes", placement.nodes), ("gpus_per_node", placement.gpus)):
         if value is not None:
             set_key(tree, f"cluster.{key}", value)
