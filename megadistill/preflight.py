@@ -12,10 +12,15 @@ from dataclasses import asdict, replace
 from pathlib import Path
 
 from megadistill.config import ConfigError, RunConfig, resolve_path
-from megadistill.config.algorithm import SAMPLED, TEACHER_WORDS, DistillationConfig
+from megadistill.config.algorithm import TEACHER_WORDS, DistillationConfig
 from megadistill.config.capabilities import equal_teacher_problems
 from megadistill.config.data import FileSource
-from megadistill.config.distillation import BranchConfig, CounteractionSchedule, VelocitySchedule
+from megadistill.config.distillation import (
+    SAMPLED,
+    BranchConfig,
+    CounteractionSchedule,
+    VelocitySchedule,
+)
 from megadistill.config.lora import LoraConfig
 from megadistill.config.schema import AnswersConfig, HeldoutConfig, ModelConfig, TeacherConfig
 from megadistill.convert.config_checks import check_vllm_config

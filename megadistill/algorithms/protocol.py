@@ -6,7 +6,7 @@ from typing import Any, Protocol, runtime_checkable
 
 from megadistill.algorithms.peers import Replicas
 from megadistill.config.distillation import BranchConfig
-from megadistill.losses import Loss as Loss
+from megadistill.losses import Loss
 from megadistill.types import (
     Prompt,
     Rollout,

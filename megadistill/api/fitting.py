@@ -10,10 +10,11 @@ from typing import Any
 
 from megadistill.config import FitConfig, parse, read_tree, resolve_path
 from megadistill.config.data import FileSource, PoolConfig, Source
+from megadistill.config.domain import DomainConfig
 from megadistill.config.fit import SpecialistConfig
 from megadistill.config.intent import ScopeName
 from megadistill.config.loading import FILES, Overrides, apply_overrides, override_strings
-from megadistill.config.pipelines import DomainConfig, RecoverConfig
+from megadistill.config.pipelines import RecoverConfig
 from megadistill.config.rows import field_names
 from megadistill.data.readers.files import files_of
 from megadistill.data.records import last_question

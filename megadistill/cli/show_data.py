@@ -21,8 +21,7 @@ from megadistill.data.tokens.targets import with_target
 from megadistill.data.tokens.teacher_view import TeacherViews
 from megadistill.data.tokens.tokenizer import read_tokenizer
 from megadistill.preflight import used_pools
-from megadistill.prepare.files import TOKENIZER_FILES
-from megadistill.resolve import locate, split_adapter_name
+from megadistill.resolve import TOKENIZER_FILES, locate, split_adapter_name
 from megadistill.rundir import RunDir
 from megadistill.support.model_files import ADAPTER_CONFIG, read_settings
 from megadistill.support.terminal import plain_console, plain_text

@@ -19,8 +19,9 @@ import jinja2
 from megadistill.config.data import DataConfig, PoolConfig, RowsSource
 from megadistill.config.rows import Message, RowConfig, field_names
 from megadistill.data.readers.files import BadRowError, Row
+from megadistill.data.readers.literals import parsed
 from megadistill.data.records import Record
-from megadistill.data.rows.cells import Values, is_absent, is_blank, parsed, text_of
+from megadistill.data.rows.cells import Values, is_absent, is_blank, text_of
 from megadistill.data.rows.choices import read_options
 from megadistill.data.rows.conversion import FORMATS, Parts
 from megadistill.data.sources import read_pool, source_rows

@@ -8,6 +8,7 @@ from pydantic import Discriminator, Field, Tag, model_validator
 from megadistill.config.custom import CustomConfig, ImportPath
 from megadistill.config.distillation import (
     FOR_FIXED,
+    SAMPLED,
     TOOLS_TWICE,
     AdvantageConfig,
     AllTokens,
@@ -28,7 +29,6 @@ from megadistill.config.distillation import (
     apportion,
     uses_teacher,
 )
-from megadistill.config.distillation import SAMPLED as SAMPLED
 from megadistill.config.environments import EnvironmentConfig
 from megadistill.config.fields import (
     Config,

@@ -10,12 +10,11 @@ from pydantic import Field, model_validator
 from megadistill.config.cluster import ClusterConfig
 from megadistill.config.data import Source
 from megadistill.config.diagnose import MIN_ITEMS
-from megadistill.config.domain import DomainConfig as DomainConfig
+from megadistill.config.domain import DomainConfig
 from megadistill.config.fields import Folder, PositiveFloat, PositiveInt, added_setting
 from megadistill.config.fit import AdapterRank
 from megadistill.config.inference import EndpointConfig
-from megadistill.config.intent import AbilityName as AbilityName
-from megadistill.config.intent import Intent
+from megadistill.config.intent import AbilityName, Intent
 from megadistill.config.mixed_use import MixedUseConfig
 
 Method = Literal["auto", "fit", "average", "camopd"]

@@ -14,8 +14,9 @@ import torch
 from torch import Tensor
 
 from megadistill.convert import mapping
+from megadistill.convert.entry import Entry
+from megadistill.convert.layer_entries import layer_entries
 from megadistill.convert.layouts import DeltaNetRows, Replicated, Sharded
-from megadistill.convert.mapping import Entry
 from megadistill.convert.model_spec import ModelSpec
 from megadistill.convert.shapes import check_lora
 
@@ -56,7 +57,7 @@ def adapted_linears(spec: ModelSpec, layer: int = 0) -> tuple[AdaptedLinear, ...
     has_experts = spec.mixture is not None
     spec = spec.of_layer(layer)
     linears = []
-    for weight in mapping.layer_entries(spec):
+    for weight in layer_entries(spec):
         if len(weight.dims) != 2 or (has_experts and ".mlp." in weight.megatron):
             continue  # Biases, norms and the MLPs of an MoE model have no adapters.
         modules = [name.removesuffix(".weight") for name in weight.hf]

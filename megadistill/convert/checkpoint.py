@@ -47,8 +47,9 @@ from megadistill.convert.chunks import (
     chunk_item,
     serialized,
 )
+from megadistill.convert.entry import Entry
 from megadistill.convert.hf_files import SafetensorsReader
-from megadistill.convert.mapping import Entry, entries, merged
+from megadistill.convert.mapping import entries, merged
 from megadistill.convert.mixtures import expert_number
 from megadistill.convert.model_spec import ModelSpec
 from megadistill.convert.safe_metadata import (

@@ -6,20 +6,13 @@ from pathlib import Path
 from typing import Any
 
 from megadistill.convert.architectures.deepseek import DEEPSEEK_V3, GLM4_MOE_LITE
-from megadistill.convert.architectures.family import WHOLE as WHOLE
-from megadistill.convert.architectures.family import WINDOWS as WINDOWS
-from megadistill.convert.architectures.family import Family as Family
-from megadistill.convert.architectures.family import Wrapper as Wrapper
+from megadistill.convert.architectures.family import WINDOWS, Family, Wrapper
 from megadistill.convert.architectures.gpt_oss import GPT_OSS
 from megadistill.convert.architectures.muse_glimmer import MUSE_GLIMMER
 from megadistill.convert.architectures.nemotron_h import NEMOTRON_H
 from megadistill.convert.layer_shapes import with_delta_net, with_gemma4_layers
 from megadistill.convert.mixtures import mixture_problems, parse_mixture, shared_ffn_size
-from megadistill.convert.model_spec import Activation as Activation
-from megadistill.convert.model_spec import AdapterSpec as AdapterSpec
 from megadistill.convert.model_spec import ModelSpec as ModelSpec
-from megadistill.convert.model_spec import Norms as Norms
-from megadistill.convert.parallel_checks import parallel_problems as parallel_problems
 from megadistill.convert.positions import (
     FULL,
     WINDOWED,

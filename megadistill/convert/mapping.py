@@ -9,8 +9,8 @@ from collections.abc import Callable, Iterator
 
 import torch
 
-from megadistill.convert.entry import Entry as Entry
-from megadistill.convert.layer_entries import layer_entries as layer_entries
+from megadistill.convert.entry import Entry
+from megadistill.convert.layer_entries import layer_entries
 from megadistill.convert.layouts import Replicated, VocabularySharded
 from megadistill.convert.mixtures import renumbered
 from megadistill.convert.model_spec import ModelSpec

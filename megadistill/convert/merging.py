@@ -28,8 +28,8 @@ from megadistill.convert.model_card import Origin
 from megadistill.convert.model_set import ModelSet
 from megadistill.convert.text_model import TextModelReader, write_text_model
 from megadistill.convert.weight_checks import check_weights
-from megadistill.data.tokens.tokenizer_files import TOKENIZER
 from megadistill.data.tokens.vocabularies import Vocabulary, describe_tokens
+from megadistill.support.tokenizer_location import TOKENIZER
 
 log = logging.getLogger(__name__)
 

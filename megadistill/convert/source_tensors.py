@@ -11,8 +11,9 @@ from torch import Tensor
 from megadistill.config.lora import LoraConfig
 from megadistill.convert.adapters import PEFT_PREFIX, adapted_linears, with_adapters
 from megadistill.convert.checkpoint import CheckpointReader
+from megadistill.convert.entry import Entry
 from megadistill.convert.families import ModelSpec, read_spec
-from megadistill.convert.mapping import Entry, entries, merged
+from megadistill.convert.mapping import entries, merged
 from megadistill.convert.model_spec import AdapterSpec
 from megadistill.convert.shapes import ROUTER_BIAS, lora_modules
 from megadistill.convert.tensor_names import plain_name

@@ -27,9 +27,9 @@ from megadistill.data.examples import (
 from megadistill.data.prompt_table import PromptTable, TableBuilder
 from megadistill.data.sources import read_pool
 from megadistill.data.split import Splitter, stable_hash
+from megadistill.data.tokens.controls import UnreadableTextError
 from megadistill.data.tokens.targets import answered_ids, describe, missing_answer
 from megadistill.data.tokens.template import CALLS, RESULTS, TOOLS, template_of
-from megadistill.data.tokens.tokenizer import UnreadableTextError
 from megadistill.types import Int64Array, Prompt
 
 if TYPE_CHECKING:

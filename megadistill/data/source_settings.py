@@ -9,10 +9,11 @@ from typing import Any
 from megadistill.config.data import FileSource
 from megadistill.config.rows import RowConfig, SidecarConfig, field_names
 from megadistill.data.readers.files import BadRowError, Row, read_split
+from megadistill.data.readers.literals import parsed
 from megadistill.data.readers.raw_rows import match_fields
 from megadistill.data.records import Record, last_question
 from megadistill.data.rows.answer_forms import MIN_SHARE, with_answer_form
-from megadistill.data.rows.cells import Cells, as_scalar, is_blank, parsed
+from megadistill.data.rows.cells import Cells, as_scalar, is_blank
 from megadistill.data.rows.choices import take_options
 from megadistill.data.rows.conversion import to_record
 from megadistill.data.rows.field_names import standard_values

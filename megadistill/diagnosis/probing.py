@@ -15,8 +15,9 @@ from typing import TYPE_CHECKING
 from megadistill.config.evaluate import BenchmarkKind
 from megadistill.config.fields import added_setting
 from megadistill.config.inference import ServedConfig
+from megadistill.data.tokens.controls import UnreadableTextError
 from megadistill.data.tokens.template import SYSTEM, TOOLS, template_of
-from megadistill.data.tokens.tokenizer import UnreadableTextError, load_tokenizer
+from megadistill.data.tokens.tokenizer import load_tokenizer
 from megadistill.diagnosis.examples import prompt_text
 from megadistill.diagnosis.models import weights_hash
 from megadistill.diagnosis.results import ProbeScores, ScoredAnswer, write_scores

@@ -12,7 +12,8 @@ from typing import TYPE_CHECKING
 from megadistill.config.evaluate import BenchmarkKind
 from megadistill.config.fields import added_setting
 from megadistill.config.inference import ServedConfig
-from megadistill.data.tokens.tokenizer import UnreadableTextError, load_tokenizer
+from megadistill.data.tokens.controls import UnreadableTextError
+from megadistill.data.tokens.tokenizer import load_tokenizer
 from megadistill.evaluate.benchmarks import get_benchmark, read_items, read_questions
 from megadistill.evaluate.local_models import check_tool_support, prompt_ids
 from megadistill.evaluate.protocol import Item, MultiTurn

@@ -17,7 +17,8 @@ from rich.table import Table
 from megadistill.config import RunConfig, load
 from megadistill.config.algorithm import DistillationConfig
 from megadistill.config.work import LimitsConfig
-from megadistill.convert.families import parallel_problems, read_spec
+from megadistill.convert.families import read_spec
+from megadistill.convert.parallel_checks import parallel_problems
 from megadistill.launch.runtime.node import gpus_per_node
 from megadistill.launch.runtime.processes import say
 from megadistill.launch.runtime.ranks import num_ranks, run_ranks

@@ -42,9 +42,7 @@ from megadistill.fitting.rows import (
     count_tokens,
     take_tokens,
 )
-from megadistill.fitting.sizes import ANSWER_TOKENS as ANSWER_TOKENS
-from megadistill.fitting.sizes import WORDY_MARGIN, outlier_tokens
-from megadistill.fitting.sizes import default_tokens as default_tokens
+from megadistill.fitting.sizes import ANSWER_TOKENS, WORDY_MARGIN, default_tokens, outlier_tokens
 from megadistill.inference.call_format import with_written_calls
 from megadistill.prepare.contexts import Contexts, PairedRow
 from megadistill.prepare.contexts.added_requests import (

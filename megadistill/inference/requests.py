@@ -7,8 +7,6 @@ from dataclasses import dataclass, field
 from typing import Any, Literal, NoReturn, Self
 
 from megadistill.config.rows import Message, Tool
-from megadistill.inference.thoughts import THOUGHT as THOUGHT
-from megadistill.inference.thoughts import open_thought as open_thought
 from megadistill.inference.thoughts import split_thought
 
 

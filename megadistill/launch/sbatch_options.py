@@ -22,8 +22,12 @@ from megadistill.launch.container import (
     pyxis_options,
     with_cache_mounts,
 )
-from megadistill.launch.job_exports import SCRATCH as SCRATCH
-from megadistill.launch.job_exports import keep_changed_values, script_exports, task_exports
+from megadistill.launch.job_exports import (
+    SCRATCH,
+    keep_changed_values,
+    script_exports,
+    task_exports,
+)
 from megadistill.launch.placement import SBATCH_CHOICES, placement_of
 from megadistill.launch.shell_words import path_word, shell_word
 

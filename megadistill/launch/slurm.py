@@ -27,9 +27,7 @@ from megadistill.launch.runtime.node_context import (
     run_slurm_command,
 )
 from megadistill.launch.sbatch_options import python_command, sbatch_parameters
-from megadistill.launch.site_policy import USUAL_QOS as USUAL_QOS
-from megadistill.launch.site_policy import read_policy
-from megadistill.launch.site_policy import slurm_settings as slurm_settings
+from megadistill.launch.site_policy import read_policy, slurm_settings
 from megadistill.support.hub_pins import exported_pins
 
 log = logging.getLogger(__name__)

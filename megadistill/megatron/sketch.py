@@ -19,9 +19,9 @@ import torch.distributed as dist
 from torch import Tensor
 
 from megadistill.convert.adapters import find_entry
+from megadistill.convert.entry import Entry
 from megadistill.convert.families import ModelSpec
 from megadistill.convert.layouts import Replicated
-from megadistill.convert.mapping import Entry
 from megadistill.megatron.export import global_name
 from megadistill.megatron.training import Student
 from megadistill.megatron.world import World

@@ -8,8 +8,7 @@ from typing import Literal
 
 from megadistill.config import RunConfig
 from megadistill.config.schema import ParallelConfig
-from megadistill.convert.families import parallel_problems
-from megadistill.convert.parallel_checks import precision_problems
+from megadistill.convert.parallel_checks import parallel_problems, precision_problems
 from megadistill.launch.layout import layout
 from megadistill.planning.estimate import (
     ENGINE_BYTES,

@@ -15,13 +15,9 @@ from megadistill.config.inference import EngineConfig
 from megadistill.data.records import Record
 from megadistill.data.sources import source_records
 from megadistill.data.split import split_column
+from megadistill.data.tokens.controls import UnreadableTextError
 from megadistill.data.tokens.template import REASONING, template_of
-from megadistill.data.tokens.tokenizer import (
-    UnreadableTextError,
-    chat_options,
-    generation_ids,
-    load_tokenizer,
-)
+from megadistill.data.tokens.tokenizer import chat_options, generation_ids, load_tokenizer
 from megadistill.inference.call_format import verbatim
 from megadistill.inference.requests import BatchRequest, BatchResponse, SamplingParams
 from megadistill.inference.sampler import Sampler

@@ -18,7 +18,8 @@ import pyarrow as pa
 
 from megadistill.config.inference import ServedConfig
 from megadistill.data.records import Record
-from megadistill.data.tokens.tokenizer import UnreadableTextError, chat_options, load_tokenizer
+from megadistill.data.tokens.controls import UnreadableTextError
+from megadistill.data.tokens.tokenizer import chat_options, load_tokenizer
 from megadistill.inference.blocks import KEY, Blocks, Row, RowNamer, part_of, read_blocks
 from megadistill.inference.engine import BatchEngine
 from megadistill.inference.model_argument import ModelArgument

@@ -16,7 +16,7 @@ from megadistill.data.rows.conversion import to_record
 from megadistill.data.rows.unused import UnusedFields
 from megadistill.data.sources import unique_id
 from megadistill.data.split import is_heldout, record_key
-from megadistill.data.tokens.tokenizer import UnreadableTextError
+from megadistill.data.tokens.controls import UnreadableTextError
 from megadistill.prepare.filters import check_prompt, exclusion_of
 from megadistill.prepare.overlap import BenchmarkItems, NearDuplicates
 from megadistill.prepare.texts import exact_parts, prompt_text

@@ -18,8 +18,7 @@ from megadistill.data.readers.hub import HubFile, download_files, list_files
 from megadistill.data.readers.paths import split_files
 from megadistill.data.readers.splits import SplitFilter, selects_split
 from megadistill.prepare.sampling import shard_order
-from megadistill.resolve import TOKENIZER_FILES as TOKENIZER_FILES
-from megadistill.resolve import NotCachedError, locate, split_hub_name
+from megadistill.resolve import TOKENIZER_FILES, NotCachedError, locate, split_hub_name
 
 log = logging.getLogger(__name__)
 REMEDY = (

@@ -15,7 +15,8 @@ from megadistill.config.prompts import (
     PromptDuplicatesConfig,
 )
 from megadistill.data.records import Record
-from megadistill.data.tokens.tokenizer import UnreadableTextError, chat_options
+from megadistill.data.tokens.controls import UnreadableTextError
+from megadistill.data.tokens.tokenizer import chat_options
 from megadistill.evaluate.respondent import Respondent
 from megadistill.inference.requests import BatchRequest, SamplingParams
 from megadistill.prepare.candidates import draw_token, opening_tokens, rejection_reason

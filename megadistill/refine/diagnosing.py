@@ -21,14 +21,9 @@ from megadistill.config.inference import EngineConfig
 from megadistill.config.refine import DiagnoseConfig, FilterConfig, RewriteConfig
 from megadistill.data.records import Record
 from megadistill.data.split import stable_hash
+from megadistill.data.tokens.controls import UnreadableTextError
 from megadistill.data.tokens.targets import record_target
-from megadistill.data.tokens.tokenizer import (
-    UnreadableTextError,
-    chat_options,
-    generation_ids,
-    load_tokenizer,
-    text_ids,
-)
+from megadistill.data.tokens.tokenizer import chat_options, generation_ids, load_tokenizer, text_ids
 from megadistill.inference.blocks import Row, read_rows_of, write_rows
 from megadistill.inference.engine import BatchEngine
 from megadistill.inference.requests import BatchRequest, SamplingParams

@@ -16,8 +16,8 @@ from megadistill.config.inference import EngineConfig
 from megadistill.config.refine import RewriteConfig
 from megadistill.config.rows import Message
 from megadistill.data.records import Record
+from megadistill.data.tokens.controls import UnreadableTextError
 from megadistill.data.tokens.tokenizer import (
-    UnreadableTextError,
     chat_options,
     generation_ids,
     load_tokenizer,

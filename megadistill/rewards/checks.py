@@ -9,11 +9,11 @@ from megadistill.rewards.functions import (
     IFEVAL_COLUMNS,
     STANDARD_ARGUMENTS,
     load_custom,
-    named_parameters,
     stated_letter,
 )
 from megadistill.rewards.rewarder import reward_key
 from megadistill.support.extensions import under_key
+from megadistill.support.reward_convention import named_parameters
 from megadistill.types import Prompt
 
 MAX_INSPECTED = 1000

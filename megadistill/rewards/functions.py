@@ -24,8 +24,7 @@ from megadistill.evaluate.benchmarks.letters import ANY
 from megadistill.evaluate.matching import score_answer
 from megadistill.inference.thoughts import split_thought
 from megadistill.support.extensions import ExtensionError, import_object, wrong_object
-from megadistill.support.reward_convention import named_parameters as named_parameters
-from megadistill.support.reward_convention import only_value
+from megadistill.support.reward_convention import named_parameters, only_value
 
 PACKAGES = {"math": ("math_verify", "eval"), "reasoning_gym": ("reasoning_gym", "cpu")}
 """The module that a kind of reward needs, and an extra of megadistill that installs it."""

@@ -9,7 +9,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import asdict
 from typing import Any
 
-from megadistill.verify.doctor import Finding
+from megadistill.launch.findings import Finding
 from megadistill.verify.stages import StageResult
 
 BUG_REPORT = "bug-report.json"

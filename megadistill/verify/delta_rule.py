@@ -10,8 +10,8 @@ import torch
 from torch import Tensor
 from torch.nn import functional
 
+from megadistill.launch.findings import Finding
 from megadistill.megatron.layers.delta_rule import Inputs, fused_delta_rule, torch_delta_rule
-from megadistill.verify.doctor import Finding
 from megadistill.verify.findings import StageContext, at_most, needs_gpu
 
 CHECK = "Gated DeltaNet kernels"

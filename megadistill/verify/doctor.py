@@ -16,9 +16,7 @@ from packaging.specifiers import SpecifierSet
 from rich.table import Table
 
 from megadistill.config.cluster import ClusterConfig
-from megadistill.launch.findings import Finding as Finding
-from megadistill.launch.findings import Verdict as Verdict
-from megadistill.launch.findings import judge as judge
+from megadistill.launch.findings import Finding, Verdict, judge
 from megadistill.launch.node_checks import check_node, check_task
 from megadistill.launch.placement import SBATCH_CHOICES, placement_of
 from megadistill.launch.runtime.network import ADVICE

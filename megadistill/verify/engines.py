@@ -18,6 +18,7 @@ import torch
 from megadistill.config import RunConfig, load
 from megadistill.config.auto_layout import COLOCATED_TP
 from megadistill.convert.families import read_spec
+from megadistill.launch.findings import Finding
 from megadistill.launch.foreign_launchers import without_launcher
 from megadistill.launch.runtime.node_context import LOCALHOST, free_port
 from megadistill.launch.runtime.roles import visible_gpus
@@ -26,7 +27,6 @@ from megadistill.rollout.pool.client import EnginePool
 from megadistill.rundir import RunDir
 from megadistill.types import Prompt
 from megadistill.verify import speed
-from megadistill.verify.doctor import Finding
 from megadistill.verify.findings import StageContext, at_least, at_most, figure, needs_gpu
 from megadistill.verify.parity import nll, random_samples, random_spans
 from megadistill.verify.served_teacher import TEACHER, teacher_findings

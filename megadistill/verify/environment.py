@@ -12,6 +12,7 @@ from pathlib import Path
 import torch
 
 from megadistill.config.cluster import ClusterConfig
+from megadistill.launch.findings import Finding, judge
 from megadistill.launch.node_checks import check_node, gpu_lines
 from megadistill.launch.runtime.node_context import command_output, local_context
 from megadistill.planning.hardware import H100
@@ -25,7 +26,7 @@ from megadistill.support.installation import (
 )
 from megadistill.support.processor import multiplies_bf16
 from megadistill.verify.all_reduce import bus_bandwidth
-from megadistill.verify.doctor import Finding, check_versions, judge, judge_nodes
+from megadistill.verify.doctor import check_versions, judge_nodes
 from megadistill.verify.findings import StageContext, at_least, figure, needs_gpu
 from megadistill.verify.ranks import run_ranks
 from megadistill.verify.timing import best_seconds

@@ -4,7 +4,7 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Literal
 
-from megadistill.verify.doctor import Finding, judge
+from megadistill.launch.findings import Finding, judge
 
 Device = Literal["cpu", "cuda"]
 

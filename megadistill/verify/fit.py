@@ -16,7 +16,7 @@ from megadistill.fitting.least_squares import RIDGE, Sums
 from megadistill.fitting.ranks import Ranks, on_all_ranks, outside_launcher
 from megadistill.fitting.rows import Teacher, TokenRow
 from megadistill.fitting.solver import solve_model
-from megadistill.verify.doctor import Finding
+from megadistill.launch.findings import Finding
 from megadistill.verify.findings import StageContext, at_least, at_most, needs_gpu
 from megadistill.verify.hugging_face import read_model
 from megadistill.verify.small_run import make_model, make_models

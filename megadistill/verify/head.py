@@ -11,7 +11,7 @@ from torch import Tensor
 
 from megadistill.head import divergences, logprobs, score, weighted_divergence, weighted_nll
 from megadistill.head.divergence import FORWARD_KL, JSD, REVERSE_KL
-from megadistill.verify.doctor import Finding
+from megadistill.launch.findings import Finding
 from megadistill.verify.findings import StageContext, at_most, figure, needs_gpu
 from megadistill.verify.head_rows import PRODUCTS, Problem, liger_scaled_ce, naive
 from megadistill.verify.timing import best_seconds, peak_extra_mb

@@ -12,10 +12,10 @@ from typing import Any, Literal, get_args
 import numpy as np
 import torch
 
+from megadistill.launch.findings import Finding
 from megadistill.launch.runtime.node_context import free_port
 from megadistill.types import Sample
 from megadistill.verify.delta_rule import delta_rule_findings
-from megadistill.verify.doctor import Finding
 from megadistill.verify.findings import StageContext, at_most, needs_gpu
 from megadistill.verify.hugging_face import measure_oracle
 from megadistill.verify.parity import (

@@ -9,10 +9,10 @@ import torch
 
 from megadistill.config import RunConfig, load
 from megadistill.config.schema import Precision
+from megadistill.launch.findings import Finding, judge
 from megadistill.metrics import ACTIVITIES, Row, read_metrics
 from megadistill.report.ledger import cost_ledger
 from megadistill.rundir import RunDir, is_whole
-from megadistill.verify.doctor import Finding, judge
 from megadistill.verify.findings import StageContext, at_most, figure, needs_gpu
 from megadistill.verify.fp8 import WHOLE_BLOCKS, gpu_supports
 from megadistill.verify.small_run import (

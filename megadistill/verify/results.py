@@ -14,12 +14,13 @@ from rich.table import Table
 
 import megadistill
 from megadistill.convert.model_card import versions_of
+from megadistill.launch.findings import Finding
 from megadistill.launch.node_checks import gpu_lines
 from megadistill.planning.measured import RATES, unusable_device
 from megadistill.support.escaping import markdown_text, single_line
 from megadistill.support.terminal import plain_text
 from megadistill.verify.bug_report import BUG_REPORT, bug_report
-from megadistill.verify.doctor import COLOURS, STACK, Finding
+from megadistill.verify.doctor import COLOURS, STACK
 from megadistill.verify.findings import Device
 from megadistill.verify.stages import StageResult
 

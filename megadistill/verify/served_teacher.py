@@ -10,10 +10,10 @@ from pathlib import Path
 import numpy as np
 import torch
 
+from megadistill.launch.findings import Finding
 from megadistill.rollout.teachers.client import ServedTeacher, TeacherServers
 from megadistill.rundir import RunDir
 from megadistill.types import TokenScores, TokenSpan
-from megadistill.verify.doctor import Finding
 from megadistill.verify.findings import at_most
 from megadistill.verify.hugging_face import read_model, token_logprobs
 from megadistill.verify.parity import random_spans

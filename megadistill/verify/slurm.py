@@ -6,18 +6,13 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from megadistill.config.cluster import ClusterConfig
+from megadistill.launch.findings import Finding, judge
 from megadistill.launch.placement import placement_of
 from megadistill.launch.runtime.node_context import complaint_of, requeue, slurm_context
 from megadistill.launch.site_checks import check_cpu_jobs
-from megadistill.launch.site_policy import read_policy
-from megadistill.launch.slurm import (
-    batch_executor,
-    live_jobs,
-    slurm_settings,
-    submit_task,
-    wait_for,
-)
-from megadistill.verify.doctor import Finding, judge, submission_error
+from megadistill.launch.site_policy import read_policy, slurm_settings
+from megadistill.launch.slurm import batch_executor, live_jobs, submit_task, wait_for
+from megadistill.verify.doctor import submission_error
 from megadistill.verify.findings import StageContext, figure
 
 JOB = ClusterConfig(time_minutes=2, signal_seconds=60, exclusive=False, cpus_per_node=1)

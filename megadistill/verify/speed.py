@@ -8,12 +8,12 @@ from typing import Any
 import torch
 
 from megadistill.convert.families import ModelSpec, read_spec
+from megadistill.launch.findings import Finding
 from megadistill.megatron.engine import Engine
 from megadistill.planning.estimate import forward_flops
 from megadistill.planning.hardware import H100
 from megadistill.rollout.pool.client import EnginePool
 from megadistill.types import Prompt
-from megadistill.verify.doctor import Finding
 from megadistill.verify.findings import StageContext, figure
 from megadistill.verify.parity import nll, random_samples, run_config
 from megadistill.verify.small_run import make_model, save_model

@@ -21,11 +21,11 @@ from pathlib import Path
 
 import psutil
 
+from megadistill.launch.findings import Finding, Verdict, judge
 from megadistill.launch.runtime.processes import Exit, kill_group
 from megadistill.support.imports import quick_imports
 from megadistill.support.json_files import as_kind, read_json_lines
 from megadistill.support.own_process import run_alone
-from megadistill.verify.doctor import Finding, Verdict, judge
 from megadistill.verify.findings import Device, StageContext
 from megadistill.verify.home import home_complaint, read_only_home
 from megadistill.verify.tracebacks import Traceback, read_tracebacks

@@ -16,7 +16,8 @@ from transformers import AutoModelForCausalLM, PreTrainedModel
 from megadistill.config.lora import LoraConfig
 from megadistill.config.schema import StudentConfig
 from megadistill.convert.adapters import adapted_linears
-from megadistill.convert.families import AdapterSpec, read_spec
+from megadistill.convert.families import read_spec
+from megadistill.convert.model_spec import AdapterSpec
 from megadistill.convert.peft_files import merge_adapter, write_adapter
 from megadistill.convert.weight_files import StoredTensor
 from megadistill.data.tokens.tokenizer import load_tokenizer

@@ -12,6 +12,7 @@ import pytest
 from megadistill.config.cluster import ClusterConfig
 from megadistill.launch import slurm
 from megadistill.launch.runtime.node import open_run
+from megadistill.launch.site_policy import slurm_settings
 from megadistill.launch.workflow.stages import read_jobs
 from megadistill.verify import doctor
 from megadistill.verify.findings import StageContext
@@ -122,7 +123,7 @@ def test_a_preempted_run_saves_on_the_sigterm_that_slurm_sends_by_default(
 
 def test_the_doctor_reports_the_sites_policy(cluster: Cluster) -> None:
     site = ClusterConfig(partition="gpu", gpus_per_node=8, cpu_jobs={"partition": "absent"})
-    found = {one.check: one for one in doctor.check_site(site, slurm.slurm_settings())}
+    found = {one.check: one for one in doctor.check_site(site, slurm_settings())}
     assert found["preemption"].verdict == "pass"
     assert "GraceTime=600 s: SIGTERM, then 605 s" in found["preemption"].found
     assert (found["memory"].verdict, found["memory"].found) == ("warn", "DefMemPerCPU=100 MiB")

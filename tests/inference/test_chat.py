@@ -18,9 +18,9 @@ from megadistill.inference.requests import (
     ChatRequest,
     ChatResponse,
     SamplingParams,
-    open_thought,
     without_thinking,
 )
+from megadistill.inference.thoughts import open_thought
 from tests.inference.scripted import Endpoint, completion, endpoint_tree
 
 Serve = Callable[..., Endpoint]

@@ -6,7 +6,7 @@ import re
 import pytest
 
 from megadistill.config.data import DataConfig, FileSource, PoolConfig
-from megadistill.config.pipelines import DomainConfig
+from megadistill.config.domain import DomainConfig
 from megadistill.data.pools import make_pools
 from megadistill.data.records import TURN
 from megadistill.data.sources import read_pool

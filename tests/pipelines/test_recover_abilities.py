@@ -7,7 +7,8 @@ from typing import get_args
 import pytest
 
 from megadistill.config import parse
-from megadistill.config.pipelines import AbilityName, RecoverConfig
+from megadistill.config.intent import AbilityName
+from megadistill.config.pipelines import RecoverConfig
 from megadistill.data.pools import make_pools
 from megadistill.data.sources import read_pool
 from megadistill.evaluate.abilities import ABILITIES, MAX_ITEMS

@@ -5,8 +5,8 @@ import json
 import pytest
 
 from megadistill.config.data import FileSource
+from megadistill.config.domain import DomainConfig
 from megadistill.config.matching import MatchConfig
-from megadistill.config.pipelines import DomainConfig
 from megadistill.config.rewards import MatchReward
 from megadistill.evaluate.benchmarks.matching import with_metric
 from megadistill.evaluate.matching import score_answer

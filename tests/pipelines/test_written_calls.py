@@ -5,7 +5,7 @@ import json
 import pytest
 
 from megadistill.config.data import DataConfig, PoolConfig
-from megadistill.config.pipelines import DomainConfig
+from megadistill.config.domain import DomainConfig
 from megadistill.data.pools import make_pools
 from megadistill.data.tokens.tokenizer import chat_ids
 from megadistill.evaluate.answers.calls import text_with_calls

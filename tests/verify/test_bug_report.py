@@ -7,9 +7,10 @@ from dataclasses import asdict
 import pytest
 
 from megadistill.config.cluster import ClusterConfig
+from megadistill.launch.findings import judge
 from megadistill.launch.node_checks import NodeReport
 from megadistill.verify import results
-from megadistill.verify.doctor import judge, judge_node
+from megadistill.verify.doctor import judge_node
 from megadistill.verify.findings import at_most
 from megadistill.verify.stages import StageResult, chosen_stages
 from megadistill.verify.tracebacks import read_tracebacks

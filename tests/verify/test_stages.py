@@ -15,12 +15,13 @@ from megadistill.config import RunConfig, load
 from megadistill.config.schema import ChecksConfig
 from megadistill.convert.families import parse_spec
 from megadistill.fitting import least_squares
+from megadistill.launch.findings import judge
 from megadistill.planning.estimate import engine_model
 from megadistill.preflight import engine_problems
 from megadistill.rollout.pool.connection import EngineTimeoutError
 from megadistill.types import TokenScores, TopK
 from megadistill.verify import engines, environment, fit, fp8, head, layers, loop, slurm, speed
-from megadistill.verify.doctor import judge, supported_ranges
+from megadistill.verify.doctor import supported_ranges
 from megadistill.verify.findings import StageContext
 from megadistill.verify.head_rows import Problem
 from megadistill.verify.parity import measure_engine, random_spans

@@ -7,7 +7,8 @@ from typing import Any
 from megadistill.config.data import FileSource
 from megadistill.config.rows import AnswerForm, field_names
 from megadistill.data.readers.files import Row
-from megadistill.data.rows.cells import Cells, is_blank, parsed
+from megadistill.data.readers.literals import parsed
+from megadistill.data.rows.cells import Cells, is_blank
 from megadistill.data.rows.chats import is_dialogue
 from megadistill.data.rows.field_names import standard_values
 from megadistill.data.rows.layouts import ANSWERS, STEPS

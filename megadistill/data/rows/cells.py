@@ -12,7 +12,7 @@ from typing import Any
 from megadistill.config.rows import SidecarConfig
 from megadistill.data.readers.class_labels import ClassIndex
 from megadistill.data.readers.files import BadRowError
-from megadistill.data.readers.literals import parsed as parsed
+from megadistill.data.readers.literals import parsed
 
 Values = Mapping[str, Any]
 _TRUE = ("true", "wahr", "vrai", "verdadero", "verdadeiro", "vero", "waar", "prawda", "истина")

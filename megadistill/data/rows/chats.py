@@ -8,15 +8,9 @@ from typing import Any
 from megadistill.config.rows import Message
 from megadistill.data.readers.files import BadRowError
 from megadistill.data.readers.limits import check_turns
+from megadistill.data.readers.literals import parsed
 from megadistill.data.records import ACCEPTED
-from megadistill.data.rows.cells import (
-    Cells,
-    has_keys,
-    is_absent,
-    is_blank,
-    json_value,
-    parsed,
-)
+from megadistill.data.rows.cells import Cells, has_keys, is_absent, is_blank, json_value
 from megadistill.data.rows.masks import TURN_KEYS, note_unused_masks, turn_weight
 from megadistill.data.rows.responses_api import as_entry, is_item
 from megadistill.data.rows.structured_answers import json_text

@@ -6,15 +6,8 @@ from typing import Any
 
 from megadistill.config.rows import FieldNames, RowConfig, field_names
 from megadistill.data.readers.files import BadRowError
-from megadistill.data.rows.cells import (
-    Cells,
-    as_scalar,
-    as_text,
-    has_keys,
-    is_absent,
-    is_blank,
-    parsed,
-)
+from megadistill.data.readers.literals import parsed
+from megadistill.data.rows.cells import Cells, as_scalar, as_text, has_keys, is_absent, is_blank
 from megadistill.data.rows.letters import SPECIES
 from megadistill.data.rows.structured_answers import is_unlabeled
 

@@ -13,9 +13,10 @@ from typing import Any, get_args
 from megadistill.config.data import RowsSource
 from megadistill.config.rows import Message, RowConfig, RowFormat, field_names
 from megadistill.data.readers.files import BadRowError, Row
+from megadistill.data.readers.literals import parsed
 from megadistill.data.records import Record, last_question
 from megadistill.data.rows import sidecars
-from megadistill.data.rows.cells import Cells, Values, is_blank, parsed, text_of
+from megadistill.data.rows.cells import Cells, Values, is_blank, text_of
 from megadistill.data.rows.chats import REASONING, Turns, read_turns, split_turns
 from megadistill.data.rows.choices import LETTERS, normalize_option_letters, read_options
 from megadistill.data.rows.drafts import Draft

@@ -6,7 +6,8 @@ from functools import lru_cache
 from pathlib import Path
 from typing import Any
 
-from megadistill.data.rows.cells import Values, parsed
+from megadistill.data.readers.literals import parsed
+from megadistill.data.rows.cells import Values
 from megadistill.support.json_files import parse_shallow
 
 NAME = "dataset_info.json"

@@ -6,7 +6,8 @@ from string import ascii_uppercase
 from typing import Any
 
 from megadistill.data.readers.class_labels import ClassIndex
-from megadistill.data.rows.cells import Cells, as_scalar, is_blank, json_value, parsed
+from megadistill.data.readers.literals import parsed
+from megadistill.data.rows.cells import Cells, as_scalar, is_blank, json_value
 from megadistill.data.rows.structured_answers import references_in
 
 VERL = "reward_model.ground_truth"

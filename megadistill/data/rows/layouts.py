@@ -14,6 +14,7 @@ from typing import Any
 from megadistill.config.data import RowsSource
 from megadistill.config.rows import RowConfig, field_names
 from megadistill.data.readers.files import BadRowError
+from megadistill.data.readers.literals import parsed
 from megadistill.data.records import ACCEPTED, Record
 from megadistill.data.rows import responses_api
 from megadistill.data.rows.begun_turns import opens_thought, take_prefill, take_rendered_prefill
@@ -25,7 +26,6 @@ from megadistill.data.rows.cells import (
     is_blank,
     json_value,
     missing,
-    parsed,
 )
 from megadistill.data.rows.chats import (
     ROLES,

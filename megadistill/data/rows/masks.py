@@ -10,7 +10,8 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 from megadistill.data.readers.files import BadRowError
-from megadistill.data.rows.cells import Cells, as_scalar, is_blank, parsed
+from megadistill.data.readers.literals import parsed
+from megadistill.data.rows.cells import Cells, as_scalar, is_blank
 from megadistill.data.rows.unfinished import is_unfinished_turn
 
 _WEIGHTS = ("weight", "loss_scale", "loss_weight", "loss", "train", "training")

@@ -3,7 +3,8 @@
 from dataclasses import dataclass
 
 from megadistill.data.readers.files import BadRowError
-from megadistill.data.rows.cells import Cells, as_scalar, has_keys, parsed
+from megadistill.data.readers.literals import parsed
+from megadistill.data.rows.cells import Cells, as_scalar, has_keys
 from megadistill.data.rows.chats import Turn, read_turns
 
 

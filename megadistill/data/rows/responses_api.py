@@ -4,7 +4,8 @@ import re
 from typing import Any
 
 from megadistill.data.readers.files import BadRowError
-from megadistill.data.rows.cells import Cells, is_absent, is_blank, json_value, parsed
+from megadistill.data.readers.literals import parsed
+from megadistill.data.rows.cells import Cells, is_absent, is_blank, json_value
 from megadistill.data.rows.masks import TURN_KEYS
 from megadistill.data.rows.unfinished import is_unfinished_turn
 

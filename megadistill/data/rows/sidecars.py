@@ -11,8 +11,9 @@ from megadistill.config.rows import Tool
 from megadistill.data.readers.class_labels import ClassIndex
 from megadistill.data.readers.files import BadRowError
 from megadistill.data.readers.limits import check_turns
+from megadistill.data.readers.literals import parsed
 from megadistill.data.rows import responses_api
-from megadistill.data.rows.cells import Cells, as_scalar, as_text, is_blank, json_value, parsed
+from megadistill.data.rows.cells import Cells, as_scalar, as_text, is_blank, json_value
 from megadistill.data.rows.chats import REASONING, Turn, is_chat, read_turns
 from megadistill.data.rows.drafts import Draft
 from megadistill.data.rows.layouts import CHOSEN, RATINGS, REJECTED, input_text

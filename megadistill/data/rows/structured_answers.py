@@ -10,7 +10,8 @@ from typing import Any
 
 from megadistill.config.rows import AnswerForm
 from megadistill.data.readers.class_labels import ClassIndex, NoClass
-from megadistill.data.rows.cells import as_scalar, as_text, is_blank, parsed
+from megadistill.data.readers.literals import parsed
+from megadistill.data.rows.cells import as_scalar, as_text, is_blank
 
 ALIASES = ("accepted_answers", "answer_aliases", "alternative_answers", "aliases")
 """The fields beside an answer that list other correct answers."""

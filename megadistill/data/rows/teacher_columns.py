@@ -8,8 +8,9 @@ from megadistill.config.data import RowsSource
 from megadistill.config.rows import RowConfig, TeacherPrompt, field_names
 from megadistill.config.teacher_context import column_name
 from megadistill.data.readers.files import BadRowError, Row
+from megadistill.data.readers.literals import parsed
 from megadistill.data.readers.raw_rows import match_fields
-from megadistill.data.rows.cells import Cells, as_text, has_keys, is_blank, json_value, parsed
+from megadistill.data.rows.cells import Cells, as_text, has_keys, is_blank, json_value
 from megadistill.data.rows.chats import is_dialogue, read_turns, split_turns
 from megadistill.data.rows.conversion import pads_objects
 from megadistill.data.rows.tool_calls import read_tools

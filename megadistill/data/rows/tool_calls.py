@@ -6,7 +6,8 @@ from typing import Any
 
 from megadistill.config.rows import Tool
 from megadistill.data.readers.files import BadRowError
-from megadistill.data.rows.cells import is_blank, json_value, parsed
+from megadistill.data.readers.literals import parsed
+from megadistill.data.rows.cells import is_blank, json_value
 
 _ARGUMENTS = ("arguments", "parameters", "input", "args")
 _THOUGHT = re.compile(r"\s*<think>(.*?)</think>", re.DOTALL)

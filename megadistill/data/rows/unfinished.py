@@ -6,7 +6,8 @@ That holds only for cross-entropy. A divergence takes its targets from the teach
 from collections.abc import Mapping
 from typing import Any
 
-from megadistill.data.rows.cells import Cells, as_scalar, is_blank, parsed
+from megadistill.data.readers.literals import parsed
+from megadistill.data.rows.cells import Cells, as_scalar, is_blank
 
 _REASONS = ("finish_reason", "stop_reason", "done_reason", "finishReason")
 """The fields that say why generation ended: OpenAI's, Anthropic's, Ollama's and Gemini's."""

@@ -7,7 +7,8 @@ from contextlib import contextmanager
 from functools import lru_cache
 from typing import Any
 
-from megadistill.data.rows.cells import Cells, as_scalar, is_blank, parsed
+from megadistill.data.readers.literals import parsed
+from megadistill.data.rows.cells import Cells, as_scalar, is_blank
 
 log = logging.getLogger(__name__)
 

@@ -8,8 +8,8 @@ from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
 from megadistill.config.rows import Message, Tool
+from megadistill.data.tokens.controls import UnreadableTextError
 from megadistill.data.tokens.template import render
-from megadistill.data.tokens.tokenizer import UnreadableTextError
 
 if TYPE_CHECKING:
     from transformers import PreTrainedTokenizerBase

@@ -13,8 +13,7 @@ from typing import TYPE_CHECKING, Any
 
 from megadistill.config.rows import Message, Tool
 from megadistill.data.records import Record
-from megadistill.data.tokens.controls import ONLY_CONTROL, special_by_id
-from megadistill.data.tokens.controls import UnreadableTextError as UnreadableTextError
+from megadistill.data.tokens.controls import ONLY_CONTROL, UnreadableTextError, special_by_id
 from megadistill.data.tokens.encoding import Encoder
 from megadistill.data.tokens.prefills import prefill_of
 from megadistill.data.tokens.template import template_of

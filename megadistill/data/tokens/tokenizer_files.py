@@ -13,8 +13,7 @@ from megadistill.data.tokens.channels import Channels, channels_in
 from megadistill.data.tokens.sample_chats import ANSWER, CONVERSATION, QUESTION, rendered_chats
 from megadistill.support.model_files import check_content, read_settings, read_text
 from megadistill.support.text_config import text_config
-from megadistill.support.tokenizer_location import OLDER as OLDER
-from megadistill.support.tokenizer_location import TOKENIZER as TOKENIZER
+from megadistill.support.tokenizer_location import OLDER, TOKENIZER
 
 DEFAULT = "default"
 """Name of the chat template that transformers uses when a model has several."""

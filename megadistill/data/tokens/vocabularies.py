@@ -12,7 +12,6 @@ from pathlib import Path
 from typing import Self
 
 from megadistill.data.tokens.tokenizer_files import (
-    TOKENIZER,
     chat_templates,
     embedding_rows,
     end_token,
@@ -20,6 +19,7 @@ from megadistill.data.tokens.tokenizer_files import (
     stop_ids,
 )
 from megadistill.support.model_files import read_settings
+from megadistill.support.tokenizer_location import TOKENIZER
 
 _PLACEHOLDER = re.compile(
     r"[<\[](.*[\W_])?"

@@ -11,7 +11,8 @@ from typing import Any
 
 from megadistill.config.inference import ServedConfig
 from megadistill.data.records import Record
-from megadistill.data.tokens.tokenizer import UnreadableTextError, chat_options, load_tokenizer
+from megadistill.data.tokens.controls import UnreadableTextError
+from megadistill.data.tokens.tokenizer import chat_options, load_tokenizer
 from megadistill.environments.pool import EnvironmentPool, Episode
 from megadistill.environments.trajectory import (
     PromptTooLongError,

@@ -15,7 +15,7 @@ from megadistill.convert.shapes import projections
 from megadistill.megatron.layers.attention import zigzag_positions
 from megadistill.megatron.layers.norms import JointNorm, without_weight
 from megadistill.megatron.layers.rotary import rotate, scale_rotated
-from megadistill.megatron.layers.sequences import Sequences as Sequences
+from megadistill.megatron.layers.sequences import Sequences
 
 
 class SelfAttention(attention.SelfAttention):  # type: ignore[misc]

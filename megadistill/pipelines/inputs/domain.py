@@ -17,8 +17,8 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from megadistill.config.data import DataConfig, PackagedSource, RowsSource, Source
+from megadistill.config.domain import DomainConfig
 from megadistill.config.matching import MatchConfig
-from megadistill.config.pipelines import DomainConfig
 from megadistill.data.records import TURN, Record, last_question, trainable_turns
 from megadistill.data.rows.conversion import extra_columns
 from megadistill.data.shared_text import SharedText
@@ -40,8 +40,7 @@ from megadistill.pipelines.inputs.domain_facts import (
     best_worded,
     describe,
 )
-from megadistill.pipelines.inputs.domain_items import Items
-from megadistill.pipelines.inputs.domain_items import TokenCounts as TokenCounts
+from megadistill.pipelines.inputs.domain_items import Items, TokenCounts
 from megadistill.pipelines.inputs.domain_kind import Kind, kind_of
 from megadistill.pipelines.inputs.domain_leaks import separate
 from megadistill.pipelines.inputs.domain_paraphrases import paraphrase_field, read_paraphrases

@@ -5,8 +5,9 @@ from itertools import islice
 
 from megadistill.config.data import RowsSource, Source
 from megadistill.config.rows import field_names
+from megadistill.data.readers.literals import parsed
 from megadistill.data.readers.raw_rows import Row, match_fields
-from megadistill.data.rows.cells import Cells, is_blank, parsed
+from megadistill.data.rows.cells import Cells, is_blank
 from megadistill.data.source_settings import INSPECTED_ROWS
 from megadistill.data.sources import source_rows
 

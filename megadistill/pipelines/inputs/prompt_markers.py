@@ -10,10 +10,9 @@ from megadistill.data.sources import source_records
 from megadistill.data.tokens.controls import any_of
 from megadistill.data.tokens.template import template_of
 from megadistill.data.tokens.tokenizer import load_tokenizer
-from megadistill.data.tokens.tokenizer_files import TOKENIZER
 from megadistill.data.tokens.vocabularies import Vocabulary
 from megadistill.resolve import locate, resolve
-from megadistill.support.tokenizer_location import tokenizer_home
+from megadistill.support.tokenizer_location import TOKENIZER, tokenizer_home
 
 NUM_ROWS = 2000
 MIN_SHARE = 0.05

@@ -9,7 +9,8 @@ from typing import Any
 
 from megadistill.config import load
 from megadistill.config.data import FileSource
-from megadistill.config.pipelines import DomainConfig, RecoverConfig
+from megadistill.config.domain import DomainConfig
+from megadistill.config.pipelines import RecoverConfig
 from megadistill.config.prompts import PromptsConfig
 from megadistill.data.tokens.tokenizer import load_tokenizer
 from megadistill.evaluate.matching import choose_metric

@@ -5,7 +5,7 @@ from dataclasses import dataclass
 from typing import Self
 
 from megadistill.evaluate.abilities.refusal_check import MAX_REQUESTS, MIN_REQUESTS
-from megadistill.evaluate.conversations import Split as Split
+from megadistill.evaluate.conversations import Split
 from megadistill.evaluate.conversations.sizes import MAX_DIALOGUES
 from megadistill.pipelines.hardware.machine import Machine
 from megadistill.pipelines.inputs.domain import Domain

@@ -9,12 +9,8 @@ from pydantic import TypeAdapter
 from transformers import PreTrainedTokenizerBase
 
 from megadistill.data.records import Record
-from megadistill.data.tokens.tokenizer import (
-    UnreadableTextError,
-    chat_options,
-    generation_ids,
-    load_tokenizer,
-)
+from megadistill.data.tokens.controls import UnreadableTextError
+from megadistill.data.tokens.tokenizer import chat_options, generation_ids, load_tokenizer
 from megadistill.inference.blocks import KEY, Blocks, Row, RowNamer, part_of
 from megadistill.inference.model_argument import ModelArgument
 from megadistill.inference.requests import BatchRequest, SamplingParams, without_thinking

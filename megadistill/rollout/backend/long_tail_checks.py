@@ -3,8 +3,8 @@
 from collections.abc import Iterator, Mapping
 
 from megadistill.config import RunConfig
-from megadistill.config.algorithm import SAMPLED, DistillationConfig
-from megadistill.config.distillation import PrefixTokens
+from megadistill.config.algorithm import DistillationConfig
+from megadistill.config.distillation import SAMPLED, PrefixTokens
 from megadistill.config.long_tail import LoopConfig, SpeculativeConfig
 from megadistill.config.rollout import RolloutConfig
 from megadistill.config.teachers import TeacherServerConfig

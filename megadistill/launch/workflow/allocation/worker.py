@@ -7,11 +7,11 @@ from concurrent.futures import Future, ThreadPoolExecutor, wait
 from dataclasses import dataclass, field
 from pathlib import Path
 
+from megadistill.launch.job_exports import SCRATCH
 from megadistill.launch.runtime.processes import Processes, say
 from megadistill.launch.runtime.roles import threads_per_process, visible_gpus
 from megadistill.launch.runtime.stopping import StopRequest
 from megadistill.launch.runtime.supervisor import SLOW_SAVE_ADVICE
-from megadistill.launch.sbatch_options import SCRATCH
 from megadistill.launch.workflow.allocation import training
 from megadistill.launch.workflow.allocation.assignments import (
     POLL_S,
