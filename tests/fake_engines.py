@@ -5,14 +5,19 @@ import threading
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any, TypeVar, cast
 
 import numpy as np
 import torch
 
+from megadistill.config.rollout import RolloutConfig
 from megadistill.rollout import wire
-from megadistill.rollout.pool.responses import go_on, not_begun
-from megadistill.rollout.protocol import Finished
+from megadistill.rollout.pool.client import EnginePool
+from megadistill.rollout.pool.connection import Connection
+from megadistill.rollout.pool.responses import held_of, not_begun
+from megadistill.rollout.protocol import Order, Ticket, loaded
+from megadistill.rollout.server.held import HeldSequences
+from megadistill.trainer.whole_batch import WholeBatch
 from megadistill.types import (
     FloatArray,
     Int32Array,
@@ -31,50 +36,80 @@ from tests.tiny import float32
 Value = TypeVar("Value")
 
 
-@dataclass
-class FakeRolloutEngine:
+class HoldingConnection:
+    """Holds sequences in this process, as an engine's server does."""
+
+    index = 0
+    name = "the fake engine"
+
+    def __init__(self) -> None:
+        self.held = HeldSequences()
+
+    def fetch(self, keys: Sequence[int], *, timeout_s: float) -> list[wire.Held]:
+        return self.held.get(keys)
+
+    def release(self, keys: Sequence[int], *, timeout_s: float) -> None:
+        self.held.release(keys)
+
+    def ask(self, path: str, body: wire.Hold, **timeouts: float) -> list[wire.Header]:
+        return [self.held.put(one).header(index) for index, one in enumerate(body.sequences)]
+
+
+class FakeRolloutEngine(EnginePool):
     """Samples three tokens that the seed decides; insists on versions as the real engines do."""
 
-    version: int = 0
-    asked: list[tuple[list[str], list[int], int | None]] = field(default_factory=list)
-    """(prompt ids, seeds, max_tokens) of every batch."""
-    published: list[tuple[int, tuple[Path, ...], str]] = field(default_factory=list)
-    before_generate: Callable[[], None] = lambda: None
-    asleep: bool = False
-    naps: int = 0
+    def __init__(self, version: int = 0) -> None:
+        super().__init__((cast(Connection, HoldingConnection()),), RolloutConfig())
+        self.version = version
+        self.asked: list[tuple[list[str], list[int], int | None]] = []
+        """(prompt ids, seeds, max_tokens) of every batch."""
+        self.published: list[tuple[int, tuple[Path, ...], str]] = []
+        self.before_generate: Callable[[], object] = lambda: None
+        self.asleep = False
+        self.naps = 0
 
-    def generate(
+    def sample(
         self,
-        prompts: Sequence[Prompt | Rollout],
-        seeds: Sequence[int],
-        *,
-        expected_version: int,
-        max_tokens: int | None = None,
-        finished: Finished | None = None,
-        step_size: int | None = None,
-    ) -> list[Rollout]:
-        begun = [one if isinstance(one, Rollout) else not_begun(one) for one in prompts]
-        self.asked.append(([one.prompt.id for one in begun], list(seeds), max_tokens))
+        orders: Sequence[Order],
+        version: int,
+        finished: Callable[[int, Ticket], bool],
+        **options: Any,
+    ) -> dict[int, Ticket]:
+        """Finish the orders one by one. Once `finished` has enough, the rest get one token."""
+        ids = [order.prompt_id for order in orders]
+        self.asked.append((ids, [order.seed for order in orders], orders[0].max_tokens))
         self.before_generate()
         assert not self.asleep
-        assert expected_version == self.version, "stale weights"
-        rollouts: list[Rollout] = []
+        assert version == self.version, "stale weights"
+        tickets = {}
         is_enough = False
-        for index, (one, seed) in enumerate(zip(begun, seeds, strict=True)):
-            rollouts.append(go_on(one, self.respond(seed, is_enough)))
-            if finished is not None and not is_enough:
-                is_enough = finished(index, rollouts[-1])
-        return rollouts
+        for index, order in enumerate(orders):
+            rollout = self.scored(self._continued(order, cut=is_enough), index)
+            (tickets[index],) = self.fetcher.hold([rollout], [0], self.session)
+            is_enough = is_enough or finished(index, tickets[index])
+        return tickets
 
-    def respond(self, seed: int, cut: bool) -> wire.Sequence:
-        """Three tokens, or one."""
-        num_tokens = 1 if cut else 3
-        return wire.Sequence(
-            id=0,
-            token_ids=[seed % 7, seed % 11, seed % 13][:num_tokens],
-            logprobs=[-float(seed % 5), -1.0, -2.0][:num_tokens],
+    def respond(self, seed: int, cut: bool) -> tuple[list[int], list[float]]:
+        """Return three tokens, or one, with their log-probs."""
+        size = 1 if cut else 3
+        return [seed % 7, seed % 11, seed % 13][:size], [-float(seed % 5), -1.0, -2.0][:size]
+
+    def scored(self, rollout: Rollout, index: int) -> Rollout:
+        """Return the batch's rollout `index` as the engine holds it."""
+        return rollout
+
+    def _continued(self, order: Order, *, cut: bool) -> Rollout:
+        source = loaded(order.source)
+        begun = not_begun(source) if isinstance(source, Prompt) else self.fetcher.fetch([source])[0]
+        ids, logprobs = self.respond(order.seed, cut)
+        versions_R = np.append(held_of(begun).response.versions_R, [self.version] * len(ids))
+        return Rollout(
+            prompt=begun.prompt,
+            response_ids_R=np.append(begun.response_ids_R, ids).astype(np.int32),
+            logprobs_R=np.append(begun.logprobs_R, logprobs).astype(np.float32),
+            policy_version=self.version,
             finish_reason="cut" if cut else "stop",
-            version=self.version,
+            versions_R=versions_R.astype(np.int32),
         )
 
     def publish(self, version: int, files: Sequence[Path], checksum: str) -> None:
@@ -117,6 +152,9 @@ class FakeTrainingEngine:
     rank: int = 0
     meeting: threading.Barrier = field(default_factory=lambda: threading.Barrier(1))
     board: list[Any] = field(default_factory=lambda: [None])
+
+    def __post_init__(self) -> None:
+        self.replica = WholeBatch(self)
 
     @property
     def is_writer(self) -> bool:

@@ -3,7 +3,6 @@
 from collections.abc import Sequence
 from contextlib import closing
 from pathlib import Path
-from typing import Any
 
 import pytest
 import torch
@@ -14,25 +13,29 @@ from megadistill.config import RunConfig, load
 from megadistill.config.algorithm import DistillationConfig
 from megadistill.megatron.engine import Engine
 from megadistill.metrics import MetricWriter, read_metrics
-from megadistill.rollout.sampler import Sampler
 from megadistill.rundir import RunDir
-from megadistill.trainer.collect import OnPolicyCollector
+from megadistill.trainer.draws import Draws
 from megadistill.trainer.loop import train
 from megadistill.trainer.parts import TrainerParts
 from megadistill.trainer.rollout_log import open_rollout_log
 from megadistill.trainer.state import RunState
+from megadistill.trainer.whole_batch import WholeBatch
 from megadistill.types import Rollout
 from tests.fake_engines import FakeRolloutEngine
 from tests.tiny import make_tokenizer
+from tests.trainer.collecting import connected
 from tests.trainer.test_loop import make_pool
 
 pytestmark = pytest.mark.megatron
 
 CONFIGS = Path(__file__).parents[1] / "configs"
+GENERATING = ("medical_anchored", "medical_replayed")
+"""The teachers of these write their answers during the setup, which this file does not run."""
 METHODS = sorted(
     str(file.relative_to(CONFIGS).with_suffix(""))
     for folder in ("mopd", "camopd")
     for file in (CONFIGS / folder).glob("[!_]*.yaml")
+    if file.stem not in GENERATING
 )
 SMALL = (
     str(CONFIGS / "embedded" / "_medical.yaml"),
@@ -52,15 +55,13 @@ class HonestEngine(FakeRolloutEngine):
         super().__init__()
         self.model = Qwen3ForCausalLM.from_pretrained(student)
 
-    def generate(self, *arguments: Any, **options: Any) -> list[Rollout]:
-        rollouts = super().generate(*arguments, **options)
-        for rollout in rollouts:
-            ids_N = torch.from_numpy(rollout.span.token_ids_N).long()
-            with torch.no_grad():
-                logprobs_NV = self.model(ids_N[None]).logits[0, :-1].log_softmax(-1)
-            sampled_N = logprobs_NV.gather(-1, ids_N[1:, None])[:, 0]
-            rollout.logprobs_R[:] = sampled_N[-rollout.span.num_scored :].numpy()
-        return rollouts
+    def scored(self, rollout: Rollout, index: int) -> Rollout:
+        ids_N = torch.from_numpy(rollout.span.token_ids_N).long()
+        with torch.no_grad():
+            logprobs_NV = self.model(ids_N[None]).logits[0, :-1].log_softmax(-1)
+        sampled_N = logprobs_NV.gather(-1, ids_N[1:, None])[:, 0]
+        rollout.logprobs_R[:] = sampled_N[-rollout.span.num_scored :].numpy()
+        return rollout
 
 
 @pytest.fixture(scope="module")
@@ -107,18 +108,17 @@ def test_a_shipped_method_trains(method: str, models: Path, tmp_path: Path) -> N
     engine = Engine(config)
     algorithm = make_algorithm(config, make_tokenizer([]), {})
     assert isinstance(algorithm, Mopd)
-    sampler = Sampler(HonestEngine(models / "domain"), config.rollout, seed=0, num_steps=2)
+    engines = HonestEngine(models / "domain")
     pools = {name: make_pool(name) for name in config.algorithm.pools.values()}
-    collector = OnPolicyCollector(algorithm, pools, engine, sampler, {}, config.batch.responses)
+    replica = WholeBatch(engine)
     parts = TrainerParts(
         run=run,
         config=config,
         engine=engine,
         algorithm=algorithm,
-        collector=collector,
-        sampler=sampler,
+        **connected(Draws(algorithm, pools), engine, replica, engines, config, {}),
         metrics=MetricWriter(run.metrics_file, config.log, config.name, 0),
-        rollout_log=open_rollout_log(run, collector.replica),
+        rollout_log=open_rollout_log(run, replica),
     )
     before = {name: tensor.clone() for name, tensor in engine.hf_tensors()}
     with closing(parts):

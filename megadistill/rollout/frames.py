@@ -45,6 +45,7 @@ def _validator(dtype: str, ndim: int) -> PlainValidator:
 
     def validate(value: object, info: ValidationInfo) -> npt.NDArray[Any]:
         if info.mode == "json":
+            assert isinstance(info.context, bytearray), "arrays can only be read from a frame"
             value = _read_array(value, stored, info.context)
         if not isinstance(value, np.ndarray) or (value.dtype, value.ndim) != (stored, ndim):
             found = f"{value.dtype} {value.shape}" if isinstance(value, np.ndarray) else type(value)
@@ -54,9 +55,7 @@ def _validator(dtype: str, ndim: int) -> PlainValidator:
     return PlainValidator(validate)
 
 
-def _read_array(location: object, dtype: np.dtype[Any], data: bytes | None) -> npt.NDArray[Any]:
-    if data is None:
-        raise ValueError(f"found an array in plain JSON, expected Content-Type {MEDIA_TYPE}")
+def _read_array(location: object, dtype: np.dtype[Any], data: bytearray) -> npt.NDArray[Any]:
     offset, shape = _LOCATION.validate_python(location)
     count = math.prod(shape)
     end = offset + count * dtype.itemsize

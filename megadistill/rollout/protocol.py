@@ -1,24 +1,14 @@
-"""The interface between the training loop and the rollout engines, implemented by `EnginePool`."""
+"""What the trainer and its `EnginePool` exchange: orders for responses, and tickets for them."""
 
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
-from pathlib import Path
-from typing import TYPE_CHECKING, Protocol, Self
-
-import numpy as np
-import torch
+from typing import TYPE_CHECKING, Self
 
 from megadistill.rollout import wire
-from megadistill.types import Prompt, Rollout
-from megadistill.weight_sync.broadcast import Sent
+from megadistill.types import Prompt
 
 if TYPE_CHECKING:
     from megadistill.data.pools import PromptPool
-
-Finished = Callable[[int, Rollout], bool]
-"""A callback that takes a prompt's index and its rollout, and returns whether to interrupt the
-unfinished ones.
-"""
 
 FIRST_TEACHER_VERSION = 1_000_000
 """Larger than any weights version of the student, which is its step count."""
@@ -44,25 +34,8 @@ class Ticket:
     """Index of the engine that holds it."""
     key: int = 0
     """That engine's name for it."""
-    rollout: Rollout | None = None
-    """The rollout itself, if no engine holds it because it was sampled in this process."""
-    branch: str | None = None
-    """The branch that drew its prompt, which `Sampler.take_tickets` fills in if it is known."""
-
-    @classmethod
-    def of(cls, rollout: Rollout) -> Self:
-        """Return a ticket that contains `rollout`."""
-        versions_R = rollout.versions_R
-        versions = [rollout.policy_version] if versions_R is None else np.unique(versions_R)
-        return cls(
-            pool=rollout.prompt.pool,
-            prompt_id=rollout.prompt.id,
-            num_prompt_tokens=len(rollout.prompt.token_ids),
-            num_response_tokens=len(rollout.response_ids_R),
-            finish_reason=rollout.finish_reason,
-            versions=tuple(map(int, versions)),
-            rollout=rollout,
-        )
+    branch: str = ""
+    """The branch that drew its prompt, which `Sampler.take_tickets` fills in."""
 
     @classmethod
     def held(cls, engine: int, header: wire.Header, *, pool: str, prompt_id: str) -> Self:
@@ -92,13 +65,11 @@ class DrawnPrompt:
     prompts: Sequence[Prompt]
     row: int
     """Its index in `prompts`."""
-    branch: str | None = None
+    branch: str
     """The branch that drew it, which its response keeps if it is carried to a later step."""
 
     @classmethod
-    def draw(
-        cls, pool: "PromptPool", positions: range, branch: str | None = None
-    ) -> Iterator[Self]:
+    def draw(cls, pool: "PromptPool", positions: range, branch: str) -> Iterator[Self]:
         """Yield the prompts that `PromptPool.draw` returns at these positions."""
         for row in pool.rows(positions.start, len(positions)):
             prompt = pool.train[row]
@@ -149,39 +120,3 @@ class Quota:
     among: frozenset[int]
     required: frozenset[int]
     """The orders that must all finish."""
-
-
-class RolloutEngine(Protocol):
-    """Samples responses with the most recently synced weights."""
-
-    def generate(
-        self,
-        prompts: Sequence[Prompt | Rollout],
-        seeds: Sequence[int],
-        *,
-        expected_version: int,
-        max_tokens: int | None = None,
-        finished: Finished | None = None,
-        step_size: int | None = None,
-    ) -> list[Rollout]:
-        """Generate one response per prompt, in order, with the weights of `expected_version`.
-
-        A `Rollout` among the prompts is a partial rollout to continue. `finished` is called, from
-        any thread, as soon as each response is complete. If the prompts cover several steps of
-        `step_size` prompts each, earlier steps are sampled first.
-        """
-
-    def publish(self, version: int, files: Sequence[Path], checksum: str) -> None:
-        """Load new weights from files, and return once every engine has confirmed the checksum."""
-
-    def stream(self, version: int, tensors: Iterable[tuple[str, torch.Tensor]]) -> Sent:
-        """Load new weights from this process's memory, with the same confirmation."""
-
-    def sleep(self) -> None:
-        """Release the GPU memory of colocated engines for the trainer. Does nothing on a CPU.
-
-        A sleeping engine still accepts new weights.
-        """
-
-    def wake(self) -> None:
-        """Reclaim the GPU memory that `sleep` released."""

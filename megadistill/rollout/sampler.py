@@ -13,7 +13,7 @@ import logging
 import math
 import threading
 import time
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, replace
@@ -21,23 +21,20 @@ from statistics import fmean
 
 import torch
 
-from megadistill.config.rollout import UNTEMPERED, RolloutConfig
+from megadistill.config.rollout import RolloutConfig
 from megadistill.rollout import wire
 from megadistill.rollout.pool.client import EnginePool
 from megadistill.rollout.pool.connection import EngineError, EngineTimeoutError
-from megadistill.rollout.pool.fetcher import Fetcher
 from megadistill.rollout.pool.pool_batch import PoolBatch
-from megadistill.rollout.pool.responses import not_begun
 from megadistill.rollout.protocol import (
     DrawnPrompt,
     Order,
     Quota,
-    RolloutEngine,
     Source,
     Ticket,
     loaded,
 )
-from megadistill.rollout.scheduler import Job, PoolsAt, Scheduler
+from megadistill.rollout.scheduler import BranchesAt, Job, Scheduler
 from megadistill.rollout.seeds import seed_for
 from megadistill.types import Prompt, Rollout
 from megadistill.weight_sync.broadcast import Sent
@@ -55,7 +52,7 @@ class Pending:
     carries: int
     source: Prompt | Ticket
     """Its prompt if it has not begun, and otherwise its complete or partial rollout."""
-    branch: str | None = None
+    branch: str = ""
     is_copy: bool = False
     """Whether `source` is a copy of a sequence in flight, which must be released once saved."""
 
@@ -63,10 +60,11 @@ class Pending:
 class Sampler:
     """Rank 0's interface to the engines, which sample in the background."""
 
-    def __init__(  # noqa: PLR0913 - the first six are public API
+    def __init__(  # noqa: PLR0913 - the last three describe optional features
         self,
-        engines: RolloutEngine,
+        engines: EnginePool,
         config: RolloutConfig,
+        branches_at: BranchesAt,
         *,
         seed: int,
         num_steps: int,
@@ -74,34 +72,29 @@ class Sampler:
         group_sizes: Mapping[str, int] | None = None,
         environments: Mapping[str, int] | None = None,
     ) -> None:
-        """Create a sampler. Colocated engines sleep unless they are sampling.
+        """Create a sampler. Colocated engines must be asleep, and wake only while they sample.
 
-        `take` returns at least `part_tokens` tokens at a time, or a whole step by default. In the
-        pools of `group_sizes`, that many consecutive responses always join the same step. The
-        branches of `environments` play trajectories, of which that many consecutive ones get the
-        same reset.
+        `take_tickets` returns at least `part_tokens` tokens at a time, or a whole step by default.
+        In the pools of `group_sizes`, that many consecutive responses always join the same step.
+        The branches of `environments` play trajectories, of which that many consecutive ones get
+        the same reset.
         """
         self.look_ahead = config.max_staleness
         """Number of later steps that may be sampled during a step."""
         self.version = 0
         """The weights version that the engines hold."""
-        self.scheduler = Scheduler(config, num_steps, group_sizes=group_sizes)
+        self.scheduler = Scheduler(config, num_steps, branches_at, group_sizes)
         self._engines = engines
-        self._pool = engines if isinstance(engines, EnginePool) else None
-        self.fetcher = self._pool.fetcher if self._pool else Fetcher()
-        """This process's client for the rollouts of tickets."""
         self._config = config
         self._seed = seed
         self._environments = environments or {}
         self._num_steps = num_steps
         self._part_tokens = part_tokens
-        if config.placement == "colocated":
-            engines.sleep()
         self._thread = ThreadPoolExecutor(max_workers=1, thread_name_prefix="sampler")
         self._stream: PoolBatch[Job] | None = None
         """The batch that stays open, if sampling is continuous and dispatched from a queue."""
-        if self._pool and config.is_continuous and config.dealing == "queue":
-            self._stream = self._pool.batch(self._finish)
+        if config.is_continuous and config.dealing == "queue":
+            self._stream = engines.batch(self._finish)
         self._metrics: dict[str, float] = {}
 
         self._changed = threading.Condition()
@@ -125,16 +118,7 @@ class Sampler:
     @property
     def session(self) -> str:
         """The name under which the engines hold this run's sequences."""
-        return self._pool.session if self._pool else ""
-
-    @property
-    def pools_at(self) -> PoolsAt | None:
-        """The pools of each step, which tell whether an unfinished response gets another step."""
-        return self.scheduler.pools_at
-
-    @pools_at.setter
-    def pools_at(self, pools_at: PoolsAt) -> None:
-        self.scheduler.pools_at = pools_at
+        return self._engines.session
 
     def steps_ahead(self, step: int) -> range:
         """Return the later steps to `prefetch` when `step` begins."""
@@ -144,7 +128,7 @@ class Sampler:
         """Return whether `prefetch` already has the prompts of `step`."""
         return self.scheduler.is_admitted(step)
 
-    def prefetch(self, batches: Mapping[int, Sequence[Prompt | DrawnPrompt]]) -> None:
+    def prefetch(self, batches: Mapping[int, Sequence[DrawnPrompt]]) -> None:
         """Start sampling the given steps together in the background.
 
         Steps that are already pending or past the end of the run are skipped.
@@ -153,8 +137,7 @@ class Sampler:
             steps = [s for s in batches if s < self._num_steps and not self.is_admitted(s)]
             for step in steps:
                 prompts = batches[step]
-                branches = [p.branch if isinstance(p, DrawnPrompt) else None for p in prompts]
-                jobs = self.scheduler.admit(step, [prompt.pool for prompt in prompts], branches)
+                jobs = self.scheduler.admit(step, [(item.pool, item.branch) for item in prompts])
                 self._unfinished |= zip(jobs, prompts, strict=True)
             if steps and not self._config.is_continuous:
                 self._start_round(steps)
@@ -188,34 +171,27 @@ class Sampler:
                 self._continue_with(step + 1)
         return tickets, is_last
 
-    def take(self, step: int) -> tuple[dict[int, Rollout], bool]:
-        """Like `take_tickets`, but fetch the rollouts into this process."""
-        tickets, is_last = self.take_tickets(step)
-        rollouts = self.fetcher.fetch(list(tickets.values()))
-        return dict(zip(tickets, rollouts, strict=True)), is_last
-
     def measured(self) -> dict[str, float]:
         """Return the sampler's metrics for the last step."""
         return dict(self._metrics)
 
-    def aside(self, step: int, prompts: Sequence[Prompt | DrawnPrompt]) -> list[Rollout]:
+    def aside(self, step: int, prompts: Sequence[DrawnPrompt]) -> list[Rollout]:
         """Generate rollouts before `step` that are not used for training, with separate seeds.
 
-        A drawn prompt is played in the environment of its branch, if that has one.
+        A prompt is played in the environment of its branch, if that has one.
         """
-        seeds = [seed_for(self._seed, -step, item.id, index) for index, item in enumerate(prompts)]
-        if not self._environments:
-            plain = [item.load() if isinstance(item, DrawnPrompt) else item for item in prompts]
-            return self.generate(plain, seeds)
-        orders = []
-        for index, item in enumerate(prompts):
-            branch = item.branch if isinstance(item, DrawnPrompt) else None
-            episode = self._episode(branch, -step, item.id, index)
-            orders.append(Order(source=item, seed=seeds[index], episode=episode))
+        orders = [
+            Order(
+                source=item,
+                seed=seed_for(self._seed, -step, item.id, index),
+                episode=self._episode(item.branch, -step, item.id, index),
+            )
+            for index, item in enumerate(prompts)
+        ]
         self.wait_for_round()
         with self._awake():
-            tickets = self._sample(orders, self.version, lambda *_: False, None, None)
-        return self.fetcher.fetch([tickets[index] for index in range(len(orders))])
+            tickets = self._engines.sample(orders, self.version, lambda *_: False)
+        return self._engines.fetcher.fetch([tickets[index] for index in range(len(orders))])
 
     def generate(
         self,
@@ -223,15 +199,13 @@ class Sampler:
         seeds: Sequence[int],
         max_tokens: int | None = None,
         *,
-        untempered: bool = False,
+        settings: Mapping[str, float] | None = None,
     ) -> list[Rollout]:
         """Generate rollouts that are not used for training, with the engines' current weights.
 
-        With `untempered`, they ignore the run's temperature, `top_p` and `top_k`.
+        `settings` replace the run's `temperature`, `top_p` or `top_k`.
         """
-        engines = self._engines
-        if untempered and self._pool is not None:
-            engines = replace(self._pool, config=self._pool.config.model_copy(update=UNTEMPERED))
+        engines = self._engines.with_settings(**settings) if settings else self._engines
         self.wait_for_round()
         with self._awake():
             return engines.generate(
@@ -297,44 +271,6 @@ class Sampler:
                 else:
                     self._unfinished[job] = source
             self.scheduler.restore(step, jobs)
-
-    def wait_pending(self) -> list[Rollout]:
-        """Wait for background sampling, and return the prefetched and the partial rollouts.
-
-        They are not consumed, so `take` still returns them. Unlike `pending`, this fetches them.
-        """
-        pending = self.pending()
-        tickets = [
-            item.source if isinstance(item.source, Ticket) else Ticket.of(not_begun(item.source))
-            for item in pending
-        ]
-        rollouts = self.fetcher.fetch(tickets, release=False)
-        pairs = zip(tickets, pending, strict=True)
-        self.fetcher.release([ticket for ticket, item in pairs if item.is_copy])
-        return rollouts
-
-    def restore_pending(self, step: int, rollouts: Sequence[Rollout], step_size: int) -> None:
-        """Restore the rollouts that `wait_pending` returned when the checkpoint was saved.
-
-        The complete ones are assigned to `step` and the following steps, `step_size` to each.
-        """
-        if self._config.is_continuous:
-            raise ValueError(
-                "restore_pending cannot tell the steps of continuously sampled rollouts "
-                "(rollout.tail: carry with max_staleness). Use Sampler.pending and Sampler.restore."
-            )
-        tickets = self.fetcher.hold(rollouts, range(len(rollouts)), self.session)
-        ahead = [ticket for ticket in tickets if ticket.finish_reason != "cut"]
-        carried = [ticket for ticket in tickets if ticket.finish_reason == "cut"]
-        pending = [
-            Pending(step=step + n // step_size, index=n % step_size, carries=0, source=ticket)
-            for n, ticket in enumerate(ahead)
-        ]
-        pending += [
-            Pending(step=step - 1, index=n, carries=max(len(ticket.versions), 1), source=ticket)
-            for n, ticket in enumerate(carried)
-        ]
-        self.restore(step, pending)
 
     def close(self) -> None:
         """Stop the engines' work on a batch that stays open, without waiting for them."""
@@ -447,10 +383,10 @@ class Sampler:
         return orders
 
     def _episode(
-        self, branch: str | None, step: int, prompt_id: str, index: int
+        self, branch: str, step: int, prompt_id: str, index: int
     ) -> wire.EpisodeStart | None:
         """Return the episode of a step's response `index`, if its branch has an environment."""
-        if branch is None or branch not in self._environments:
+        if branch not in self._environments:
             return None
         group = index // self._environments[branch]
         seed = seed_for(self._seed, step, f"episode/{prompt_id}", group)
@@ -494,7 +430,9 @@ class Sampler:
         try:
             self._since = time.perf_counter()
             with self._awake():
-                tickets = self._sample(list(orders.values()), version, finished, step_size, quota)
+                tickets = self._engines.sample(
+                    list(orders.values()), version, finished, step_size=step_size, quota=quota
+                )
             with self._changed:
                 self._unfinished |= {
                     jobs[position]: ticket
@@ -512,30 +450,6 @@ class Sampler:
             with self._changed:
                 self._num_rounds -= 1
                 self._changed.notify_all()
-
-    def _sample(
-        self,
-        orders: Sequence[Order],
-        version: int,
-        finished: Callable[[int, Ticket], bool],
-        step_size: int | None,
-        quota: Quota | None,
-    ) -> dict[int, Ticket]:
-        """Call `EnginePool.sample`, or do the same with an engine that only has `generate`."""
-        if self._pool is not None:
-            return self._pool.sample(orders, version, finished, step_size=step_size, quota=quota)
-        items: list[Prompt | Rollout] = []
-        for order in orders:
-            source = loaded(order.source)
-            items += [source] if isinstance(source, Prompt) else self.fetcher.fetch([source])
-        rollouts = self._engines.generate(
-            items,
-            [order.seed for order in orders],
-            expected_version=version,
-            finished=lambda position, rollout: finished(position, Ticket.of(rollout)),
-            step_size=step_size,
-        )
-        return dict(enumerate(map(Ticket.of, rollouts)))
 
     def _end_sampling(self, step: int) -> None:
         now = time.perf_counter()

@@ -16,8 +16,8 @@ from dataclasses import dataclass, field
 
 from megadistill.config.rollout import RolloutConfig
 
-PoolsAt = Callable[[int], Collection[str]]
-"""Returns the pools that a step is expected to draw from."""
+BranchesAt = Callable[[int], Collection[str]]
+"""Returns the branches that a step is expected to sample."""
 
 
 @dataclass(slots=True, eq=False, kw_only=True)
@@ -29,10 +29,8 @@ class Job:
     index: int
     """The prompt's position in that step."""
     pool: str
-    branch: str | None = None
-    """The branch that drew its prompt. Releases up to 0.3 did not store it, and a job without
-    one can join any step that draws from its pool.
-    """
+    branch: str
+    """The branch that drew its prompt. It can only join a step that samples this branch."""
     carries: int = 0
     """Number of steps that it could have joined, but was not finished for."""
     is_finished: bool = False
@@ -43,10 +41,6 @@ class Job:
     def is_ready(self) -> bool:
         """Whether it can be trained on, because its whole group is finished."""
         return self.is_finished and all(job.is_finished for job in self.group)
-
-    def can_join(self, pools: Collection[str], branches: Collection[str | None]) -> bool:
-        """Return whether it belongs in a step that samples these pools and branches."""
-        return self.pool in pools if self.branch is None else self.branch in branches
 
 
 @dataclass(slots=True)
@@ -72,21 +66,19 @@ class Scheduler:
         self,
         config: RolloutConfig,
         num_steps: int,
-        pools_at: PoolsAt | None = None,
+        branches_at: BranchesAt,
         group_sizes: Mapping[str, int] | None = None,
     ) -> None:
-        """Create a scheduler. Without `pools_at`, every step is expected to draw from all pools.
+        """Create a scheduler.
 
         `group_sizes` is the number of consecutive jobs in a group, for the pools that have groups.
         """
         self.continuous = config.is_continuous
         """Whether sequences stay in flight across steps and weight syncs."""
-        self.pools_at = pools_at
-        self.branches_at: Callable[[int], Collection[str]] | None = None
-        """Returns the branches that a step is expected to sample. Jobs with a branch need it."""
         self.carried: list[Job] = []
         """The jobs that wait for the next step of their branch."""
         self._config = config
+        self._branches_at = branches_at
         self._carry = config.carry if config.tail == "carry" else None
         self._num_steps = num_steps
         # If no job is ever carried, groups stay whole anyway, and their jobs can be scored at once.
@@ -115,13 +107,11 @@ class Scheduler:
         """Return whether `step` has been admitted and not closed."""
         return step in self._batches
 
-    def admit(
-        self, step: int, pools: Sequence[str], branches: Sequence[str | None] = ()
-    ) -> list[Job]:
+    def admit(self, step: int, prompts: Sequence[tuple[str, str]]) -> list[Job]:
         """Create the jobs of `step`, given the pool and the branch of each of its prompts."""
         jobs = [
-            Job(step=step, index=index, pool=pool, branch=branches[index] if branches else None)
-            for index, pool in enumerate(pools)
+            Job(step=step, index=index, pool=pool, branch=branch)
+            for index, (pool, branch) in enumerate(prompts)
         ]
         self.restore(step, jobs)
         return jobs
@@ -175,7 +165,7 @@ class Scheduler:
         return self._open(step).required
 
     def review(self, step: int) -> None:
-        """Decide which jobs `step` requires. Repeat this if `pools_at` may have changed."""
+        """Decide which jobs `step` requires. Repeat this if the schedule may have changed."""
         if self._carry is None:
             return
         batch = self._open(step)
@@ -210,12 +200,9 @@ class Scheduler:
         """Return the largest number of steps between sampling a token and training on it."""
         if self._carry is None or self._carry.after == 1:
             return self._config.max_staleness
-        branches_at = self.branches_at or self.pools_at
-        if branches_at is None:
-            return self._config.max_staleness + self._carry.most
         steps_by_branch: dict[str, list[int]] = {}
         for step in range(self._num_steps):
-            for branch in branches_at(step):
+            for branch in self._branches_at(step):
                 steps_by_branch.setdefault(branch, []).append(step)
         most = self._carry.most
         ages = (
@@ -231,10 +218,9 @@ class Scheduler:
         if batch.has_carried or self._carry is None:
             return batch
         batch.has_carried = True
-        pools = {job.pool for job in batch.jobs.values()}
         branches = {job.branch for job in batch.jobs.values()}
-        joining = [job for job in self.carried if job.can_join(pools, branches)]
-        self.carried = [job for job in self.carried if not job.can_join(pools, branches)]
+        joining = [job for job in self.carried if job.branch in branches]
+        self.carried = [job for job in self.carried if job.branch not in branches]
         joining.sort(key=lambda job: (-job.step, job.index))
         for index, job in enumerate(joining, batch.size):
             self._add(batch, index, job)
@@ -244,11 +230,10 @@ class Scheduler:
     def _without_later_step(self, step: int, jobs: set[Job]) -> set[Job]:
         """Return those of `jobs` that can join no step after `step`."""
         for later in range(step + 1, self._num_steps):
-            if not jobs or self.pools_at is None:
-                return set()
-            pools = self.pools_at(later)
-            branches = self.branches_at(later) if self.branches_at else ()
-            jobs = {job for job in jobs if not job.can_join(pools, branches)}
+            if not jobs:
+                break
+            branches = self._branches_at(later)
+            jobs = {job for job in jobs if job.branch not in branches}
         return jobs
 
     def _add(self, batch: StepJobs, index: int, job: Job) -> None:

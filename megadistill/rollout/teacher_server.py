@@ -97,7 +97,7 @@ class TeacherServer:
 
     async def _handle(self, request: Request) -> Response:
         body = await read_frame(request, SCORE)
-        job = QueuedRequest("/score", body, asyncio.get_running_loop(), framed=True)
+        job = QueuedRequest("/score", body, asyncio.get_running_loop())
         self._jobs.put(job)
         self._send_heartbeats(job, self._progress)
         return StreamingResponse(_stream(job), media_type=frames.MEDIA_TYPE)

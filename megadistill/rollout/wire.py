@@ -19,14 +19,9 @@ A teacher's server has only one route.
 
     POST /score    Score    -> one Scores per sequence, then End
 
-Two older routes return the sequences themselves, as JSON. Weights never change during such a batch.
-
-    POST /generate Generate -> Sequences as they finish, then End
-    POST /more     More     -> Done; adds to or interrupts the running batch
-
-The response to a POST is a stream of `Line`s. It consists of binary frames (see `frames`) if the
-request is one, and otherwise of newline-delimited JSON. A batch's response also has `Alive`
-heartbeats. A `Failure` may replace any line and ends the response.
+A request's body is one binary frame (see `frames`), and a response is a stream of `Line`s, one per
+frame. A batch's response also has `Alive` heartbeats. A `Failure` may replace any line and ends the
+response.
 
 Shape suffixes: P prompt tokens, R response tokens, N all tokens but the last, L layers, E experts
 per token.
@@ -35,7 +30,7 @@ per token.
 from typing import Annotated, Literal, Self
 
 import numpy as np
-from pydantic import Base64Bytes, BaseModel, ConfigDict, Field, TypeAdapter, model_validator
+from pydantic import BaseModel, ConfigDict, Field, TypeAdapter, model_validator
 
 from megadistill.rollout.frames import BoolVector, Float32Vector, Int32Vector, Uint16Cube
 
@@ -64,16 +59,6 @@ class Message(BaseModel):
     model_config = ConfigDict(extra="forbid", frozen=True)
 
 
-class Request(Message):
-    """One prompt to continue."""
-
-    id: int
-    """Position in the caller's batch; echoed in the `Sequence`."""
-    token_ids: Annotated[list[int], Field(min_length=1)]
-    seed: Seed
-    max_tokens: Annotated[int, Field(ge=1)]
-
-
 class Sampling(Message):
     """Sampling parameters, shared by a whole batch."""
 
@@ -81,29 +66,6 @@ class Sampling(Message):
     top_p: Annotated[float, Field(gt=0, le=1)]
     top_k: Annotated[int, Field(ge=0)]
     """0 disables top-k sampling."""
-
-
-class Generate(Message):
-    """A batch of requests, all of which are queued before the engine's first step."""
-
-    requests: Annotated[list[Request], Field(min_length=1)]
-    sampling: Sampling
-    version: int
-    """The weights version that the caller expects. An engine with another one rejects the batch."""
-    last: bool = True
-    """Whether the batch is complete. If not, the engine waits for `More`."""
-    cuttable: bool = False
-    """Whether the batch may be interrupted with `More.cut`."""
-
-
-class More(Message):
-    """Additional requests for the running batch, whose response carries their `Sequence`s."""
-
-    requests: list[Request] = []
-    last: bool = False
-    """Whether these are the last requests of the batch."""
-    cut: bool = False
-    """Whether to interrupt the batch and return every unfinished sequence as it is."""
 
 
 class Tokens(Message):
@@ -268,28 +230,6 @@ class Stream(Message):
 
 class Empty(Message):
     """The body of a request without parameters."""
-
-
-class Routing(Message):
-    """The MoE experts to which an engine routed each token that it processed."""
-
-    shape: tuple[int, int, int]
-    """(tokens, layers, experts per token)."""
-    experts: Base64Bytes
-    """Expert indices as little-endian uint16."""
-
-
-class Sequence(Message):
-    """A finished or interrupted response."""
-
-    kind: Literal["sequence"] = "sequence"
-    id: int
-    token_ids: list[int]
-    logprobs: list[float]
-    """log mu of each sampled token, after temperature, top-p and top-k."""
-    finish_reason: FinishReason
-    version: int
-    routing: Routing | None = None
 
 
 class Opened(Message):
@@ -467,16 +407,10 @@ class Failure(Message):
     """The HTTP status, used if this is the first line of the response."""
 
 
-BatchLine = Opened | Header | Paused | Snapshot | End | Failure
-Line = Annotated[
-    BatchLine | Held | Sequence | SequenceScores | Alive | Loaded | Done,
-    Field(discriminator="kind"),
-]
-
-
 class Health(Message):
     """The state of an engine."""
 
+    kind: Literal["health"] = "health"
     version: int
     checksum: str | None
     """None until the first weight sync to this engine."""
@@ -495,7 +429,10 @@ class EngineAddress(Message):
     """The reason why it could not start. In that case `port` is 0."""
 
 
-Body = Open | Add | Keys | Hold | Generate | More | Weights | Meeting | Stream | Empty | ScoreBatch
-FRAMED = (Open, Add, Keys, Hold, ScoreBatch)
-"""The requests that are sent as binary frames."""
+BatchLine = Opened | Header | Paused | Snapshot | End | Failure
+Line = Annotated[
+    BatchLine | Held | SequenceScores | Alive | Loaded | Done | Health,
+    Field(discriminator="kind"),
+]
 LINE: TypeAdapter[Line] = TypeAdapter(Line)
+Body = Open | Add | Keys | Hold | Weights | Meeting | Stream | Empty | ScoreBatch

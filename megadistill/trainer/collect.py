@@ -15,26 +15,23 @@ from typing import Protocol, cast
 
 from transformers import PreTrainedTokenizerBase
 
-from megadistill.algorithms import Mopd, OnPolicy, Selection, Sft, Supervised
-from megadistill.algorithms.fixed import fixed_rollout, num_fixed
+from megadistill.algorithms import Mopd, Selection, Sft, Supervised
+from megadistill.algorithms.fixed import fixed_rollout
 from megadistill.algorithms.fp8_budget import has_gaps, score_errors
 from megadistill.algorithms.peers import merge, shared_errors
 from megadistill.algorithms.sharding import branch_shard, select
 from megadistill.data.pools import PromptPool, answer_counts, token_counts
 from megadistill.data.tokens.targets import answered_ids
-from megadistill.data.tokens.teacher_view import TeacherViews
-from megadistill.rewards.rewarder import Rewarder
 from megadistill.rollout.pool.fetcher import Fetcher
 from megadistill.rollout.protocol import DrawnPrompt, Ticket
 from megadistill.rollout.sampler import Sampler
+from megadistill.trainer.draws import Draws
 from megadistill.trainer.episodes import EpisodeMonitor
 from megadistill.trainer.first_rank import from_first_rank
 from megadistill.trainer.generated import GeneratedAnswers
 from megadistill.trainer.scoring import Finish, RolloutScorer
-from megadistill.trainer.teachers import Teachers
 from megadistill.trainer.timing import timed as timed
-from megadistill.trainer.whole_batch import WholeBatch
-from megadistill.types import Prompt, Replica, Rollout, Sample, Scored, TokenScores, TrainingEngine
+from megadistill.types import Prompt, Replica, Rollout, Sample, Scored, TokenScores
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -70,12 +67,12 @@ class Batch:
 
 
 class Collector(Protocol):
-    """A source of training batches. `cursors` counts the prompts drawn so far from each pool.
-
-    A collector that shards its batches also has the attribute `replica`.
-    """
+    """A source of training batches."""
 
     cursors: dict[str, int]
+    """The number of prompts drawn so far from each pool."""
+    replica: Replica
+    """The replica whose share of each batch it returns."""
 
     def collect(self, step: int) -> Batch:
         """Return the batch of `step`. Steps must be collected in order."""
@@ -93,9 +90,9 @@ class AnswerCollector:
         pool: PromptPool,
         tokenizer: PreTrainedTokenizerBase,
         cursors: Mapping[str, int],
-        replica: Replica | None = None,
+        replica: Replica,
     ) -> None:
-        """Create a collector of `replica`'s share of each batch, or else of the whole batch."""
+        """Create a collector of `replica`'s share of each batch."""
         self.cursors = {pool.name: 0} | dict(cursors)
         self.replica = replica
         self._algorithm = algorithm
@@ -107,7 +104,7 @@ class AnswerCollector:
         rows = self._pool.rows(self.cursors[self._pool.name], count)
         self.cursors[self._pool.name] += count
         replica = self.replica
-        if replica is None or replica.count == 1:
+        if replica.count == 1:
             selection = self._algorithm.samples(self._answers(rows))
         else:
             owned = replica.assign(token_counts(self._pool.train)[rows].tolist())[replica.index]
@@ -131,73 +128,51 @@ class OnPolicyCollector:
     Every method but `prefetch` must be called on all ranks, and returns this replica's share.
     """
 
-    def __init__(  # noqa: PLR0913 - the first seven are public API
+    def __init__(  # noqa: PLR0913 - the sources of prompts, responses and scores
         self,
-        algorithm: OnPolicy,
-        pools: Mapping[str, PromptPool],
-        engine: TrainingEngine,
-        sampler: Sampler | None,
+        draws: Draws,
+        scorer: RolloutScorer,
         cursors: Mapping[str, int],
-        responses: int = 1,
-        views: TeacherViews | None = None,
+        responses: int,
         *,
-        replica: Replica | None = None,
-        fetcher: Fetcher | None = None,
-        teachers: Teachers | None = None,
-        rewarder: Rewarder | None = None,
-        tokenizer: PreTrainedTokenizerBase | None = None,
+        sampler: Sampler | None,
+        fetcher: Fetcher | None,
         generated: Mapping[str, GeneratedAnswers] | None = None,
     ) -> None:
         """Create a collector that samples `responses` consecutive rollouts per prompt.
 
-        `sampler` is rank 0's connection to the rollout engines, and `fetcher` is that of every
-        replica's leader. The other ranks pass None. Without a `replica`, every rank holds the whole
-        batch. Without `views`, every teacher has the student's template, and without `teachers`, it
-        runs in the training engine. Branches with rewards need a `rewarder`, and those with fixed
-        answers or a `teacher_context` the student's `tokenizer`. `generated` has the answers of
-        the branches with `fixed.generate`.
+        Only rank 0 has a `sampler`. A run on fixed answers alone has no `fetcher` either.
+        `generated` has the answers of the branches with `fixed.generate`.
         """
-        self._branches = algorithm.branches
+        self._algorithm = draws.algorithm
+        self._branches = draws.algorithm.branches
         pool_names = sorted({branch.pool for branch in self._branches.values()})
         self.cursors = dict.fromkeys(pool_names, 0) | dict(cursors)
-        self.replica = replica or WholeBatch(engine)
-        self.views = views or TeacherViews(student=tokenizer)
-        self.teachers = teachers or Teachers()
-        self._rewarder = rewarder
+        self.replica = scorer.replica
+        self.views = scorer.views
+        self.teachers = scorer.teachers
+        self._draws = draws
+        self._scorer = scorer
+        self._engine = scorer.engine
+        self._sampler = sampler
+        self._fetcher = fetcher
+        self._responses = responses
         self._generated = generated or {}
         self._episodes = EpisodeMonitor()
-        self._tokenizer = tokenizer
-        self._algorithm = algorithm
-        self._pools = pools
-        self._engine = engine
-        self._sampler = sampler
-        self._fetcher = fetcher or (sampler.fetcher if sampler else Fetcher())
-        self._responses = responses
-        self._scorer = RolloutScorer(
-            algorithm=algorithm,
-            engine=engine,
-            replica=self.replica,
-            views=self.views,
-            teachers=self.teachers,
-            rewarder=rewarder,
-        )
-        if sampler is not None:
-            sampler.pools_at = lambda step: {self._branches[b].pool for b in self._sampled(step)}
-            sampler.scheduler.branches_at = self._sampled
 
     def collect(self, step: int) -> Batch:
         times: dict[str, float] = {}
         draws = self._algorithm.draws(step)
         self._start_sampling(step)
-        sampled, fixed = self._split(self._advance(self.cursors, draws), step)
+        sampled, fixed = self._draws.split(self._draws.advance(self.cursors, step), step)
         shard, measured = self._score_sampled(step, sampled, times) if sampled else ({}, {})
         if fixed:
             with timed(times, "time/score"):
                 first = sum(self.replica.gather(len(shard)))
                 shard |= self._score_fixed(fixed, first, self._by_teacher(fixed, sampled), times)
         rewards = {}
-        if self._rewarder is not None:
-            rewards = self._rewarder.report(self.replica, logs=self._engine.is_writer)
+        if self._scorer.rewarder is not None:
+            rewards = self._scorer.rewarder.report(self.replica, logs=self._engine.is_writer)
         selection = select(self._algorithm, shard, self.replica)
         return Batch(
             branch="+".join(draws),
@@ -209,7 +184,7 @@ class OnPolicyCollector:
         )
 
     def prefetch(self, step: int) -> None:
-        sampled = self._sampled(step)
+        sampled = self._draws.sampled_branches(step)
         teachers = [self._branches[name].teacher for name in sampled]
         teachers += map(self._fixed_teacher, self._algorithm.draws(step))
         for teacher in teachers:
@@ -224,7 +199,7 @@ class OnPolicyCollector:
         fixed answers. The training data is not affected. The keys are their positions among those
         of all replicas.
         """
-        return self._score_shared(self._rollouts_aside(step, count))
+        return self._scorer.score_shared(self._rollouts_aside(step, count))
 
     def compare(self, step: int, count: int) -> dict[str, Sequence[Sample]]:
         """Return, by branch, the samples that the algorithm selects from `shard_aside`."""
@@ -235,10 +210,6 @@ class OnPolicyCollector:
             for branch in self._branches
         }
 
-    def score(self, rollouts: Mapping[str, Sequence[Rollout]]) -> list[Scored]:
-        """Score each branch's rollouts, which are the same on all ranks."""
-        return list(self._score_shared(rollouts).values())
-
     def score_again(self, batch: Batch) -> Batch:
         """Score a collected batch in the engine's current precision, and repeat its selection.
 
@@ -247,7 +218,7 @@ class OnPolicyCollector:
         before = dict(zip(batch.indices, batch.scored, strict=True))
         kinds = {index: (item.branch, item.rollout.is_fixed) for index, item in before.items()}
         rollouts = {index: item.rollout for index, item in before.items()}
-        scored = self._score_owned(rollouts, merge(self.replica, kinds), with_student=False)
+        scored = self._scorer.score_owned(rollouts, merge(self.replica, kinds), with_student=False)
         shard = {i: replace(item, rewards=before[i].rewards) for i, item in scored.items()}
         selection = select(self._algorithm, shard, self.replica)
         metrics = {**batch.metrics, **selection.metrics}
@@ -259,9 +230,9 @@ class OnPolicyCollector:
         Returns the differences as metrics, and whether the student differs from every teacher.
         """
         rollouts = self._rollouts_aside(step, count)
-        fp8 = self._score_shared(rollouts)
+        fp8 = self._scorer.score_shared(rollouts)
         self._engine.scores_fp8 = False
-        bf16 = self.score(rollouts)
+        bf16 = list(self._scorer.score_shared(rollouts).values())
         self._engine.scores_fp8 = True
 
         def select_among(scored: Sequence[Scored]) -> Selection:
@@ -279,66 +250,21 @@ class OnPolicyCollector:
         for steps in ([step], sampler.steps_ahead(step)):
             batches: dict[int, list[DrawnPrompt]] = {}
             for number in steps:
-                drawn = self._advance(cursors, self._algorithm.draws(number))
-                positions, _ = self._split(drawn, number)
+                drawn = self._draws.advance(cursors, number)
+                positions, _ = self._draws.split(drawn, number)
                 if positions and not sampler.is_admitted(number):
-                    batches[number] = self._prompts(positions, self._responses)
+                    batches[number] = self._draws.prompts(positions, self._responses)
             sampler.prefetch(batches)
-
-    def _advance(self, cursors: dict[str, int], draws: Mapping[str, int]) -> dict[str, range]:
-        """Move `cursors` past a step's draws, and return each branch's positions in its pool."""
-        positions: dict[str, range] = {}
-        for branch, count in draws.items():
-            pool = self._branches[branch].pool
-            positions[branch] = range(cursors[pool], cursors[pool] + count)
-            cursors[pool] += count
-        return positions
-
-    def _split(
-        self, positions: Mapping[str, range], step: int, *, is_aside: bool = False
-    ) -> tuple[dict[str, range], dict[str, range]]:
-        """Divide each branch's positions into those to sample and those with fixed answers.
-
-        The share of prompts that are drawn aside is rounded the same way at every step.
-        """
-        sampled: dict[str, range] = {}
-        fixed: dict[str, range] = {}
-        for name, drawn in positions.items():
-            branch = self._branches[name]
-            end = len(drawn)
-            if isinstance(self._algorithm, Mopd) and self._algorithm.is_warming_up(name, step):
-                end = 0
-            elif branch.fixed is not None:
-                seed = self._pools[branch.pool].seed
-                end -= num_fixed(branch, name, end, seed=seed, step=0 if is_aside else step)
-            if end:
-                sampled[name] = drawn[:end]
-            if end < len(drawn):
-                fixed[name] = drawn[end:]
-        return sampled, fixed
-
-    def _sampled(self, step: int) -> Collection[str]:
-        """Return the branches that sample responses at `step`."""
-        draws = self._algorithm.draws(step)
-        return self._split({name: range(count) for name, count in draws.items()}, step)[0].keys()
 
     def _is_late_first_sample(self, step: int, shard: Mapping[int, Scored]) -> bool:
         """Return whether only fixed answers came before `step`, whose responses are not stale."""
         has_fixed = any(branch.fixed for branch in self._branches.values())
-        if not (step and has_fixed) or any(map(self._sampled, reversed(range(step)))):
+        earlier = map(self._draws.sampled_branches, reversed(range(step)))
+        if not (step and has_fixed) or any(earlier):
             return False
         sampled = [item.rollout for item in shard.values() if not item.rollout.is_fixed]
-        is_fresh = all(Ticket.of(rollout).versions == (step,) for rollout in sampled)
+        is_fresh = all(r.versions_R is None and r.policy_version == step for r in sampled)
         return all(self.replica.gather(is_fresh))
-
-    def _prompts(self, positions: Mapping[str, range], repeats: int) -> list[DrawnPrompt]:
-        """Draw the prompts at each branch's `positions`, and repeat each one."""
-        return [
-            prompt
-            for branch, drawn in positions.items()
-            for prompt in DrawnPrompt.draw(self._pools[self._branches[branch].pool], drawn, branch)
-            for _ in range(repeats)
-        ]
 
     def _score_sampled(
         self, step: int, positions: Mapping[str, range], times: dict[str, float]
@@ -387,13 +313,13 @@ class OnPolicyCollector:
         answers: dict[str, dict[int, Rollout]] = {}
         branch_of: dict[str, dict[int, str]] = {}
         for name, drawn in positions.items():
-            pool = self._pools[self._branches[name].pool]
+            pool = self._draws.pool_of(name)
             rows = dict(enumerate(pool.rows(drawn.start, len(drawn)), first))
             first += len(rows)
             lengths = dict(zip(rows, self._fixed_lengths(name, rows.values()), strict=True))
             prompts = {index: (pool.name, str(row)) for index, row in rows.items()}
             branch_of[name] = dict.fromkeys(rows, name)
-            owned = self._assign(branch_of[name], lengths, prompts, loads)
+            owned = self._scorer.assign(branch_of[name], lengths, prompts, loads)
             with shared_errors(self.replica):
                 answers[name] = {i: self._answer(name, pool.train[rows[i]]) for i in owned}
         scored = {
@@ -404,7 +330,7 @@ class OnPolicyCollector:
 
     def _fixed_lengths(self, branch: str, rows: Iterable[int]) -> list[int]:
         """Return the tokens of each of a pool's rows with its fixed answer."""
-        train = self._pools[self._branches[branch].pool].train
+        train = self._draws.pool_of(branch).train
         if branch in self._generated:
             return [len(self._answer(branch, train[row]).span.token_ids_N) for row in rows]
         counts = token_counts(train), answer_counts(train)
@@ -413,8 +339,8 @@ class OnPolicyCollector:
     def _answer(self, branch: str, prompt: Prompt) -> Rollout:
         if branch in self._generated:
             return self._generated[branch].rollout(prompt)
-        assert self._tokenizer is not None, "fixed answers need the student's tokenizer"
-        return fixed_rollout(prompt, self._tokenizer)
+        assert self.views.student is not None, "fixed answers need the student's tokenizer"
+        return fixed_rollout(prompt, self.views.student)
 
     def _score_finished(
         self, step: int, branch_of: Sequence[str], times: dict[str, float]
@@ -422,10 +348,8 @@ class OnPolicyCollector:
         """Fetch and score the step's rollouts in chunks as they finish.
 
         Returns this replica's by their position in the batch, which is in prompt order. Rollouts
-        carried over from earlier steps come last, and keep their branch. Releases up to 0.3 did not
-        save it, so theirs go to the first branch that draws from their pool.
+        carried over from earlier steps come last, and keep their branch.
         """
-        branch_by_pool = {self._branches[name].pool: name for name in reversed(branch_of)}
         loads = [0] * self.replica.count
         finished: list[int] = []
         chunks: list[Finish] = []
@@ -434,16 +358,14 @@ class OnPolicyCollector:
             with timed(times, "time/rollout"):
                 tickets, is_last_chunk = self._take_tickets(step)
                 branches = {
-                    index: branch_of[index]
-                    if index < len(branch_of)
-                    else t.branch or branch_by_pool[t.pool]
+                    index: branch_of[index] if index < len(branch_of) else t.branch
                     for index, t in tickets.items()
                 }
                 lengths = {
                     i: t.num_prompt_tokens + t.num_response_tokens for i, t in tickets.items()
                 }
                 prompts = {index: (t.pool, t.prompt_id) for index, t in tickets.items()}
-                owned = self._assign(branches, lengths, prompts, loads)
+                owned = self._scorer.assign(branches, lengths, prompts, loads)
                 rollouts = self._fetch({index: tickets[index] for index in owned})
             if tickets:
                 with timed(times, "time/score"):
@@ -462,29 +384,9 @@ class OnPolicyCollector:
             self._engine, lambda: sampler.take_tickets(step) if sampler else ({}, False)
         )
 
-    def _assign(
-        self,
-        branch_of: Mapping[int, str],
-        lengths: Mapping[int, int],
-        prompts: Mapping[int, tuple[str, str]],
-        loads: list[int],
-    ) -> list[int]:
-        """Return the rollouts that this replica owns, and add every replica's tokens to `loads`.
-
-        Each teacher's rollouts are balanced separately, because teachers score one after another.
-        """
-        owned: list[int] = []
-        for members in self._scorer.by_teacher(branch_of).values():
-            shares = self.replica.assign(
-                [lengths[index] for index in members], loads, [prompts[index] for index in members]
-            )
-            for replica, share in enumerate(shares):
-                loads[replica] += sum(lengths[members[member]] for member in share)
-            owned += [members[member] for member in shares[self.replica.index]]
-        return sorted(owned)
-
     def _fetch(self, tickets: Mapping[int, Ticket]) -> dict[int, Rollout]:
         """Fetch the tickets' rollouts on the replica's leader, and share them with its ranks."""
+        assert self._fetcher is not None
         with shared_errors(self.replica):
             fetched = self._fetcher.fetch(list(tickets.values())) if self.replica.is_leader else []
         return dict(zip(tickets, self.replica.share(fetched), strict=True))
@@ -492,52 +394,19 @@ class OnPolicyCollector:
     def _rollouts_aside(self, step: int, count: int) -> dict[str, list[Rollout]]:
         """Return the unscored responses of `shard_aside` by branch, on every rank."""
         first = dict.fromkeys(self._branches, range(count))
-        positions, fixed = self._split(first, step, is_aside=True)
+        positions, fixed = self._draws.split(first, step, is_aside=True)
 
         def sample() -> list[Rollout]:
             if self._sampler is None or not positions:
                 return []
-            return self._sampler.aside(step, self._prompts(positions, 1))
+            return self._sampler.aside(step, self._draws.prompts(positions, 1))
 
         rest = iter(from_first_rank(self._engine, sample))
         rollouts = {name: [*islice(rest, len(positions.get(name, ())))] for name in self._branches}
         for name, drawn in fixed.items():
-            pool = self._pools[self._branches[name].pool]
+            pool = self._draws.pool_of(name)
             rollouts[name] += [self._answer(name, p) for p in pool.draw(drawn.start, len(drawn))]
         return rollouts
-
-    def _score_shared(self, by_branch: Mapping[str, Sequence[Rollout]]) -> dict[int, Scored]:
-        """Score this replica's share of a few rollouts that every rank holds."""
-        branch_of = dict(enumerate(branch for branch, group in by_branch.items() for _ in group))
-        rollouts = dict(enumerate(rollout for group in by_branch.values() for rollout in group))
-        lengths = {i: len(r.prompt.token_ids) + len(r.response_ids_R) for i, r in rollouts.items()}
-        prompts = {index: (r.prompt.pool, r.prompt.id) for index, r in rollouts.items()}
-        owned = self._assign(branch_of, lengths, prompts, [0] * self.replica.count)
-        kinds = {index: (name, rollouts[index].is_fixed) for index, name in branch_of.items()}
-        return self._score_owned({i: rollouts[i] for i in owned}, kinds, with_student=True)
-
-    def _score_owned(
-        self,
-        owned: Mapping[int, Rollout],
-        kinds: Mapping[int, tuple[str, bool]],
-        *,
-        with_student: bool,
-    ) -> dict[int, Scored]:
-        """Score the sampled responses together, and each branch's fixed answers apart.
-
-        `kinds` has the branch of every replica's responses, and whether each is fixed.
-        `with_student` forces a student's pass over the fixed ones.
-        """
-        groups: dict[str | None, dict[int, str]] = {}
-        for index, (name, is_fixed) in kinds.items():
-            groups.setdefault(name if is_fixed else None, {})[index] = name
-        scored: dict[int, Scored] = {}
-        for fixed, members in groups.items():
-            scorer = self._scorer
-            if fixed:
-                scorer = scorer.for_fixed(fixed, with_student=with_student)
-            scored |= scorer.score({i: owned[i] for i in owned if i in members}, members, {})
-        return {index: scored[index] for index in owned}
 
     def _switch_metrics(self) -> dict[str, float]:
         """Return the cost of copying teachers to the GPU since the last step (empty on CPUs)."""

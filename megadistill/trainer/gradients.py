@@ -30,6 +30,7 @@ from megadistill.support.atomic import write_atomic
 from megadistill.support.own_process import run_alone
 from megadistill.trainer.collect import OnPolicyCollector
 from megadistill.trainer.parts import TrainerParts, make_room
+from megadistill.trainer.scoring import RolloutScorer
 from megadistill.trainer.startup import common_tokenizer
 from megadistill.trainer.teacher_setup import open_teachers
 from megadistill.trainer.teachers import Teachers
@@ -189,9 +190,12 @@ def measure_checkpoint(
         for name in algorithm.branches
     }
     views = TeacherViews.of(config, tokenizer)
-    teachers = open_teachers(config, tokenizer, views, run, WholeBatch(engine))
-    collector = OnPolicyCollector(algorithm, {}, engine, None, {}, views=views, teachers=teachers)
-    scored = collector.score(rollouts)
+    replica = WholeBatch(engine)
+    teachers = open_teachers(config, tokenizer, views, run, replica)
+    scorer = RolloutScorer(
+        algorithm=algorithm, engine=engine, replica=replica, views=views, teachers=teachers
+    )
+    scored = list(scorer.score_shared(rollouts).values())
     metrics = measure(
         engine, algorithm, scored, exact=arguments.exact, views=views, teachers=teachers
     )

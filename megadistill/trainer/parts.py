@@ -17,7 +17,6 @@ from megadistill.trainer.collect import Collector
 from megadistill.trainer.rollout_log import RolloutLog
 from megadistill.trainer.teachers import Teachers
 from megadistill.trainer.timing import Clock
-from megadistill.trainer.whole_batch import WholeBatch
 from megadistill.types import Replica
 
 
@@ -31,15 +30,15 @@ class TrainerParts:
     """The training engine. The rollout engines are reached through `sampler`."""
     algorithm: OnPolicy | Supervised
     collector: Collector
-    sampler: Sampler | None = None
+    sampler: Sampler | None
     """Rank 0's connection to the rollout engines, if the run has any."""
+    fetcher: Fetcher | None
+    """Every rank's client for the rollouts that those engines hold. Only leaders use it."""
     heldout: Heldout = field(default_factory=Heldout)
     metrics: MetricWriter | None = None
     """Rank 0's writer of `metrics.jsonl`."""
     utilisation: Utilisation | None = None
     """The FLOPs counter behind the MFU metrics."""
-    fetcher: Fetcher = field(default_factory=Fetcher)
-    """The connection through which a replica's leader gets its rollouts from the engines."""
     rollout_log: RolloutLog | None = None
     """The writer of this replica's rollouts, which only its leader has."""
     teachers: Teachers = field(default_factory=Teachers)
@@ -51,7 +50,7 @@ class TrainerParts:
     @property
     def replica(self) -> Replica:
         """The replica whose share of each batch the collector returns."""
-        return getattr(self.collector, "replica", None) or WholeBatch(self.engine)
+        return self.collector.replica
 
     def close(self) -> None:
         """Disconnect from the rollout engines and the other ranks, and flush the metrics."""

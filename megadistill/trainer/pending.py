@@ -9,14 +9,14 @@ from collections.abc import Sequence
 from dataclasses import replace
 from pathlib import Path
 
+from megadistill.compat.format_3_pending import upgraded_pending
 from megadistill.rollout.pool.fetcher import Fetcher
 from megadistill.rollout.pool.responses import not_begun
 from megadistill.rollout.protocol import Ticket
 from megadistill.rollout.sampler import Pending
 from megadistill.rollout.store import read_rollouts, write_rollouts
 from megadistill.trainer.parts import TrainerParts
-from megadistill.trainer.state import RunState, WriteShare, restore_ahead
-from megadistill.trainer.whole_batch import replica_of
+from megadistill.trainer.state import RunState, WriteShare
 from megadistill.types import Prompt, Rollout
 
 PROMPTS = "pending-prompts"
@@ -31,19 +31,20 @@ def pending_share(parts: TrainerParts) -> WriteShare | None:
 
     Must be called on all ranks.
     """
-    if parts.config.rollout is None:
+    fetcher = parts.fetcher
+    if fetcher is None:
         return None
     pending = parts.sampler.pending() if parts.sampler else []
     prompts = [item for item in pending if isinstance(item.source, Prompt)]
     begun = parts.engine.broadcast([item for item in pending if isinstance(item.source, Ticket)])
-    replica = replica_of(parts.engine)
+    replica = parts.engine.replica
     share = begun[replica.index :: replica.count] if replica.is_leader else []
 
     def write(directory: Path) -> None:
         for name, items in ((PROMPTS, prompts), (f"{ROLLOUTS}-{replica.index}", share)):
             for number, start in enumerate(range(0, len(items), PER_FILE)):
                 file = directory / f"{name}-{number}.parquet"
-                _write(file, items[start : start + PER_FILE], parts.fetcher)
+                _write(file, items[start : start + PER_FILE], fetcher)
 
     return write
 
@@ -53,16 +54,15 @@ def restore_pending(parts: TrainerParts, state: RunState) -> None:
 
     Must be called on all ranks, once rank 0 is connected to the engines.
     """
-    config = parts.config
     sampler = parts.sampler
-    if config.rollout is None or state.step == 0:
+    fetcher = parts.fetcher
+    if fetcher is None or state.step == 0:
         return
     directory = parts.run.checkpoint(state.step)
     session, files = parts.engine.broadcast(
         (sampler.session if sampler else "", sorted(directory.glob(f"{ROLLOUTS}-*.parquet")))
     )
-    replica = replica_of(parts.engine)
-    fetcher = parts.fetcher
+    replica = parts.engine.replica
     share: list[Pending] = []
     for file in files[replica.index :: replica.count] if replica.is_leader else ():
         items, rollouts = _read(file)
@@ -73,19 +73,19 @@ def restore_pending(parts: TrainerParts, state: RunState) -> None:
         return
     for file in directory.glob(f"{PROMPTS}-*.parquet"):
         pending += _read(file)[0]
-    sampler.restore(state.step, pending)
-    if rollouts := restore_ahead(parts.run, state):  # Versions 0.1 and 0.2 wrote a single file.
-        sampler.restore_pending(state.step, rollouts, config.batch.size * config.batch.responses)
+    sampler.restore(state.step, upgraded_pending(parts, state.step, pending))
 
 
 def _write(file: Path, items: Sequence[Pending], fetcher: Fetcher) -> None:
     """Write the rollouts of `items` to `file`, and their places in the schedule next to it."""
-    tickets = [
-        item.source if isinstance(item.source, Ticket) else Ticket.of(not_begun(item.source))
+    tickets = [item.source for item in items if isinstance(item.source, Ticket)]
+    fetched = iter(fetcher.fetch(tickets, release=False))
+    rollouts = [
+        not_begun(item.source) if isinstance(item.source, Prompt) else next(fetched)
         for item in items
     ]
-    write_rollouts(file, fetcher.fetch(tickets, release=False))
-    fetcher.release([ticket for ticket, item in zip(tickets, items, strict=True) if item.is_copy])
+    write_rollouts(file, rollouts)
+    fetcher.release([i.source for i in items if i.is_copy and isinstance(i.source, Ticket)])
     places = [
         {"step": item.step, "index": item.index, "carries": item.carries, "branch": item.branch}
         for item in items

@@ -14,6 +14,7 @@ from pathlib import Path
 import numpy as np
 
 from megadistill.config import ConfigError, resolve_path
+from megadistill.config.rollout import UNTEMPERED
 from megadistill.convert.families import read_spec
 from megadistill.data.pools import PromptPool
 from megadistill.launch.runtime.final_errors import CheckError
@@ -106,7 +107,7 @@ def _try_sampling(parts: TrainerParts, pools: Mapping[str, PromptPool]) -> None:
     seeds = range(len(prompts))
     rollouts = from_first_rank(
         parts.engine,
-        lambda: sampler.generate(prompts, seeds, limit, untempered=True) if sampler else [],
+        lambda: sampler.generate(prompts, seeds, limit, settings=UNTEMPERED) if sampler else [],
     )
     with bf16_scores(parts.engine):
         scores = parts.engine.score("student", [rollout.span for rollout in rollouts])

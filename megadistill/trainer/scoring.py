@@ -120,6 +120,58 @@ class RolloutScorer:
 
         return finish
 
+    def score_shared(self, by_branch: Mapping[str, Sequence[Rollout]]) -> dict[int, Scored]:
+        """Score this replica's share of a few rollouts that every rank holds."""
+        branch_of = dict(enumerate(branch for branch, group in by_branch.items() for _ in group))
+        rollouts = dict(enumerate(rollout for group in by_branch.values() for rollout in group))
+        lengths = {i: len(r.prompt.token_ids) + len(r.response_ids_R) for i, r in rollouts.items()}
+        prompts = {index: (r.prompt.pool, r.prompt.id) for index, r in rollouts.items()}
+        owned = self.assign(branch_of, lengths, prompts, [0] * self.replica.count)
+        kinds = {index: (name, rollouts[index].is_fixed) for index, name in branch_of.items()}
+        return self.score_owned({i: rollouts[i] for i in owned}, kinds, with_student=True)
+
+    def score_owned(
+        self,
+        owned: Mapping[int, Rollout],
+        kinds: Mapping[int, tuple[str, bool]],
+        *,
+        with_student: bool,
+    ) -> dict[int, Scored]:
+        """Score the sampled responses together, and each branch's fixed answers apart.
+
+        `kinds` has the branch of every replica's responses, and whether each is fixed.
+        `with_student` forces a student's pass over the fixed ones.
+        """
+        groups: dict[str | None, dict[int, str]] = {}
+        for index, (name, is_fixed) in kinds.items():
+            groups.setdefault(name if is_fixed else None, {})[index] = name
+        scored: dict[int, Scored] = {}
+        for fixed, members in groups.items():
+            scorer = self.for_fixed(fixed, with_student=with_student) if fixed else self
+            scored |= scorer.score({i: owned[i] for i in owned if i in members}, members, {})
+        return {index: scored[index] for index in owned}
+
+    def assign(
+        self,
+        branch_of: Mapping[int, str],
+        lengths: Mapping[int, int],
+        prompts: Mapping[int, tuple[str, str]],
+        loads: list[int],
+    ) -> list[int]:
+        """Return the rollouts that this replica owns, and add every replica's tokens to `loads`.
+
+        Each teacher's rollouts are balanced separately, because teachers score one after another.
+        """
+        owned: list[int] = []
+        for members in self.by_teacher(branch_of).values():
+            shares = self.replica.assign(
+                [lengths[index] for index in members], loads, [prompts[index] for index in members]
+            )
+            for replica, share in enumerate(shares):
+                loads[replica] += sum(lengths[members[member]] for member in share)
+            owned += [members[member] for member in shares[self.replica.index]]
+        return sorted(owned)
+
     def by_teacher(self, branch_of: Mapping[int, str]) -> Groups:
         """Group rollouts by teacher, so that each teacher is loaded only once."""
         teachers = {name: branch.teacher for name, branch in self.algorithm.branches.items()}

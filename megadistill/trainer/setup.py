@@ -34,6 +34,7 @@ from megadistill.support.hashing import content_hash
 from megadistill.support.locks import held_lock
 from megadistill.trainer import startup
 from megadistill.trainer.collect import AnswerCollector, Collector, OnPolicyCollector
+from megadistill.trainer.draws import Draws
 from megadistill.trainer.first_rank import from_first_rank
 from megadistill.trainer.fp8_check import bf16_scores
 from megadistill.trainer.generated import GeneratedAnswers
@@ -42,6 +43,7 @@ from megadistill.trainer.pending import restore_pending
 from megadistill.trainer.pools import open_pools, read_pools, share_pools, wait_for_pools
 from megadistill.trainer.rehearsal import start_engines, try_outputs
 from megadistill.trainer.rollout_log import open_rollout_log
+from megadistill.trainer.scoring import RolloutScorer
 from megadistill.trainer.state import RunState, fingerprint, model_fingerprints, restore
 from megadistill.trainer.teacher_noise import measure_noise
 from megadistill.trainer.teacher_sampling import generate_answers, sample_teacher
@@ -65,12 +67,12 @@ def assemble(run: RunDir, started: float | None = None) -> tuple[TrainerParts, R
     tokenizer = startup.common_tokenizer(config)
     startup.check_models(config)
     views = TeacherViews.of(config, tokenizer)
-    pools, sampler, engine = _start(run, config, tokenizer, views)
+    pools, engines, engine = _start(run, config, tokenizer, views)
     state = restore(run, engine, config)
     _check_engine(engine, pools, state)
     generating = config.algorithm.generating_branches
     generated = {name: GeneratedAnswers.of(run, config, name) for name in generating}
-    parts = _build(run, engine, sampler, pools, tokenizer, views, state, generated)
+    parts = _build(run, engine, engines, pools, tokenizer, views, state, generated)
     if engine.is_writer:
         run.record_inputs(config)
     try_outputs(parts, state)
@@ -89,14 +91,14 @@ def assemble(run: RunDir, started: float | None = None) -> tuple[TrainerParts, R
 def _build(  # noqa: PLR0913 - everything that `assemble` has loaded
     run: RunDir,
     engine: Engine,
-    sampler: Sampler | None,
+    engines: EnginePool | None,
     pools: Mapping[str, PromptPool],
     tokenizer: PreTrainedTokenizerBase,
     views: TeacherViews,
     state: RunState,
     generated: Mapping[str, GeneratedAnswers],
 ) -> TrainerParts:
-    """Build the components that need no sampling. Only colocated engines have a `sampler` yet."""
+    """Build the components that need no sampling. Only colocated `engines` are connected yet."""
     config = engine.config
     metrics = None
     if engine.is_writer:
@@ -109,12 +111,13 @@ def _build(  # noqa: PLR0913 - everything that `assemble` has loaded
     if config.algorithm.rewarded_pools:
         rewarder = Rewarder(config, tokenizer, is_leader=replica.is_leader)
 
-    fetcher = Fetcher()
+    draws = None if isinstance(algorithm, Supervised) else Draws(algorithm, pools)
+    sampler = None
+    fetcher = None
     if config.rollout is not None:
+        fetcher = Fetcher.connect(run, config.rollout)
         if engine.is_writer:
-            sampler = sampler or _connect(run, config, engine.size)
-        if engine.replica.is_leader:
-            fetcher = Fetcher.connect(run, config.rollout)
+            sampler = _sampler(engines or _connect(run, config), config, draws, engine.size)
 
     collector: Collector
     if isinstance(algorithm, Supervised):
@@ -125,23 +128,25 @@ def _build(  # noqa: PLR0913 - everything that `assemble` has loaded
         teachers = open_teachers(config, tokenizer, views, run, replica)
         if state.step == 0:
             _check_equal_starts(engine, algorithm, pools)
-        collector = OnPolicyCollector(
-            algorithm,
-            pools,
-            engine,
-            sampler if config.algorithm.needs_rollouts else None,
-            state.cursors,
-            config.batch.responses,
-            views,
+        scorer = RolloutScorer(
+            algorithm=algorithm,
+            engine=engine,
             replica=replica,
-            fetcher=fetcher,
+            views=views,
             teachers=teachers,
             rewarder=rewarder,
-            tokenizer=tokenizer,
+        )
+        collector = OnPolicyCollector(
+            Draws(algorithm, pools),
+            scorer,
+            state.cursors,
+            config.batch.responses,
+            sampler=sampler if config.algorithm.needs_rollouts else None,
+            fetcher=fetcher,
             generated=generated,
         )
         if sampler and sampler.scheduler.continuous and config.algorithm.needs_rollouts:
-            max_age = sampler.scheduler.max_age()  # This needs the schedule from the collector.
+            max_age = sampler.scheduler.max_age()
             logging.info("continuous sampling: a trained token is at most %d steps old", max_age)
 
     return TrainerParts(
@@ -162,19 +167,19 @@ def _build(  # noqa: PLR0913 - everything that `assemble` has loaded
 
 def _start(
     run: RunDir, config: RunConfig, tokenizer: PreTrainedTokenizerBase, views: TeacherViews
-) -> tuple[dict[str, PromptPool], Sampler | None, Engine]:
+) -> tuple[dict[str, PromptPool], EnginePool | None, Engine]:
     """Return the pools, rank 0's connection to any colocated engines, and the training engine."""
     if os.environ.get("RANK", "0") != "0":
         wait_for_pools(run)
         engine = Engine(config)
         return open_pools(run), None, engine
     pools = _load_pools(run, config, tokenizer, views)
-    sampler = None
+    engines = None
     if shares_gpus(config):
         # Wait for colocated engines before loading any model. vLLM sizes its KV cache from the
         # free memory at startup, and would count a trainer's allocations as its own.
-        sampler = _connect(run, config, int(os.environ.get("WORLD_SIZE", "1")))
-    return pools, sampler, Engine(config)
+        engines = _connect(run, config)
+    return pools, engines, Engine(config)
 
 
 def _check_engine(engine: Engine, pools: Mapping[str, PromptPool], state: RunState) -> None:
@@ -200,12 +205,24 @@ def _load_pools(
     return open_pools(run)
 
 
-def _connect(run: RunDir, config: RunConfig, num_trainers: int) -> Sampler:
+def _connect(run: RunDir, config: RunConfig) -> EnginePool:
+    """Wait for the rollout engines, and put colocated ones to sleep."""
+    settings = pool_config(config)
+    engines = EnginePool.connect(run, settings)
+    if settings.placement == "colocated":
+        engines.sleep()
+    return engines
+
+
+def _sampler(
+    engines: EnginePool, config: RunConfig, draws: Draws | None, num_trainers: int
+) -> Sampler:
+    """Build rank 0's sampler. Without `draws`, it only samples held-out texts."""
     assert config.rollout is not None
-    engines = EnginePool.connect(run, pool_config(config))
     return Sampler(
         engines,
         config.rollout,
+        draws.sampled_branches if draws else lambda _: (),
         seed=config.seed,
         num_steps=config.steps,
         part_tokens=scoring_chunk_tokens(config, num_trainers),

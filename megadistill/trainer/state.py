@@ -1,7 +1,7 @@
 """The state of a run between steps, and how it is checkpointed and restored with the weights."""
 
 import logging
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Mapping
 from dataclasses import asdict, dataclass, field, replace
 from pathlib import Path
 from typing import Any
@@ -10,11 +10,10 @@ from megadistill.config import RunConfig
 from megadistill.convert.student_record import StudentRecord
 from megadistill.preflight import model_paths
 from megadistill.resolve import resolve
-from megadistill.rollout.store import read_rollouts, write_rollouts
 from megadistill.run_result import Ending, Validation
 from megadistill.rundir import RunDir, damaged_files, is_whole, step_of, was_completed
 from megadistill.support.hashing import weights_fingerprint
-from megadistill.types import Rollout, TrainingEngine
+from megadistill.types import TrainingEngine
 
 log = logging.getLogger(__name__)
 
@@ -67,19 +66,15 @@ class RunState:
         )
 
 
-AHEAD = "ahead.parquet"
-"""The file in which versions 0.1 and 0.2 saved all pending rollouts of a checkpoint."""
-
 WriteShare = Callable[[Path], None]
 """Writes one rank's share of the pending rollouts into a checkpoint's directory."""
 
 
-def save(  # noqa: PLR0913 - the last three are options
+def save(
     run: RunDir,
     engine: TrainingEngine,
     state: RunState,
     keep: int,
-    ahead: Sequence[Rollout] = (),
     *,
     pending: WriteShare | None = None,
     config: RunConfig | None = None,
@@ -87,9 +82,9 @@ def save(  # noqa: PLR0913 - the last three are options
     """Start writing a checkpoint atomically in the background.
 
     This blocks only until the previous checkpoint is finished. Old checkpoints are deleted once the
-    new one is complete. Rollouts for upcoming steps are saved either in shares by `pending`, or
-    from `ahead` by rank 0 alone. With the run's `config`, the checkpoint names its initial student,
-    so that it can be converted elsewhere.
+    new one is complete. `pending` writes this rank's share of the rollouts for upcoming steps.
+    With the run's `config`, the checkpoint names its initial student, so that it can be converted
+    elsewhere.
 
     Must be called on all ranks.
     """
@@ -98,8 +93,6 @@ def save(  # noqa: PLR0913 - the last three are options
         directory = run.new_checkpoint(state.step)
         if config is not None:
             StudentRecord.of(config, Path.cwd()).write(directory)
-        if ahead:
-            write_rollouts(directory / AHEAD, ahead)
     engine.barrier()
     if pending is not None:
         pending(run.checkpoint(state.step))
@@ -133,12 +126,6 @@ def restore(run: RunDir, engine: TrainingEngine, config: RunConfig) -> RunState:
         )
     log.info("resuming after step %d from %s", state.step, directory)
     return state
-
-
-def restore_ahead(run: RunDir, state: RunState) -> list[Rollout]:
-    """Return the rollouts that were saved with `state` as `ahead`, if any."""
-    file = run.checkpoint(state.step) / AHEAD
-    return read_rollouts(file) if file.exists() else []
 
 
 def model_fingerprints(config: RunConfig) -> dict[str, str]:

@@ -46,7 +46,7 @@ def sample_teacher(
     if sampler.version != version:
         sampler.publish(version, published_at(sampling_teacher(config, model)))
     seeds = [seed_for(seed, version, prompt.id) for prompt in prompts]
-    return sampler.generate(prompts, seeds, max_tokens, untempered=settings is not None)
+    return sampler.generate(prompts, seeds, max_tokens, settings=settings)
 
 
 def generate_answers(

@@ -3,7 +3,7 @@
 import logging
 from collections.abc import Callable, Hashable, Sequence
 from dataclasses import dataclass
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from megadistill.algorithms import OnPolicy, Supervised
 from megadistill.algorithms.sharding import whole_batch_reason
@@ -19,6 +19,9 @@ from megadistill.types import (
     TrainingEngine,
     Value,
 )
+
+if TYPE_CHECKING:
+    from megadistill.megatron.engine import Engine
 
 log = logging.getLogger(__name__)
 
@@ -100,14 +103,9 @@ class WholeBatch:
         return result
 
 
-def replica_of(engine: TrainingEngine) -> Replica:
-    """Return the engine's replica, or `WholeBatch` for an engine written before it had one."""
-    return getattr(engine, "replica", None) or WholeBatch(engine)
-
-
-def replica_for(engine: TrainingEngine, algorithm: OnPolicy | Supervised) -> Replica:
+def replica_for(engine: "Engine", algorithm: OnPolicy | Supervised) -> Replica:
     """Return the replica that `algorithm` can work on, and log why if batches are not sharded."""
-    replica = replica_of(engine)
+    replica = engine.replica
     reason = whole_batch_reason(algorithm)
     if reason is None:
         return replica

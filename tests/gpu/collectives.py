@@ -6,8 +6,11 @@ from types import SimpleNamespace
 import torch.distributed as dist
 
 from megadistill.algorithms.peers import shared_errors
+from megadistill.data.tokens.teacher_view import TeacherViews
 from megadistill.trainer import teacher_noise
 from megadistill.trainer.collect import OnPolicyCollector
+from megadistill.trainer.draws import Draws
+from megadistill.trainer.scoring import RolloutScorer
 from tests.emulator.waiting import check_no_rank_waits
 from tests.tiny import camopd_tree, decisions, make_config
 from tests.trainer.test_collect import POOLS
@@ -47,12 +50,13 @@ def waits_while_sampling(engine):
         finally:
             engine.barrier()
 
-    sampler = SimpleNamespace(aside=sample, generate=sample, fetcher=None)
-    sampler.scheduler = SimpleNamespace()
+    sampler = SimpleNamespace(aside=sample, generate=sample) if engine.is_writer else None
     own = {"engine": engine, "replica": engine.replica}
-    own["sampler"] = sampler if engine.is_writer else None
-    collector = OnPolicyCollector(decisions(), POOLS, cursors={}, **own)
-    parts = SimpleNamespace(config=make_config(camopd_tree()), **own)
+    algorithm = decisions()
+    scorer = RolloutScorer(algorithm=algorithm, views=TeacherViews(), **own)
+    draws = Draws(algorithm, POOLS)
+    collector = OnPolicyCollector(draws, scorer, {}, 1, sampler=sampler, fetcher=None)
+    parts = SimpleNamespace(config=make_config(camopd_tree()), sampler=sampler, **own)
     ways = {
         "probes": lambda: collector.shard_aside(0, 1),
         "teacher noise": lambda: teacher_noise._sample(parts, POOLS["general"]),

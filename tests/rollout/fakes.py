@@ -13,11 +13,10 @@ import torch
 import torch.distributed as dist
 
 from megadistill.config.rollout import RolloutConfig
-from megadistill.rollout import wire
+from megadistill.rollout import frames, wire
 from megadistill.rollout.pool.client import EnginePool
 from megadistill.rollout.pool.connection import Connection
 from megadistill.rollout.server.batches import Batches, Decode, Decoded
-from megadistill.rollout.server.generate import generate
 from megadistill.rollout.server.serve import EngineServer
 from megadistill.rollout.wire import RequestError
 from megadistill.support.atomic import write_atomic
@@ -45,9 +44,6 @@ class EchoEngine:
         self.added: list[Decode] = []
         self.running: dict[str, Decode] = {}
         self.keep_cache = True
-
-    def generate(self, body, cancelled, more):
-        return generate(self.batches, body, cancelled, more)
 
     def check(self, request_id, token_ids_N):
         if not token_ids_N.any():
@@ -235,14 +231,8 @@ def send(handler: BaseHTTPRequestHandler, *lines: wire.Line | bytes) -> None:
     handler.send_response(200)
     handler.end_headers()
     for line in lines:
-        handler.wfile.write(line if isinstance(line, bytes) else wire.LINE.dump_json(line) + b"\n")
+        handler.wfile.write(line if isinstance(line, bytes) else frames.encode(line))
         handler.wfile.flush()
-
-
-def sequence(index: int, version: int = 0) -> wire.Sequence:
-    return wire.Sequence(
-        id=index, token_ids=[7, 8], logprobs=[-1.0, -2.0], finish_reason="stop", version=version
-    )
 
 
 def prompt(*token_ids: int) -> Prompt:

@@ -1,7 +1,6 @@
 """Compares one vLLM engine per family with transformers. Runs as a process, to import vLLM once."""
 
 import json
-import queue
 import re
 import sys
 from pathlib import Path
@@ -24,17 +23,22 @@ def largest_error(engine, model_dir):
     from megadistill.verify.hugging_face import read_model, scored, token_logprobs
 
     model = read_model(model_dir)
-    prompt = list(range(7, 27))
-    request = wire.Request(id=0, token_ids=prompt, seed=1, max_tokens=12)
+    ids_P = np.arange(7, 27, dtype=np.int32)
+    request = wire.Start(id=0, prompt_ids_P=ids_P, seed=1, max_tokens=12)
     sampling = wire.Sampling(temperature=1.0, top_p=1.0, top_k=0)
-    body = wire.Generate(requests=[request], sampling=sampling, version=engine.version)
-    messages = engine.generate(body, lambda: False, queue.SimpleQueue())
-    (sampled,) = [one for one in messages if isinstance(one, wire.Sequence)]
-    ids_N = np.array([*prompt, *sampled.token_ids], dtype=np.int32)
-    span = TokenSpan(token_ids_N=ids_N, num_scored=len(sampled.token_ids))
+    settings = {"sampling": sampling, "version": engine.version, "last": True, "cuttable": False}
+    lines = []
+    engine.batches.open(
+        wire.Open(session="", batch="", requests=[request], **settings), lines.append
+    )
+    while engine.batches.has_work:
+        engine.batches.step()
+    _, header, _ = lines
+    sampled = engine.batches.held.get([header.key])[0].response
+    span = TokenSpan(token_ids_N=np.append(ids_P, sampled.ids_R), num_scored=len(sampled.ids_R))
     with torch.no_grad():
         expected = scored(token_logprobs(model, span), span)
-    return float((expected - torch.tensor(sampled.logprobs)).abs().max())
+    return float((expected - torch.tensor(sampled.logprobs_R)).abs().max())
 
 
 def sync(engine, published):

@@ -132,10 +132,11 @@ def test_a_partial_sequence_continues_from_its_key_or_from_its_tokens(engine, li
     batch.add(cut=True, last=True)
     (cut,) = batch.headers(wire.End)
     partial = rollout_of(prompt(1, 90), link.fetch([cut.key], timeout_s=5)[0])
+    restored, _ = ask(link, "/hold", wire.Hold(session="test", sequences=[held_of(partial)]))
     sync(link, 1)
     requests = [
         wire.Resume(id=0, key=cut.key, seed=1, max_tokens=4),
-        start_of(partial, request_id=1, seed=1, max_tokens=4),
+        wire.Resume(id=1, key=restored.key, seed=1, max_tokens=4),
     ]
     resumed, sent = OpenBatch(link, requests, version=1, last=True).headers(wire.End)
     assert tokens(link, resumed) == tokens(link, sent) == ([91, 92, 93, 94], [0, 0, 1, 1])
@@ -230,20 +231,6 @@ def test_wrong_versions_reused_names_and_sleeping_while_busy_are_rejected(link):
         ask(link, "/sleep", wire.Empty())
     batch.add(last=True)
     assert len(batch.headers(wire.End)) == 1
-
-
-def test_the_json_route_runs_next_to_an_open_batch_and_holds_nothing(engine, link):
-    batch = OpenBatch(link, [])
-    request = wire.Request(id=3, token_ids=[98], seed=0, max_tokens=9)
-    body = wire.Generate(requests=[request], sampling=batch.SAMPLING, version=0)
-    sequence, end = ask(link, "/generate", body)
-    assert (sequence.id, sequence.token_ids, end.count) == (3, [99, 100], 1)
-    assert len(engine.batches.held) == 0
-    too_large = request.model_copy(update={"token_ids": [1 << 40]})
-    with pytest.raises(EngineError, match=f"request 3.*{1 << 40}"):
-        ask(link, "/generate", body.model_copy(update={"requests": [too_large]}))
-    batch.add(last=True)
-    assert batch.headers(wire.End) == []
 
 
 def test_heartbeats_and_fetches_continue_during_a_weight_sync(engine, link, monkeypatch):

@@ -13,11 +13,11 @@ import pytest
 import torch
 
 from megadistill.config.rollout import RolloutConfig
-from megadistill.rollout import wire
+from megadistill.rollout import frames, wire
 from megadistill.rollout.pool import connection, pool_batch
 from megadistill.rollout.pool.client import EnginePool
 from megadistill.rollout.pool.connection import EngineError, EngineTimeoutError
-from megadistill.rollout.protocol import Order, RolloutEngine
+from megadistill.rollout.protocol import Order
 from megadistill.rollout.server.serve import RequestError
 from megadistill.rundir import RunDir
 from megadistill.types import ChatOptions, Prompt, Target
@@ -61,7 +61,7 @@ def header(index: int, version: int = 0) -> wire.Header:
 def test_rollouts_come_back_in_prompt_order_from_several_engines() -> None:
     first, second = CountingEngine(), CountingEngine()
     with serving(first) as port, serving(second) as other:
-        engine: RolloutEngine = pool_of(port, other)
+        engine = pool_of(port, other)
         prompts = [prompt(7, 100 * index - 2) for index in range(1, 6)]
         rollouts = engine.generate(prompts, list(range(5)), expected_version=0)
     assert [rollout.prompt for rollout in rollouts] == prompts
@@ -197,7 +197,7 @@ def test_the_fetched_prompt_is_the_one_that_was_sent() -> None:
 
 def test_a_garbage_line_is_an_error() -> None:
     with (
-        scripted(lambda handler: send(handler, header(0), b"<html>\n")) as port,
+        scripted(lambda handler: send(handler, header(0), b"<html>Bad Gateway</html>")) as port,
         pytest.raises(EngineError, match=f"(?s){NAMED}.*malformed"),
     ):
         generate_one(port)
@@ -236,7 +236,7 @@ def test_an_engine_that_never_finishes_times_out_despite_heartbeats() -> None:
     def alive(handler: BaseHTTPRequestHandler) -> None:
         send(handler)
         for _ in range(1200):
-            handler.wfile.write(wire.LINE.dump_json(wire.Alive()) + b"\n")
+            handler.wfile.write(frames.encode(wire.Alive()))
             time.sleep(0.05)
 
     with (
@@ -294,7 +294,7 @@ def test_engine_requests_ignore_proxy_variables(monkeypatch: pytest.MonkeyPatch)
         assert len(pool_of(port).generate([prompt(1)], [0], expected_version=0)) == 1
 
 
-def test_unicode_line_separators_do_not_split_messages() -> None:
+def test_an_error_message_arrives_with_all_its_characters() -> None:
     said = "one\u2028two\x0bthree\x85"
 
     class Refusing(CountingEngine):
@@ -334,7 +334,7 @@ def test_an_engine_that_stops_accepting_prompts_times_out(monkeypatch: pytest.Mo
         if handler.path == "/open":
             send(handler, wire.Opened(), header(0))
             for _ in range(600):
-                handler.wfile.write(wire.LINE.dump_json(wire.Alive()) + b"\n")
+                handler.wfile.write(frames.encode(wire.Alive()))
                 time.sleep(0.1)
         time.sleep(60)
 

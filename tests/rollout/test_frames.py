@@ -46,11 +46,9 @@ def test_a_malformed_frame_is_rejected(data, message):
         list(frames.decode([data], TOKENS))
 
 
-def test_arrays_must_have_their_type_and_travel_in_frames():
+def test_arrays_must_have_their_type():
     with pytest.raises(ValidationError, match=r"(?s)prompt_ids_P.*int64"):
         wire.Start(id=0, prompt_ids_P=np.zeros(2, dtype=np.int64), seed=0, max_tokens=1)
-    with pytest.raises(ValidationError, match=frames.MEDIA_TYPE):
-        TOKENS.validate_json(json.dumps(LOCATIONS))
 
 
 def test_routing_must_cover_every_token_but_the_last():

@@ -2,6 +2,7 @@
 
 import pytest
 
+from megadistill.config.rollout import UNTEMPERED
 from megadistill.launch.runtime.final_errors import CheckError
 from megadistill.rollout.sampler import Sampler
 from megadistill.trainer.startup import check_first_batch
@@ -28,12 +29,16 @@ def test_settings_that_mask_most_tokens_stop_the_run():
         check_first_batch({"general/masked_fraction": 0.6}, config_with({"top_k": 2}))
 
 
-def test_only_a_trial_ignores_the_sampling_settings():
+def test_one_call_can_replace_the_sampling_settings():
     engine = EchoEngine()
     with serving(engine) as port:
         pool = pool_of(port, temperature=0.7, top_p=0.9, top_k=20)
-        sampler = Sampler(pool, pool.config, seed=0, num_steps=1)
-        for untempered in (True, False):
-            sampler.generate([make_prompt("p")], [0], untempered=untempered)
+        sampler = Sampler(pool, pool.config, lambda _: (), seed=0, num_steps=1)
+        for changes in (UNTEMPERED, {"top_k": 1}, None):
+            sampler.generate([make_prompt("p")], [0], settings=changes)
     settings = [request.sampling for request in engine.added]
-    assert [(s.temperature, s.top_p, s.top_k) for s in settings] == [(1, 1, 0), (0.7, 0.9, 20)]
+    assert [(s.temperature, s.top_p, s.top_k) for s in settings] == [
+        (1, 1, 0),
+        (0.7, 0.9, 1),
+        (0.7, 0.9, 20),
+    ]

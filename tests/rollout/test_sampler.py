@@ -1,5 +1,6 @@
 """`Sampler` and its checkpoints, against real engine servers with a toy decoder."""
 
+import json
 import threading
 import time
 from contextlib import ExitStack, suppress
@@ -7,15 +8,16 @@ from types import SimpleNamespace
 
 import pytest
 
+from megadistill.compat.format_3_pending import SINGLE_FILE
 from megadistill.rollout import frames, wire
 from megadistill.rollout.pool.connection import EngineError, EngineTimeoutError
-from megadistill.rollout.protocol import Ticket
+from megadistill.rollout.protocol import DrawnPrompt, Ticket
 from megadistill.rollout.sampler import Sampler
 from megadistill.rollout.server.serve import EngineServer
 from megadistill.rollout.store import write_rollouts
 from megadistill.rundir import RunDir
 from megadistill.trainer.pending import pending_share, restore_pending
-from megadistill.trainer.state import AHEAD, RunState
+from megadistill.trainer.state import RunState
 from megadistill.types import Prompt
 from megadistill.weight_sync.files import Published
 from tests.replicas import on_replicas
@@ -63,6 +65,21 @@ def prompts_at(step, endless=False):
     ]
 
 
+def drawn_at(step, endless=False):
+    """Draw those prompts for the branch that has their pool's name."""
+    prompts = prompts_at(step, endless)
+    return [
+        DrawnPrompt(id=prompt.id, pool=prompt.pool, prompts=prompts, row=row, branch=prompt.pool)
+        for row, prompt in enumerate(prompts)
+    ]
+
+
+ALGORITHM = SimpleNamespace(
+    branches={name: SimpleNamespace(pool=name) for name in ("general", "medical")},
+    draws=lambda step: {pool_at(step): SIZE},
+)
+
+
 class Trainer:
     """The calls that the training loop makes, on its own engines."""
 
@@ -71,17 +88,17 @@ class Trainer:
         self.engines = [server.engine for server in servers]
         self.endless = endless
         self.pool = pool_of(*(s.server_port for s in servers), **{"timeout_s": 60} | settings)
-        self.sampler = Sampler(self.pool, self.pool.config, seed=0, num_steps=NUM_STEPS)
-        self.sampler.pools_at = lambda step: {pool_at(step)}
+        self.sampler = Sampler(
+            self.pool, self.pool.config, ALGORITHM.draws, seed=0, num_steps=NUM_STEPS
+        )
 
     def tickets(self, step):
         for steps in ([step], self.sampler.steps_ahead(step)):
-            self.sampler.prefetch({later: prompts_at(later, self.endless) for later in steps})
+            self.sampler.prefetch({later: drawn_at(later, self.endless) for later in steps})
         tickets, is_last = self.sampler.take_tickets(step)
         assert is_last
         if self.endless:
             wait_until(lambda: any(engine.has_endless_tokens for engine in self.engines), 30)
-        assert all(ticket.rollout is None for ticket in tickets.values())
         return list(tickets.values())
 
     def publish(self, version):
@@ -104,6 +121,7 @@ class Trainer:
             )
             parts = SimpleNamespace(
                 run=run,
+                algorithm=ALGORITHM,
                 config=SimpleNamespace(
                     rollout=self.pool.config, batch=SimpleNamespace(size=SIZE, responses=1)
                 ),
@@ -175,7 +193,7 @@ def test_a_long_response_spans_weight_syncs_without_a_second_prefill(start):
     trainer = start(STREAM | {"max_num_seqs": 2}, endless=True)
     trained = trainer.train(range(3))
     assert trainer.sampler.measured()["rollout/carried"] >= 1
-    assert len(trainer.sampler.aside(3, prompts_at(1))) == SIZE
+    assert len(trainer.sampler.aside(3, drawn_at(1))) == SIZE
     for engine in trainer.engines:
         engine.gate.set()
     trained += trainer.train(range(3, NUM_STEPS))
@@ -217,8 +235,9 @@ def test_groups_stay_whole_across_steps_and_a_checkpoint(start, settings, tmp_pa
         trainer = start(settings)
         sizes = {"general": 2, "medical": 2}
         pool = trainer.pool
-        trainer.sampler = Sampler(pool, pool.config, seed=0, num_steps=NUM_STEPS, group_sizes=sizes)
-        trainer.sampler.pools_at = lambda step: {pool_at(step)}
+        trainer.sampler = Sampler(
+            pool, pool.config, ALGORITHM.draws, seed=0, num_steps=NUM_STEPS, group_sizes=sizes
+        )
         return trainer
 
     run = RunDir(tmp_path)
@@ -241,10 +260,28 @@ def test_the_single_file_of_a_released_checkpoint_still_resumes(start, tmp_path)
     run = RunDir(tmp_path)
     whole = start({"max_staleness": 2})
     whole.train(range(2))
-    write_rollouts(run.new_checkpoint(2) / AHEAD, whole.sampler.wait_pending())
+    tickets = [item.source for item in whole.sampler.pending()]
+    rollouts = whole.pool.fetcher.fetch(tickets, release=False)
+    write_rollouts(run.new_checkpoint(2) / SINGLE_FILE, rollouts)
     resumed = start({"max_staleness": 2})
     resumed.resume(run, 2)
     assert contents(resumed.train([2, 3])) == contents(whole.train([2, 3]))
+
+
+def test_a_released_checkpoint_without_branches_still_resumes(start, tmp_path):
+    run = RunDir(tmp_path)
+    whole = start(CONTINUOUS)
+    whole.train(range(4))
+    whole.save(run, 4)
+    for file in run.checkpoint(4).glob("pending-*.json"):
+        places = json.loads(file.read_text())
+        for place in places:
+            del place["branch"]
+        file.write_text(json.dumps(places))
+    resumed = start(CONTINUOUS)
+    resumed.resume(run, 4)
+    steps = range(4, NUM_STEPS)
+    assert contents(resumed.train(steps)) == contents(whole.train(steps))
 
 
 def test_a_trainer_killed_with_sequences_in_flight_loses_none(start, tmp_path):

@@ -28,7 +28,9 @@ def ages_of_run(scheduler, num_steps, choose):
     ages = []
     for step in range(num_steps):
         for later in chain(*scheduler.admissions(step)):
-            admitted_at |= dict.fromkeys(scheduler.admit(later, [*camopd(later)] * 8), step)
+            admitted_at |= dict.fromkeys(
+                scheduler.admit(later, [(name, name) for name in camopd(later)] * 8), step
+            )
         while not scheduler.is_complete(step):
             scheduler.finish(choose(scheduler, step))
         for job in scheduler.close(step).values():
@@ -60,7 +62,7 @@ def test_the_bound_is_reached_by_the_slowest_response_of_the_rarest_pool(setting
 
 
 def test_the_window_slides_only_if_rollouts_are_carried():
-    blocks = Scheduler(RolloutConfig(max_staleness=2), 5)
+    blocks = Scheduler(RolloutConfig(max_staleness=2), 5, camopd)
     assert [list(blocks.steps_ahead(step)) for step in range(4)] == [[1, 2], [], [3, 4], []]
     sliding = continuous(2, num_steps=5)
     assert [list(sliding.steps_ahead(step)) for step in range(4)] == [[1, 2], [2, 3], [3, 4], [4]]
@@ -89,8 +91,8 @@ def test_a_large_engine_is_refilled_with_several_prompts_at_once():
 
 def test_a_group_joins_a_step_only_as_a_whole():
     config = RolloutConfig(tail="carry", carry={"after": 0.5})
-    scheduler = Scheduler(config, 3, group_sizes={"task": 2})
-    jobs = scheduler.admit(0, ["task"] * 4 + ["general"] * 2)
+    scheduler = Scheduler(config, 3, lambda _: {"task", "general"}, group_sizes={"task": 2})
+    jobs = scheduler.admit(0, [("task", "task")] * 4 + [("general", "general")] * 2)
     for job in (jobs[0], jobs[2], jobs[4]):
         scheduler.finish(job)
     assert list(scheduler.finished(0)) == [4]
@@ -99,10 +101,10 @@ def test_a_group_joins_a_step_only_as_a_whole():
     assert list(scheduler.close(0)) == [2, 3, 4]
 
     # A checkpoint stores the jobs without their groups.
-    resumed = Scheduler(config, 3, group_sizes={"task": 2})
+    resumed = Scheduler(config, 3, lambda _: {"task", "general"}, group_sizes={"task": 2})
     carried = [replace(job, group=[]) for job in scheduler.carried]
     resumed.restore(1, carried)
-    resumed.admit(1, ["task"] * 2)
+    resumed.admit(1, [("task", "task")] * 2)
     assert not resumed.finished(1)
     resumed.finish(carried[1])
     assert list(resumed.finished(1).values()) == carried[:2]
@@ -111,14 +113,13 @@ def test_a_group_joins_a_step_only_as_a_whole():
 def test_a_carried_job_waits_for_its_own_branch_when_branches_share_a_pool():
     config = RolloutConfig(tail="carry", max_staleness=1, carry={"after": 0.5, "most": 2})
     order = "abab"
-    scheduler = Scheduler(config, len(order), lambda _: {"shared"})
-    scheduler.branches_at = lambda step: {order[step]}
+    scheduler = Scheduler(config, len(order), lambda step: {order[step]})
     for step in (0, 1):
-        first, _ = scheduler.admit(step, ["shared"] * 2, [order[step]] * 2)
+        first, _ = scheduler.admit(step, [("shared", order[step])] * 2)
         scheduler.finish(first)
         assert len(scheduler.members(step)) == 2
         assert scheduler.is_complete(step)
         scheduler.close(step)
-    scheduler.admit(2, ["shared"] * 2, ["a"] * 2)
+    scheduler.admit(2, [("shared", "a")] * 2)
     assert [job.branch for job in scheduler.members(2).values()] == ["a"] * 3
     assert len(scheduler.required(2)) == 3  # It is the branch's last step, but not the pool's.

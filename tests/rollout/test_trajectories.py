@@ -249,9 +249,12 @@ def test_length_limits_end_a_trajectory_with_its_own_token(engine):
 
 def test_a_group_shares_its_reset_and_other_branches_take_one_turn(engine):
     pool = connect(engine, placement="colocated")
-    sampler = Sampler(pool, pool.config, seed=0, num_steps=1, environments={"general": 2})
+    sampler = Sampler(
+        pool, pool.config, lambda _: (), seed=0, num_steps=1, environments={"general": 2}
+    )
     sampler.prefetch({0: [drawn("a")] * 4 + [drawn("a", "domain")] * 2})
-    rollouts, _ = sampler.take(0)
+    tickets, _ = sampler.take_tickets(0)
+    rollouts = pool.fetcher.fetch([tickets[index] for index in range(6)])
     assert rollouts[0].prompt == rollouts[1].prompt != rollouts[2].prompt == rollouts[3].prompt
     seeds = [rollouts[index].episode.seed for index in range(4)]
     assert seeds[0] == seeds[1] != seeds[2] == seeds[3]

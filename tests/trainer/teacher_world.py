@@ -57,20 +57,12 @@ class ScriptedEngine(FakeRolloutEngine):
 
     def respond(self, seed, cut):
         ids = [*self.tokenizer.encode(ANSWERS[seed % len(ANSWERS)]), self.tokenizer.eos_token_id]
-        return wire.Sequence(
-            id=0,
-            token_ids=ids,
-            logprobs=[0.0] * len(ids),
-            finish_reason="stop",
-            version=self.version,
-        )
+        return ids, [0.0] * len(ids)
 
-    def generate(self, *arguments, **options):
-        rollouts = super().generate(*arguments, **options)
-        for rollout in rollouts:
-            span = rollout.span
-            rollout.logprobs_R[:] = logprobs(self.model, span.token_ids_N)[-span.num_scored :]
-        return rollouts
+    def scored(self, rollout, index):
+        span = rollout.span
+        rollout.logprobs_R[:] = logprobs(self.model, span.token_ids_N)[-span.num_scored :]
+        return rollout
 
 
 @dataclass
@@ -193,8 +185,9 @@ def train_here(monkeypatch, student, tree):
     run = RunDir.of(config)
     run.create(config)
     run.begin_attempt()
-    monkeypatch.setattr(setup.EnginePool, "connect", lambda *_: ScriptedEngine(student))
-    monkeypatch.setattr(Fetcher, "connect", lambda *_: Fetcher())
+    pool = ScriptedEngine(student)
+    monkeypatch.setattr(setup.EnginePool, "connect", lambda *_: pool)
+    monkeypatch.setattr(Fetcher, "connect", lambda *_: pool.fetcher)
     engines = []
     build = setup.Engine
     with monkeypatch.context() as patch, _served(config, run):

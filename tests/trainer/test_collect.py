@@ -12,9 +12,12 @@ from megadistill.algorithms import Mopd
 from megadistill.algorithms.sft import Sft
 from megadistill.config.rollout import RolloutConfig
 from megadistill.data.pools import PromptPool
+from megadistill.data.tokens.teacher_view import TeacherViews
 from megadistill.rollout.sampler import Sampler
 from megadistill.trainer.collect import AnswerCollector, Batch, OnPolicyCollector, timed
-from megadistill.types import Prompt, Rollout
+from megadistill.trainer.draws import Draws
+from megadistill.trainer.scoring import RolloutScorer
+from megadistill.types import Prompt
 from megadistill.weight_sync.files import Published
 from tests.fake_engines import FakeRolloutEngine, FakeTrainingEngine
 from tests.rollout.fakes import wait_until
@@ -35,7 +38,12 @@ def make_sampler(
     engines: FakeRolloutEngine, *, seed: int = 0, part_tokens: float = math.inf, **settings: Any
 ) -> Sampler:
     config = RolloutConfig(**settings)
-    return Sampler(engines, config, seed=seed, num_steps=NUM_STEPS, part_tokens=part_tokens)
+    if config.placement == "colocated":
+        engines.sleep()
+    branches_at = Draws(decisions(), POOLS).sampled_branches
+    return Sampler(
+        engines, config, branches_at, seed=seed, num_steps=NUM_STEPS, part_tokens=part_tokens
+    )
 
 
 def make_collector(
@@ -50,9 +58,14 @@ def make_collector(
     algorithm = decisions(tree)
     assert isinstance(algorithm, Mopd)
     sampler = sampler or make_sampler(engines or FakeRolloutEngine())
-    return OnPolicyCollector(
-        algorithm, POOLS, scorer or FakeTrainingEngine(), sampler, cursors or {}, responses
-    )
+    scoring = scoring_with(algorithm, scorer or FakeTrainingEngine())
+    links = {"sampler": sampler, "fetcher": sampler._engines.fetcher}
+    return OnPolicyCollector(Draws(algorithm, POOLS), scoring, cursors or {}, responses, **links)
+
+
+def scoring_with(algorithm: Mopd, engine: FakeTrainingEngine) -> RolloutScorer:
+    views = TeacherViews()
+    return RolloutScorer(algorithm=algorithm, engine=engine, replica=engine.replica, views=views)
 
 
 def prompt_ids(batch: Batch) -> list[str]:
@@ -61,7 +74,7 @@ def prompt_ids(batch: Batch) -> list[str]:
 
 def publish(sampler: Sampler, version: int) -> None:
     """As the training loop does: first let rollouts end that are under way."""
-    sampler.wait_pending()
+    sampler.wait_for_round()
     sampler.publish(version, Published(files=(), checksum="0"))
 
 
@@ -243,7 +256,7 @@ def test_look_ahead_ends_with_the_last_step() -> None:
     collector = make_collector(sampler=sampler)
     for step in range(NUM_STEPS):
         collector.collect(step)
-    sampler.wait_pending()
+    sampler.wait_for_round()
     assert len(engines.asked) == NUM_STEPS
 
 
@@ -282,15 +295,15 @@ class LateEngine(FakeRolloutEngine):
         super().__init__()
         self.scorer = scorer
 
-    def generate(self, *arguments: Any, finished: Any = None, **options: Any) -> list[Rollout]:
-        rollouts = super().generate(*arguments, **options)
-        for index in reversed(range(len(rollouts))):
+    def sample(self, orders, version, finished, **options):
+        tickets = super().sample(orders, version, lambda *_: False)
+        for index in reversed(tickets):
             if index == 0:
                 wait_until(
                     lambda: [model for model, _ in self.scorer.asked] == ["student", "general"]
                 )
-            finished(index, rollouts[index])
-        return rollouts
+            finished(index, tickets[index])
+        return tickets
 
 
 def test_finished_rollouts_are_scored_while_the_rest_are_sampled() -> None:
@@ -360,13 +373,15 @@ def test_every_rank_ends_with_the_same_batch() -> None:
     """Only rank 0 has engines; the others get its rollouts and make the same selection."""
     meeting = threading.Barrier(2)
     board: list[object] = [None]
+    engines = FakeRolloutEngine()
     algorithm = decisions()
     assert isinstance(algorithm, Mopd)
 
     def collect(rank: int) -> list[Batch]:
         scorer = FakeTrainingEngine({"general": 1.0}, rank=rank, meeting=meeting, board=board)
-        sampler = make_sampler(FakeRolloutEngine()) if rank == 0 else None
-        collector = OnPolicyCollector(algorithm, POOLS, scorer, sampler, {})
+        links = {"sampler": None if rank else make_sampler(engines), "fetcher": engines.fetcher}
+        scoring = scoring_with(algorithm, scorer)
+        collector = OnPolicyCollector(Draws(algorithm, POOLS), scoring, {}, 1, **links)
         return [collector.collect(step) for step in range(4)]
 
     with ThreadPoolExecutor(2) as ranks:
@@ -512,7 +527,9 @@ def test_full_vocabulary_losses_request_hidden_states() -> None:
 
 
 def answer_collector(cursors: Mapping[str, int]) -> AnswerCollector:
-    return AnswerCollector(Sft(3), POOLS["medical"], TOKENIZER, cursors)
+    return AnswerCollector(
+        Sft(3), POOLS["medical"], TOKENIZER, cursors, FakeTrainingEngine().replica
+    )
 
 
 TOKENIZER = make_tokenizer(["a b"])

@@ -22,7 +22,6 @@ from megadistill.planning.host import batch_memory
 from megadistill.planning.plan import make_job
 from megadistill.preflight import machine_problems
 from megadistill.rollout.pool.fetcher import Fetcher
-from megadistill.rollout.sampler import Sampler
 from megadistill.rollout.store import read_rollouts
 from megadistill.rundir import RunDir
 from megadistill.trainer import rehearsal, setup
@@ -109,14 +108,10 @@ def config_of(files, folder, algorithm, **changes):
 def start(files, monkeypatch):
     """Return a function that starts or resumes a run, with made-up samples if it needs any."""
 
-    def connect(run, config, num_trainers):
-        engine = HonestEngine(files / "student")
-        return Sampler(engine, config.rollout, seed=config.seed, num_steps=config.steps)
-
-    monkeypatch.setattr(setup, "_connect", connect)
-    monkeypatch.setattr(Fetcher, "connect", lambda *_: Fetcher())
-
     def start(config):
+        engines = HonestEngine(files / "student")
+        monkeypatch.setattr(setup.EnginePool, "connect", lambda *_: engines)
+        monkeypatch.setattr(Fetcher, "connect", lambda *_: engines.fetcher)
         run = RunDir.of(config)
         run.create(config)
         run.begin_attempt()

@@ -24,10 +24,8 @@ from megadistill.megatron.engine import Engine
 from megadistill.megatron.training import Accepts
 from megadistill.metrics import MetricWriter, read_metrics
 from megadistill.planning.utilisation import Utilisation
-from megadistill.rollout import wire
-from megadistill.rollout.sampler import Sampler
 from megadistill.rundir import RunDir
-from megadistill.trainer.collect import OnPolicyCollector
+from megadistill.trainer.draws import Draws
 from megadistill.trainer.loop import learning_rate, train
 from megadistill.trainer.parts import TrainerParts
 from megadistill.trainer.pending import restore_pending
@@ -48,6 +46,7 @@ from tests.tiny import (
     make_tokenizer,
     write_model_config,
 )
+from tests.trainer.collecting import connected
 
 pytestmark = pytest.mark.megatron  # the loop names the real engine's type
 
@@ -115,10 +114,9 @@ class AgreeingEngine(FakeRolloutEngine):
         self.weight = 0.0
         self.error = 0.0
 
-    def respond(self, seed: int, cut: bool) -> wire.Sequence:
-        found = super().respond(seed, cut)
-        logprobs = [self.weight - token + self.error for token in found.token_ids]
-        return found.model_copy(update={"logprobs": logprobs})
+    def respond(self, seed: int, cut: bool) -> tuple[list[int], list[float]]:
+        ids, _ = super().respond(seed, cut)
+        return ids, [self.weight - token + self.error for token in ids]
 
     def publish(self, version: int, files: Sequence[Path], checksum: str) -> None:
         super().publish(version, files, checksum)
@@ -186,12 +184,9 @@ def assemble(run: RunDir, trainer: FakeTrainer) -> Stage:
     """Assemble one rank of a run."""
     config = run.load_config()
     state = restore(run, trainer, config)
-    engines = AgreeingEngine(trainer)
-    assert config.rollout is not None
-    sampler = Sampler(engines, config.rollout, seed=config.seed, num_steps=config.steps)
+    engines = trainer.broadcast(AgreeingEngine(trainer))
     algorithm = make_algorithm(config, make_tokenizer([]), state.algorithm)
     assert isinstance(algorithm, Mopd)
-    own_sampler = sampler if trainer.is_writer else None
     replica = replica_for(trainer, algorithm)
     metrics = None
     if trainer.is_writer:
@@ -201,17 +196,17 @@ def assemble(run: RunDir, trainer: FakeTrainer) -> Stage:
         config=config,
         engine=cast(Engine, trainer),
         algorithm=algorithm,
-        collector=OnPolicyCollector(
-            algorithm, POOLS, trainer, own_sampler, state.cursors, replica=replica
-        ),
-        sampler=own_sampler,
+        **connected(Draws(algorithm, POOLS), trainer, replica, engines, config, state.cursors),
         metrics=metrics,
         rollout_log=open_rollout_log(run, replica),
     )
     restore_pending(parts, state)
 
     def sample(teacher: str, prompts: Sequence[Prompt], max_tokens: int) -> list[Rollout]:
-        return sampler.generate(prompts, [0] * len(prompts), max_tokens)
+        seeds = [0] * len(prompts)
+        return trainer.broadcast(
+            parts.sampler.generate(prompts, seeds, max_tokens) if parts.sampler else []
+        )
 
     file = run.path / "state" / "heldout.json"
     texts = teacher_texts(config.evaluate.heldout, POOLS, file, sample, trainer)

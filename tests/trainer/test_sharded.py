@@ -12,6 +12,7 @@ import pytest
 from megadistill.algorithms import Mopd, Sft
 from megadistill.data.batching import balance, packing
 from megadistill.data.pools import PromptPool
+from megadistill.data.tokens.teacher_view import TeacherViews
 from megadistill.metrics import read_metrics
 from megadistill.rollout.pool.fetcher import Fetcher
 from megadistill.trainer.collect import AnswerCollector
@@ -23,6 +24,7 @@ from tests.trainer.test_loop import (
     FAMILY,
     LEARNING,
     OFFSETS,
+    POOLS,
     VANILLA,
     FakeTrainer,
     assemble,
@@ -162,14 +164,15 @@ def test_three_replicas_train_on_the_fixed_answers_that_one_does(tmp_path, mass)
 
     def give_answers(stage):
         collector = stage.parts.collector
-        collector._tokenizer = make_tokenizer(["a"])
-        collector._pools = {
+        collector.views = TeacherViews(student=make_tokenizer(["a"]))
+        pools = {
             name: replace(
                 pool,
                 train=[replace(p, answer="a " * (1 + n % 4)) for n, p in enumerate(pool.train)],
             )
-            for name, pool in collector._pools.items()
+            for name, pool in POOLS.items()
         }
+        collector._draws = replace(collector._draws, pools=pools)
 
     (one,) = train_on(1, tmp_path / "one", give_answers, **settings)
     three = train_on(3, tmp_path / "three", give_answers, **settings)
@@ -258,7 +261,7 @@ def test_replicas_share_the_answers_of_a_supervised_batch():
     pool = PromptPool(name="general", train=prompts, heldout=[], num_dropped=0, seed=0)
 
     def collect(peers):
-        replica = peers and FakeReplica(FakeTrainer(), peers)
+        replica = FakeReplica(FakeTrainer(), peers) if peers else FakeTrainer().replica
         return AnswerCollector(Sft(5), pool, tokenizer, {}, replica).collect(0)
 
     def weights(*batches):

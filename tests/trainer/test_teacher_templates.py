@@ -16,9 +16,10 @@ from megadistill.megatron.engine import Engine
 from megadistill.rollout.store import read_rollouts, write_rollouts
 from megadistill.rundir import changed_settings
 from megadistill.trainer import gradients
-from megadistill.trainer.collect import OnPolicyCollector
+from megadistill.trainer.scoring import RolloutScorer
 from megadistill.trainer.setup import texts_key
 from megadistill.trainer.template_check import check_templates
+from megadistill.trainer.whole_batch import WholeBatch
 from megadistill.types import ChatOptions, Prompt
 from tests.chat_templates import chat_tokenizer, make_chat_tokenizer
 from tests.fake_engines import FakeTrainingEngine
@@ -176,7 +177,13 @@ def test_a_difference_that_no_prompt_meets_is_not_reported(models, caplog):
 
 
 SFT = {"kind": "sft", "pool": "medical"}
-RAFT = {"kind": "raft", "pool": "medical", "teacher": "general", "top_k": 3}
+RAFT = {
+    "kind": "raft",
+    "pool": "medical",
+    "teacher": "general",
+    "top_k": 3,
+    "teacher_prompt_style": "chat",
+}
 AS_REFERENCE = {
     "kind": "mopd",
     "branches": {"first": {"pool": "medical", "teacher": "plain"}},
@@ -257,9 +264,11 @@ def test_a_teacher_scores_as_transformers_does_in_its_own_template(models, tmp_p
     engine = Engine(config, trains=False)
     try:
         mopd = make_algorithm(config, STUDENT, {})
-        collector = OnPolicyCollector(mopd, {}, engine, None, {}, views=views)
-        scored = collector.score({"first": rollouts, "second": rollouts})
-        conflicts = gradients._conflicts(collector.replica, mopd, scored, views, collector.teachers)
+        scorer = RolloutScorer(
+            algorithm=mopd, engine=engine, replica=WholeBatch(engine), views=views
+        )
+        scored = list(scorer.score_shared({"first": rollouts, "second": rollouts}).values())
+        conflicts = gradients._conflicts(scorer.replica, mopd, scored, views, scorer.teachers)
         for sampler in (sample, None):  # The second time, the texts come from the file.
             arguments = config.evaluate.heldout, make_pools(), tmp_path / "texts.json", sampler
             texts = teacher_texts(*arguments, engine, views)
@@ -288,8 +297,9 @@ def read_by(config, rollout):
     """Score a rollout with a fake engine, and return the tokens that each model was given."""
     engine = FakeTrainingEngine()
     algorithm = make_algorithm(config, STUDENT, {})
-    collector = OnPolicyCollector(algorithm, {}, engine, None, {}, views=TeacherViews.of(config))
-    collector.score({branch: [rollout] for branch in algorithm.branches})
+    views = TeacherViews.of(config)
+    scorer = RolloutScorer(algorithm=algorithm, engine=engine, replica=engine.replica, views=views)
+    scorer.score_shared({branch: [rollout] for branch in algorithm.branches})
     return {model: ids for model, (ids,) in engine.asked}
 
 

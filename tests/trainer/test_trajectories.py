@@ -12,7 +12,7 @@ from megadistill.algorithms import Mopd, make_algorithm
 from megadistill.data.tokens.teacher_view import TeacherViews
 from megadistill.trainer import gradients
 from megadistill.trainer.teachers import Teachers
-from megadistill.types import TokenSpan
+from megadistill.types import EpisodeSummary, TokenSpan
 from tests.tiny import camopd_tree, make_config
 from tests.trainer import teacher_world
 from tests.trainer.teacher_world import ScriptedEngine, run_tree, save, train_here
@@ -27,15 +27,11 @@ K = 8
 class MaskingEngine(ScriptedEngine):
     """Passes off some tokens as the environment's, with log-probs that would spoil any sum."""
 
-    def generate(self, *arguments, finished=None, **options):
-        rollouts = []
-        for index, rollout in enumerate(super().generate(*arguments, **options)):
-            own = np.arange(len(rollout.logprobs_R)) % (3 + index) < 2
-            logprobs_R = np.where(own, rollout.logprobs_R, np.float32("nan"))
-            rollouts.append(replace(rollout, sampled_R=own, logprobs_R=logprobs_R))
-            if finished is not None:
-                finished(index, rollouts[-1])
-        return rollouts
+    def scored(self, rollout, index):
+        own = np.arange(len(rollout.logprobs_R)) % (3 + index) < 2
+        logprobs_R = np.where(own, super().scored(rollout, index).logprobs_R, np.float32("nan"))
+        episode = EpisodeSummary(num_turns=1, end_reason="done")
+        return replace(rollout, sampled_R=own, logprobs_R=logprobs_R, episode=episode)
 
 
 class Hinted(Mopd):

@@ -10,12 +10,13 @@ steps in lockstep with the long run's last 100.
 
 import argparse
 import cProfile
+import itertools
 import logging
 import math
 import multiprocessing
 import tempfile
 import time
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from contextlib import closing
 from multiprocessing.connection import Connection
 from pathlib import Path
@@ -27,24 +28,28 @@ import torch
 
 from megadistill.algorithms import Mopd
 from megadistill.config import RunConfig, parse
+from megadistill.config.rollout import RolloutConfig
 from megadistill.data.pools import PromptPool
 from megadistill.data.prompt_table import PromptTable
+from megadistill.data.tokens.teacher_view import TeacherViews
 from megadistill.evaluate.heldout import Heldout
 from megadistill.megatron.engine import Engine
 from megadistill.metrics import MetricWriter
 from megadistill.planning.utilisation import Utilisation
-from megadistill.rollout import wire
-from megadistill.rollout.pool.responses import go_on, not_begun
-from megadistill.rollout.protocol import Finished, RolloutEngine
+from megadistill.rollout.pool.client import EnginePool
+from megadistill.rollout.pool.fetcher import Fetcher
+from megadistill.rollout.pool.responses import held_of
+from megadistill.rollout.protocol import Order, Ticket, loaded
 from megadistill.rollout.sampler import Sampler
 from megadistill.rundir import RunDir
 from megadistill.trainer import loop
 from megadistill.trainer.collect import OnPolicyCollector
 from megadistill.trainer.deadline import Plan
+from megadistill.trainer.draws import Draws
 from megadistill.trainer.parts import TrainerParts
 from megadistill.trainer.rollout_log import open_rollout_log
+from megadistill.trainer.scoring import RolloutScorer
 from megadistill.trainer.state import RunState
-from megadistill.trainer.whole_batch import replica_of
 from megadistill.types import Prompt, Rollout
 from megadistill.weight_sync.broadcast import Sent
 from megadistill.weight_sync.checksum import checksum
@@ -59,23 +64,32 @@ WINDOW = 80
 """The number of final steps over which the median CPU time is taken."""
 
 
-class RandomResponses:
-    """A rollout engine that samples uniformly, as the untrained model nearly does."""
+class RandomResponses(EnginePool):
+    """A pool in this process that samples uniformly, as the untrained model nearly does."""
 
-    def generate(
+    def __init__(self, config: RolloutConfig) -> None:
+        super().__init__((), config)
+        self._held: dict[int, Rollout] = {}
+        self._keys = itertools.count()
+
+    def sample(
         self,
-        prompts: Sequence[Prompt],
-        seeds: Sequence[int],
-        *,
-        expected_version: int,
-        finished: Finished,
+        orders: Sequence[Order],
+        version: int,
+        finished: Callable[[int, Ticket], bool],
         **_: Any,
-    ) -> list[Rollout]:
-        rollouts = []
-        for index, (prompt, seed) in enumerate(zip(prompts, seeds, strict=True)):
-            rollouts.append(_respond(prompt, seed, expected_version))
-            finished(index, rollouts[-1])
-        return rollouts
+    ) -> dict[int, Ticket]:
+        tickets = {}
+        for index, order in enumerate(orders):
+            rollout = _respond(cast(Prompt, loaded(order.source)), order.seed, version)
+            header = held_of(rollout).model_copy(update={"key": next(self._keys)}).header(index)
+            self._held[header.key] = rollout
+            tickets[index] = Ticket.held(0, header, pool=order.pool, prompt_id=order.prompt_id)
+            finished(index, tickets[index])
+        return tickets
+
+    def fetch(self, tickets: Sequence[Ticket]) -> list[Rollout]:
+        return [self._held.pop(ticket.key) for ticket in tickets]
 
     def stream(self, version: int, tensors: Iterable[tuple[str, torch.Tensor]]) -> Sent:
         return Sent(num_bytes=0, checksum=checksum(tensors))
@@ -163,11 +177,13 @@ def _measure(num_steps: int, other_run: Connection, *, on_megatron: bool) -> tup
 
 def _respond(prompt: Prompt, seed: int, version: int) -> Rollout:
     ids_R = np.random.default_rng(seed).integers(MODEL_VOCABULARY, size=CASE.mean_tokens)
-    logprobs = [-math.log(MODEL_VOCABULARY)] * len(ids_R)
-    response = wire.Sequence(
-        id=0, token_ids=ids_R.tolist(), logprobs=logprobs, finish_reason="stop", version=version
+    return Rollout(
+        prompt=prompt,
+        response_ids_R=ids_R.astype(np.int32),
+        logprobs_R=np.full(len(ids_R), -math.log(MODEL_VOCABULARY), dtype=np.float32),
+        policy_version=version,
+        finish_reason="stop",
     )
-    return go_on(not_begun(prompt), response)
 
 
 def _config(folder: Path, num_steps: int) -> RunConfig:
@@ -201,20 +217,26 @@ def _parts(folder: Path, num_steps: int, *, on_megatron: bool) -> TrainerParts:
     run = RunDir.of(config)
     run.create(config)
     engine = Engine(config) if on_megatron else cast(Engine, UnigramEngine(MODEL_VOCABULARY))
-    replica = replica_of(engine)
+    replica = engine.replica
     algorithm = Mopd.of(config, {})
     prompts = PromptTable.open(POOL, folder / "prompts.arrow")
     pools = {POOL: PromptPool(name=POOL, train=prompts, heldout=[], num_dropped=0, seed=0)}
-    engines = cast(RolloutEngine, RandomResponses())
-    sampler = Sampler(engines, config.rollout, seed=0, num_steps=num_steps)
+    engines = RandomResponses(config.rollout)
+    fetcher = cast(Fetcher, engines)
+    draws = Draws(algorithm, pools)
+    sampler = Sampler(engines, config.rollout, draws.sampled_branches, seed=0, num_steps=num_steps)
+    scorer = RolloutScorer(
+        algorithm=algorithm, engine=engine, replica=replica, views=TeacherViews()
+    )
     texts = [_respond(prompts[index], index, 0).span for index in range(2)]
     return TrainerParts(
         run=run,
         config=config,
         engine=engine,
         algorithm=algorithm,
-        collector=OnPolicyCollector(algorithm, pools, engine, sampler, {}, replica=replica),
+        collector=OnPolicyCollector(draws, scorer, {}, 1, sampler=sampler, fetcher=fetcher),
         sampler=sampler,
+        fetcher=fetcher,
         heldout=Heldout(texts={POOL: texts}, teachers={POOL: "teacher"}),
         metrics=MetricWriter(run.metrics_file, config.log, config.name, 0),
         utilisation=Utilisation(config, engine.size, gpu=False),

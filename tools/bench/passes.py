@@ -16,9 +16,10 @@ from transformers import PreTrainedTokenizerBase
 
 from megadistill.algorithms import Mopd, make_algorithm
 from megadistill.config import RunConfig, load
+from megadistill.data.tokens.teacher_view import TeacherViews
 from megadistill.data.tokens.tokenizer import load_tokenizer
 from megadistill.megatron.engine import STUDENT, Engine
-from megadistill.trainer.collect import OnPolicyCollector
+from megadistill.trainer.scoring import RolloutScorer
 from megadistill.types import Prompt, Rollout
 
 CONFIGS = Path(__file__).parents[2] / "configs"
@@ -76,13 +77,15 @@ def measure(
     algorithm = make_algorithm(config, tokenizer, {"_steps": 1})
     assert isinstance(algorithm, Mopd)
     algorithm.scores_student = scores
-    collector = OnPolicyCollector(algorithm, {}, engine, None, {})
+    scorer = RolloutScorer(
+        algorithm=algorithm, engine=engine, replica=engine.replica, views=TeacherViews()
+    )
     parts = {"general": rollouts}
     if name == "mopd/medical":
         half = len(rollouts) // 2
         parts = {"general": rollouts[:half], "domain": rollouts[half:]}
     begun = time.process_time()
-    scored = collector.score(parts)
+    scored = list(scorer.score_shared(parts).values())
     middle = time.process_time()
     samples = algorithm.select(scored).samples
     result = engine.step(samples, algorithm.loss(lambda loss: {}), learning_rate=1e-9)

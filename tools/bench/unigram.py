@@ -3,13 +3,23 @@
 import json
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
-from typing import Any
+from typing import Any, cast
 
 import numpy as np
 import torch
 
 from megadistill.megatron.training import Accepts
-from megadistill.types import FloatArray, Sample, StepResult, Switch, TokenScores, TokenSpan, Value
+from megadistill.trainer.whole_batch import WholeBatch
+from megadistill.types import (
+    FloatArray,
+    Sample,
+    StepResult,
+    Switch,
+    TokenScores,
+    TokenSpan,
+    TrainingEngine,
+    Value,
+)
 
 
 class UnigramEngine:
@@ -20,6 +30,7 @@ class UnigramEngine:
     scores_fp8 = False
 
     def __init__(self, vocabulary: int) -> None:
+        self.replica = WholeBatch(cast(TrainingEngine, self))
         random = np.random.default_rng(0)
         self._logits = {name: random.normal(0, 0.1, vocabulary) for name in ("student", "teacher")}
 

@@ -3,7 +3,6 @@
 import logging
 import os
 import time
-from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any, get_args
 
@@ -32,8 +31,6 @@ from megadistill.rollout.backend.vllm_start import start_vllm
 from megadistill.rollout.backend.vllm_worker import BACKEND, WorkerExtension
 from megadistill.rollout.server.batches import Batches, Decode, Decoded
 from megadistill.rollout.server.episodes import Environments
-from megadistill.rollout.server.generate import generate
-from megadistill.rollout.server.serve import More
 from megadistill.rollout.wire import RequestError
 from megadistill.support.gloo import GlooOfOneDevice
 from megadistill.support.model_files import ADAPTER_WEIGHTS
@@ -88,12 +85,6 @@ class VllmEngine:
         """A logit bias that bans token IDs missing from a teacher, which could not score them."""
         if environments is not None:
             environments.wait_until_ready()
-
-    def generate(
-        self, body: wire.Generate, cancelled: Callable[[], bool], more: More
-    ) -> Iterator[wire.Sequence | wire.Alive | wire.End]:
-        """Sample the requests as one batch, together with any that arrive through `more`."""
-        return generate(self.batches, body, cancelled, more)
 
     def check(self, request_id: int, token_ids_N: Int32Array) -> None:
         """Raise `RequestError` if these tokens cannot be continued."""

@@ -1,15 +1,17 @@
 """The trainer's client for the rollout engines: dispatch, result gathering and weight sync."""
 
+import copy
 import itertools
 import os
 import secrets
 import socket
 import time
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
+from typing import Self
 
 import torch
 
@@ -21,10 +23,8 @@ from megadistill.rollout.pool.calls import Calls, Cancelled
 from megadistill.rollout.pool.connection import Connection, EngineError, EngineTimeoutError
 from megadistill.rollout.pool.fetcher import Fetcher
 from megadistill.rollout.pool.known_lengths import KnownLengths
-from megadistill.rollout.pool.pool_batch import IDLE_TIMEOUT_S as IDLE_TIMEOUT_S
 from megadistill.rollout.pool.pool_batch import Key, PoolBatch
-from megadistill.rollout.pool.responses import not_begun
-from megadistill.rollout.protocol import Finished, Order, Quota, Ticket
+from megadistill.rollout.protocol import Order, Quota, Ticket
 from megadistill.rollout.store import response_lengths
 from megadistill.rundir import RunDir
 from megadistill.types import Prompt, Rollout
@@ -45,7 +45,7 @@ class EnginePool:
 
     engines: tuple[Connection, ...]
     config: RolloutConfig
-    lengths: Mapping[str, int] = field(default_factory=KnownLengths)
+    lengths: KnownLengths = field(default_factory=KnownLengths)
     """Length in tokens of each prompt's last response, by prompt ID."""
     _link: Link | None = None
     """The weight sync group with the workers of all engines, created by the first `stream`."""
@@ -71,22 +71,26 @@ class EnginePool:
             if not missing:
                 engines = tuple(connections[index] for index in range(config.engines))
                 files = run.rollout_files()[-LENGTH_STEPS:] if config.dealing == "queue" else []
-                return cls(engines, config, response_lengths(files))
+                return cls(engines, config, KnownLengths(response_lengths(files)))
             if time.monotonic() - start > config.start_timeout_s:
                 raise EngineTimeoutError(
                     _startup_timeout_message(run, missing, config.start_timeout_s)
                 )
             time.sleep(POLL_S)
 
+    def with_settings(self, **settings: object) -> Self:
+        """Return a client of the same engines and session with some `rollout` settings changed."""
+        pool = copy.copy(self)
+        pool.config = self.config.model_copy(update=settings)
+        return pool
+
     def generate(
         self,
-        prompts: Sequence[Prompt | Rollout],
+        prompts: Sequence[Prompt],
         seeds: Sequence[int],
         *,
         expected_version: int,
         max_tokens: int | None = None,
-        finished: Finished | None = None,
-        step_size: int | None = None,
     ) -> list[Rollout]:
         """Generate one rollout per prompt, in order. `max_tokens` defaults to the configured limit.
 
@@ -97,30 +101,10 @@ class EnginePool:
             raise ValueError(
                 f"expected one seed per prompt, found {len(seeds)} seeds for {len(prompts)} prompts"
             )
-        orders = [
-            Order(
-                source=item if isinstance(item, Prompt) else Ticket.of(item),
-                seed=seed,
-                max_tokens=max_tokens,
-            )
-            for item, seed in zip(prompts, seeds, strict=True)
-        ]
-        fetcher = self.fetcher
-        fetched: dict[int, Rollout] = {}
-
-        def report(index: int, ticket: Ticket) -> bool:
-            if finished is None:
-                return False
-            (fetched[index],) = fetcher.fetch([ticket])
-            return finished(index, fetched[index])
-
-        tickets = self.sample(orders, expected_version, report, step_size=step_size)
-        rest = {index: ticket for index, ticket in tickets.items() if index not in fetched}
-        fetched |= zip(rest, fetcher.fetch(list(rest.values())), strict=True)
-        return [
-            fetched.get(index) or (not_begun(item) if isinstance(item, Prompt) else item)
-            for index, item in enumerate(prompts)
-        ]
+        pairs = zip(prompts, seeds, strict=True)
+        orders = [Order(source=prompt, seed=seed, max_tokens=max_tokens) for prompt, seed in pairs]
+        tickets = self.sample(orders, expected_version, lambda *_: False)
+        return self.fetcher.fetch([tickets[index] for index in range(len(orders))])
 
     def sample(
         self,
@@ -133,8 +117,10 @@ class EnginePool:
     ) -> dict[int, Ticket]:
         """Sample like `generate`, but leave the sequences on the engines and return tickets.
 
-        The batch is cut once `quota` is met or, without one, once `finished` returns true. Orders
-        that had not begun by then have no ticket.
+        `finished` is called, from any thread, as soon as each response is complete. The batch is
+        cut once `quota` is met or, without one, once `finished` returns true. Orders that had not
+        begun by then have no ticket. If the orders cover several steps of `step_size` orders each,
+        earlier steps are sampled first.
         """
         tickets: dict[int, Ticket] = {}
         is_cut = False
@@ -158,8 +144,6 @@ class EnginePool:
         self, arrived: Callable[[Key, Ticket], None], *, has_episodes: bool = False
     ) -> PoolBatch[Key]:
         """Create an empty batch that reports each ticket to `arrived`."""
-        if not isinstance(self.lengths, KnownLengths):
-            self.lengths = KnownLengths(self.lengths)
         room = self.config.max_num_seqs * (wire.EPISODES_PER_SLOT if has_episodes else 1)
         config = self.config.model_copy(update={"max_num_seqs": room})
         return PoolBatch(self.engines, config, self.session, self.lengths, arrived)

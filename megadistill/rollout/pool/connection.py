@@ -17,7 +17,6 @@ CONNECT_TIMEOUT_S = 5.0
 RETRY_DELAY_S = 0.5
 """The first retry is immediate, and each further one waits this much longer."""
 READ_BYTES = 1 << 20
-JSON = "application/json"
 
 
 class EngineError(RuntimeError):
@@ -52,10 +51,11 @@ class Connection:
     def health(self) -> wire.Health:
         """Query the engine's state."""
         with self._request("GET", "/health", b"", 2 * CONNECT_TIMEOUT_S) as response:
-            content = response.read()
-            if response.status != 200:
-                raise EngineError(f"{self.name}: /health failed: {_error_message(content)}")
-            return wire.Health.model_validate_json(content)
+            line = next(_lines(response), None)
+        if not isinstance(line, wire.Health):
+            reason = line.message if isinstance(line, wire.Failure) else repr(line)
+            raise EngineError(f"{self.name}: /health failed: {reason}")
+        return line
 
     def ask(
         self,
@@ -73,13 +73,8 @@ class Connection:
         `cancelled()` is true, which closes the connection and so aborts the engine's job.
         """
         start = time.monotonic()
-        if isinstance(body, bytes):
-            content, media_type = body, frames.MEDIA_TYPE
-        elif isinstance(body, wire.FRAMED):
-            content, media_type = frames.encode(body), frames.MEDIA_TYPE
-        else:
-            content, media_type = body.model_dump_json().encode(), JSON
-        with self._request("POST", path, content, min(idle_s, total_s), media_type) as response:
+        content = body if isinstance(body, bytes) else frames.encode(body)
+        with self._request("POST", path, content, min(idle_s, total_s)) as response:
             del body, content  # A batch's response lasts for as long as it is sampled.
             for line in _lines(response):
                 if isinstance(line, wire.Failure):
@@ -110,10 +105,10 @@ class Connection:
 
     @contextmanager
     def _request(
-        self, method: str, path: str, content: bytes, idle_s: float, media_type: str = JSON
+        self, method: str, path: str, content: bytes, idle_s: float
     ) -> Iterator[http.client.HTTPResponse]:
         """Yield a streaming response, and close the connection when the block ends."""
-        headers = {"Authorization": f"Bearer {self.token}", "Content-Type": media_type}
+        headers = {"Authorization": f"Bearer {self.token}", "Content-Type": frames.MEDIA_TYPE}
         start = time.monotonic()
         try:
             with closing(self._connect()) as link:
@@ -152,23 +147,5 @@ class Connection:
 
 
 def _lines(response: http.client.HTTPResponse) -> Iterator[wire.Line]:
-    """Parse a response as it arrives, in whichever encoding the engine used."""
-    chunks = iter(lambda: response.read1(READ_BYTES), b"")
-    if response.getheader("Content-Type") == frames.MEDIA_TYPE:
-        yield from frames.decode(chunks, wire.LINE)
-        return
-    rest = b""
-    for chunk in chunks:
-        *texts, rest = (rest + chunk).split(b"\n")
-        yield from map(wire.LINE.validate_json, texts)
-    if rest:
-        yield wire.LINE.validate_json(rest)
-
-
-def _error_message(content: bytes) -> str:
-    """Return the failure message in a response, or the start of any other content."""
-    try:
-        line = wire.LINE.validate_json(content)
-    except ValidationError:
-        return repr(content[:200])
-    return line.message if isinstance(line, wire.Failure) else repr(line)
+    """Parse a response as it arrives."""
+    return frames.decode(iter(lambda: response.read1(READ_BYTES), b""), wire.LINE)

@@ -24,11 +24,8 @@ FETCH_TIMEOUT_S = 300.0
 class Fetcher:
     """A replica leader's client for the sequences that the engines hold."""
 
-    def __init__(
-        self, engine: Callable[[int], Connection] | None = None, config: RolloutConfig | None = None
-    ) -> None:
-        """Create a fetcher. Without `engine`, it accepts only tickets that contain a rollout."""
-        config = config or RolloutConfig()
+    def __init__(self, engine: Callable[[int], Connection], config: RolloutConfig) -> None:
+        """Create a fetcher that looks up each engine's connection by its index."""
         self._engine = engine
         self._num_engines = config.engines
         self._timeout_s = min(FETCH_TIMEOUT_S, config.timeout_s)
@@ -60,8 +57,8 @@ class Fetcher:
                 engine.release(keys, timeout_s=self._timeout_s)
             return [_rollout(engine, *pair) for pair in zip(wanted, held, strict=True)]
 
-        fetched = self._on_engines(_locations(tickets), fetch_from)
-        return [ticket.rollout or fetched[position] for position, ticket in enumerate(tickets)]
+        fetched = self._on_engines(enumerate(ticket.engine for ticket in tickets), fetch_from)
+        return [fetched[position] for position in range(len(tickets))]
 
     def release(self, tickets: Sequence[Ticket]) -> None:
         """Make the engines drop the sequences of `tickets`."""
@@ -71,12 +68,10 @@ class Fetcher:
             engine.release(keys, timeout_s=self._timeout_s)
             return positions
 
-        self._on_engines(_locations(tickets), release_on)
+        self._on_engines(enumerate(ticket.engine for ticket in tickets), release_on)
 
     def hold(self, rollouts: Sequence[Rollout], turns: Sequence[int], session: str) -> list[Ticket]:
         """Put rollouts back on the engines whose `turns` they are, and return their tickets."""
-        if self._engine is None:
-            return [Ticket.of(rollout) for rollout in rollouts]
 
         def hold_on(engine: Connection, positions: Sequence[int]) -> list[Ticket]:
             given = [rollouts[position] for position in positions]
@@ -109,11 +104,6 @@ class Fetcher:
             groups.setdefault(index, []).append(position)
 
         def call_one(index: int, _: object) -> Sequence[Value]:
-            if self._engine is None:
-                raise ValueError(
-                    f"found a ticket of rollout engine {index}, but this Fetcher has no engines. "
-                    "Create it with Fetcher.connect."
-                )
             return call(self._engine(index), groups[index])
 
         results = Calls([partial(call_one, index) for index in groups]).wait()
@@ -137,14 +127,6 @@ def _bodies(sequences: Sequence[wire.Held]) -> list[list[wire.Held]]:
         room -= 0 if held.routing_NLE is None else held.routing_NLE.nbytes
         room -= 0 if held.played is None else len(held.played.summary)
     return groups
-
-
-def _locations(tickets: Sequence[Ticket]) -> list[tuple[int, int]]:
-    return [
-        (position, ticket.engine)
-        for position, ticket in enumerate(tickets)
-        if ticket.rollout is None
-    ]
 
 
 def _rollout(engine: Connection, ticket: Ticket, held: wire.Held) -> Rollout:

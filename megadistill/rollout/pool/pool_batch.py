@@ -17,7 +17,6 @@ from megadistill.rollout.pool.known_lengths import KnownLengths
 from megadistill.rollout.pool.notes import note_of
 from megadistill.rollout.pool.responses import start_of
 from megadistill.rollout.protocol import Order, Quota, Source, Ticket, loaded
-from megadistill.types import Prompt, Rollout
 
 Key = TypeVar("Key", bound=Hashable)
 
@@ -187,7 +186,7 @@ class PoolBatch(Generic[Key]):
         """Return the engine of each order that does not go through the queue."""
         engines = {}
         for number, order in orders.items():
-            if isinstance(order.source, Ticket) and order.source.rollout is None:
+            if isinstance(order.source, Ticket):
                 engines[number] = order.source.engine
             elif self._config.dealing == "turns":
                 turn = number if order.turn is None else order.turn
@@ -343,19 +342,14 @@ class PoolBatch(Generic[Key]):
     def _request(self, number: int, order: Order) -> wire.Start | wire.Resume:
         limit = self._config.max_tokens if order.max_tokens is None else order.max_tokens
         source = loaded(order.source)
-        item: Prompt | Rollout
-        if isinstance(source, Prompt):
-            item, note = source, note_of(source)
-        elif source.rollout is not None:
-            item, note = source.rollout, note_of(source.rollout.prompt)
-        else:
+        if isinstance(source, Ticket):
             return wire.Resume(id=number, key=source.key, seed=order.seed, max_tokens=limit)
         return start_of(
-            item,
+            source,
             request_id=number,
             seed=order.seed,
             max_tokens=limit,
-            note=note,
+            note=note_of(source),
             episode=order.episode,
         )
 

@@ -1,4 +1,4 @@
-"""Conversion of engine output to rollouts, including partial rollouts that are continued."""
+"""Conversion between prompts and rollouts, and the messages that carry them."""
 
 import json
 from dataclasses import asdict, replace
@@ -6,11 +6,11 @@ from dataclasses import asdict, replace
 import numpy as np
 
 from megadistill.rollout import wire
-from megadistill.types import BoolArray, EpisodeSummary, Int32Array, Prompt, Rollout, Routing
+from megadistill.types import BoolArray, EpisodeSummary, Int32Array, Prompt, Rollout
 
 
 def start_of(
-    item: Prompt | Rollout,
+    prompt: Prompt,
     *,
     request_id: int,
     seed: int,
@@ -18,16 +18,11 @@ def start_of(
     note: str = "",
     episode: wire.EpisodeStart | None = None,
 ) -> wire.Start:
-    """Build the request that samples a prompt or continues a partial rollout.
-
-    `max_tokens` limits the whole response.
-    """
-    prompt = item if isinstance(item, Prompt) else item.prompt
+    """Build the request that samples a response to `prompt`."""
     return wire.Start(
         id=request_id,
         note=note,
         prompt_ids_P=np.array(prompt.token_ids, dtype=np.int32),
-        prefix=_tokens(item) if isinstance(item, Rollout) else None,
         seed=seed,
         max_tokens=max_tokens,
         episode=episode,
@@ -82,21 +77,6 @@ def not_begun(prompt: Prompt) -> Rollout:
     )
 
 
-def go_on(begun: Rollout, sequence: wire.Sequence) -> Rollout:
-    """Return the partial rollout `begun`, extended by the tokens of `sequence`."""
-    num_new = len(sequence.token_ids)
-    versions_R = np.append(_versions(begun), np.full(num_new, sequence.version, dtype=np.int32))
-    return Rollout(
-        prompt=begun.prompt,
-        response_ids_R=np.append(begun.response_ids_R, sequence.token_ids).astype(np.int32),
-        logprobs_R=np.append(begun.logprobs_R, sequence.logprobs).astype(np.float32),
-        policy_version=sequence.version,
-        finish_reason=sequence.finish_reason,
-        versions_R=versions_R if len(versions_R) > num_new else None,
-        routing_NLE=decode_routing(sequence.routing),
-    )
-
-
 def _summary(played: wire.Played) -> EpisodeSummary:
     summary = EpisodeSummary(**json.loads(played.summary))
     return replace(summary, messages=tuple(summary.messages))
@@ -112,10 +92,3 @@ def _versions(rollout: Rollout) -> Int32Array:
     if rollout.versions_R is not None:
         return rollout.versions_R
     return np.full(len(rollout.response_ids_R), rollout.policy_version, dtype=np.int32)
-
-
-def decode_routing(routing: wire.Routing | None) -> Routing | None:
-    """Decode the MoE routing of a JSON message, if it has any."""
-    if routing is None:
-        return None
-    return np.frombuffer(routing.experts, dtype="<u2").reshape(routing.shape)

@@ -324,11 +324,7 @@ class Batches:
         if not self.has_work:
             return
         self._turns.count_step()
-        try:
-            self._record(self._decoder.step())
-        except wire.RequestError as error:  # From a decoder that validates requests only now.
-            for batch in list(self._open.values()):
-                self._drop(batch, wire.Failure(message=str(error), status=400))
+        self._record(self._decoder.step())
 
     def advance(self) -> None:
         """Submit the turns that can begin, and announce the trajectories that have their reward."""

@@ -11,7 +11,7 @@ import hmac
 import queue
 import socket
 import threading
-from collections.abc import AsyncIterator, Callable, Iterator, Sequence
+from collections.abc import AsyncIterator, Iterator, Sequence
 from dataclasses import dataclass, field
 from typing import Protocol, TypeVar
 
@@ -25,7 +25,6 @@ from starlette.requests import ClientDisconnect
 
 from megadistill.rollout import frames, wire
 from megadistill.rollout.server.batches import Batches
-from megadistill.rollout.server.generate_decoder import GenerateDecoder
 from megadistill.rollout.wire import RequestError
 
 Body = TypeVar("Body")
@@ -40,23 +39,13 @@ WAKE_EVERY_S = 0.5
 """Polling interval of an idle engine, which a signal delivered to another thread does not wake."""
 
 
-More = queue.SimpleQueue[wire.More]
-"""A queue of additions to the running batch."""
-
-
 class HostedEngine(Protocol):
-    """The interface that the server needs from an engine.
-
-    An engine that can report unfinished sequences also has a `Batches` as its attribute `batches`.
-    For any other, the server builds open batches on `generate`.
-    """
+    """The interface that the server needs from an engine."""
 
     version: int
     checksum: str | None
+    batches: Batches
 
-    def generate(
-        self, body: wire.Generate, cancelled: Callable[[], bool], more: More
-    ) -> Iterator[wire.Sequence | wire.Alive | wire.End]: ...
     def meet(self, body: wire.Meeting) -> None: ...
     def load_weights(self, body: wire.Weights | wire.Stream) -> wire.Loaded: ...
     def sleep(self) -> None: ...
@@ -74,9 +63,6 @@ class QueuedRequest:
     lines: asyncio.Queue[wire.Line | None] = field(default_factory=asyncio.Queue)
     """Response lines, read only by the web server's thread. None marks the end."""
     cancelled: threading.Event = field(default_factory=threading.Event)
-    more: More = field(default_factory=queue.SimpleQueue)
-    framed: bool = False
-    """Whether the request was a binary frame, so that the response consists of frames too."""
 
     def answer(self, line: wire.Line | None) -> None:
         """Send a response line from the engine's thread."""
@@ -95,8 +81,6 @@ BODIES: dict[str, type[wire.Body]] = {
     "/fetch": wire.Keys,
     "/release": wire.Keys,
     "/hold": wire.Hold,
-    "/generate": wire.Generate,
-    "/more": wire.More,
     "/weights": wire.Weights,
     "/meet": wire.Meeting,
     "/stream": wire.Stream,
@@ -164,7 +148,7 @@ class EngineServer:
 
     def __init__(self, engine: HostedEngine, token: str, host: str) -> None:
         self.engine = engine
-        self._batches = getattr(engine, "batches", None) or Batches(GenerateDecoder(engine))
+        self._batches = engine.batches
         self._job: QueuedRequest | None = None
         self._progress = 0
         """A counter that the engine's thread advances for as long as it is not stuck."""
@@ -232,13 +216,7 @@ class EngineServer:
 
     def _run_job(self, job: QueuedRequest) -> Iterator[wire.Line]:
         body = job.body
-        if isinstance(body, wire.Generate):
-            if body.version != self.engine.version:
-                raise RequestError(
-                    f"found weights version {self.engine.version}, expected {body.version}"
-                )
-            yield from self.engine.generate(body, job.cancelled.is_set, job.more)
-        elif isinstance(body, wire.Add):
+        if isinstance(body, wire.Add):
             self._batches.add(body)
         elif isinstance(body, wire.Hold):
             self._batches.begin_session(body.session)
@@ -246,8 +224,6 @@ class EngineServer:
                 yield self._batches.held.put(sequence).header(position)
             yield wire.End(count=len(body.sequences))
         elif isinstance(body, wire.Weights | wire.Stream):
-            if not hasattr(self.engine, "batches"):
-                self._batches.before_new_weights()
             yield self.engine.load_weights(body)
         else:
             self._run_command(job)
@@ -265,23 +241,18 @@ class EngineServer:
         elif job.path == "/wake":
             self.engine.wake()
 
-    async def _health(self) -> wire.Health:
+    async def _health(self) -> Response:
+        engine = self.engine
         busy = self._job is not None or self._batches.num_unfinished > 0
-        return wire.Health(version=self.engine.version, checksum=self.engine.checksum, busy=busy)
+        return answer(wire.Health(version=engine.version, checksum=engine.checksum, busy=busy))
 
     async def _handle_post(self, request: Request) -> Response:
         """Queue a job and stream its response. The first line determines the HTTP status."""
         path = request.url.path
-        framed = request.headers.get("Content-Type") == frames.MEDIA_TYPE
-        if framed:
-            body = await read_frame(request, SCHEMAS[path])
-        else:
-            body = SCHEMAS[path].validate_json(await _read_body(request))
-        if isinstance(body, wire.More):
-            return self._extend_batch(body)
+        body = await read_frame(request, SCHEMAS[path])
         if isinstance(body, wire.Keys):
             return self._fetch_or_release(path, body)
-        job = QueuedRequest(path, body, asyncio.get_running_loop(), framed=framed)
+        job = QueuedRequest(path, body, asyncio.get_running_loop())
         if isinstance(body, wire.Add):
             return self._queue_addition(job, body)
         self._jobs.put(job)
@@ -292,7 +263,7 @@ class EngineServer:
         return StreamingResponse(
             stream(job, first),
             status,
-            media_type=frames.MEDIA_TYPE if framed else "application/x-ndjson",
+            media_type=frames.MEDIA_TYPE,
             # This also runs if the client left before `stream` could start.
             background=BackgroundTask(_cancel, job),
         )
@@ -329,15 +300,6 @@ class EngineServer:
             self._jobs.put(job)
         elif body.requests or body.snapshot or not body.cut:
             raise HTTPException(409, f"batch {body.batch!r} is not open")
-        return answer(wire.Done())
-
-    def _extend_batch(self, body: wire.More) -> Response:
-        """Pass `body` directly to the running batch. As a queued job, it would arrive too late."""
-        job = self._job
-        if job is not None and isinstance(job.body, wire.Generate):
-            job.more.put(body)
-        elif not body.cut:
-            raise HTTPException(409, "no batch is running")
         return answer(wire.Done())
 
 
@@ -377,7 +339,7 @@ async def stream(job: QueuedRequest, line: wire.Line | None) -> AsyncIterator[by
     """Yield a job's response, starting with `line`. If the client disconnects, cancel the job."""
     try:
         while line is not None:
-            yield frames.encode(line) if job.framed else to_ascii_json(line).encode() + b"\n"
+            yield frames.encode(line)
             line = await job.lines.get()
     finally:
         job.cancelled.set()
@@ -390,9 +352,4 @@ def failure(message: str, status: int) -> Response:
 
 def answer(line: wire.Line, status: int = 200) -> Response:
     """Build a one-line response that does not involve the engine's thread."""
-    return Response(to_ascii_json(line), status, media_type="application/json")
-
-
-def to_ascii_json(line: wire.Line) -> str:
-    """Serialize a line as ASCII JSON, so that no Unicode character is read as a line break."""
-    return line.model_dump_json(ensure_ascii=True)
+    return Response(frames.encode(line), status, media_type=frames.MEDIA_TYPE)

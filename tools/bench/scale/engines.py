@@ -118,14 +118,14 @@ def serve(case: Case, run: RunDir, wanted: Semaphore, listening: Event) -> None:
 
     class Handler(BaseHTTPRequestHandler):
         def do_GET(self) -> None:
-            self._begin("application/json")
+            self._begin()
             health = wire.Health(version=0, checksum=None, busy=False)
-            self.wfile.write(health.model_dump_json().encode())
+            self.wfile.write(frames.encode(health))
 
         def do_POST(self) -> None:
             schema, respond = routes[self.path]
             (body,) = frames.decode([self.rfile.read(int(self.headers["Content-Length"]))], schema)
-            self._begin(frames.MEDIA_TYPE)
+            self._begin()
             with contextlib.suppress(ConnectionError):  # The rank has failed, and says so itself.
                 for line in respond(body):
                     self.wfile.write(frames.encode(line))
@@ -133,9 +133,9 @@ def serve(case: Case, run: RunDir, wanted: Semaphore, listening: Event) -> None:
         def log_message(self, *_: Any) -> None:
             """Log nothing."""
 
-        def _begin(self, media_type: str) -> None:
+        def _begin(self) -> None:
             self.send_response(200)
-            self.send_header("Content-Type", media_type)
+            self.send_header("Content-Type", frames.MEDIA_TYPE)
             self.end_headers()
 
     for index in range(case.num_engines):

@@ -62,16 +62,15 @@ class Simulation:
             raise ValueError("rollout.dispatch: only queue can be simulated")
         self._job = job
         self._rollout = config.rollout
-        self._pools = [
+        self._prompts = [
             [
-                algorithm.branches[branch].pool
+                (algorithm.branches[branch].pool, branch)
                 for branch, count in algorithm.draws(step).items()
                 for _ in range(count * config.batch.responses)
             ]
             for step in range(config.steps)
         ]
-        pools_at = [set(pools) for pools in self._pools]
-        self._scheduler = Scheduler(config.rollout, config.steps, pools_at.__getitem__)
+        self._scheduler = Scheduler(config.rollout, config.steps, algorithm.draws)
         self._dispatcher = self._new_dispatcher()
         model = estimate.engine_model(job)
         self._engines = [SimulatedEngine(model) for _ in range(config.rollout.engines)]
@@ -113,7 +112,7 @@ class Simulation:
     def _admit(self) -> None:
         prompt = round(self._job.lengths.prompt)
         for steps in self._scheduler.admissions(self._step):
-            group = [self._scheduler.admit(step, self._pools[step]) for step in steps]
+            group = [self._scheduler.admit(step, self._prompts[step]) for step in steps]
             for jobs in group:
                 for job in jobs:
                     length = max(1, round(self._lengths[job.step, job.index]))

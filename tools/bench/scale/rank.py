@@ -15,6 +15,7 @@ import torch.distributed as dist
 from megadistill.algorithms import Mopd
 from megadistill.data.pools import PromptPool
 from megadistill.data.prompt_table import PromptTable
+from megadistill.data.tokens.teacher_view import TeacherViews
 from megadistill.megatron import batches, schedule
 from megadistill.megatron.engine import Engine
 from megadistill.metrics import MetricWriter
@@ -23,8 +24,11 @@ from megadistill.rollout.pool.fetcher import Fetcher
 from megadistill.rundir import RunDir
 from megadistill.trainer import loop, rollout_log, setup
 from megadistill.trainer.collect import OnPolicyCollector
+from megadistill.trainer.draws import Draws
 from megadistill.trainer.parts import TrainerParts
+from megadistill.trainer.scoring import RolloutScorer
 from megadistill.trainer.state import RunState
+from megadistill.trainer.whole_batch import WholeBatch
 from tools.bench.scale import peers
 from tools.bench.scale.cases import POOL, STEPS, Case
 from tools.bench.scale.meters import CpuTimer, PeakMemory
@@ -106,12 +110,15 @@ def _parts(case: Case, run: RunDir, engine: Engine, wanted: Semaphore) -> Traine
     config = engine.config
     assert config.rollout is not None
     algorithm = Mopd.of(config, {})
+    prompts = PromptTable.open(POOL, run.path.parent / "prompts.arrow")
+    pool = PromptPool(name=POOL, train=prompts, heldout=[], num_dropped=0, seed=0)
+    draws = Draws(algorithm, {POOL: pool})
     fetcher = Fetcher.connect(run, config.rollout)
     metrics = None
     sampler = None
     if engine.is_writer:
         metrics = MetricWriter(run.metrics_file, config.log, config.name, 0)
-        sampler = setup._connect(run, config, engine.size)
+        sampler = setup._sampler(setup._connect(run, config), config, draws, engine.size)
         take_tickets = sampler.take_tickets
 
         def take_next_chunk(step: int) -> Any:
@@ -119,12 +126,11 @@ def _parts(case: Case, run: RunDir, engine: Engine, wanted: Semaphore) -> Traine
             return take_tickets(step)
 
         patch.object(sampler, "take_tickets", take_next_chunk).start()
-    prompts = PromptTable.open(POOL, run.path.parent / "prompts.arrow")
-    pool = PromptPool(name=POOL, train=prompts, heldout=[], num_dropped=0, seed=0)
-    replica = None if case.whole_batch else engine.replica
-    collector = OnPolicyCollector(
-        algorithm, {POOL: pool}, engine, sampler, {}, replica=replica, fetcher=fetcher
+    replica = WholeBatch(engine) if case.whole_batch else engine.replica
+    scorer = RolloutScorer(
+        algorithm=algorithm, engine=engine, replica=replica, views=TeacherViews()
     )
+    collector = OnPolicyCollector(draws, scorer, {}, 1, sampler=sampler, fetcher=fetcher)
     return TrainerParts(
         run=run,
         config=config,

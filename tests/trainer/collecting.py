@@ -1,0 +1,22 @@
+"""A collector and its sampler, connected as `setup.assemble` connects them."""
+
+from megadistill.data.tokens.teacher_view import TeacherViews
+from megadistill.rollout.sampler import Sampler
+from megadistill.trainer.collect import OnPolicyCollector
+from megadistill.trainer.draws import Draws
+from megadistill.trainer.scoring import RolloutScorer
+
+
+def connected(draws: Draws, engine, replica, engines, config, cursors):
+    """Return the collector, the sampler and the fetcher of one rank, by their names in the parts."""
+    sampler = None
+    if engine.is_writer:
+        if config.rollout.placement == "colocated":
+            engines.sleep()
+        settings = {"seed": config.seed, "num_steps": config.steps}
+        sampler = Sampler(engines, config.rollout, draws.sampled_branches, **settings)
+    views = TeacherViews()
+    scorer = RolloutScorer(algorithm=draws.algorithm, engine=engine, replica=replica, views=views)
+    links = {"sampler": sampler, "fetcher": engines.fetcher}
+    collector = OnPolicyCollector(draws, scorer, cursors, config.batch.responses, **links)
+    return {"collector": collector, **links}
