@@ -11,7 +11,7 @@ from megadistill.cli.fitting import show_plan
 from megadistill.config import RunConfig, kind_of, load
 from megadistill.planning.hardware import HardwareName
 
-Kind = Literal["camopd", "mopd", "raft", "sft"]
+Kind = Literal["camopd", "mopd", "raft", "sft", "anchored", "replayed"]
 
 
 @command(app, example="plan configs/camopd/medical.yaml --hardware h200 --price 2.5")
@@ -91,28 +91,33 @@ def plan(  # noqa: PLR0913 - each is an option
     app, example="new camopd --student my/specialist --general org/base --domain-prompts my.jsonl"
 )
 def new(  # noqa: PLR0913 - each is an option
-    kind: Annotated[Kind, Argument(metavar="KIND", help="The method: camopd, mopd, raft or sft.")],
+    kind: Annotated[
+        Kind,
+        Argument(metavar="KIND", help="The method: camopd, mopd, replayed, raft, anchored or sft."),
+    ],
     student: Annotated[
         str,
         Option(
             metavar="MODEL",
-            help="The model to train: your fine-tuned model for camopd and mopd, or a base model "
-            "for raft and sft.",
+            help="The model to train: your fine-tuned model for camopd, mopd and replayed, or a "
+            "base model for raft, anchored and sft.",
         ),
     ],
     domain_prompts: Annotated[
         list[str],
         Option(
             metavar="FILE",
-            help="Your domain's prompts, with answers for raft and sft. Repeat it for more files.",
+            help="Your domain's prompts, with answers for raft, anchored and sft. Repeat it for "
+            "more files.",
         ),
     ],
     general: Annotated[
         str | None,
         Option(
             metavar="MODEL",
-            help="The model whose general ability to preserve. camopd and mopd need the student's "
-            "base model here. For raft, it defaults to the student. Not used by sft.",
+            help="The model whose general ability to preserve. camopd, mopd and replayed need the "
+            "student's base model here. For raft and anchored, it defaults to the student. Not "
+            "used by sft.",
         ),
     ] = None,
     general_prompts: Annotated[
@@ -131,11 +136,27 @@ def new(  # noqa: PLR0913 - each is an option
         HardwareName | None,
         Option(metavar="NAME", help="The GPU type, as for `plan`. Defaults to h100."),
     ] = None,
+    campaign: Annotated[
+        bool,
+        Option(
+            "--campaign",
+            help="For raft, write a campaign that refines the answers, trains RAFT and SFT, and "
+            "compares both with the student.",
+        ),
+    ] = False,
+    fuser: Annotated[
+        str | None,
+        Option(
+            metavar="MODEL",
+            help="With --campaign, a strong model that merges each answer with its rewrite and "
+            "judges the result. Without one, the rewrites are used as they are.",
+        ),
+    ] = None,
 ) -> None:
     """Generate a config for your own model, data and hardware.
 
     This prints a commented YAML config whose parallel layout is estimated to fit in memory.
-    Redirect it to a file, and pass that file to `train` or `submit`.
+    Redirect it to a file, and pass that file to `train` or `submit`, or to `campaign submit`.
     """
     from megadistill.planning.new import NewRunOptions, new_run
 
@@ -149,4 +170,11 @@ def new(  # noqa: PLR0913 - each is an option
         gpus=gpus,
         hardware=hardware,
     )
-    print(new_run(wishes), end="")
+    if campaign:
+        from megadistill.planning.new_campaign import new_campaign
+
+        print(new_campaign(wishes, fuser), end="")
+    elif fuser is not None:
+        raise ValueError("--fuser: only a campaign refines answers. Add --campaign.")
+    else:
+        print(new_run(wishes), end="")

@@ -285,8 +285,8 @@ def files(tmp_path: Path) -> Path:
 @pytest.mark.parametrize(
     ("kind", "place"),
     [
-        *((kind, "") for kind in ("camopd", "raft", "sft")),
-        *((kind, "--nodes 2 --gpus 4") for kind in ("camopd", "sft")),
+        *((kind, "") for kind in ("camopd", "raft", "sft", "anchored", "replayed")),
+        *((kind, "--nodes 2 --gpus 4") for kind in ("camopd", "sft", "anchored", "replayed")),
         ("mopd", "--gpus 8 --hardware h200"),
         ("camopd", "--gpus 1"),
     ],
@@ -302,7 +302,10 @@ def test_a_generated_config_is_runnable_without_edits(
     (files / "mine.yaml").write_text(text)
     assert problem_of(str(files / "mine.yaml"), with_models=True) is None
     tree = yaml.safe_load(text)
-    assert tree["algorithm"]["kind"] == kind
+    replays = kind in ("anchored", "replayed")
+    assert tree["algorithm"]["kind"] == ("mopd" if replays else kind)
+    assert bool(parse(RunConfig, tree).algorithm.generating_branches) == replays
+    assert not (replays and place) or tree["rollout"]["placement"] == "colocated"
     assert tree["data"]["pools"]["domain"]["sources"][0]["answer"] == "answer"
     assert run_cli("plan", str(files / "mine.yaml")) == 0
     printed = capsys.readouterr().out
@@ -346,6 +349,12 @@ def test_every_file_of_a_repeated_option_is_trained_on(files, capsys, monkeypatc
     [
         ("camopd", "--general: camopd"),
         ("mopd --general ./base/", "--general: mopd"),
+        ("replayed", "--general: replayed"),
+        ("anchored --domain-prompts asked.jsonl", "--domain-prompts: asked.jsonl"),
+        ("sft --campaign", "--campaign: only raft"),
+        ("raft --fuser base", "--fuser: .*--campaign"),
+        ("raft --campaign --general specialist", "--general: a campaign"),
+        ("raft --campaign --domain-prompts asked.jsonl", "--domain-prompts: .*one file"),
         ("sft --general-prompts mine.jsonl", "--general-prompts: sft"),
         ("sft --domain-prompts asked.jsonl", "--domain-prompts: asked.jsonl"),
     ],
@@ -356,7 +365,7 @@ def test_new_refuses_a_run_that_would_not_use_its_inputs(
     monkeypatch.chdir(files)
     (files / "asked.jsonl").write_text('{"prompt": "a"}')
     assert run_cli("new", "--student=base", "--domain-prompts=mine.jsonl", *words.split()) == 2
-    assert problem in capsys.readouterr().err
+    assert re.search(problem, capsys.readouterr().err)
 
 
 @pytest.fixture

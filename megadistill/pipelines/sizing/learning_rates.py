@@ -1,8 +1,7 @@
 """The peak learning rates of a pipeline's runs, unless the user has set one."""
 
-import math
-
 from megadistill.pipelines.hardware.machine import Machine, TrainingLayout
+from megadistill.planning.learning_rate import default_rate
 
 REFERENCE_RATE = 6e-5
 REFERENCE_PARAMETERS = 135e6
@@ -12,8 +11,6 @@ CLOSE_FACTOR = 0.5
 """The factor on that rate after a fit, or for CaMOPD, whose gradient is noisier."""
 TEACHING_FACTOR = 1.5
 """The factor on that rate in a run that teaches a new skill."""
-SFT_RATES = ((135e6, 1e-4), (3e9, 5e-6))
-"""(parameters, learning rate): ours for SmolLM2-135M, and the RAFT paper's for its 3B models."""
 MIXTURE_FACTOR = 2
 """The factor on that rate in a run on the mixture, whose rate decays to zero."""
 ADAPTER_FACTOR = 10
@@ -33,13 +30,6 @@ def learning_rate(machine: Machine, layout: TrainingLayout, *, on_mixture: bool)
     """Return the rate of a run that learns the domain's references."""
     rate = default_rate(machine.base.num_parameters)
     return _for_layout(machine, layout, MIXTURE_FACTOR * rate if on_mixture else rate)
-
-
-def default_rate(parameters: int) -> float:
-    """Interpolate the learning rate between `SFT_RATES` on logarithmic axes, to one digit."""
-    (small, high), (large, low) = SFT_RATES
-    position = math.log(parameters / small) / math.log(large / small)
-    return float(f"{high * (low / high) ** min(max(position, 0), 1):.0e}")
 
 
 def _for_layout(machine: Machine, layout: TrainingLayout, rate: float) -> float:
