@@ -223,8 +223,6 @@ class ScoreRequest:
     """
     hidden: bool = False
     """Whether to return the hidden state that predicts each token."""
-    keeps_graph: bool = False
-    """Whether to keep the student's autograd graph, so that the next step runs only backward."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -499,7 +497,7 @@ class Replica(Scorer, Protocol):
         """Return the small `value` of each replica's leader, in replica order, on every rank."""
 
     def rebalance(self, samples: Sequence[Sample]) -> Rebalanced:
-        """Move as few samples as a balanced step needs. Samples with kept graphs do not move."""
+        """Move as few samples as a balanced step needs."""
 
     def read(
         self,

@@ -180,7 +180,6 @@ class Mopd:
             entropy=isinstance(tokens, EntropyTokens) and not self._explores,
             top_k=max(min(accepted, 1), loss.size if isinstance(loss, TopKLoss) else 0),
             temperature=temperature,
-            keeps_graph=self.config.selection == "kept_graph",
         )
         teacher = ScoreRequest(
             entropy=isinstance(tokens, TeacherEntropyTokens) or isinstance(loss, EntropyAwareLoss),

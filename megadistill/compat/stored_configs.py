@@ -41,5 +41,8 @@ def _with_run_defaults(run: Path, tree: dict[str, Any]) -> dict[str, Any]:
     """Spell out what the release that began a run did without saying so."""
     if isinstance(data := tree.get("data"), dict):
         tree = tree | {"data": {"split": "id", **data}}  # Formats 1 and 2 did not store it.
+    algorithm = tree.get("algorithm")
+    if isinstance(algorithm, dict) and algorithm.get("selection") == "kept_graph":
+        tree = tree | {"algorithm": algorithm | {"selection": "scored"}}
     is_older = (read_format(run) or 1) < CURRENT_FORMAT
     return with_old_defaults(tree) if is_older and kept_defaults(run).inherits_settings else tree

@@ -283,11 +283,9 @@ class DistillationConfig(BaseAlgorithmConfig):
     branch's selected responses, and sums the branches (CaMOPD Eq. 2 and 3). `token` averages over
     all selected tokens of the step. `share` is like `token`, but reweights the branches so that
     each one's share of the tokens equals its share of the prompts (Open-MOPD)."""
-    selection: Literal["scored", "rollout", "kept_graph"] = "scored"
+    selection: Literal["scored", "rollout"] = "scored"
     """Source of the student log-probs for selection by `mass`. `scored` runs a separate
-    forward pass. `rollout` uses the rollout engine's log-probs, which are free but slightly off.
-    `kept_graph` is deprecated but still works: it reuses the scoring pass for the backward pass, so
-    the activations of a whole batch must fit in memory."""
+    forward pass. `rollout` uses the rollout engine's log-probs, which are free but slightly off."""
     max_tokens: PositiveInt = added_setting(8192)
     """Maximum tokens of a prompt plus its answer in the pools of branches with `fixed` answers,
     or whose teacher sees the answer. It is capped at the models' context lengths. Longer records
@@ -400,8 +398,6 @@ class DistillationConfig(BaseAlgorithmConfig):
                     f"loss.kind {loss.kind} is only valid on responses that the student sampled. "
                     f"Set its kind to {FOR_FIXED}."
                 )
-        if losses and self.selection == "kept_graph":
-            yield "selection: found kept_graph, which does not support fixed answers. Use scored."
         if self.needs_rollouts:
             return
         unused = sorted(changed.keys() & {"tokens", "advantage", "importance"})

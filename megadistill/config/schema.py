@@ -547,8 +547,6 @@ class RunConfig(Config):
         yield from generation_problems(self)
         yield from reward_problems(self)
         yield from environment_problems(self)
-        if isinstance(algorithm, DistillationConfig) and algorithm.selection == "kept_graph":
-            yield from kept_graph_problems(self)
         if self.evaluate.probe.every and not isinstance(algorithm, DistillationConfig):
             yield f"evaluate.gradients: {algorithm.kind} has no branches; set `every` to 0"
         if self.optimizer.warmup_steps >= self.steps:
@@ -599,45 +597,17 @@ def scoring_chunk_tokens(config: RunConfig, num_trainers: int) -> float:
 
     - Round-robin dispatch promises bitwise identical results.
     - Colocated engines occupy the GPUs until sampling ends.
-    - With `selection: kept_graph`, the student's graphs are kept for a selection over all rollouts.
     - The teacher may read the answer to another prompt of the batch.
     """
     rollout, parallel = config.rollout, config.parallel
     assert rollout is not None
     algorithm = config.algorithm
     needs_whole_batch = rollout.dealing == "turns" or rollout.placement == "colocated"
-    keeps_graphs = isinstance(algorithm, DistillationConfig) and algorithm.selection == "kept_graph"
-    if needs_whole_batch or keeps_graphs or algorithm.answers_in_context > 1:
+    if needs_whole_batch or algorithm.answers_in_context > 1:
         return math.inf
     dp_size = num_trainers // (parallel.tp * parallel.pp * parallel.cp)
     num_teachers = len(config.trainer_teachers.keys() & set(algorithm.teachers.values()))
     return dp_size * max(num_teachers, 1) * config.batch.micro_batch_tokens
-
-
-def kept_graph_problems(config: RunConfig) -> Iterator[str]:
-    """Report the settings that conflict with `selection: kept_graph`."""
-    parallel = config.parallel
-    for key, found, allowed in (
-        # The pipeline schedule runs each backward pass right after its forward pass.
-        ("parallel.pp", parallel.pp, "1"),
-        # Expert-parallel ranks must run backward together, whichever samples each has kept.
-        ("parallel.ep", parallel.ep, "1"),
-        # Full recomputation keeps no activations to reuse.
-        ("parallel.recompute", parallel.recompute, "none or selective"),
-        # Dropout would add noise to the gaps.
-        ("student.lora.dropout", f"{_dropout(config):g}", "0"),
-    ):
-        if str(found) not in allowed.split(" or "):
-            yield f"{key}: found {found} with selection kept_graph, expected {allowed}"
-    routed = config.rollout is not None and config.rollout.replay_routing
-    # Replayed routing is queued for recomputation, which a discarded graph would never consume.
-    if routed and parallel.recompute != "none":
-        yield (
-            f"parallel.recompute: found {parallel.recompute} with selection kept_graph and "
-            "rollout.replay_routing, expected none"
-        )
-    if _is_fp8(config):  # Its scoring pass is in bf16, and its training pass in FP8.
-        yield "precision: found FP8 with selection kept_graph, expected fp32 or bf16"
 
 
 def _dropout(config: RunConfig) -> float:

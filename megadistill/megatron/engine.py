@@ -22,7 +22,6 @@ from megadistill.losses import Loss
 from megadistill.losses.divergence_rows import LOGPROBS
 from megadistill.megatron import checkpoint, export
 from megadistill.megatron.checkpoint.saving import Complete, Saving
-from megadistill.megatron.kept import find_spans
 from megadistill.megatron.loading import (
     checked_specs,
     load_student,
@@ -151,8 +150,7 @@ class Engine:
         """Compute what `request` asks for at each span's scored tokens, plus log-probs at `ids`.
 
         The result follows the order of `spans` and is equal on every rank. It is fp32, except that
-        hidden states keep the model's dtype. With `request.keeps_graph`, the next `step` reuses the
-        student's autograd graphs and must train on a subset of these spans.
+        hidden states keep the model's dtype.
         """
         check_request(self._scorable(model), spans, request, ids)
         own = self._own_indices(spans)
@@ -222,7 +220,7 @@ class Engine:
         and the gradient norm; the default raises `FloatingPointError` if either is not finite.
         Raises `ValueError` if there are no samples or their token weights have the wrong length.
         """
-        own = self._own_sample_indices(samples, with_graphs=True)
+        own = self._own_sample_indices(samples)
         result = self.replica.step(
             _pick(samples, own), _reindexed(loss, own), learning_rate=learning_rate, accepts=accepts
         )
@@ -344,18 +342,10 @@ class Engine:
             check_span(span)
         return shares(spans, self.replica.count, self._rules)[self.replica.index]
 
-    def _own_sample_indices(
-        self, samples: Sequence[Sample], *, with_graphs: bool = False
-    ) -> list[int]:
-        """Return this replica's share of `samples`, which kept graphs decide if `with_graphs`."""
-        replica = self.replica
-        replica.check_samples(samples)
-        if replica.kept is None or not with_graphs:
-            return self._own_indices([sample.span for sample in samples])
-        keys = replica.gather(replica.kept.keys)
-        owners = [owner for owner, held in enumerate(keys) for _ in held]
-        span_ids = find_spans([key for held in keys for key in held], samples)
-        return [i for i, span_id in enumerate(span_ids) if owners[span_id] == replica.index]
+    def _own_sample_indices(self, samples: Sequence[Sample]) -> list[int]:
+        """Return this replica's share of `samples`, which every rank checks first."""
+        self.replica.check_samples(samples)
+        return self._own_indices([sample.span for sample in samples])
 
     def _in_batch_order(self, own: Sequence[int], values: Sequence[R]) -> list[R]:
         """Join the replicas' `values` for their `own` indices into one list on every rank."""

@@ -16,7 +16,6 @@ from megadistill.losses.divergence_rows import LOGPROBS
 from megadistill.megatron import transport
 from megadistill.megatron.batches import MicroBatches, replica_batches
 from megadistill.megatron.hidden import num_columns, own_columns
-from megadistill.megatron.kept import KeptGraphs
 from megadistill.megatron.layers.fp8 import without_fp8
 from megadistill.megatron.layers.model import output_weight
 from megadistill.megatron.offload import TeacherOffloader
@@ -85,8 +84,6 @@ class EngineReplica:
 
     def __init__(self, models: Models, peers: Peers) -> None:
         self.peers = peers
-        self.kept: KeptGraphs | None = None
-        """The graphs that the next step will use, if the last `read` of the student kept them."""
         self._models = models
         self._student = models.student
         self._world = models.student.world
@@ -139,9 +136,7 @@ class EngineReplica:
 
     @notes_rank_on_error
     def rebalance(self, samples: Sequence[Sample]) -> Rebalanced:
-        """Move as few samples as a balanced step needs. Samples with kept graphs do not move."""
-        if self.kept is not None:
-            return balance.unmoved(samples, self.peers)
+        """Move as few samples as a balanced step needs."""
         return balance.rebalance(samples, self.peers)
 
     @notes_rank_on_error
@@ -162,20 +157,12 @@ class EngineReplica:
         """Compute what `request` asks for at each span's scored tokens, plus log-probs at `ids`.
 
         The result is equal on the replica's ranks, except that each gets only its own columns of
-        the hidden states unless `whole_hidden`. With `request.keeps_graph`, the next `step` reuses
-        the student's autograd graphs and must train on a subset of these spans.
+        the hidden states unless `whole_hidden`.
         """
         scorable = self._models.scorable(model)
         rules = self._models.rules()
-        forward = None
-        if request.keeps_graph:
-            self.kept = KeptGraphs(self._student, spans, rules)
-            rules = self.kept.rules
-            forward = self.kept.forward
         with self._models.offloader.on_device(scorable.model):
-            return read_spans(
-                scorable, spans, rules, request, ids, forward, whole_hidden=whole_hidden
-            )
+            return read_spans(scorable, spans, rules, request, ids, whole_hidden=whole_hidden)
 
     @notes_rank_on_error
     def divergences(
@@ -208,9 +195,7 @@ class EngineReplica:
         other numbers are equal on every rank.
         """
         num_tokens = self._checked_tokens(samples)
-        kept, self.kept = self.kept, None
-        plan, outputs = kept.take(samples) if kept else (None, [])
-        batches = self._batches(samples, plan)
+        batches = self._batches(samples)
         loss_of_rows = self._with_heads(loss, samples, training=True)
         tables = Tables([sample.span for sample in samples], self._world)
         reported: list[tuple[Tensor, Tensor]] = []
@@ -223,7 +208,7 @@ class EngineReplica:
 
         with self._models.offloader.on_device(self._student.model):
             total, grad_norm, metrics, taken = self._student.step(
-                batches, recording, learning_rate, accepts, outputs
+                batches, recording, learning_rate, accepts
             )
         return StepResult(
             loss=total,
@@ -259,7 +244,6 @@ class EngineReplica:
     def compute_gradient(self, samples: Sequence[Sample], loss: Loss) -> None:
         """Compute the gradient over all replicas' samples into the student's gradient buffers."""
         self._checked_tokens(samples)
-        self.kept = None  # Any kept graphs belong to responses that will not be trained on.
         loss_of_rows = self._with_heads(loss, samples, training=True)
         with self._models.offloader.on_device(self._student.model):
             self._student.gradient(self._batches(samples), loss_of_rows)
@@ -285,9 +269,7 @@ class EngineReplica:
     def _hidden_size(self, model: str) -> int:
         return int(self._models.scorable(model).model.config.hidden_size)
 
-    def _batches(
-        self, samples: Sequence[Sample], plan: Sequence[Sequence[int]] | None = None
-    ) -> MicroBatches:
+    def _batches(self, samples: Sequence[Sample]) -> MicroBatches:
         """Return micro-batches that take only this rank's columns of hidden states off the host."""
         sizes = {name: self._hidden_size(name) for name in _teachers(samples)}
 
@@ -298,7 +280,7 @@ class EngineReplica:
             return replace(sample, hidden_RD=own_columns(hidden_RD, self._world))
 
         batches = replica_batches([*map(narrowed, samples)], self._models.rules(), self._world)
-        return replace(batches, plan=plan or batches.plan, hidden_sizes=sizes)
+        return replace(batches, hidden_sizes=sizes)
 
     def _with_heads(
         self, loss: Loss, samples: Sequence[Sample], *, training: bool

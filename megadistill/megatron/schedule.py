@@ -59,37 +59,15 @@ def forward(
     return _run(model, batches, world, collect, forward_only=True, collect_non_loss_data=True)
 
 
-def forward_with_graphs(
-    model: DistributedDataParallel,
-    batches: BatchSource,
-    world: World,
-    visit: Callable[[Tensor, MicroBatch], Result],
-) -> tuple[list[Tensor], list[Result]]:
-    """Return outputs for a later `forward_backward`, and the result of `visit` on each.
-
-    `visit` runs without gradients. This supports only one pipeline stage, because Megatron's
-    pipeline schedules interleave the backward passes with the forward passes.
-    """
-    outputs, results = [], []
-    for batch in batches:
-        output, device_batch = _forward_stage(model, batch, world)
-        with torch.no_grad():
-            results.append(visit(rows_of(output, device_batch, model, world), device_batch))
-        outputs.append(output)
-    return outputs, results
-
-
 def forward_backward(
     model: DistributedDataParallel,
     batches: BatchSource,
     world: World,
     loss: MicroBatchLoss,
-    outputs: Sequence[Tensor] = (),
 ) -> list[tuple[Tensor, Metrics]]:
     """Accumulate the gradient of the summed losses in the gradient buffers, and reduce it.
 
-    If the forward passes have already run, pass their `outputs`. Returns the detached loss and
-    metrics of each micro-batch that has rows, on the last stage only.
+    Returns the detached loss and metrics of each micro-batch that has rows, on the last stage only.
     """
 
     def backward_from(batch: MicroBatch, output: Tensor) -> tuple[Tensor, Tensor, object]:
@@ -103,7 +81,7 @@ def forward_backward(
             total = output.sum() * 0.0 + output_weight(model.module)[:1].sum() * 0.0
         return total, torch.zeros((), dtype=torch.int, device=total.device), report
 
-    reports = _run(model, batches, world, backward_from, outputs, forward_only=False)
+    reports = _run(model, batches, world, backward_from, forward_only=False)
     return [report for report in reports if report is not None]
 
 
@@ -127,18 +105,12 @@ def _run(
     batches: BatchSource,
     world: World,
     finish: Callable[..., Any],
-    outputs: Sequence[Tensor] = (),
     **options: bool,
 ) -> list[Any]:  # The result of `finish` for each micro-batch.
     def step(batches_left: Iterator[MicroBatch], module: torch.nn.Module) -> tuple[Tensor, Any]:
-        batch = next(batches_left)
-        if (output := next(outputs_left, None)) is None:
-            output, device_batch = _forward_stage(module, batch, world)
-        else:
-            device_batch = _on(world.device, batch)
+        output, device_batch = _forward_stage(module, next(batches_left), world)
         return output, partial(finish, device_batch)
 
-    outputs_left = iter(outputs)
     results: list[Any] = get_forward_backward_func()(
         forward_step_func=step,
         data_iterator=iter(batches),

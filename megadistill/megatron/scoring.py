@@ -6,7 +6,6 @@ Shape legend: R scored tokens of a span, W rows of a micro-batch, D hidden size,
 import contextlib
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, replace
-from typing import Any
 
 import numpy as np
 import torch
@@ -43,9 +42,6 @@ MAX_HELD_ELEMENTS = 2**28
 
 _DTYPES = torch.float32, torch.float32, torch.int32, torch.float32, torch.float32
 """The dtype in which each group of `_columns` is kept."""
-
-Forward = Callable[[MicroBatches, Callable[[Tensor, MicroBatch], Any]], list[Any]]
-"""`(micro-batches, visit) -> visit(hidden_WD, micro-batch)` for each micro-batch."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -95,13 +91,12 @@ class Scorable:
 
 
 @calls_megatron
-def read_spans(  # noqa: PLR0913 - the last three are options
+def read_spans(
     scorable: Scorable,
     spans: Sequence[TokenSpan],
     rules: PackingRules,
     request: ScoreRequest,
     ids: Sequence[Int32Array] | None = None,
-    forward: Forward | None = None,
     *,
     whole_hidden: bool = False,
 ) -> list[TokenScores]:
@@ -134,7 +129,7 @@ def read_spans(  # noqa: PLR0913 - the last three are options
         unweighted(span, None if ids is None else _support(ids[index]))
         for index, span in enumerate(spans)
     ]
-    (forward or scorable.forward)(replica_batches(samples, rules, world), visit)
+    scorable.forward(replica_batches(samples, rules, world), visit)
     by_span = zip(*(tables.by_span(table) for table in fields), strict=True)
     hidden = split.by_span if split else tables.by_span(whole)
     return [

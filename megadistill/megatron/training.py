@@ -23,13 +23,10 @@ from megadistill.megatron.layers.routing import expert_load, observe_routers
 from megadistill.megatron.schedule import (
     BatchSource,
     MicroBatchLoss,
-    Result,
     forward,
     forward_backward,
-    forward_with_graphs,
 )
 from megadistill.megatron.world import World
-from megadistill.types import MicroBatch
 
 Accepts = Callable[[float, float], bool]
 """`(loss, gradient norm) -> whether to take the step`. It must agree on all ranks."""
@@ -74,26 +71,16 @@ class Student:
         return [*model.buffers, *model.expert_parallel_buffers]
 
     @calls_megatron
-    def keep(
-        self, batches: BatchSource, visit: Callable[[Tensor, MicroBatch], Result]
-    ) -> tuple[list[Tensor], list[Result]]:
-        """Run the forward pass, and return its outputs for `step` and the results of `visit`."""
-        self.parallel_model.train()
-        self._reset_expert_counts()
-        return forward_with_graphs(self.parallel_model, batches, self.world, visit)
-
-    @calls_megatron
     def step(
         self,
         batches: BatchSource,
         loss: MicroBatchLoss,
         learning_rate: float,
         accepts: Accepts,
-        outputs: Sequence[Tensor] = (),
     ) -> tuple[float, float, dict[str, float], bool]:
         """Take one optimizer step on the summed loss of every rank's micro-batches.
 
-        If `keep` has already run the forward pass, pass its `outputs`. Returns:
+        Returns:
 
         - the loss, the gradient norm before clipping, and the metrics, each over all ranks;
         - whether `accepts` approved the step (if not, the weights are unchanged).
@@ -103,9 +90,9 @@ class Student:
         self.parallel_model.restore_grad_buffers(synchronize=False)
         self.parallel_model.zero_grad_buffer()
         self.optimizer.zero_grad()
-        if not outputs:
-            self._reset_expert_counts()
-        reports = forward_backward(self.parallel_model, batches, self.world, loss, outputs)
+        for choice in self._choices.values():
+            choice.tokens_E.zero_()
+        reports = forward_backward(self.parallel_model, batches, self.world, loss)
         total, metrics = self._sum_over_ranks(reports)
         self.optimizer.prepare_grads()
         grad_norm = float(self.optimizer.get_grad_norm())
@@ -159,10 +146,6 @@ class Student:
             lambda hidden_WD, batch: loss(hidden_WD, batch) if len(batch.rows_W) else None,
         )
         return self._sum_over_ranks([report for report in reports if report])[1]
-
-    def _reset_expert_counts(self) -> None:
-        for choice in self._choices.values():
-            choice.tokens_E.zero_()
 
     def _sum_over_ranks(
         self, reports: Sequence[tuple[Tensor, Mapping[str, Tensor]]]

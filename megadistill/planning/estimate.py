@@ -106,11 +106,6 @@ class PlannedJob:
         return num_trained(self.student, self.config.student.lora) / self.student.num_parameters
 
     @property
-    def keeps_graphs(self) -> bool:
-        """Whether a whole step's activations stay in memory until the samples are selected."""
-        return getattr(self.config.algorithm, "selection", "") == "kept_graph"
-
-    @property
     def offloads_student(self) -> bool:
         """Whether the student's gradients and frozen weights leave the GPU for a teacher."""
         return self.config.student.offload and not self.hardware.cores
@@ -154,9 +149,7 @@ def step_seconds(job: PlannedJob) -> dict[str, float]:
         scoring = [spec for name, spec in job.teachers.items() if name in names]
         if teacher := max(scoring, key=lambda spec: spec.num_parameters, default=None):
             seconds["score"] = _pass_s(job, teacher, teacher_prompt, lengths.response, sampled=True)
-        forward_s = _pass_s(
-            job, job.student, lengths.prompt, lengths.response, sampled=True, alone=job.keeps_graphs
-        )
+        forward_s = _pass_s(job, job.student, lengths.prompt, lengths.response, sampled=True)
         if scores_student(config):
             seconds["score"] += forward_s
         # Served teachers work at the same time as the trainer.
@@ -322,8 +315,6 @@ def training_passes(job: PlannedJob) -> float:
     """Return the cost of training on a sequence, in forward passes."""
     config = job.config
     passes: float = 3 if config.student.lora is None else 2  # frozen weights need no gradient
-    if job.keeps_graphs and scores_student(config):  # the scoring forward pass is reused
-        passes -= 1
     return passes + {"none": 0, "selective": 0.75, "full": 1}[config.parallel.recompute]
 
 
@@ -435,11 +426,10 @@ def _pass_s(
     response: float,
     *,
     sampled: bool = False,
-    alone: bool = False,
 ) -> float:
     """Estimate the seconds of one forward pass over the step's sequences.
 
-    `sampled` responses vary in length. With `alone`, every sequence has its own micro-batch.
+    `sampled` responses vary in length.
     """
     tokens = prompt + response
     # The replica that gets the longest response has at least that much work.
@@ -448,7 +438,7 @@ def _pass_s(
     flops = forward_flops(spec, tokens, response)
     if sampled:  # Attention is quadratic in the length.
         flops += _attention_flops(spec) * job.lengths.variance
-    shared = 0.0 if alone else _shared_tokens(job, prompt, response)
+    shared = _shared_tokens(job, prompt, response)
     flops -= forward_flops(spec, shared, 0)
     tokens -= shared
     batches = max(1, math.ceil(load * tokens / job.config.batch.micro_batch_tokens))
@@ -593,11 +583,10 @@ def trainer_memory(job: PlannedJob) -> dict[str, float]:
         resident = max(resident - freed, _head_parameters(job))
     lengths = job.lengths
     row_tokens = lengths.prompt + max(lengths.response, lengths.answer)
-    if not (job.hardware.cores or job.keeps_graphs):  # A small batch can be far above its mean.
+    if not job.hardware.cores:  # A small batch can be far above its mean.
         row_tokens = max(row_tokens, lengths.longest_row)
     batch_tokens = job.sequences / job.replicas * row_tokens
-    if not job.keeps_graphs:
-        batch_tokens = min(batch_tokens, config.batch.micro_batch_tokens)
+    batch_tokens = min(batch_tokens, config.batch.micro_batch_tokens)
     tokens = max(lengths.longest_row, batch_tokens)
     return {
         "weights": job.weight_bytes * (parameters + adapters),

@@ -19,7 +19,6 @@ from collections.abc import Sequence
 import torch
 
 from megadistill.config import RunConfig
-from megadistill.config.schema import scores_student
 from megadistill.convert.families import read_spec
 from megadistill.data.batching.packing import num_inputs
 from megadistill.data.batching.prefixes import num_repeated
@@ -76,8 +75,6 @@ class Utilisation:
         """The peak FLOPs per second of all trainers, or None on CPUs and unknown GPUs."""
         # A backward pass costs two forward passes, or one if the weights are frozen.
         self._passes = 3 if student.lora is None else 2
-        if getattr(config.algorithm, "selection", None) == "kept_graph" and scores_student(config):
-            self._passes -= 1  # The forward pass ran during scoring, outside `time/train`.
         self._shares_prefixes = config.batch.share_prefixes
 
     def model_flops(self, samples: Sequence[Sample]) -> float:

@@ -16,6 +16,7 @@ REMOVED = {
     "command eval run --output": "eval run --output",
     "command probe": "probe",
     "python megadistill.Outcome.omitted": "Outcome.omitted",
+    "setting run:algorithm.selection=kept_graph": "algorithm.selection: kept_graph",
     "word config_schema": "config_schema",
     "word dump_config": "dump_config",
     "word forward_kl_loss": "forward_kl_loss",

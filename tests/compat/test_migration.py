@@ -14,7 +14,7 @@ from megadistill.config import KINDS, CampaignConfig, RunConfig, kind_of, load, 
 from megadistill.launch.workflow.campaign import Campaign
 from megadistill.rundir import RunDir
 from tests.compat.support import contents
-from tests.tiny import raft_tree, sft_tree
+from tests.tiny import camopd_tree, raft_tree, sft_tree
 
 FASTER = "optimizer={lr: 2e-5}"
 
@@ -161,3 +161,14 @@ def test_a_raft_run_of_0_7_keeps_its_defaults_and_its_hash(campaign, override, b
         assert stage.digest == digest
         stage.begin()
         assert run.load_config().algorithm == config.algorithm
+
+
+def test_a_stored_run_with_kept_graphs_resumes_with_a_scoring_pass(tmp_path):
+    config = parse(RunConfig, camopd_tree(runs_dir=str(tmp_path)))
+    run = RunDir.of(config)
+    run.create(config)
+    tree = read_tree(run.config_file)
+    tree["algorithm"]["selection"] = "kept_graph"
+    run.config_file.write_text(json.dumps(tree))
+    assert run.load_config().algorithm == config.algorithm
+    run.create(config)

@@ -60,12 +60,6 @@ def taught(share=1, **loss):
         ({"fixed": {}}, {}, ROLLOUT, r"rollout: .*remove"),
         ({"fixed": {}}, {}, {"batch": {"responses": 2}}, r"batch\.responses: found 2"),
         (taught(0.5, kind="jsd"), {}, {}, r"rollout: .*missing"),
-        (
-            taught(0.5, kind="jsd") | {"mass": 0.8},
-            {"selection": "kept_graph"},
-            ROLLOUT,
-            "kept_graph",
-        ),
         (taught(0.5, kind="jsd"), {}, ROLLOUT | SERVED, r"fixed\.loss\.kind: found jsd.*served"),
         (taught(kind="top_k"), {}, SERVED, r"teachers\.general: .*served"),
         ({"teacher": "general"}, {"max_tokens": 99}, ROLLOUT, r"max_tokens: found 99"),

@@ -33,7 +33,6 @@ from megadistill.config.data import FileSource, PackagedSource
 from megadistill.config.loading import apply_overrides
 from megadistill.config.pipelines import RecoverConfig
 from megadistill.config.schema import scores_student
-from tests.messages import assert_messages
 from tests.study.made import study_tree
 from tests.tiny import Tree, camopd_tree, sft_tree
 
@@ -691,8 +690,8 @@ def test_a_mixed_batch_needs_at_least_one_prompt_per_branch() -> None:
             "selection: found rollout",
         ),
         (
-            {"selection": "kept_graph", "branches": {"general": BRANCHES["general"]}},
-            "selection: found kept_graph",
+            {"selection": "rollout", "branches": {"general": BRANCHES["general"]}},
+            "selection: found rollout, but no branch",
         ),
         (
             {"branches": {"general": BRANCHES["general"]}, "schedule": {"kind": "velocity"}},
@@ -719,31 +718,6 @@ def test_an_unused_raft_weight_is_rejected() -> None:
     raft = {"kind": "raft", "pool": "medical", "teacher": "general", "weight": 0.5}
     (line,) = error_lines(camopd_tree(algorithm=raft | {"balance": "ema"}))
     assert line.startswith("  algorithm.weight: found 0.5")
-
-
-def test_kept_graph_selection_rejects_incompatible_settings() -> None:
-    algorithm = camopd_tree()["algorithm"] | {"selection": "kept_graph"}
-    parallel = {"pp": 2, "ep": 2, "recompute": "full"}
-    lora = {"rank": 8, "alpha": 16, "dropout": 0.1}
-    lines = error_lines(
-        camopd_tree(
-            algorithm=algorithm, parallel=parallel, student={"path": "student", "lora": lora}
-        )
-    )
-    assert_messages(
-        lines,
-        r"^  parallel\.pp: \D*2 .*kept_graph\D*1$",
-        r"^  parallel\.ep: \D*2 .*kept_graph\D*1$",
-        r"^  parallel\.recompute: .*full .*kept_graph.*none.*selective",
-        r"^  student\.lora\.dropout: \D*0\.1 .*kept_graph\D*0$",
-    )
-
-
-def test_kept_graph_with_routing_replay_rejects_recomputation() -> None:
-    algorithm = camopd_tree()["algorithm"] | {"selection": "kept_graph"}
-    changes = {"parallel": {"recompute": "selective"}, "rollout": {"replay_routing": True}}
-    (line,) = error_lines(camopd_tree(algorithm=algorithm, **changes))
-    assert re.match(r"  parallel\.recompute: .*selective .*kept_graph.*rollout\.", line), line
 
 
 def test_the_student_gets_a_separate_scoring_pass_only_when_needed() -> None:

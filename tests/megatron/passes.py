@@ -26,7 +26,6 @@ STUDENT_MODEL, OTHER_MODEL = "qwen3_untied", "llama3_untied"
 RECOVERING = BranchConfig(pool="p", teacher="other", scale=2.0)
 PRESERVING = BranchConfig(pool="p", teacher="same", role="preserve")
 ALL = MopdConfig(branches={"recovering": RECOVERING, "preserving": PRESERVING})
-SOME = MopdConfig(branches={"recovering": RECOVERING.model_copy(update={"mass": 0.6})})
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -40,34 +39,27 @@ class Step:
 
 
 def compare_passes(directory: Path, layouts: Mapping[str, Layout]) -> dict[str, dict[str, float]]:
-    """Largest differences over two steps and all ranks, by layout and what stands for two passes."""
+    """Largest differences over two steps and all ranks, by layout."""
     from tests.tiny import mopd_of  # takes transformers along
 
-    pairs = {
-        "one pass": (replace(mopd_of(ALL), scores_student=True), mopd_of(ALL)),
-        "kept graph": (
-            mopd_of(SOME),
-            mopd_of(SOME.model_copy(update={"selection": "kept_graph"})),
-        ),
-    }
+    algorithms = replace(mopd_of(ALL), scores_student=True), mopd_of(ALL)
     found = {}
     for name, layout in layouts.items():
         models = models_for(directory, layout)
-        for what, algorithms in pairs.items():
-            two, one = (_steps(models, layout, algorithm) for algorithm in algorithms)
-            steps = list(zip(two, one, strict=True))
-            assert all(a.selected == b.selected for a, b in steps)
-            found[f"{name}, {what}"] = worst(
-                {
-                    "loss": max(abs(a.loss - b.loss) for a, b in steps),
-                    "grad norm": max(abs(a.grad_norm / b.grad_norm - 1) for a, b in steps),
-                    "logprob": max(
-                        float(np.abs(x - y).max(initial=0.0))
-                        for a, b in steps
-                        for x, y in zip(a.logprobs, b.logprobs, strict=True)
-                    ),
-                }
-            )
+        two, one = (_steps(models, layout, algorithm) for algorithm in algorithms)
+        steps = list(zip(two, one, strict=True))
+        assert all(a.selected == b.selected for a, b in steps)
+        found[f"{name}, one pass"] = worst(
+            {
+                "loss": max(abs(a.loss - b.loss) for a, b in steps),
+                "grad norm": max(abs(a.grad_norm / b.grad_norm - 1) for a, b in steps),
+                "logprob": max(
+                    float(np.abs(x - y).max(initial=0.0))
+                    for a, b in steps
+                    for x, y in zip(a.logprobs, b.logprobs, strict=True)
+                ),
+            }
+        )
     return found
 
 
@@ -82,7 +74,7 @@ def _steps(directory: Path, layout: Layout, algorithm: "Mopd") -> list[Step]:
         (own_R + noise.normal(0, 0.4, len(own_R))).astype(np.float32)
         for own_R in engine.score(STUDENT, spans)
     ]
-    recovering = spans[:4] if len(algorithm.branches) > 1 else spans
+    recovering = spans[:4]
     steps = []
     for _ in range(2):
         scored = scored_by(engine, "same", "preserving", spans)

@@ -171,17 +171,6 @@ def test_a_fused_forward_pass_matches_separate_scoring_and_training_passes(
     assert found == {"loss": 0.0, "grad norm": 0.0, "logprob": 0.0}
 
 
-@pytest.mark.parametrize("name", IN_ONE_PASS)
-@pytest.mark.needs("passes")
-def test_a_step_from_kept_graphs_matches_a_second_forward_pass(
-    name: str, measured: Measured
-) -> None:
-    """To rounding, which Adam's first steps enlarge: one text's products have another shape than those
-    of a packed micro-batch."""
-    found = measured(world_size(LAYOUTS[name][0]))["passes"][f"{name}, kept graph"]
-    assert max(found.values()) <= 1e-4
-
-
 @pytest.mark.needs("host growth")
 def test_a_rank_holds_no_more_than_its_share_on_the_host(measured: Measured) -> None:
     """TP 2 x DP 2 in fp32. One more copy of the states or of the tables would exceed the limits."""

@@ -164,17 +164,6 @@ def test_a_shared_prefix_counts_once_per_micro_batch(responses: int, computed: i
     )
 
 
-def test_a_kept_graph_costs_only_a_backward_pass_without_prefix_sharing() -> None:
-    def passes_s(selection: str, *, shares: bool) -> float:
-        algorithm = camopd_tree()["algorithm"] | {"selection": selection}
-        asked = job(1, 2, algorithm=algorithm, batch={"responses": 4, "share_prefixes": shares})
-        asked = replace(asked, lengths=Lengths(prompt=80, response=20, longest=20))
-        return step_seconds(asked)["train"] - step_seconds(replace(asked, kept=0))["train"]
-
-    backward_s = passes_s("scored", shares=False) * 2 / 3
-    assert passes_s("kept_graph", shares=True) == pytest.approx(backward_s)
-
-
 def test_an_unplanned_phase_that_took_time_shows_an_estimation_error() -> None:
     planned = {"rollout": 0.0, "publish": 0.0, "train": 3.0}
     table = _phases(planned, {"rollout": 2.0, "publish": 1e-6, "train": 2.0})
@@ -195,9 +184,7 @@ def test_the_layout_that_is_suggested_fits_and_is_no_slower() -> None:
 
 
 def test_suggested_layouts_are_valid_configs() -> None:
-    """Graphs that wait for the choice allow no full recomputation and one pipeline stage."""
-    algorithm: Tree = camopd_tree()["algorithm"] | {"selection": "kept_graph"}
-    best = quickest(job(1, 8, algorithm=algorithm, batch={"size": 16}))
+    best = quickest(job(1, 8, batch={"size": 16}))
     assert best is not None
     assert not list(best.config.contradictions())
 
@@ -491,13 +478,6 @@ def test_invalid_options_give_a_one_line_error_naming_the_option(
     assert run_cli("new", "camopd", *arguments) == 2
     (line,) = capsys.readouterr().err.splitlines()
     assert re.search(problem, line), line
-
-
-def test_kept_graphs_hold_the_activations_of_a_whole_step() -> None:
-    scored = job(2, 8)
-    algorithm = scored.config.algorithm.model_copy(update={"selection": "kept_graph"})
-    kept = replace(scored, config=scored.config.model_copy(update={"algorithm": algorithm}))
-    assert trainer_memory(kept)["activations"] > 5 * trainer_memory(scored)["activations"]
 
 
 def test_plan_names_a_layout_that_the_model_does_not_support(capsys):

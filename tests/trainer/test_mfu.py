@@ -79,12 +79,6 @@ def test_model_flops_agree_with_pytorchs_count_for_the_transformers_model(meter,
     assert counted == pytest.approx(expected, rel=0.005)
 
 
-def test_a_forward_pass_that_ran_during_scoring_is_not_counted(meter):
-    kept_graph = camopd_tree()["algorithm"] | {"selection": "kept_graph"}
-    backward_only = meter(H100, algorithm=kept_graph).model_flops([sequence(100)])
-    assert backward_only == pytest.approx(2 / 3 * meter(H100).model_flops([sequence(100)]))
-
-
 @pytest.mark.parametrize("device_name", [None, "NVIDIA GeForce RTX 4090"])
 def test_cpus_and_unknown_gpus_log_no_mfu_against_the_peak(meter, device_name):
     assert meter(device_name).metrics([sequence(100)], seconds=1.0).keys() == {"train/mfu"}

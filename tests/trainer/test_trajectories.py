@@ -68,7 +68,6 @@ TOP_K = {"loss": {"kind": "top_k", "size": K}}
 CASES = {
     "without a scoring pass": (sampled, {}),
     "selected": (sampled, {"branch": {"mass": 0.6}, "normalise": "token"}),
-    "kept graphs": (sampled, {"branch": {"mass": 0.6}, "selection": "kept_graph"}),
     "baseline": (with_baseline, {"advantage": {"baseline": True}}),
     "full vocabulary": (reverse_kl, {"loss": {"kind": "reverse_kl"}}),
     "top k": (top_k, TOP_K),

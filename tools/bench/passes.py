@@ -35,7 +35,6 @@ MODES: Mapping[str, tuple[str, str, bool]] = {
     "MOPD, one pass": ("mopd/medical", "scored", False),
     "CaMOPD, selection: scored": ("camopd/medical", "scored", True),
     "CaMOPD, selection: rollout": ("camopd/medical", "rollout", False),
-    "CaMOPD, selection: kept_graph": ("camopd/medical", "kept_graph", True),
 }
 """Name -> configuration, selection, and whether the student is scored before the step."""
 SHARING = {"a system prompt of 24 tokens": (24, 24), "4 responses a prompt": (4, PROMPT)}
