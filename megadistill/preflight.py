@@ -527,7 +527,7 @@ def _overlap_problems(config: RunConfig) -> list[str]:
     if rollout is None or not rollout.max_staleness:
         return []
     limits = {"rollout.placement colocated": 0} if rollout.placement == "colocated" else {}
-    if config.evaluate.probe.every and not rollout.is_continuous:
+    if config.evaluate.gradients.every and not rollout.is_continuous:
         limits["evaluate.gradients"] = 1
     if isinstance(algorithm, DistillationConfig) and algorithm.needs_rollouts:
         is_sampled = algorithm.loss.kind in SAMPLED or algorithm.rewarded_pools

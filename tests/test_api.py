@@ -115,7 +115,7 @@ def test_preflight_reports_what_the_cli_does_before_anything_is_written(
 ):
     file = tmp_path / "run.yaml"
     file.write_text(yaml.safe_dump(config.model_dump(mode="json")))
-    overrides = ["teachers.general.path=./gone", "checkpoint.on_export={verb: evaluate}"]
+    overrides = ["teachers.general.path=./gone", "checkpoint.on_export={command: evaluate}"]
     with pytest.raises(ConfigError) as raised:
         start(file if as_file else config, overrides)
     keys = [problem.partition(":")[0] for problem in raised.value.problems]
@@ -290,7 +290,7 @@ def test_cancel_does_not_claim_success_if_slurm_fails(run_dir, queue, tmp_path, 
 
 @pytest.mark.integration
 def test_cancel_ends_the_jobs_of_a_campaign(queue, tmp_path, capsys):
-    stage = {"verb": "config", "args": ["schema"]}
+    stage = {"command": "config", "args": ["schema"]}
     stages = {"first": stage, "second": stage | {"needs": ["first"]}}
     file = tmp_path / "small.yaml"
     file.write_text(yaml.safe_dump({"name": "small", "runs_dir": str(tmp_path), "stages": stages}))

@@ -220,7 +220,7 @@ def test_missing_models_are_found_before_anything_starts(
 def test_an_invalid_on_export_command_is_reported_before_anything_starts(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    tree = camopd_tree(checkpoint={"on_export": {"verb": "evaluate", "config": "eval.yaml"}})
+    tree = camopd_tree(checkpoint={"on_export": {"command": "evaluate", "config": "eval.yaml"}})
     assert run_cli("train", write(tmp_path / "run.yaml", tree)) == 2
     assert "\n  checkpoint.on_export: " in capsys.readouterr().err
 
@@ -432,7 +432,7 @@ def test_config_check_reads_the_files_of_campaigns_and_studies(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     run = write(tmp_path / "run.yaml", camopd_tree())
-    stage = {"verb": "train", "config": run, "args": ["steps=none"]}
+    stage = {"command": "train", "config": run, "args": ["steps=none"]}
     stages = {"right": stage | {"args": []}, "wrong": stage, "gone": stage | {"config": "no.yaml"}}
     campaign = write(tmp_path / "campaign.yaml", {"name": "a", "stages": stages})
     methods = {"right": [run], "wrong": [run, "steps=none"]}
@@ -450,7 +450,7 @@ def test_config_check_reads_a_sweep_as_its_first_run(
     run, more = write(tmp_path / "run.yaml", camopd_tree()), tmp_path / "more.yml"
     more.write_text("steps: 3")
     args = ["name=sweep-{shard}", "seed={shard}", str(more)]
-    sweep = {"verb": "train", "config": run, "args": args, "array": 2}
+    sweep = {"command": "train", "config": run, "args": args, "array": 2}
     campaign = write(tmp_path / "campaign.yaml", {"name": "a", "stages": {"sweep": sweep}})
     assert run_cli("config", "check", campaign) == 0
     more.write_text("steps: none")
@@ -579,7 +579,7 @@ def test_an_os_error_gives_a_one_line_message(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     (tmp_path / "file").touch()
-    tree = {"name": "small", "stages": {"one": {"verb": "config", "args": ["schema"]}}}
+    tree = {"name": "small", "stages": {"one": {"command": "config", "args": ["schema"]}}}
     config = tmp_path / "campaign.yaml"
     config.write_text(yaml.safe_dump(tree))
     below_a_file = ["campaign", str(config), "--local", f"runs_dir={tmp_path}/file"]

@@ -86,7 +86,7 @@ def test_an_endpoint_is_contacted_only_on_request(tmp_path, server, monkeypatch)
     ("reply", "settings", "expected"),
     [
         ((401, "wrong key"), {}, "wrong key"),
-        ((400, "no such field"), {"give_up_alike": 1}, "no such field"),
+        ((400, "no such field"), {"max_repeated_errors": 1}, "no such field"),
         ((503, "loading"), {}, "loading"),
         ((200, "<html>"), {}, "not a chat completion"),
         (5.0, {"timeout_s": 0.2}, "0.2 s"),

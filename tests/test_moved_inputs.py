@@ -161,7 +161,7 @@ def test_a_small_tensor_of_a_large_file_changes_the_hash(monkeypatch):
 
 
 def test_a_campaign_keeps_a_training_stage_whose_models_have_moved(tmp_path):
-    stages = {"train": {"verb": "train", "config": "run.yaml"}}
+    stages = {"train": {"command": "train", "config": "run.yaml"}}
     campaign = parse(CampaignConfig, {"name": "campaign", "stages": stages})
 
     def digest(root):

@@ -439,7 +439,7 @@ def test_disk_space_must_be_free_for_the_checkpoints_of_this_model(
     spec = read_spec(models / "domain")
     assert spec.num_parameters == 43_552
     tree = tree_on(models, runs_dir=str(models / "not" / "yet"))
-    tree["rollout"] = tree["rollout"] | {"publish": sync}
+    tree["rollout"] = tree["rollout"] | {"weight_sync": sync}
     needed = 43_552 * (3 * 14 + copies * 2)
     free_space(monkeypatch, needed)
     assert not problems(tree)

@@ -11,7 +11,7 @@ from megadistill.algorithms.mopd import SCORES
 from megadistill.config import ConfigError, EvaluateConfig, algorithm, data, parse
 from megadistill.config.distillation import BranchConfig
 from megadistill.data import sources
-from tests.tiny import Tree, camopd_tree, decisions, raft_tree, sft_tree
+from tests.tiny import Tree, camopd_tree, decisions, raft_tree, sft_tree, vanilla_mopd
 
 BRANCHES: Tree = {
     "general": {"pool": "general", "teacher": "general"},
@@ -19,7 +19,7 @@ BRANCHES: Tree = {
 }
 TREES = {
     "sft": sft_tree(),
-    "mopd": camopd_tree(algorithm={"kind": "mopd"} | BRANCHES),
+    "mopd": camopd_tree(algorithm=vanilla_mopd()),
     "camopd": camopd_tree(algorithm={"kind": "camopd"} | BRANCHES),
     "raft": raft_tree(),
 }

@@ -124,6 +124,16 @@ def make_config(tree: Tree | None = None) -> RunConfig:
     return parse(RunConfig, camopd_tree() if tree is None else tree)
 
 
+def vanilla_mopd(general_share: float = 0.5, **domain: Any) -> Tree:
+    """The `algorithm` of MOPD with two mixed branches; `domain` changes the second."""
+    branches = {"general": {"pool": "general", "teacher": "general", "role": "recover"}}
+    shares = None
+    if general_share < 1:
+        branches["domain"] = {"pool": "medical", "teacher": "domain", "role": "preserve", **domain}
+        shares = {"general": general_share, "domain": 1 - general_share}
+    return {"kind": "mopd", "branches": branches, "schedule": {"kind": "mixed", "shares": shares}}
+
+
 def raft_tree(**changes: Any) -> Tree:
     """The smallest RAFT run; `changes` replace whole top-level sections."""
     raft = {"kind": "raft", "pool": "medical", "teacher": "general", "top_k": 3}

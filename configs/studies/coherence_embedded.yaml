@@ -21,8 +21,8 @@ args:
   - batch.size=16
   - steps=8
   - evaluate.every=8
-  - evaluate.probe.every=4
-  - evaluate.probe.prompts=32
+  - evaluate.gradients.every=4
+  - evaluate.gradients.prompts=32
   - checkpoint.every=8
   - checkpoint.export=false
 concurrency: 1

@@ -134,7 +134,7 @@ def check_on_export(config: RunConfig) -> None:
     from megadistill.cli.application import check_words  # noqa: PLC0415
 
     config_file = [] if work.config is None else [work.config_name]
-    check_words("checkpoint.on_export", [work.verb, *config_file, *work.args])
+    check_words("checkpoint.on_export", [work.command, *config_file, *work.args])
 
 
 def custom_problems(config: RunConfig, *, models: bool = False) -> list[str]:
@@ -151,11 +151,11 @@ def custom_problems(config: RunConfig, *, models: bool = False) -> list[str]:
 
 def work_custom_problems(work: WorkConfig) -> list[str]:
     """Return the problems of the `kind: custom` sections in the config of a command."""
-    if work.config is None or work.verb not in ("train", "eval"):
+    if work.config is None or work.command not in ("train", "eval"):
         return []
     try:
         settings = work.read_config(work_overrides(work))
-        if work.verb == "train":
+        if work.command == "train":
             config = parse(RunConfig, settings)
             problems = extension_problems(config, pools=used_pools(config))
             return problems + _environment_problems(config, models=False)

@@ -58,7 +58,8 @@ def _check_teacher(name: str, config: TeacherEndpointConfig, context: int) -> No
 def _check_chat_model(section: str, name: str, config: EndpointConfig) -> None:
     """Ask for one short reply, with the client and the `extra_body` of real requests."""
     key = f"{section}.{name}"
-    limits = {"give_up_after": 2, "give_up_alike": 2}  # Report the failure itself, not a streak.
+    # Report the failure itself, not a streak.
+    limits = {"give_up_after": 2, "max_repeated_errors": 2}
     url = hide_in_text(config.base_url)
     try:
         asyncio.run(_ask(name, config.model_copy(update=_one_attempt(config) | limits)))

@@ -226,11 +226,11 @@ def _served_model_checks(section: str, models: Mapping[str, ChatModelConfig]) ->
 
 def _measured_model_checks(config: EvaluateConfig) -> Iterator[Check]:
     """Yield checks of the models that held-out metrics load themselves, without vLLM."""
-    teachers = {signal.teacher for signal in config.signals.values() if signal.kind != "nll"}
+    teachers = {one.teacher for one in config.heldout_metrics.values() if one.kind != "nll"}
     models = {f"systems.{name}": model for name, model in config.systems.items()}
     models |= {f"models.{name}": model for name, model in config.models.items() if name in teachers}
     for key, model in models.items():
-        if config.signals and isinstance(model, ServedConfig):
+        if config.heldout_metrics and isinstance(model, ServedConfig):
             yield partial(_open_model, f"{key}.path", model.path, check_model_weights)
 
 

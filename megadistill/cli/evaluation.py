@@ -56,7 +56,7 @@ def compare(
         float,
         Option(min=0.51, max=0.999, metavar="LEVEL", help="The level of the confidence intervals."),
     ] = 0.95,
-    most_holes: Annotated[
+    max_missing_fraction: Annotated[
         float,
         Option(
             "--max-missing-fraction",
@@ -72,5 +72,5 @@ def compare(
     from megadistill.evaluate.compare import parse_systems, write_tables
     from megadistill.evaluate.results import Rules
 
-    rules = Rules(confidence, most_holes)
+    rules = Rules(confidence, max_missing_fraction)
     print(write_tables(parse_systems(systems), Path(output), rules))

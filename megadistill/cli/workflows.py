@@ -70,7 +70,7 @@ def campaign_results(root: Path) -> str:
     texts = []
     for name in in_order(stages):
         stage = stages[name]
-        if stage.verb in ("refine", "eval") and stage.config is not None and not stage.array:
+        if stage.command in ("refine", "eval") and stage.config is not None and not stage.array:
             # The stage's config, its directory or its result may have been removed since.
             with suppress(ValueError, OSError), chdir(read_plan(root).directory):
                 settings = stage.read_config(work_overrides(stage))

@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any
 
 from megadistill.compat import format_1_shards
 from megadistill.compat.formats import FORMAT_FILE
+from megadistill.compat.renamed_settings import respelled
 from megadistill.config.core_yaml import read_yaml
 
 if TYPE_CHECKING:
@@ -127,7 +128,7 @@ def _old_digest(plan: StagePlan, needs: list[str]) -> str | None:
 
     def digest_with(settings: Any) -> str:
         inputs = [format_1_shards.fingerprint(Path(path)) for path in plan.config.inputs]
-        work = {"verb": plan.hashed.verb, "args": plan.hashed.args, "array": plan.config.array}
+        work = {"verb": plan.hashed.command, "args": plan.hashed.args, "array": plan.config.array}
         return content_hash(work | {"config": settings, "inputs": inputs, "needs": needs})
 
     # The stored files are read as YAML 1.1, which is how 0.1 wrote and hashed them.
@@ -144,7 +145,7 @@ def _old_digest(plan: StagePlan, needs: list[str]) -> str | None:
         return digest_with(None)
     for file in sorted((plan.root / "configs").glob(f"{plan.name}-*.yaml")):
         digest = digest_with(read_yaml(file.read_text("utf-8")))
-        if file.stem == f"{plan.name}-{digest}" and read_tree(file) == plan.settings:
+        if file.stem == f"{plan.name}-{digest}" and respelled(read_tree(file)) == plan.settings:
             return digest
     return None
 

@@ -7,9 +7,13 @@ Every step can be repeated, and the format number is written last. An interrupte
 therefore completed by the next command.
 """
 
+import json
 from pathlib import Path
 
+from ruamel.yaml import YAML
+
 from megadistill.compat.changed_defaults import has_trained
+from megadistill.compat.format_1_shards import keep_measured_rows
 from megadistill.compat.formats import (
     CURRENT_FORMAT,
     FORMAT_FILE,
@@ -19,10 +23,12 @@ from megadistill.compat.formats import (
     read_format,
 )
 from megadistill.compat.kept_defaults import MARKERS, keep_defaults, kept_defaults
+from megadistill.compat.renamed_settings import respell, respelled
 from megadistill.compat.stored_commands import StoredCommands
 from megadistill.compat.stored_configs import current_config, read_as_stored
 from megadistill.config.core_yaml import write_yaml
-from megadistill.support.atomic import write_atomic
+from megadistill.support.atomic import atomic_file, write_atomic
+from megadistill.support.json_files import read_json
 
 
 def migrate(root: Path) -> None:
@@ -64,12 +70,42 @@ def forget_unused_rows(root: Path) -> None:
         (root / "state" / "data.json").unlink(missing_ok=True)
 
 
+def respell_pipeline_configs(root: Path) -> None:
+    """Step 5: respell the configs that a pipeline lets users edit, and its records of them."""
+    if not (root / "decisions").is_dir():
+        return
+    editor = YAML()  # The round-trip mode keeps comments.
+    editor.preserve_quotes = True
+    for file in sorted(root.glob("configs/*.yaml")):
+        if respelled(stored := read_as_stored(file)) != stored:
+            respell(document := editor.load(file))
+            with atomic_file(file) as temporary:
+                editor.dump(document, temporary)
+    for file in sorted(root.glob("decisions/*-config.json")):
+        if (current := respelled(record := read_json(file))) != record:
+            write_atomic(file, json.dumps(current, indent=1))
+
+
 def reopen_answers(root: Path) -> None:
-    """Step 5: mark the answers of an evaluation that were misread, so that they are retried."""
+    """Step 6: mark the answers of an evaluation that were misread, so that they are retried."""
     if (root / "config.yaml").exists() and (root / "stages" / "generate").is_dir():
         from megadistill.compat.format_7_answers import reopen_misread_answers  # noqa: PLC0415 - it imports the evaluation
 
         reopen_misread_answers(root)
 
 
-STEPS = (record_defaults, record_commands, rewrite_configs, forget_unused_rows, reopen_answers)
+def keep_diagnosis(root: Path) -> None:
+    """Step 7: keep the rows by which the statistics of a refinement of format 1 are recognized."""
+    if read_format(root) is None:
+        keep_measured_rows(root)
+
+
+STEPS = (
+    record_defaults,
+    record_commands,
+    rewrite_configs,
+    forget_unused_rows,
+    respell_pipeline_configs,
+    reopen_answers,
+    keep_diagnosis,
+)

@@ -13,6 +13,7 @@ from typing import TypeVar
 from megadistill.compat.formats import CURRENT_FORMAT, read_format
 from megadistill.compat.kept_defaults import kept_defaults
 from megadistill.compat.renamed_commands import respelled_command
+from megadistill.compat.renamed_settings import respelled_override
 from megadistill.compat.stored_configs import read_as_stored
 from megadistill.config.merging import REPLACE
 from megadistill.config.work import WorkConfig
@@ -47,12 +48,12 @@ class StoredCommands:
         """Return the work of a stage as it is run today."""
         if self._merges and name not in self._hashed:
             return work
-        return _with_line(work, self._respelled([work.verb, *work.args]))
+        return _with_line(work, self._respelled([work.command, *work.args]))
 
     def hashed(self, name: str, work: Work) -> Work:
         """Return the `current` work of a stage as it is hashed."""
         line = self._hashed.get(name)
-        is_same = line is not None and self._respelled(line) == [work.verb, *work.args]
+        is_same = line is not None and self._respelled(line) == [work.command, *work.args]
         return _with_line(work, line) if line and is_same else work
 
     def _stored_lines(self) -> Iterator[tuple[str, list[str]]]:
@@ -62,7 +63,7 @@ class StoredCommands:
     def _respelled(self, line: Sequence[str]) -> list[str]:
         """Spell a command line as today's. Doing so again changes nothing."""
         words: list[str] = []
-        for word in respelled_command(line):
+        for word in map(respelled_override, respelled_command(line)):
             match = None if self._merges or REPLACE in word else _MAPPING_OVERRIDE.fullmatch(word)
             if match and words[-1] != f"{match[1]}=null":  # Up to 0.6, it replaced the section.
                 words.append(f"{match[1]}=null")
@@ -71,4 +72,4 @@ class StoredCommands:
 
 
 def _with_line(work: Work, line: Sequence[str]) -> Work:
-    return work.model_copy(update={"verb": line[0], "args": list(line[1:])})
+    return work.model_copy(update={"command": line[0], "args": list(line[1:])})

@@ -8,8 +8,9 @@ from pathlib import Path
 from typing import Any
 
 from megadistill.compat.changed_defaults import with_old_defaults
-from megadistill.compat.formats import CURRENT_FORMAT, is_config_of_run, read_format
+from megadistill.compat.formats import CURRENT_FORMAT, is_config_of_run, is_stored, read_format
 from megadistill.compat.kept_defaults import kept_defaults
+from megadistill.compat.renamed_settings import respelled
 
 TOLERATED_CONFLICTS = ("signal_seconds:", "optimizer.warmup_steps:", "checkpoint.export_every:")
 """The conflicts between settings that 0.1 did not reject, so that its runs may have them."""
@@ -28,6 +29,9 @@ def read_as_stored(file: Path) -> dict[str, Any]:
 
 def current_config(file: Path, tree: dict[str, Any]) -> dict[str, Any]:
     """Return the settings that were read from `file`, which are unchanged unless it is stored."""
+    # A study's saved results may have neither a format number nor a `state`.
+    if is_stored(file) or (file.name == "config.yaml" and file.with_name("metrics.jsonl").exists()):
+        tree = respelled(tree)
     return _with_run_defaults(file.parent, tree) if is_config_of_run(file) else tree
 
 

@@ -3,7 +3,7 @@
 from collections.abc import Collection, Iterator, Mapping
 from typing import Annotated, ClassVar, Literal, cast
 
-from pydantic import Discriminator, Field, Tag, model_validator
+from pydantic import Discriminator, Field, Tag
 
 from megadistill.config.custom import CustomConfig, ImportPath
 from megadistill.config.distillation import (
@@ -436,36 +436,6 @@ class MopdConfig(DistillationConfig):
     """Which branches each step draws prompts from, and how many."""
 
     branch_key = "branches.{}"
-
-    @model_validator(mode="before")
-    @classmethod
-    def _two_branches(cls, tree: object) -> object:
-        """Translate version 0.1's `general`, `domain` and `general_share` to `branches`."""
-        roles = {"general": "recover", "domain": "preserve"}
-        if not isinstance(tree, dict) or not tree.keys() & {*roles, "general_share"}:
-            return tree
-        tree = dict(tree)
-        if "branches" in tree:
-            old = next(key for key in (*roles, "general_share") if key in tree)
-            raise ValueError(f"{old}: cannot be combined with `branches`. Use `branches` only.")
-        for name in roles.keys() & tree.keys():
-            if not isinstance(tree[name], dict):
-                raise ValueError(f"{name}: found {tree[name]!r}, expected a mapping of settings")
-            if extra := sorted(map(str, tree[name].keys() - {"pool", "teacher"})):
-                raise ValueError(
-                    f"{name}.{extra[0]}: only pool and teacher are allowed here. For other "
-                    f"settings, move the branch to `branches.{name}`."
-                )
-        share = tree.pop("general_share", 0.5)
-        if type(share) not in (int, float) or not 0 < share <= 1:
-            raise ValueError(
-                f"general_share: found {share!r}, expected a number above 0 and at most 1"
-            )
-        branches = {n: {"role": role, **tree.pop(n)} for n, role in roles.items() if n in tree}
-        if share == 1.0:
-            branches.pop("domain", None)
-        shares = {"general": share, "domain": 1 - share} if len(branches) > 1 else None
-        return {"branches": branches, "schedule": {"kind": "mixed", "shares": shares}} | tree
 
     def all_branches(self) -> Mapping[str, BranchConfig]:
         return self.branches

@@ -22,7 +22,7 @@ COLOCATED_FRACTION = 0.6
 MAX_COLOCATED_FRACTION = 0.7
 MIN_ROLLOUT_NODES = 2
 DERIVED = {
-    "rollout": ("placement", "engines", "tp", "memory_fraction", "publish"),
+    "rollout": ("placement", "engines", "tp", "memory_fraction", "weight_sync"),
     "parallel": ("tp", "sequence_parallel"),
     "cluster": ("rollout_nodes",),
 }
@@ -130,7 +130,8 @@ def _derive(request: _Request) -> Settings:
         return trainers | _separate_engines(request, rollout)
     engines, tp = _colocated_engines(request.cluster, rollout)
     shared = {"placement": "colocated", "memory_fraction": COLOCATED_FRACTION}
-    return trainers | {"rollout": {"engines": engines, "tp": tp, "publish": "broadcast", **shared}}
+    rollout = {"engines": engines, "tp": tp, "weight_sync": "broadcast", **shared}
+    return trainers | {"rollout": rollout}
 
 
 def _colocates(request: _Request, rollout: RolloutConfig) -> bool:

@@ -101,7 +101,7 @@ def reward_problems(config: RunConfig) -> Iterator[str]:
                 f"batch.responses: found 1, expected at least 2, because {key} compares each "
                 "response with the others to the same prompt"
             )
-        if branch.rewards and config.evaluate.probe.every:
+        if branch.rewards and config.evaluate.gradients.every:
             yield (
                 f"evaluate.gradients: samples one response per prompt, so it cannot measure {key}. "
                 "Set `every` to 0."

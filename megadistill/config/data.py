@@ -181,7 +181,7 @@ class DataConfig(Config):
     """Fraction of each pool that is held out from training."""
     split: Literal["content", "id"] | None = added_setting(None)
     """Whether a hash of a record's text or of its ID decides if it is held out. If unset, it is the
-    text, except in runs that version 0.1 or 0.2 started.
+    text, except in work that began with another split.
     """
     enable_thinking: bool | None = None
     """Passed to chat templates that support a thinking mode. If unset, the template's default

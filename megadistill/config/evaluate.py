@@ -3,7 +3,7 @@
 from collections.abc import Iterator
 from typing import Annotated, Literal
 
-from pydantic import BeforeValidator, Field
+from pydantic import Field
 
 from megadistill.config.custom import CustomConfig, ImportPath, Kwargs
 from megadistill.config.data import DataConfig, Source
@@ -21,11 +21,8 @@ from megadistill.config.inference import ChatModelConfig, ServedConfig
 from megadistill.config.matching import MATCH_KINDS, MatchConfig, MatchOptions
 from megadistill.config.staged import StagedConfig
 
-Sandbox = Annotated[
-    Literal["bubblewrap", "none"],
-    BeforeValidator(lambda word: "bubblewrap" if word == "namespaces" else word),
-]
-"""The sandbox for model-written programs. `namespaces` is an older name for `bubblewrap`."""
+Sandbox = Literal["bubblewrap", "none"]
+"""The sandbox for model-written programs."""
 
 
 class CustomBenchmark(CustomConfig):
@@ -192,7 +189,7 @@ class EvaluateConfig(StagedConfig):
     `extra_body.chat_template_kwargs.enable_thinking` sets a model's thinking mode."""
     benchmarks: dict[Name, BenchmarkConfig]
     """The benchmarks by name."""
-    signals: dict[Name, SignalConfig] = Field(default_factory=dict)
+    heldout_metrics: dict[Name, SignalConfig] = Field(default_factory=dict)
     """Held-out KL divergences and likelihoods, which become columns of the same tables. This
     setting is also called `heldout_metrics`.
     """
@@ -235,7 +232,7 @@ class EvaluateConfig(StagedConfig):
             if name not in self.systems:
                 yield f"recorded: found {name!r}, expected one of `systems`"
         if not self.systems or not (
-            self.benchmarks or self.signals or self.external or self.recorded
+            self.benchmarks or self.heldout_metrics or self.external or self.recorded
         ):
             yield "systems and benchmarks: expected at least one of each"
         if self.external and self.sandbox != "none":
@@ -269,9 +266,9 @@ class EvaluateConfig(StagedConfig):
                 yield f"{key}.path: an environment needs your rows. Set `path`, `pool` or `source`."
             elif settings.environment.import_path:  # Its pool is split by all of a row's fields.
                 yield from (
-                    f"signals.{label}.pool: found {signal.pool!r}, whose tasks come from "
+                    f"heldout_metrics.{label}.pool: found {signal.pool!r}, whose tasks come from "
                     f"{key}.environment. Held-out metrics cannot play them; use another pool."
-                    for label, signal in self.signals.items()
+                    for label, signal in self.heldout_metrics.items()
                     if signal.pool == settings.pool
                 )
 
@@ -282,15 +279,16 @@ class EvaluateConfig(StagedConfig):
             for name, model in {**self.models, **self.systems}.items()
             if isinstance(model, ServedConfig)
         }
-        if self.signals and not any(isinstance(s, ServedConfig) for s in self.systems.values()):
-            yield "signals: held-out metrics need at least one system of kind serve"
-        for name, signal in self.signals.items():
+        has_served = any(isinstance(s, ServedConfig) for s in self.systems.values())
+        if self.heldout_metrics and not has_served:
+            yield "heldout_metrics: held-out metrics need at least one system of kind serve"
+        for name, signal in self.heldout_metrics.items():
             if signal.pool not in pools:
-                yield f"signals.{name}.pool: found {signal.pool!r}, expected one of {pools}"
+                yield f"heldout_metrics.{name}.pool: found {signal.pool!r}, expected one of {pools}"
             if signal.teacher is not None and signal.teacher not in local:
                 yield (
-                    f"signals.{name}.teacher: found {signal.teacher!r}, expected one of "
+                    f"heldout_metrics.{name}.teacher: found {signal.teacher!r}, expected one of "
                     f"{sorted(local)}"
                 )
             if name in self.benchmarks:
-                yield f"signals.{name}: a benchmark has the same name. Rename one of them."
+                yield f"heldout_metrics.{name}: a benchmark has the same name. Rename one of them."

@@ -49,10 +49,9 @@ class EndpointConfig(Config):
     """Stop the shard after this many consecutive requests have failed all their attempts. It can
     then be rerun.
     """
-    give_up_alike: PositiveInt = 8
+    max_repeated_errors: PositiveInt = 8
     """Stop the shard, and report the last error, after this many consecutive requests are rejected
-    with the same status or this many consecutive judge replies cannot be parsed. Alias:
-    `max_repeated_errors`.
+    with the same status or this many consecutive judge replies cannot be parsed.
     """
     extra_body: dict[str, Any] = Field(default_factory=dict)
     """Additional JSON fields for every request, such as `{reasoning_effort: low}`. A field that is
@@ -85,8 +84,8 @@ class ServedConfig(Config):
     """Maximum number of attempts for a request."""
     give_up_after: PositiveInt = 5
     """Stop the shard after this many consecutive requests have failed all their attempts."""
-    give_up_alike: PositiveInt = 8
-    """Stop the shard after this many identical errors in a row. Alias: `max_repeated_errors`."""
+    max_repeated_errors: PositiveInt = 8
+    """Stop the shard after this many identical errors in a row."""
     start_timeout_s: PositiveFloat = 900.0
     """Time limit for the model to load, in seconds."""
     options: list[str] = Field(default_factory=list)

@@ -20,8 +20,8 @@ from megadistill.compat.formats import (
     is_config_of_run,
     is_stored,
 )
+from megadistill.compat.renamed_settings import renamed_key
 from megadistill.compat.stored_configs import TOLERATED_CONFLICTS, current_config
-from megadistill.config.aliases import ALIASES, add_to_schema, alias_at, resolve_aliases
 from megadistill.config.core_yaml import MAX_DEPTH, YamlError, read_yaml, write_yaml
 from megadistill.config.credentials import hide_in_text, secret_problems
 from megadistill.config.fields import Config, existing_path
@@ -88,7 +88,7 @@ def parse(
     Raises `ConfigError` for invalid values and, unless `unknown` is `ignore`, for unknown keys. The
     `stored` config of an existing run may have the conflicts that it was accepted with.
     """
-    tree = _resolve(tree, source)
+    tree = _unshared(tree)
     context = {"tolerated": TOLERATED_CONFLICTS if stored else ()}
     try:
         return kind.model_validate(tree, extra=unknown, context=context)
@@ -100,7 +100,7 @@ def parse(
                 f"file; expected keys such as {', '.join(kind.model_fields)}"
             ) from None
         problems = [line for problem in error.errors() for line in _describe(problem, tree, kind)]
-        raise ConfigError.listing(source, [_mention_alias(line) for line in problems]) from None
+        raise ConfigError.listing(source, problems) from None
 
 
 def dump(config: Config) -> str:
@@ -115,7 +115,6 @@ def json_schema(kind: type[Config]) -> dict[str, Any]:
     No key is required, because any of them may come from an included file.
     """
     schema: dict[str, Any] = _without_required_keys(kind.model_json_schema())
-    add_to_schema(schema)
     allow_marker(schema)
     files = {"anyOf": [{"type": "string"}, {"type": "array", "items": {"type": "string"}}]}
     include = files | {"description": "Files to merge first, with paths relative to this file."}
@@ -146,7 +145,7 @@ def config_path(path: str | Path) -> Path:
 
 def apply_overrides(tree: Mapping[str, Any], overrides: Overrides) -> dict[str, Any]:
     """Return a copy of the settings with each `key.path=value` or YAML file applied in turn."""
-    result: dict[str, Any] = _resolve(tree, "config")
+    result: dict[str, Any] = _unshared(tree)
     for override in override_strings(overrides):
         if override.endswith(FILES) and ("=" not in override or Path(override).exists()):
             result = _merge(result, _read_tree(config_path(override)), override)
@@ -212,12 +211,11 @@ def _without_required_keys(schema: Any) -> Any:
     return schema
 
 
-def _resolve(tree: Any, source: str, path: Sequence[str] = ()) -> Any:
-    """Resolve key aliases in a deep copy, which also separates what YAML anchors share."""
-    try:
-        return resolve_aliases(tree, path)
-    except ValueError as error:
-        raise ConfigError(f"{source}: {error}") from None
+def _unshared(tree: Any) -> Any:
+    """Return a deep copy, which also separates what YAML anchors share."""
+    if isinstance(tree, Mapping):
+        return {name: _unshared(value) for name, value in tree.items()}
+    return list(map(_unshared, tree)) if isinstance(tree, list) else tree
 
 
 def _read_tree(
@@ -257,7 +255,7 @@ def _read_file(path: Path) -> dict[str, Any]:
     if not isinstance(tree, dict):
         found = "nothing" if tree is None else json.dumps(tree, default=str)[:60]
         raise ConfigError(f"{path}: found {found}, expected a mapping of settings")
-    tree = current_config(path.absolute(), _resolve(tree, str(path)))
+    tree = current_config(path.absolute(), _unshared(tree))
     if (problems := secret_problems(tree)) and not is_stored(path.absolute()):
         raise ConfigError.listing(str(path), problems)
     return dict(tree)
@@ -296,7 +294,7 @@ def _apply_override(tree: dict[str, Any], override: str) -> None:
         raise ConfigError(f"override '{key[:40]}...': the key has more than {MAX_DEPTH} parts")
     section, path = _find_setting(tree, key, source)
     old = section[path[-1]]
-    new = _resolve(_read_value(text, source), source, path)
+    new = _unshared(_read_value(text, source))
     if problems := secret_problems({key: new}):
         raise ConfigError.listing("overrides", problems)
     # Merging an empty mapping would do nothing, so `key={}` can only be meant to empty the section.
@@ -316,8 +314,7 @@ def _find_setting(tree: dict[str, Any], key: str, source: str) -> tuple[Any, lis
                 raise ConfigError(f"{source}: {error}") from None
         else:
             name, key = _split_key(key, section)
-            alias = alias_at([*path, name])
-            path.append(alias.key if alias else name)
+            path.append(name)
             section.setdefault(path[-1], None)
         if not key:
             return section, path
@@ -372,17 +369,10 @@ def _quoted_words(text: str) -> list[str]:
     return re.findall("'([^']*)'", text)
 
 
-def _mention_alias(problem: str) -> str:
-    """Add a key's other name to a problem, since the user may have written that one."""
-    path = problem.partition(": ")[0].split(".")
-    for length in range(1, len(path) + 1):
-        if alias := alias_at(path[:length]):
-            return f"{problem} (`{alias.name}` is an alias of `{alias.key}`)"
-    return problem
-
-
 def _suggestion(keys: Sequence[str | int], tree: Any, root: type[Config]) -> str:
     """Suggest a similar key from the section's class. In a union, its `kind` chooses the class."""
+    if name := renamed_key(keys[:-1], keys[-1]):
+        return f"; it is now called {name}"
     for key in keys[:-1]:
         tree = tree[key]
     options = [getattr(one, "model_fields", {}) for one in _types_at(root, keys[:-1])]
@@ -392,7 +382,6 @@ def _suggestion(keys: Sequence[str | int], tree: Any, root: type[Config]) -> str
         if "kind" in fields and tree.get("kind") in get_args(fields["kind"].annotation)
     ]
     names = {name for fields in chosen or options for name in fields}
-    names |= {alias.name for alias in ALIASES if alias.applies_in(keys[:-1])}
     found = str(keys[-1])
     names.discard(found)
     abbreviations = [name for name in names if _initials(found) == name or _initials(name) == found]

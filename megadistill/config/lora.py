@@ -60,9 +60,9 @@ class LoraConfig(Config):
     """
     experts: bool = False
     """Adapt the experts of an MoE model. This is not implemented and must be false."""
-    publish: Form = "merged"
+    weight_sync: Form = "merged"
     """Weights to sync to the rollout engines: the full `merged` weights, or only the
-    `adapter`, which the engines apply on top of the frozen weights. Alias: `weight_sync`.
+    `adapter`, which the engines apply on top of the frozen weights.
     """
     export: Form = "merged"
     """Export a `merged` Hugging Face model, or an `adapter` directory that PEFT loads."""

@@ -177,8 +177,6 @@ class PrepareConfig(Config):
     """Base name of the output files: `NAME.jsonl`, `NAME.card.md` and `NAME.card.json`."""
     output_dir: str = "./data"
     """Directory for the output files."""
-    mirror: str | None = None
-    """Ignored. Downloads are kept in the Hugging Face cache (HF_HOME)."""
     seed: int = 0
     """Random seed."""
     recipe: RecipeConfig

@@ -17,10 +17,8 @@ class CarryConfig(Config):
 
     after: Fraction = 0.9
     """Fraction of a step's sequences that must finish before the rest are carried over."""
-    most: PositiveInt = 2
-    """Maximum number of times that a sequence is carried over. After that, the step waits for it.
-    Alias: `max_carries`.
-    """
+    max_carries: PositiveInt = 2
+    """Maximum number of times that a sequence is carried over. Then the step waits for it."""
 
 
 class RolloutConfig(LongTailConfig):
@@ -28,12 +26,12 @@ class RolloutConfig(LongTailConfig):
 
     engines: PositiveInt = 1
     """Number of engines."""
-    dealing: Literal["turns", "queue"] = "turns"
-    """How prompts are assigned to engines. Alias: `dispatch`.
+    dispatch: Literal["round_robin", "queue"] = "round_robin"
+    """How prompts are assigned to engines.
 
-    With `round_robin` (or `turns`), prompt i goes to engine i mod n and scoring waits for all
-    engines. This keeps CPU runs deterministic even in bf16, where results depend on which sequences
-    are batched together.
+    With `round_robin`, prompt i goes to engine i mod n and scoring waits for all engines. This
+    keeps CPU runs deterministic even in bf16, where results depend on which sequences are batched
+    together.
 
     With `queue`, which is meant for GPUs, any engine that has fewer than `max_num_seqs` sequences
     takes the next prompt, starting with the prompts whose previous responses were longest. Finished
@@ -61,8 +59,8 @@ class RolloutConfig(LongTailConfig):
     """Context length of the engines, in tokens. Defaults to `data.max_prompt_tokens` plus
     `max_tokens`.
     """
-    publish: Literal["auto", "broadcast", "ipc", "files"] = "auto"
-    """Weight sync: how updated weights reach the engines. Alias: `weight_sync`.
+    weight_sync: Literal["auto", "broadcast", "ipc", "files"] = "auto"
+    """How updated weights reach the engines.
 
     `broadcast` sends them over NCCL, or Gloo on CPUs. A colocated worker on the first trainer's GPU
     gets them through CUDA IPC. With `ipc`, all workers do, which requires a single node. `files`

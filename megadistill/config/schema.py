@@ -270,7 +270,7 @@ class BestConfig(Config):
                 yield f"keep_by: found {name!r}, expected one of {', '.join(self.metrics)}"
 
 
-class ProbeConfig(Config):
+class GradientsConfig(Config):
     """Gradient measurements for `mopd` and `camopd` runs.
 
     They show how coherent each branch's gradients are and how much the branches counteract each
@@ -304,8 +304,8 @@ class HeldoutEvalConfig(Config):
     same responses regardless of their seeds, and measure an identical starting model only once. By
     default, each run samples its own.
     """
-    probe: ProbeConfig = Field(default_factory=ProbeConfig)
-    """Gradient measurements during training. Alias: `gradients`."""
+    gradients: GradientsConfig = Field(default_factory=GradientsConfig)
+    """Gradient measurements during training."""
 
     @property
     def teachers(self) -> dict[str, str]:
@@ -525,8 +525,8 @@ class RunConfig(Config):
     def publishes_files(self) -> bool:
         """Whether weight sync goes through files."""
         assert self.rollout is not None
-        if self.rollout.publish != "auto":
-            return self.rollout.publish == "files"
+        if self.rollout.weight_sync != "auto":
+            return self.rollout.weight_sync == "files"
         return self.on_gpu and self.rollout.placement == "colocated"
 
     def contradictions(self) -> Iterator[str]:
@@ -547,7 +547,7 @@ class RunConfig(Config):
         yield from generation_problems(self)
         yield from reward_problems(self)
         yield from environment_problems(self)
-        if self.evaluate.probe.every and not isinstance(algorithm, DistillationConfig):
+        if self.evaluate.gradients.every and not isinstance(algorithm, DistillationConfig):
             yield f"evaluate.gradients: {algorithm.kind} has no branches; set `every` to 0"
         if self.optimizer.warmup_steps >= self.steps:
             yield (
@@ -602,7 +602,7 @@ def scoring_chunk_tokens(config: RunConfig, num_trainers: int) -> float:
     rollout, parallel = config.rollout, config.parallel
     assert rollout is not None
     algorithm = config.algorithm
-    needs_whole_batch = rollout.dealing == "turns" or rollout.placement == "colocated"
+    needs_whole_batch = rollout.dispatch == "round_robin" or rollout.placement == "colocated"
     if needs_whole_batch or algorithm.answers_in_context > 1:
         return math.inf
     dp_size = num_trainers // (parallel.tp * parallel.pp * parallel.cp)

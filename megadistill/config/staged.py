@@ -46,10 +46,10 @@ class StagedConfig(Config):
     """The current date that chat templates see, as YYYY-MM-DD. Defaults to the day the work
     started.
     """
-    most_holes: Annotated[float, Field(ge=0, le=1)] = 0.05
+    max_missing_fraction: Annotated[float, Field(ge=0, le=1)] = 0.05
     """Maximum fraction of answers without a score, because a request was rejected or failed or a
     judge's verdict could not be parsed. Above it, a benchmark reports the reason instead of a
-    score, and a refinement fails. Alias: `max_missing_fraction`.
+    score, and a refinement fails.
     """
 
     @property

@@ -118,10 +118,10 @@ class StudyConfig(Config):
     """
     concurrency: PositiveInt = 4
     """Maximum number of runs that train at the same time."""
-    figures: str | None = None
+    results_dir: str | None = None
     """Directory for the metrics and held-out texts of finished runs. If it is set, a run's weights
     and rollouts are deleted once its results and any benchmark scores are saved, and a run that has
-    results there is not repeated, even on another machine. Alias: `results_dir`.
+    results there is not repeated, even on another machine.
     """
     cluster: ClusterConfig = Field(default_factory=ClusterConfig)
     """Slurm settings, as in a campaign."""
@@ -129,7 +129,7 @@ class StudyConfig(Config):
     @property
     def kept(self) -> Path | None:
         """The results directory, with its path expanded."""
-        return None if self.figures is None else Path(resolve_path(self.figures))
+        return None if self.results_dir is None else Path(resolve_path(self.results_dir))
 
     def contradictions(self) -> Iterator[str]:
         if not self.methods:

@@ -8,7 +8,7 @@ from pydantic import Field
 from megadistill.config.fields import Config, NaturalInt, PositiveInt
 from megadistill.config.loading import apply_overrides, read_tree
 
-Verb = Annotated[str, Field(pattern=r"^[a-z][a-z-]*$")]
+Command = Annotated[str, Field(pattern=r"^[a-z][a-z-]*$")]
 NOT_WORK = ("campaign", "cancel", "doctor", "node", "shard", "status", "submit")
 """Commands that only start, watch or stop other work, and so cannot be a stage."""
 
@@ -46,10 +46,8 @@ class LimitsConfig(Config):
 class WorkConfig(LimitsConfig):
     """A megadistill command, or an array of them."""
 
-    verb: Verb
-    """The command to run, such as `train`, `refine`, `eval`, `convert` or `report`. Alias:
-    `command`.
-    """
+    command: Command
+    """The command to run, such as `train`, `refine`, `eval`, `convert` or `report`."""
     config: str | dict[str, Any] | None = None
     """The command's configuration: a file, or the settings themselves, without `include`. It is
     copied at submission, so later edits do not affect the job.
@@ -79,11 +77,11 @@ class WorkConfig(LimitsConfig):
         return apply_overrides(self.config, overrides)
 
     def contradictions(self) -> Iterator[str]:
-        if self.verb in NOT_WORK:
-            yield f"verb: found {self.verb!r}, which cannot run as a stage; use one such as 'train'"
-        if self.verb == "train" and self.config is None:
-            yield "verb: train needs `config`, the run's configuration file or settings"
-        if self.verb == "train" and self.array and not any(map(has_per_task_name, self.args)):
+        if self.command in NOT_WORK:
+            yield f"command: found {self.command!r}, which cannot be a stage; use one like 'train'"
+        if self.command == "train" and self.config is None:
+            yield "command: train needs `config`, the run's configuration file or settings"
+        if self.command == "train" and self.array and not any(map(has_per_task_name, self.args)):
             yield "args: an array of runs needs a `name=` argument that contains {shard}"
         if not self.array and any("{shard" in word for word in self.args):
             yield "args: found {shard}, which is only available when `array` is set"

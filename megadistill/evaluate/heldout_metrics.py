@@ -1,4 +1,4 @@
-"""Shards and table columns for an evaluation's held-out metrics (`signals` in the config).
+"""Shards and table columns for an evaluation's held-out metrics.
 
 The texts are a teacher's samples or the pool's reference answers. They are written once and shared
 by all systems, and the training engine scores them just as it does during training.
@@ -96,7 +96,7 @@ def text_arguments(
     with the first local system's tokenizer.
     """
     assert config.data is not None
-    signal = config.signals[name]
+    signal = config.heldout_metrics[name]
     signal_overrides: dict[str, str | None] = {"kind": "forward_kl"} if signal.teacher else {}
     if signal.chat_template == "shared":  # The texts are the same as if it were unset.
         signal_overrides["chat_template"] = None
@@ -185,13 +185,14 @@ def measure(directory: Path, arguments: HeldoutArguments) -> None:
         writer_tokenizer = load_tokenizer(writer.served.path)
         if writer_tokenizer.get_vocab() != tokenizer.get_vocab():
             raise ValueError(
-                f"signals: {system} and {writer.name} have different tokenizers, but held-out "
+                f"heldout_metrics: {system} and {writer.name} have different tokenizers, but "
+                "held-out "
                 "metrics require the same vocabulary"
             )
         if signal.kind != "nll":
             models.setdefault(writer.name, writer.served)
         texts[name] = read_rows_of(arguments.texts[name].outputs[0] / TEXTS)
-        key = f"signals.{name}.chat_template"
+        key = f"heldout_metrics.{name}.chat_template"
         is_own = signal.chat_template == "own"
         if signal.chat_template is None and tokenizer.chat_template:
             named = (writer.name, writer_tokenizer), (system, tokenizer)

@@ -103,7 +103,7 @@ class Evaluation:
 
     @property
     def rules(self) -> results.Rules:
-        return results.Rules(self.config.confidence, self.config.most_holes)
+        return results.Rules(self.config.confidence, self.config.max_missing_fraction)
 
     def file(self, name: str, files: Mapping[str, Path]) -> Path:
         """Return a benchmark's entry in `files`, or else write its rows or items to a file."""
@@ -213,12 +213,12 @@ class Evaluation:
 
     def measure(self, work: StagedWork) -> dict[Pair, Path]:
         """Add the held-out metric stages and return the file of each system and metric."""
-        if not self.config.signals:
+        if not self.config.heldout_metrics:
             return {}
         all_models = {**self.models, **self.systems}
         texts = {}
         writers = {}
-        for name in self.config.signals:
+        for name in self.config.heldout_metrics:
             text_arguments = heldout_metrics.text_arguments(
                 self.config, name, all_models, gpu=self.shard.gpu
             )
@@ -235,7 +235,7 @@ class Evaluation:
         for system in heldout_metrics.measured_systems(self.config):
             measure_arguments = heldout_metrics.HeldoutArguments(
                 system=all_models[system],
-                signals=self.config.signals,
+                signals=self.config.heldout_metrics,
                 writers=writers,
                 texts=upstream,
                 gpu=self.shard.gpu,
@@ -246,7 +246,7 @@ class Evaluation:
         return {
             (system, name): output / f"{name}.parquet"
             for system, output in zip(shards, stage.outputs, strict=True)
-            for name in self.config.signals
+            for name in self.config.heldout_metrics
         }
 
     def run_external(self, work: StagedWork) -> dict[Pair, Path]:
@@ -391,7 +391,7 @@ class Evaluation:
             if has_custom_name or benchmark.size is None:
                 facts["whole_set"] = settings.limit is None
             columns[name] = settings.resolved_kind(name), facts
-        for name, signal in self.config.signals.items():
+        for name, signal in self.config.heldout_metrics.items():
             columns[name] = signal.kind, {"title": heldout_metrics.title_of(signal)}
         return columns
 

@@ -174,7 +174,9 @@ class Judged:
 
 def no_item(row: Fields) -> Item:
     """Reject a row, for results that have no questions: held-out metrics and imported logs."""
-    raise ValueError("this benchmark has no questions; list it under `signals` or `recorded`")
+    raise ValueError(
+        "this benchmark has no questions; list it under `heldout_metrics` or `recorded`"
+    )
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -120,7 +120,7 @@ class Rules:
     """The confidence level, and the maximum fraction of missing answers that allows a score."""
 
     confidence: float = 0.95
-    most_holes: float = 0.05
+    max_missing_fraction: float = 0.05
 
 
 def estimate(seeds: Sequence[Scores], rules: Rules, *, is_share: bool) -> Estimate:
@@ -133,7 +133,7 @@ def estimate(seeds: Sequence[Scores], rules: Rules, *, is_share: bool) -> Estima
     interval = None
     if are_most(num_cut := sum(scores.num_cut_thoughts for scores in seeds), answers):
         remark = f"no score, {num_cut} of {answers} answers were truncated inside their thought"
-    elif holes.total() <= rules.most_holes * answers and weights_I.any():
+    elif holes.total() <= rules.max_missing_fraction * answers and weights_I.any():
         interval = stats.interval(
             values_SI, weights_I, seed=SEED, confidence=rules.confidence, shares=is_share
         )

@@ -70,7 +70,7 @@ def _problems(run: _Training, data: DataConfig) -> Iterator[str]:
 def _trainings(config: EvaluateConfig, data: DataConfig) -> Iterator[_Training]:
     """Describe the run of each system that is an export inside its run's directory."""
     names = [benchmark.pool for benchmark in config.benchmarks.values()]
-    names += [signal.pool for signal in config.signals.values()]
+    names += [signal.pool for signal in config.heldout_metrics.values()]
     measured = _split_sources(data.pools[name].model_dump() for name in names if name is not None)
     for name, system in config.systems.items():
         if not measured or not isinstance(system, ServedConfig):

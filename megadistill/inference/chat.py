@@ -410,7 +410,7 @@ class ChatModel:
     ) -> _Completion:
         """Send one request with the client's retries. Raises the same errors as `ask`.
 
-        The rejection of an optional request does not count toward `give_up_alike`.
+        The rejection of an optional request does not count toward `max_repeated_errors`.
         """
         failure = None
         try:
@@ -479,7 +479,7 @@ class ChatModel:
                 excerpt += CUT_IN_THOUGHT if reply.is_cut_in_thought else " (truncated)"
         if give_up:
             sort = "replies in a row could not be parsed"
-            self._unread.go_on(sort, excerpt, self.config.give_up_alike)
+            self._unread.go_on(sort, excerpt, self.config.max_repeated_errors)
         if failure is not None:
             raise failure
         return text
@@ -531,7 +531,7 @@ class ChatModel:
                 log.warning("%s: request rejected: %s", self.name, body)
                 sort = f"requests in a row were rejected with status {status}"
                 if not is_optional:
-                    self._unanswered.go_on(sort, body, self.config.give_up_alike)
+                    self._unanswered.go_on(sort, body, self.config.max_repeated_errors)
                 raise ChatError(ENDPOINT_REFUSED) from error
             if status not in RETRIED and status < 500:
                 raise ValueError(

@@ -101,7 +101,7 @@ def layout(
     """
     if second_component:
         _check_second_component(config, second_component)
-    if nodes > 1 and config.rollout and config.rollout.publish == "ipc":
+    if nodes > 1 and config.rollout and config.rollout.weight_sync == "ipc":
         raise ValueError(
             f"rollout.weight_sync: found ipc on {nodes} nodes, expected broadcast or files, "
             "because engines can map a trainer's memory only on the same node"

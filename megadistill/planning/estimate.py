@@ -325,7 +325,7 @@ def publish_s(job: PlannedJob) -> float:
     rate = hardware.storage if config.publishes_files or hardware.cores else hardware.network
     lora = config.student.lora
     published = float(job.student.num_parameters)
-    if lora is not None and lora.publish == "adapter":
+    if lora is not None and lora.weight_sync == "adapter":
         published *= job.trained
     return published * job.weight_bytes / rate
 
@@ -342,7 +342,7 @@ def _waiting_s(job: PlannedJob, seconds: Mapping[str, float]) -> float:
     )
     carry = None
     if rollout.tail == "carry":
-        carry = Carry(after=rollout.carry.after, most=rollout.carry.most)
+        carry = Carry(after=rollout.carry.after, max_carries=rollout.carry.max_carries)
     ahead = rollout.max_staleness
     score_s = seconds["score"]
     overlapped_s = _overlapped_share(job) * score_s
@@ -353,7 +353,7 @@ def _waiting_s(job: PlannedJob, seconds: Mapping[str, float]) -> float:
     after_s = trainer_s - overlapped_s
     if carry is None:
         period_s = blockwise_s(work, ahead, trainer_s, after_s)
-    elif rollout.dealing == "turns":  # Every step cuts the batch.
+    elif rollout.dispatch == "round_robin":  # Every step cuts the batch.
         period_s = batch_s(work, carry)
     else:
         period_s = continuous_s(work, carry, ahead, after_s)

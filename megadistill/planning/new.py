@@ -8,7 +8,6 @@ from pathlib import Path
 from typing import Any, Literal
 
 from megadistill.config import RunConfig, parse
-from megadistill.config.aliases import ALIASES
 from megadistill.config.core_yaml import read_yaml
 from megadistill.config.data import FileSource
 from megadistill.config.fields import Config
@@ -271,6 +270,5 @@ def _lacks_answer(record: Record) -> bool:
 def flow_style(section: Config, **kind: str) -> str:
     """Format a config section as one line of YAML, omitting default values."""
     settings = kind | section.model_dump(mode="json", exclude_defaults=True)
-    names = {alias.key: alias.name for alias in ALIASES}
-    texts = (f"{names.get(key, key)}: {yaml_value(value)}" for key, value in settings.items())
+    texts = (f"{key}: {yaml_value(value)}" for key, value in settings.items())
     return "{" + ", ".join(texts) + "}"

@@ -61,7 +61,7 @@ class Carry:
     """When a step stops waiting for responses; see `rollout.carry`."""
 
     after: float
-    most: int
+    max_carries: int
 
 
 @lru_cache(maxsize=256)
@@ -126,7 +126,7 @@ def continuous_s(work: Workload, carry: Carry, ahead: int, after_s: float) -> fl
 
     return max(
         period_s(float(np.quantile(lengths.quantiles, carry.after)), ahead + 1),
-        period_s(lengths.longest_of(work.count * work.engines), ahead + 1 + carry.most),
+        period_s(lengths.longest_of(work.count * work.engines), ahead + 1 + carry.max_carries),
         tokens_s + work.count * lengths.response / concurrency * weights_s,
     )
 
@@ -181,6 +181,6 @@ def _imbalance(work: Workload) -> float:
 def _carried_after(lengths: Lengths, carry: Carry) -> float:
     """Return the decoding steps after which a batch is cut, once the carried share is steady."""
     lengths_Q = lengths.quantiles
-    cuts_Q = lengths_Q.clip(min=lengths.longest / (carry.most + 1))
+    cuts_Q = lengths_Q.clip(min=lengths.longest / (carry.max_carries + 1))
     carries_Q = (np.ceil(lengths_Q / cuts_Q[:, None]) - 1).mean(axis=1)
     return float(cuts_Q[np.argmax(carries_Q <= 1 / carry.after - 1)])

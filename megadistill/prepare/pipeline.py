@@ -25,10 +25,6 @@ from megadistill.prepare.texts import num_words
 from megadistill.support.atomic import atomic_files, remove_incomplete
 
 log = logging.getLogger(__name__)
-NO_MIRROR = (
-    "Hub datasets are read from the Hugging Face cache, which `--download-only` fills. To read "
-    "the mirror's files, set `files` to their paths and remove `hub`."
-)
 
 
 def run_preparation(config: PrepareConfig, download_only: bool = False) -> str:
@@ -37,8 +33,6 @@ def run_preparation(config: PrepareConfig, download_only: bool = False) -> str:
     With `download_only`, fill the Hugging Face cache instead and return the paths of the input
     files.
     """
-    if config.mirror is not None:
-        log.warning("mirror: %r is no longer used. %s", config.mirror, NO_MIRROR)
     files.check_sources(config.recipe.sources)
     if download_only:
         return "\n".join(str(file) for file in _download(config))

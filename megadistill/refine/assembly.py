@@ -197,16 +197,17 @@ def refined_row(record: Record, row: Row, decided: Row, *, keep_reasoning: bool 
     return refined | {"decision": decided["decision"]} | extras
 
 
-def check_missing_fraction(rows: Sequence[Row], most_holes: float, root: Path) -> None:
+def check_missing_fraction(rows: Sequence[Row], max_missing_fraction: float, root: Path) -> None:
     """Raise `ValueError` if more than this fraction of a stage's work in `root` is missing."""
     has_result = (root / "refined.jsonl").exists()
     for stage, column in (("rewrite", "written"), ("fusion", "candidates")):
         count = sum(row[column] is not None for row in rows)
         causes = Counter(row["reason"] for row in rows if row["missing_stage"] == stage)
-        if causes.total() > most_holes * count:
+        if causes.total() > max_missing_fraction * count:
             raise ValueError(
                 f"max_missing_fraction: {causes.total()} of {count} answers are missing from the "
-                f"{stage} stage ({_counts(causes)}), which exceeds the limit of {most_holes:.0%}. "
+                f"{stage} stage ({_counts(causes)}), which exceeds the limit of "
+                f"{max_missing_fraction:.0%}. "
                 f"Check the logs under stages/{stage}, then rerun the same command to retry them."
                 + (
                     " Until then, refined.jsonl is that of an earlier command."

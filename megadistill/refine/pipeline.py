@@ -303,7 +303,7 @@ class Pipeline:
         result = self.assemble(refined, hashes_of(refined, data_stages))
         check_thoughts(result.provenance, self.config)
         root = self.config.root
-        assembly.check_missing_fraction(result.provenance, self.config.most_holes, root)
+        assembly.check_missing_fraction(result.provenance, self.config.max_missing_fraction, root)
         assembly.write_result(root, result)
         return result
 

@@ -93,7 +93,7 @@ class Sampler:
         self._thread = ThreadPoolExecutor(max_workers=1, thread_name_prefix="sampler")
         self._stream: PoolBatch[Job] | None = None
         """The batch that stays open, if sampling is continuous and dispatched from a queue."""
-        if config.is_continuous and config.dealing == "queue":
+        if config.is_continuous and config.dispatch == "queue":
             self._stream = engines.batch(self._finish)
         self._metrics: dict[str, float] = {}
 

@@ -173,7 +173,7 @@ class Scheduler:
         # `tail: carry` alone never waits at the end of a run, and leaves the last responses unused.
         ending = self._without_later_step(step, set(unfinished)) if self.continuous else ()
         batch.required = {
-            job for job in unfinished if job.carries >= self._carry.most or job in ending
+            job for job in unfinished if job.carries >= self._carry.max_carries or job in ending
         }
 
     def num_missing(self, step: int) -> int:
@@ -204,7 +204,7 @@ class Scheduler:
         for step in range(self._num_steps):
             for branch in self._branches_at(step):
                 steps_by_branch.setdefault(branch, []).append(step)
-        most = self._carry.most
+        most = self._carry.max_carries
         ages = (
             min(self._config.max_staleness, step) + steps[min(number + most, len(steps) - 1)] - step
             for steps in steps_by_branch.values()

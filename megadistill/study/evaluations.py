@@ -12,6 +12,7 @@ import os
 from collections.abc import Mapping
 from pathlib import Path
 
+from megadistill.compat.renamed_settings import as_hashed
 from megadistill.config import EvaluateConfig, RunConfig, StudyConfig, load, read_tree, resolve_path
 from megadistill.config.campaign import StageConfig
 from megadistill.config.study import Levels, Subject
@@ -93,7 +94,7 @@ def stages_of(config: StudyConfig, root: Path) -> dict[str, StageConfig]:
             f"systems.{SYSTEM}={json.dumps(system)}",
         ]
         stages[subject.stage] = StageConfig(
-            verb="eval",
+            command="eval",
             config=evaluation.config,
             args=[*evaluation.args, *settings],
             needs=[subject.name] if subject.is_run else list(config.before),
@@ -138,7 +139,10 @@ def _digest(config: StudyConfig, campaign: Campaign, subject: Subject) -> str:
     """Hash what decides a subject's scores. Unlike its stage's hash, this holds on any machine."""
     evaluation = config.evaluation
     assert evaluation is not None
-    sections = read_tree(evaluation.config, evaluation.args), evaluation.serve
+    sections = (
+        as_hashed(read_tree(evaluation.config, evaluation.args)),
+        as_hashed(evaluation.serve, "evaluation.serve"),
+    )
     settings = [{key: tree[key] for key in tree if key not in RESOURCES} for tree in sections]
     model = subject.step if subject.is_run else evaluation.models[subject.name]
     needs = [need.digest for need in campaign.plans[subject.stage].needs]

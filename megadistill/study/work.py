@@ -47,7 +47,7 @@ def _run_arguments(config: StudyConfig, cell: Mapping[str, str]) -> list[str]:
 def campaign_of(config: StudyConfig) -> CampaignConfig:
     """Build a study's campaign. Stages in one lane run in sequence, even if one of them fails."""
     root = Path(config.runs_dir) / config.name
-    texts = Path(config.figures or root) / "texts"
+    texts = Path(config.results_dir or root) / "texts"
     stages = dict(config.before)
     lanes = [f"lane-{number}" for number in range(config.concurrency)]
     for index, (name, (cell, seed)) in enumerate(config.runs().items()):
@@ -56,7 +56,7 @@ def campaign_of(config: StudyConfig) -> CampaignConfig:
         settings = [f"{key}={value}" for key, value in overrides.items()]
         settings += evaluations.export_settings(config, cell, seed)
         stages[name] = StageConfig(
-            verb="train",
+            command="train",
             config=file,
             args=[*changes, *settings, f"seed={seed}"],
             needs=list(config.before),
@@ -69,7 +69,7 @@ def campaign_of(config: StudyConfig) -> CampaignConfig:
         update={"memory_gib": config.cluster.small_job_memory_gib}
     )
     stages[PAGE] = StageConfig(
-        verb="study", args=["report", str(root)], lanes=lanes, resources=report_resources
+        command="study", args=["report", str(root)], lanes=lanes, resources=report_resources
     )
     return CampaignConfig(
         name=config.name, runs_dir=config.runs_dir, stages=stages, cluster=config.cluster

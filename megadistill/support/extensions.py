@@ -139,7 +139,7 @@ def extension_problems(config: Config, *, pools: Collection[str] | None = None) 
     an evaluation, it defaults to the pools of the held-out metrics.
     """
     if pools is None and isinstance(config, EvaluateConfig):
-        pools = {signal.pool for signal in config.signals.values()}
+        pools = {signal.pool for signal in config.heldout_metrics.values()}
     data = getattr(config, "data", None)
     if pools is not None and data is not None:
         used = {name: pool for name, pool in data.pools.items() if name in pools}

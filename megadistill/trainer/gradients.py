@@ -55,7 +55,7 @@ def compare_gradients(parts: TrainerParts, steps_taken: int) -> dict[str, float]
     algorithm = parts.algorithm
     replica = parts.replica
     collector = parts.collector
-    config = parts.config.evaluate.probe
+    config = parts.config.evaluate.gradients
     if not isinstance(algorithm, Mopd):
         return {}
     assert isinstance(collector, OnPolicyCollector)

@@ -119,7 +119,7 @@ def _num_drawn(parts: TrainerParts, state: RunState, pool: str) -> int:
         remaining = sum(algorithm.draws(step).get(name, 0) for step in steps for name in names)
     # Gradient measurements and the FP8 check use the pool's first prompts.
     aside = (
-        config.evaluate.probe.prompts,
+        config.evaluate.gradients.prompts,
         config.checks.fp8_prompts,
         getattr(schedule, "prompts", 0),
     )

@@ -139,7 +139,7 @@ def _trained(
     algorithm = config.algorithm
     branches = algorithm.all_branches()
     is_reference = algorithm.teachers.get("advantage.reference") == teacher
-    is_measured = config.evaluate.probe.every and any(
+    is_measured = config.evaluate.gradients.every and any(
         b.teacher == teacher for b in branches.values()
     )
     uses: list[tuple[str, TeacherContext | None, bool]] = []

@@ -66,7 +66,7 @@ def send_student(parts: TrainerParts, version: int) -> dict[str, float]:
         return metrics
     make_room(parts)
     student = config.student
-    adapter_only = student.lora is not None and student.lora.publish == "adapter"
+    adapter_only = student.lora is not None and student.lora.weight_sync == "adapter"
     tensors = parts.engine.adapter_tensors() if adapter_only else parts.engine.hf_tensors()
     if parts.sampler is None:
         # Iterating runs this rank's side of the gathers.

@@ -19,7 +19,7 @@ def sync_bytes(student: ModelSpec, config: RunConfig) -> float:
     """
     assert config.rollout is not None
     lora = config.student.lora
-    adapter_only = lora is not None and lora.publish == "adapter"
+    adapter_only = lora is not None and lora.weight_sync == "adapter"
     if adapter_only and not config.evaluate.heldout:  # Held-out teachers are loaded from files.
         return 0.0
     precision = config.student.precision or config.precision

@@ -13,7 +13,7 @@ import torch
 
 from megadistill.algorithms import Mopd, Selection
 from megadistill.types import FloatArray, Sample, Scored, ScoreRequest, StepResult, TopK
-from tests.tiny import Tree, camopd_tree, decisions, float32, make_scored
+from tests.tiny import Tree, camopd_tree, decisions, float32, make_scored, vanilla_mopd
 
 W3 = (
     make_scored([-0.5, -1, -2], [-0.2, -1.5, -0.5], rollout_R=[-0.6, -1, -1], prompt_id="one"),
@@ -22,13 +22,7 @@ W3 = (
 
 
 def make_mopd(batch_size: int = 2, general_share: float = 0.5, **settings: Any) -> Mopd:
-    algorithm = {
-        "kind": "mopd",
-        "general": {"pool": "general", "teacher": "general"},
-        "domain": {"pool": "medical", "teacher": "domain"},
-        "general_share": general_share,
-        **settings,
-    }
+    algorithm = vanilla_mopd(general_share) | settings
     return made(camopd_tree(algorithm=algorithm, batch={"size": batch_size}))
 
 
@@ -401,11 +395,7 @@ def test_a_step_reports_metrics_only_for_its_branch() -> None:
 def test_the_config_selects_the_algorithm() -> None:
     assert made(camopd_tree()).draws(0) == {"general": 4}
     tree = camopd_tree()
-    tree["algorithm"] = {
-        "kind": "mopd",
-        "general": {"pool": "general", "teacher": "general"},
-        "domain": {"pool": "medical", "teacher": "domain"},
-    }
+    tree["algorithm"] = vanilla_mopd()
     algorithm = made(tree)
     assert algorithm.draws(0) == {"general": 2, "domain": 2}
 

@@ -147,7 +147,7 @@ def task_tree(branch=None, settings=None, **changes):
         (task_tree(settings={"loss": {"kind": "jsd"}}), "loss.kind"),
         (task_tree(settings={"tokens": {"kind": "accepted"}}), "tokens.kind"),
         (task_tree(settings={"advantage": {"floor": 0.3}}), "advantage"),
-        (task_tree(evaluate={"probe": {"every": 1}}), "evaluate.gradients"),
+        (task_tree(evaluate={"gradients": {"every": 1}}), "evaluate.gradients"),
         (
             task_tree({"teacher": "general"}, {"advantage": {"proximal": 0.2, "baseline": True}}),
             "proximal",

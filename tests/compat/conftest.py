@@ -4,9 +4,10 @@ from unittest import mock
 
 import pytest
 
+from megadistill.compat.upgrade import run_shard
 from megadistill.launch.workflow.run_stage import Gang
-from megadistill.launch.workflow.shards import Worker, run_shard
-from tests.compat.support import RELEASES, unpack
+from megadistill.launch.workflow.shards import Worker
+from tests.compat.support import RELEASES, unpack, upgrade_config
 
 
 @pytest.fixture(params=RELEASES)
@@ -16,8 +17,13 @@ def version(request):
 
 @pytest.fixture
 def work(version, tmp_path, monkeypatch):
-    """The working directory, holding everything that the release wrote."""
+    """The working directory, holding everything that the release wrote.
+
+    The user's own configs have been through the changelog's upgrade step for renamed settings.
+    """
     unpack(f"{version}-directories", tmp_path)
+    for file in tmp_path.glob("*.yaml"):
+        upgrade_config(file)
     monkeypatch.chdir(tmp_path)
     return tmp_path
 

@@ -67,6 +67,16 @@ def unpack(name, directory, prefix=""):
                 os.utime(file, ns=(mtime_ns, mtime_ns))
 
 
+def upgrade_config(file):
+    """Give the settings of a user's config today's names."""
+    from megadistill.compat.renamed_settings import respelled
+    from megadistill.config.core_yaml import read_yaml, write_yaml
+
+    tree = read_yaml(file.read_text())
+    if respelled(tree) != tree:
+        file.write_text(write_yaml(respelled(tree)))
+
+
 def run_cli(line):
     """Run a command line in this process and return its exit code."""
     from megadistill.cli import main

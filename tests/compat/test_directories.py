@@ -10,6 +10,7 @@ from pathlib import Path
 import pandas as pd
 import pytest
 
+from megadistill.compat.changed_defaults import with_begun_defaults
 from megadistill.compat.upgrade import read_plan
 from megadistill.config import KINDS, ConfigError, RunConfig, kind_of, load, read_tree
 from megadistill.config.core_yaml import write_yaml
@@ -18,7 +19,14 @@ from megadistill.launch.workflow.status import WorkflowState
 from megadistill.metrics import read_metrics
 from megadistill.rundir import MAY_CHANGE, RunDir, changed_settings, damaged_files
 from tests.compat import examples
-from tests.compat.support import HERE, STOPPED_RUNS, ScriptedEndpoint, contents, run_cli
+from tests.compat.support import (
+    HERE,
+    STOPPED_RUNS,
+    ScriptedEndpoint,
+    contents,
+    run_cli,
+    upgrade_config,
+)
 from tests.tiers import in_tiers
 
 pytestmark = pytest.mark.integration
@@ -60,20 +68,29 @@ def logged_names(run):
     return names | set(pd.read_parquet(rollouts) if rollouts.exists() else ())
 
 
-def test_every_shipped_config_loads(work):
+@pytest.fixture
+def shipped(work):
+    """Upgrades the configs that the release shipped."""
+    for file in work.glob("configs/**/*.yaml"):
+        upgrade_config(file)
+
+
+def test_every_shipped_config_loads(shipped):
     files = sorted(Path("configs").rglob("[!_]*.yaml"))
     assert len(files) > 30
     for file in files:
         load(KINDS[kind_of(file)], file)
 
 
-def test_a_run_of_a_shipped_config_can_be_resumed_with_that_config(work):
-    """This fails when a default changes, because the run stored the old default."""
+def test_a_run_of_a_shipped_config_can_be_resumed_with_that_config(shipped):
+    """This fails when a default changes and `changed_defaults` does not list it."""
     stored = json.loads(Path("resolved_configs.json").read_text())
     assert len(stored) > 10
     for file, text in stored.items():
         Path("stored.yaml").write_text(text)
-        changes = changed_settings(load(RunConfig, "stored.yaml"), load(RunConfig, file))
+        upgrade_config(Path("stored.yaml"))
+        begun = load(RunConfig, "stored.yaml")
+        changes = changed_settings(begun, with_begun_defaults(load(RunConfig, file), begun))
         assert {key: c for key, c in changes.items() if not key.startswith(MAY_CHANGE)} == {}, file
 
 
@@ -237,7 +254,7 @@ def test_only_a_question_that_has_changed_is_asked_again(work, started, endpoint
     file = work / "choices.jsonl"
     file.write_text(file.read_text().replace('"question": "', '"question": "changed ', 1))
     tree = read_tree("eval.yaml")
-    del tree["systems"]["local"], tree["signals"]
+    del tree["systems"]["local"], tree["heldout_metrics"]
     Path("eval.yaml").write_text(json.dumps(tree))
     assert evaluate(endpoint) == 0
     (prompt,) = endpoint.prompts

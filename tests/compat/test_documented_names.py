@@ -1,5 +1,7 @@
 """Every name that the last release's README and manual show still exists."""
 
+import re
+
 import pytest
 
 from tests.compat.documented_names import ROOT, exists
@@ -27,6 +29,16 @@ REMOVED = {
     "word topk_temperature_kl": "topk_temperature_kl",
 }
 """A name that no longer exists -> its spelling in the changelog, which has the upgrade step."""
+RENAMED = re.compile(
+    r"setting \w+:(?:[\w.*]+[.=])?(verb|signals|most_holes|give_up_alike|figures|mirror"
+    r"|dealing|turns|publish|carry\.most|evaluate\.probe)\b.*|word (most_holes|give_up_alike)"
+)
+"""Matches the settings of which only another spelling is left, with those inside them."""
+REMOVED |= {
+    name: match[1] or match[2]
+    for name in snapshot("0.7", "names")
+    if (match := RENAMED.fullmatch(name)) and not exists(name)
+}
 
 
 def test_every_documented_name_exists_unless_the_changelog_explains_it():

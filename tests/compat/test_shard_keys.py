@@ -39,7 +39,9 @@ def entries():
 @pytest.mark.parametrize("archive", ARCHIVES)
 def test_every_stored_shard_gets_its_stored_key(entries, archive):
     calls = {
-        Path(path).parent.name: json.loads(content)
+        Path(path).parent.name: json.loads(
+            content.replace(b'"give_up_alike"', b'"max_repeated_errors"')
+        )
         for path, (content, _) in archived(archive).items()
         if path.endswith("/shard.json")
     }

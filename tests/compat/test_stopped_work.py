@@ -32,7 +32,7 @@ def test_an_evaluation_asks_only_its_unanswered_questions(work, started):
     (root / "eval").rename(root / "whole")
     (root / "stopped_eval").rename(root / "eval")
     with ScriptedEndpoint() as endpoint:
-        assert evaluate(endpoint, "signals={}") == 0
+        assert evaluate(endpoint, "heldout_metrics={}") == 0
     assert len([prompt for prompt in endpoint.prompts if "<decision>" not in prompt]) == 8 - 3
     actual = {file.relative_to(root / "eval"): rows for file, rows in results(work).items()}
     assert len(actual) == 4

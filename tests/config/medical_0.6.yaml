@@ -110,20 +110,20 @@ rollout:
   kv_cache_gib: 1
   threads: 1
   engines: 4
-  dealing: queue
+  dispatch: queue
   placement: dedicated
   max_tokens: 32768
   temperature: 1.0
   top_p: 1.0
   top_k: 0
   max_model_len: null
-  publish: auto
+  weight_sync: auto
   replay_routing: false
   max_staleness: 0
   tail: wait
   carry:
     after: 0.9
-    most: 2
+    max_carries: 2
   start_timeout_s: 900
   timeout_s: 5400
 evaluate:
@@ -141,7 +141,7 @@ evaluate:
       max_tokens: 2048
   answers: {}
   texts: null
-  probe:
+  gradients:
     every: 0
     prompts: 16
 checkpoint:

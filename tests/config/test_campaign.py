@@ -25,9 +25,9 @@ def test_stages_are_sorted_in_dependency_order() -> None:
     campaign = parse(
         CampaignConfig,
         tree(
-            report={"verb": "report", "needs": ["train", "evaluate"]},
-            evaluate={"verb": "eval", "needs": ["train"], "array": 4},
-            train={"verb": "train", "config": "run.yaml"},
+            report={"command": "report", "needs": ["train", "evaluate"]},
+            evaluate={"command": "eval", "needs": ["train"], "array": 4},
+            train={"command": "train", "config": "run.yaml"},
         ),
     )
     assert in_order(campaign.stages) == ["train", "evaluate", "report"]
@@ -38,13 +38,13 @@ def test_all_errors_are_reported_at_once_with_their_keys() -> None:
     found = problems(
         {
             **tree(
-                one={"verb": "Train me", "extra": 1},
-                two={"verb": "eval", "array": -1, "resources": {"nodes": 0}},
+                one={"command": "Train me", "extra": 1},
+                two={"command": "eval", "array": -1, "resources": {"nodes": 0}},
             ),
             "cluster": {"gpus": 8},
         }
     )
-    keys = ["stages.one.verb", "stages.one.extra", "stages.two.array"]
+    keys = ["stages.one.command", "stages.one.extra", "stages.two.array"]
     assert [line.split(":")[0] for line in found] == [
         *keys,
         "stages.two.resources.nodes",
@@ -55,9 +55,9 @@ def test_all_errors_are_reported_at_once_with_their_keys() -> None:
 def test_unknown_and_cyclic_dependencies_are_rejected() -> None:
     found = problems(
         tree(
-            a={"verb": "eval", "needs": ["b"]},
-            b={"verb": "eval", "needs": ["a"]},
-            c={"verb": "eval", "needs": ["nobody"]},
+            a={"command": "eval", "needs": ["b"]},
+            b={"command": "eval", "needs": ["a"]},
+            c={"command": "eval", "needs": ["nobody"]},
         )
     )
     assert found[0] == "stages.c.needs: found 'nobody', expected one of ['a', 'b', 'c']"
@@ -68,10 +68,10 @@ def test_unknown_and_cyclic_dependencies_are_rejected() -> None:
 @pytest.mark.parametrize(
     ("stage", "message"),
     [
-        ({"verb": "train"}, "verb: train .*`config`"),
-        ({"verb": "train", "config": "x", "array": 2}, "args: .*name=.*{shard}"),
-        ({"verb": "submit"}, "verb: found 'submit'"),
-        ({"verb": "eval", "args": ["{shard}"]}, "args: found {shard}.*`array`"),
+        ({"command": "train"}, "command: train .*`config`"),
+        ({"command": "train", "config": "x", "array": 2}, "args: .*name=.*{shard}"),
+        ({"command": "submit"}, "command: found 'submit'"),
+        ({"command": "eval", "args": ["{shard}"]}, "args: found {shard}.*`array`"),
     ],
 )
 def test_invalid_stage_settings_are_rejected(stage: dict[str, Any], message: str) -> None:
@@ -80,13 +80,13 @@ def test_invalid_stage_settings_are_rejected(stage: dict[str, Any], message: str
 
 
 def test_names_must_be_valid_directory_names() -> None:
-    assert problems(tree(**{"../up": {"verb": "eval"}}))
+    assert problems(tree(**{"../up": {"command": "eval"}}))
     assert problems({**tree(), "name": "a/b"})
 
 
 def test_a_campaign_config_is_detected_and_loaded(tmp_path: Path) -> None:
     file = tmp_path / "c.yaml"
-    file.write_text(yaml.safe_dump(tree(only={"verb": "eval"})))
+    file.write_text(yaml.safe_dump(tree(only={"command": "eval"})))
     assert kind_of(file) == "campaign"
     assert load(CampaignConfig, file, ["stages.only.array=3"]).stages["only"].array == 3
 

@@ -34,7 +34,7 @@ from megadistill.config.loading import apply_overrides
 from megadistill.config.pipelines import RecoverConfig
 from megadistill.config.schema import scores_student
 from tests.study.made import study_tree
-from tests.tiny import Tree, camopd_tree, sft_tree
+from tests.tiny import Tree, camopd_tree, sft_tree, vanilla_mopd
 
 CONFIGS = Path(__file__).parents[2] / "configs"
 RUN_CONFIGS = [
@@ -237,15 +237,6 @@ def test_heldout_answers_need_a_known_pool_and_a_unique_name() -> None:
     assert line.startswith("  evaluate.answers: found ['x']")
 
 
-@pytest.mark.parametrize("change", [{"mass": 0.8}, {"mass": 0.5}, {"scale": 2.0}])
-def test_vanilla_mopd_rejects_selection_and_scaling(change: Tree) -> None:
-    tree = camopd_tree()
-    tree["algorithm"] |= {"kind": "mopd"}
-    tree["algorithm"]["general"] = {"pool": "general", "teacher": "general"} | change
-    (line,) = error_lines(tree)
-    assert line.startswith(f"  algorithm.general.{next(iter(change))}: ")
-
-
 def test_sequence_parallel_needs_tensor_parallel() -> None:
     (line,) = error_lines(camopd_tree(parallel={"sequence_parallel": True}))
     assert line.startswith("  parallel.sequence_parallel: found true")
@@ -293,7 +284,7 @@ def test_later_includes_win_over_earlier_ones(tmp_path: Path) -> None:
 def test_another_kind_replaces_the_included_section(tmp_path: Path) -> None:
     write(tmp_path / "base.yaml", camopd_tree(algorithm=camopd_tree()["algorithm"] | SCHEDULE))
     branch = camopd_tree()["algorithm"]["domain"]
-    mopd = {"kind": "mopd", "general": branch, "domain": branch}
+    mopd = vanilla_mopd(**branch)
     top = write(tmp_path / "run.yaml", {"include": "base.yaml", "algorithm": mopd})
     assert isinstance(load(RunConfig, top).algorithm, MopdConfig)
 
@@ -582,26 +573,6 @@ def family_tree(**settings: Any) -> Tree:
     return camopd_tree(algorithm=algorithm, batch={"size": 8})
 
 
-def test_the_legacy_two_branch_syntax_equals_branches_with_shares() -> None:
-    general = {"pool": "general", "teacher": "general"}
-    domain = {"pool": "medical", "teacher": "domain"}
-    two = {"kind": "mopd", "general": general, "domain": domain}
-    old = camopd_tree(algorithm={"general_share": 0.75, **two})
-    branches = {"general": general, "domain": domain | {"role": "preserve"}}
-    shares = {"kind": "mixed", "shares": {"general": 0.75, "domain": 0.25}}
-    new = camopd_tree(algorithm={"kind": "mopd", "branches": branches, "schedule": shares})
-    assert parse(RunConfig, old) == parse(RunConfig, new)
-    alone = parse(RunConfig, camopd_tree(algorithm={"general_share": 1.0, **two}))
-    assert list(alone.algorithm.all_branches()) == ["general"]
-    for share in ("x", None, [1], 3, 0, True):
-        with pytest.raises(ConfigError, match=r"general_share: found"):
-            parse(RunConfig, camopd_tree(algorithm={"general_share": share, **two}))
-    for more in ({"general_share": 0.3}, {"domain": domain}):
-        both = camopd_tree(algorithm={"kind": "mopd", "branches": branches, **more})
-        with pytest.raises(ConfigError, match=f"{next(iter(more))}: .*branches"):
-            parse(RunConfig, both)
-
-
 @pytest.mark.parametrize("seed", [-1, 2**32])
 def test_an_out_of_range_seed_is_rejected(seed: int) -> None:
     (line,) = error_lines(family_tree() | {"seed": seed})
@@ -741,7 +712,7 @@ def test_the_student_gets_a_separate_scoring_pass_only_when_needed() -> None:
 
 
 def test_a_gradient_measurement_needs_branches() -> None:
-    (line,) = error_lines(sft_tree(evaluate={"probe": {"every": 5}}))
+    (line,) = error_lines(sft_tree(evaluate={"gradients": {"every": 5}}))
     assert line.startswith("  evaluate.gradients: sft")
 
 

@@ -19,7 +19,7 @@ KIND_OF: dict[str, KindName] = {
     "refine": "refine",
     "prepare": "prepare",
 }
-"""A verb -> what its configuration is."""
+"""A command -> what its configuration is."""
 
 
 @pytest.mark.parametrize("path", CAMPAIGNS, ids=lambda path: path.name)
@@ -27,11 +27,11 @@ def test_stages_load_and_run_names_are_unique(path: Path, monkeypatch: pytest.Mo
     monkeypatch.chdir(ROOT)
     stages = load(CampaignConfig, path).stages
     loaded = {
-        name: load(KINDS[KIND_OF[stage.verb]], stage.config, stage.args)
+        name: load(KINDS[KIND_OF[stage.command]], stage.config, stage.args)
         for name, stage in stages.items()
         if stage.config is not None
     }
-    runs = [loaded[name].name for name, stage in stages.items() if stage.verb == "train"]
+    runs = [loaded[name].name for name, stage in stages.items() if stage.command == "train"]
     assert len(set(runs)) == len(runs)
     known = {f"runs/{config.name}" for config in loaded.values()}
     for config in loaded.values():
@@ -40,7 +40,7 @@ def test_stages_load_and_run_names_are_unique(path: Path, monkeypatch: pytest.Mo
     words = [
         word.partition("=")[2] or word
         for stage in stages.values()
-        if stage.config is None and stage.verb in ("report", "eval")
+        if stage.config is None and stage.command in ("report", "eval")
         for word in stage.args
         if not word.startswith("--") and word != "compare"
     ]

@@ -40,7 +40,7 @@ PATHS = settings("""
     QuestionsConfig answer_template question_template; RecoverConfig prompt_format specialist;
     RewriteConfig model template; RunConfig runs_dir; ServedConfig path; SpecialistConfig path;
     SpecializeConfig fuser judges rewriter; SpeculativeConfig path; StageConfig inputs;
-    StagedConfig runs_dir; StudyConfig figures methods runs_dir;
+    StagedConfig runs_dir; StudyConfig methods results_dir runs_dir;
     StudyEvaluationConfig config models; WorkConfig config
 """)
 """Opened through `resolve_path`, by one of the `READERS` or as a config file."""
@@ -67,7 +67,7 @@ NOT_EXPANDED = settings("""
     EvaluateConfig baseline; FitConfig system_prompts; FusionConfig judges model;
     HeldoutConfig pool teacher; InputConfig id; Intent persona; LogConfig project;
     LongTailConfig vllm_options; MatchConfig kwargs; MatchOptions fields ignore_words pattern;
-    PipelineConfig system_prompt wandb_project; PrepareConfig departures mirror;
+    PipelineConfig system_prompt wandb_project; PrepareConfig departures;
     ProbesConfig abilities; RaftConfig pool teacher; ReasoningGymSource kwargs tasks;
     RewriteConfig reject_openings reject_phrases;
     RowConfig answer id instruction instruction_input messages options output question;

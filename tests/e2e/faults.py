@@ -79,7 +79,7 @@ class Disturbed:
         config = write_config(self.folder, "disturbed", steps, "disk", self.continuous, self.served)
         # The undisturbed run deals in turns: who samples what, and beside whom, changes nothing.
         # Continuous sampling, however, is repeatable only in turns.
-        queue = () if self.continuous else ("rollout.dealing=queue", "rollout.max_num_seqs=1")
+        queue = () if self.continuous else ("rollout.dispatch=queue", "rollout.max_num_seqs=1")
         self.job = self.cluster.call(
             *("sbatch", "--parsable", "--nodes=2", f"--output={self.log}"),
             *("slurm/camopd_medical.sh", str(config), f"rollout.timeout_s={HANG_TIMEOUT_S}"),

@@ -62,7 +62,7 @@ def with_train_stage(file: Path) -> Path:
             )
         )
     )
-    tree["stages"]["train"] = {"verb": "train", "config": str(run), "needs": ["prepare"]}
+    tree["stages"]["train"] = {"command": "train", "config": str(run), "needs": ["prepare"]}
     tree["stages"]["last"]["needs"] = ["parts", "train"]
     file.write_text(yaml.safe_dump(tree))
     return file
@@ -125,7 +125,7 @@ def test_every_export_starts_an_array_that_the_run_does_not_wait_for(
 ) -> None:
     run_dir = folder / "runs" / "launch"
     work = {
-        "verb": "config",
+        "command": "config",
         "args": ["check", f"{folder}/part-{{shard}}.yaml", "{export}/config-{step}.yaml"],
         "array": 2,
         "resources": {"exclusive": False, "nodes": 1},
@@ -157,7 +157,7 @@ def test_every_export_starts_an_array_that_the_run_does_not_wait_for(
 def test_a_failed_evaluation_submission_does_not_fail_the_run(
     folder: Path, cluster: Cluster
 ) -> None:
-    work = {"verb": "eval", "resources": {"partition": "nowhere"}}
+    work = {"command": "eval", "resources": {"partition": "nowhere"}}
     tree = settings(runs_dir=str(folder / "runs"), checkpoint={"on_export": work})
     (folder / "train.yaml").write_text(yaml.safe_dump(tree))
     (folder / "runs" / "launch" / "export").mkdir(parents=True)

@@ -172,9 +172,9 @@ def test_a_campaign_stage_finishes_when_its_evaluation_finishes(
         "runs_dir": str(tmp_path / "runs"),
         "cluster": {"partition": "main", **SHARED},
         "stages": {
-            "evaluate": {"verb": "eval", "config": str(config)},
+            "evaluate": {"command": "eval", "config": str(config)},
             "compare": {
-                "verb": "eval",
+                "command": "eval",
                 "args": ["compare", str(results), f"--output={tmp_path}/compared"],
                 "needs": ["evaluate"],
                 "tries": 1,

@@ -95,11 +95,11 @@ def killed(folder: Path) -> RunDir:
     kill_when(start(train_command(config)), lambda: is_whole(run.checkpoint(1)))
     assert not (run.weights / "version-000002").exists()
     # While it publishes what step 2 made, as files: they are there, the step is not logged yet.
-    by_files = [*train_command(config), "rollout.publish=files"]
+    by_files = [*train_command(config), "rollout.weight_sync=files"]
     kill_when(start(by_files), (run.weights / "version-000002").exists)
     assert logged() == 2
     # While it writes the checkpoint of step 3, after weights that the engine read in the trainer's memory.
-    by_memory = [*train_command(config), "rollout.publish=ipc"]
+    by_memory = [*train_command(config), "rollout.weight_sync=ipc"]
     kill_when(start(by_memory), run.checkpoint(3).exists)
     assert logged() == 4
     assert not is_whole(run.checkpoint(3))

@@ -125,7 +125,7 @@ def test_an_empty_turn_keeps_the_reward_and_only_a_silent_episode_is_retried(tmp
     environment = {"import_path": "bank:Bank"}
     world, _, endpoint = start(lambda _: "Done.<|im_end|>", script, rows, environment=environment)
     for _ in range(2):
-        world.run(most_holes=0.5)
+        world.run(max_missing_fraction=0.5)
     scores = [(row["value"], row["weight"], row["hole"]) for row in world.results("remote", "game")]
     assert scores == [(-30, 1, "empty_reply"), (15, 1, None)]
     assert len(endpoint.bodies) == 3 + 1
@@ -235,8 +235,8 @@ def test_a_pool_gives_the_rows_that_training_holds_out_with_their_fields(tmp_pat
     assert [item.reference for item in items] == [prompt.columns for prompt in pool.heldout]
     if has_reset:  # A held-out metric would split the pool by its prompts alone.
         signals = {"nll": {"kind": "nll", "pool": "p"}}
-        with pytest.raises(ConfigError, match=r"signals\.nll\.pool: found 'p'"):
-            parse(EvaluateConfig, base | {"data": data, "signals": signals})
+        with pytest.raises(ConfigError, match=r"heldout_metrics\.nll\.pool: found 'p'"):
+            parse(EvaluateConfig, base | {"data": data, "heldout_metrics": signals})
 
 
 @pytest.mark.parametrize(

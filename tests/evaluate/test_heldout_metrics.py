@@ -73,7 +73,7 @@ def world(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> World:
         },
         "benchmarks": {},
         "data": {"pools": {"words": {"sources": [pool]}}, "heldout_fraction": 0.4},
-        "signals": {
+        "heldout_metrics": {
             "kl": {"kind": "forward_kl", **texts},
             "back": {"kind": "reverse_kl", **texts},
             "nll": {"kind": "nll", "pool": "words"},
@@ -110,7 +110,7 @@ def general_kls_of_recover(world: World, texts: list[dict[str, Any]]) -> list[fl
 @pytest.mark.megatron
 def test_per_text_metrics_match_transformers(world: World) -> None:
     # The pool's answers have two words and the end token: cut to two to tell them from the others.
-    world.tree["signals"]["nll"]["max_tokens"] = 2
+    world.tree["heldout_metrics"]["nll"]["max_tokens"] = 2
     table = world.run()
     assert "KL(instruct ‖ system), words" in table
     sampled, own = texts_of(world, True), texts_of(world, False)
@@ -142,9 +142,9 @@ def test_a_system_reads_the_prompts_in_its_own_template(world: World) -> None:
     tokenizers = {name: make_tokenizer(WORDS) for name in SYSTEMS}
     tokenizers["tuned"].chat_template = "word39 " + tokenizers["tuned"].chat_template
     tokenizers["tuned"].save_pretrained(world.path / "tuned")
-    world.tree["signals"]["kl"] |= {"chat_template": "own", "prompts": 1}
-    world.tree["signals"]["nll"]["prompts"] = 1
-    world.tree["signals"]["back"] |= {"chat_template": "shared", "prompts": 1}
+    world.tree["heldout_metrics"]["kl"] |= {"chat_template": "own", "prompts": 1}
+    world.tree["heldout_metrics"]["nll"]["prompts"] = 1
+    world.tree["heldout_metrics"]["back"] |= {"chat_template": "shared", "prompts": 1}
     world.run()
 
     (kl,), (nll,) = (world.results("tuned", name) for name in ("kl", "nll"))
@@ -215,13 +215,13 @@ def test_unknown_names_are_reported_together(world: World) -> None:
     wrong = {"a": {"kind": "nll", "pool": "p"}, "b": {"kind": "nll", "pool": "words"}}
     wrong["b"]["teacher"] = "nobody"
     with pytest.raises(ConfigError) as found:
-        parse(EvaluateConfig, {**world.tree, "signals": wrong})
-    assert re.search(r"signals\.a\.pool: .*'p'.*'words'", str(found.value))
-    assert re.search(r"signals\.b\.teacher: .*'nobody'", str(found.value))
+        parse(EvaluateConfig, {**world.tree, "heldout_metrics": wrong})
+    assert re.search(r"heldout_metrics\.a\.pool: .*'p'.*'words'", str(found.value))
+    assert re.search(r"heldout_metrics\.b\.teacher: .*'nobody'", str(found.value))
     with pytest.raises(ConfigError, match=r"teacher: .*forward_kl"):
         parse(
             EvaluateConfig,
-            {**world.tree, "signals": {"c": {"kind": "forward_kl", "pool": "words"}}},
+            {**world.tree, "heldout_metrics": {"c": {"kind": "forward_kl", "pool": "words"}}},
         )
 
 
@@ -235,6 +235,6 @@ def test_an_optional_benchmark_without_its_file_is_left_out(world: World) -> Non
 
 def test_signals_require_a_system_with_local_weights(world: World) -> None:
     tree = world.tree | {"systems": {"far": endpoint_tree("http://localhost:1/v1")}}
-    tree["signals"] = {"nll": world.tree["signals"]["nll"]}
-    with pytest.raises(ConfigError, match=r"signals: .*serve"):
+    tree["heldout_metrics"] = {"nll": world.tree["heldout_metrics"]["nll"]}
+    with pytest.raises(ConfigError, match=r"heldout_metrics: .*serve"):
         parse(EvaluateConfig, tree)

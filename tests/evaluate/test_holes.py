@@ -132,7 +132,7 @@ def test_too_many_missing_answers_exclude_a_score_from_averages_and_tests(
     assert (summary["score"], summary["holes"]) == (None, {"endpoint_refused": 3})
     for file in (tmp_path / "runs/tiny/report").iterdir():
         assert b"nan" not in file.read_bytes() or file.suffix == ".png"
-    table = world.run(most_holes=0.1, systems={"bad": world.tree["systems"]["bad"]})
+    table = world.run(max_missing_fraction=0.1, systems={"bad": world.tree["systems"]["bad"]})
     assert re.search(r"\| bad \| 48.6 \[.*\] \(3 endpoint refused\) \|", table)  # 18 of 37
     with_bad_baseline = world.run(baseline="bad")
     assert {row["mark"] for row in table_rows(world).values()} == {""}
@@ -295,8 +295,8 @@ def test_non_finite_values_count_as_missing_and_intervals_stay_finite() -> None:
     found = summarise([scored(f"q{n}", value, "all") for n, value in enumerate(values)], "none")
     assert dict(found.holes) == {"not_scored": 1, "not_a_number": 1}
 
-    def estimated(scores: Scores, most_holes: float) -> Estimate:
-        return estimate([scores], Rules(most_holes=most_holes), is_share=True)
+    def estimated(scores: Scores, max_missing_fraction: float) -> Estimate:
+        return estimate([scores], Rules(max_missing_fraction=max_missing_fraction), is_share=True)
 
     none = estimated(found, 0.05)
     assert none.interval is None
@@ -323,7 +323,7 @@ def test_an_item_missing_for_one_seed_is_excluded_for_all_seeds() -> None:
         summarise([scored(f"q{n}", value, "all") for n, value in enumerate(values)], "none")
         for values in ([1.0, math.nan, 0.0], [1.0, 0.0, 1.0])
     ]
-    found = estimate(seeds, Rules(most_holes=0.5), is_share=True)
+    found = estimate(seeds, Rules(max_missing_fraction=0.5), is_share=True)
     assert found.interval is not None
     assert found.interval.value == pytest.approx(0.75)
     assert (found.answers, found.holes) == (6, 1)

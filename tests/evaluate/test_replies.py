@@ -81,7 +81,7 @@ def test_an_empty_reply_stays_in_the_mean_until_a_rerun_replaces_it(world, serve
     servers["director"].script = lambda _, body: (
         f"Verdict: {'no' if 'water 3' in str(body) else 'yes'}"
     )
-    table = world.run(benchmarks=benchmarks, most_holes=0.5)
+    table = world.run(benchmarks=benchmarks, max_missing_fraction=0.5)
     assert "| actor | 75.0 " in table
     assert "1 empty reply" in table
     servers["actor"].script = lambda *_: "noon"
@@ -108,7 +108,7 @@ def test_an_answer_that_the_judge_never_rated_does_not_count_as_wrong(world, ser
     servers["director"].script = lambda _, body: (
         failure if "water 0" in str(body) else "Verdict: yes"
     )
-    assert "| actor | 100.0 " in world.run(most_holes=0.5)
+    assert "| actor | 100.0 " in world.run(max_missing_fraction=0.5)
 
 
 def test_only_the_misread_rows_of_format_7_are_done_again(world, servers):

@@ -33,7 +33,7 @@ def split_for(systems, **data):
         "runs_dir": "./runs",
         "systems": systems,
         "benchmarks": {},
-        "signals": {"nll": {"kind": "nll", "pool": "p"}},
+        "heldout_metrics": {"nll": {"kind": "nll", "pool": "p"}},
         "data": {"pools": pools(), **data},
     }
     chosen = with_begun_split(parse(EvaluateConfig, tree)).data

@@ -57,7 +57,7 @@ def serve():
             return 200, json.dumps(cut)
 
         servers.append(Endpoint(script))
-        return endpoint_tree(servers[-1].url, give_up_alike=1)
+        return endpoint_tree(servers[-1].url, max_repeated_errors=1)
 
     yield start
     for server in servers:

@@ -218,7 +218,7 @@ def bad_configs(project):
     }
     trees = {"run": run, "eval": evaluation}
     for verb, name in (("train", "run"), ("eval", "eval")):
-        stages = {"first": {"verb": verb, "config": str(Path(f"{name}.yaml").absolute())}}
+        stages = {"first": {"command": verb, "config": str(Path(f"{name}.yaml").absolute())}}
         trees[f"{name}_campaign"] = {"name": "campaign", "stages": stages}
     trees["study"] = {"name": "study", "methods": {"mine": ["run.yaml"]}, "seeds": [0]}
     for name, tree in trees.items():

@@ -170,7 +170,7 @@ def test_a_campaign_stage_fits_again_when_its_input_changes(chat, tmp_path):
         for path, file in ((chat.specialist, chat.domain), (second, rows))
     ]
     config = write_config(chat, tmp_path, specialists=specialists, general_weight=0, rounds=1)
-    stage = {"verb": "convert", "config": config, "args": ["fit"], "inputs": [str(rows)]}
+    stage = {"command": "convert", "config": config, "args": ["fit"], "inputs": [str(rows)]}
     campaign = {"name": "merging", "runs_dir": str(tmp_path / "runs"), "stages": {"fit": stage}}
     (tmp_path / "campaign.yaml").write_text(yaml.safe_dump(campaign))
     submit = ["campaign", "submit", str(tmp_path / "campaign.yaml"), "--local"]

@@ -45,7 +45,12 @@ def test_the_weights_reach_one_worker_through_ipc_and_the_other_over_nccl(tmp_pa
     branches = {name: branch | {"teacher": teacher} for name, teacher in teachers.items()}
     pools = {"all": {"sources": [{"kind": "file", "path": str(answers)}]}}
     make_models(tmp_path, lambda: make_model(num_hidden_layers=1))
-    rollout = {"placement": "colocated", "publish": "broadcast", "tp": 2, "memory_fraction": 0.3}
+    rollout = {
+        "placement": "colocated",
+        "weight_sync": "broadcast",
+        "tp": 2,
+        "memory_fraction": 0.3,
+    }
     rollout |= {"max_num_seqs": 4, "max_model_len": 96, "vllm_options": SMALL_ENGINE}
     file = write_run(
         tmp_path,

@@ -267,7 +267,7 @@ def test_overlong_prompts_are_reported_as_such_and_never_end_the_work(
 ) -> None:
     server = serve(lambda *_: (status, message))
     usage = Usage()
-    assert ask(server, usage, count=3, give_up_alike=2) == ["context_exceeded"] * 3
+    assert ask(server, usage, count=3, max_repeated_errors=2) == ["context_exceeded"] * 3
     assert usage.failed == 3
 
 
@@ -295,7 +295,7 @@ def test_consecutive_identical_rejections_abort_with_the_endpoint_message(serve:
     found = ask(server, Usage(), count=32, concurrency=1)
     assert found.count("endpoint_refused") == 28
     with pytest.raises(ValueError, match=r"models.strong: 3 "):
-        ask(server, Usage(), count=32, concurrency=1, give_up_alike=3)
+        ask(server, Usage(), count=32, concurrency=1, max_repeated_errors=3)
 
 
 @pytest.mark.parametrize("status", [401, 402, 403, 404])
@@ -410,7 +410,9 @@ def test_a_key_that_the_server_echoes_is_hidden(
     monkeypatch.setenv("TEST_KEY", "sk-1234")
     server = serve(lambda *_: (status, "Incorrect API key provided: sk-1234"))
     with pytest.raises(ValueError, match=r"provided: \*\*\*"):
-        ask(server, Usage(), api_key_env="TEST_KEY", tries=1, give_up_after=1, give_up_alike=1)
+        ask(
+            server, Usage(), api_key_env="TEST_KEY", tries=1, give_up_after=1, max_repeated_errors=1
+        )
     assert "sk-1234" not in caplog.text
 
 
@@ -433,7 +435,7 @@ def test_the_token_limit_is_renamed_for_a_model_that_rejects_max_tokens(serve: S
 
 def test_a_rejected_sampling_setting_is_never_dropped_silently(serve: Serve) -> None:
     with pytest.raises(ValueError, match=r"temperature: null.*extra_body"):
-        ask(serve(reasoning_model), Usage(), give_up_alike=1)
+        ask(serve(reasoning_model), Usage(), max_repeated_errors=1)
 
 
 @pytest.mark.parametrize(

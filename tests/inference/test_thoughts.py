@@ -275,7 +275,7 @@ def test_a_thought_that_the_server_separates_gets_the_longer_limit(message, usag
     reply, _ = ask(lambda n, _: "Noon." if n else (200, json.dumps(cut)), tmp_path, **options)
     assert (reply.text, reply.cut) == ("Noon.", False)
     refusal = (400, "max_tokens must be at most 256")
-    options["give_up_alike"] = 1  # Such refusals come in a row, and must not stop the shard.
+    options["max_repeated_errors"] = 1  # Such refusals come in a row, and must not stop the shard.
     reply, _ = ask(lambda n, _: refusal if n else (200, json.dumps(cut)), tmp_path, **options)
     assert reply.cut
 

@@ -190,7 +190,7 @@ def test_a_stage_with_an_active_local_run_is_shown_as_running(run: RunDir, tmp_p
 
 
 def test_evaluation_progress_is_reported_per_export(tmp_path: Path) -> None:
-    work = {"verb": "eval", "config": "eval.yaml", "tries": 2}
+    work = {"command": "eval", "config": "eval.yaml", "tries": 2}
     run = make_run(tmp_path / "tiny", camopd_tree(checkpoint={"on_export": work}))
     for export, shards in (("step-000012", "b"), ("step-000002", "bdf"), ("step-000010", "d")):
         for number, state in enumerate(shards):

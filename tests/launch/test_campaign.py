@@ -64,16 +64,16 @@ def write_campaign(directory: Path, **changed: Any) -> Path:
         (directory / f"part-{part}.yaml").write_text(yaml.safe_dump(settings()))
     (directory / "run.yaml").write_text(yaml.safe_dump(settings()))
     stages = {
-        "prepare": {"verb": "config", "args": ["schema"]},
+        "prepare": {"command": "config", "args": ["schema"]},
         "parts": {
-            "verb": "config",
+            "command": "config",
             "args": ["check", f"{directory}/part-{{shard}}.yaml"],
             "array": 8,
             "concurrency": 2,
             "needs": ["prepare"],
         },
         "last": {
-            "verb": "config",
+            "command": "config",
             "args": ["check", str(directory / "run.yaml")],
             "inputs": [str(directory / "run.yaml")],
             "needs": ["parts"],
@@ -142,9 +142,9 @@ def test_a_failed_stage_blocks_only_its_dependents(
     folder: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     stages = {
-        "bad": {"verb": "config", "args": ["check", str(folder / "gone.yaml")], "tries": 1},
-        "after": {"verb": "config", "args": ["schema"], "needs": ["bad"]},
-        "apart": {"verb": "config", "args": ["schema"]},
+        "bad": {"command": "config", "args": ["check", str(folder / "gone.yaml")], "tries": 1},
+        "after": {"command": "config", "args": ["schema"], "needs": ["bad"]},
+        "apart": {"command": "config", "args": ["schema"]},
     }
     config = write_campaign(folder, stages=stages)
     assert run_cli("campaign", str(config), "--local") == 1
@@ -165,7 +165,7 @@ def test_a_stage_may_hold_its_config_instead_of_naming_a_file(folder: Path, verb
     (folder / "stage.yaml").write_text(yaml.safe_dump(tree))
 
     def begun(config: object) -> Campaign:
-        stages = {"one": {"verb": verb, "config": config, "args": ["seed=3"]}}
+        stages = {"one": {"command": verb, "config": config, "args": ["seed=3"]}}
         campaign = Campaign.load(write_campaign(folder, stages=stages))
         campaign.begin()
         return campaign
@@ -179,7 +179,7 @@ def test_a_stage_may_hold_its_config_instead_of_naming_a_file(folder: Path, verb
 def test_a_problem_in_a_stages_own_config_is_reported_with_its_key(
     folder: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    file = write_campaign(folder, stages={"one": {"verb": "train", "config": settings()}})
+    file = write_campaign(folder, stages={"one": {"command": "train", "config": settings()}})
     assert run_cli("config", "check", str(file)) == 0
     for command in (["config", "check"], ["campaign", "submit"]):
         assert run_cli(*command, str(file), "stages.one.config.steps=0") != 0
@@ -190,7 +190,7 @@ def test_a_problem_in_a_stages_own_config_is_reported_with_its_key(
 def test_requesting_memory_does_not_repeat_a_stage(folder: Path) -> None:
     def digest(**cluster: int) -> str:
         (folder / "eval.yaml").write_text(yaml.safe_dump({"cluster": {"nodes": 1, **cluster}}))
-        stages = {"eval": {"verb": "eval", "config": str(folder / "eval.yaml")}}
+        stages = {"eval": {"command": "eval", "config": str(folder / "eval.yaml")}}
         return Campaign.load(write_campaign(folder, stages=stages)).plans["eval"].digest
 
     assert digest(memory_per_gpu_gib=64, memory_per_cpu_gib=4) == digest()
@@ -221,7 +221,7 @@ def test_a_train_stage_maps_to_a_run_and_rejects_changed_inputs(folder: Path) ->
         cluster={"partition": "hopper", "nodes": 8, "time_minutes": 77},
         stages={
             "train": {
-                "verb": "train",
+                "command": "train",
                 "config": str(folder / "train.yaml"),
                 "args": ["steps=2"],
                 "inputs": [str(folder / "run.yaml")],
@@ -257,7 +257,7 @@ def train_stage(folder: Path, *args: str, **changed: Any) -> Campaign:
     """A campaign of one run, whose file has these settings."""
     tree = settings(runs_dir=str(folder / "runs"), **changed)
     (folder / "train.yaml").write_text(yaml.safe_dump(tree))
-    stage = {"verb": "train", "config": str(folder / "train.yaml"), "args": list(args)}
+    stage = {"command": "train", "config": str(folder / "train.yaml"), "args": list(args)}
     return Campaign.load(write_campaign(folder, stages={"train": stage}))
 
 
@@ -307,7 +307,7 @@ def test_the_run_identity_includes_every_setting_that_affects_results() -> None:
     ]
     found = [computed(make_config(**changed)) for changed in every]
     assert all(one != other for one, other in combinations(found, 2))
-    adapter = lora | {"publish": "adapter"}
+    adapter = lora | {"weight_sync": "adapter"}
     assert computed(make_config(student=student | {"lora": adapter})) == found[1]
 
 
@@ -339,7 +339,7 @@ def test_numeric_looking_strings_stay_strings_in_the_copied_config(
     folder: Path,
 ) -> None:
     (folder / "eval.yaml").write_text('systems: {"1e-5": {path: "1e-5"}}')
-    stage = {"verb": "eval", "config": str(folder / "eval.yaml")}
+    stage = {"command": "eval", "config": str(folder / "eval.yaml")}
     campaign = Campaign.load(write_campaign(folder, stages={"eval": stage}))
     campaign.begin()
     (copy,) = (campaign.root / "configs").iterdir()
@@ -348,7 +348,7 @@ def test_numeric_looking_strings_stay_strings_in_the_copied_config(
 
 def test_evaluation_jobs_inherit_the_cluster_settings_of_the_campaign(folder: Path) -> None:
     (folder / "eval.yaml").write_text("cluster: {gpus_per_node: 1, time_minutes: 60}")
-    stage = {"verb": "eval", "config": str(folder / "eval.yaml")}
+    stage = {"command": "eval", "config": str(folder / "eval.yaml")}
     site = {"partition": "hopper", "modules": ["cuda"], "time_minutes": 30}
     Campaign.load(write_campaign(folder, stages={"eval": stage}, cluster=site)).begin()
     (copy,) = (folder / "runs" / "small" / "configs").iterdir()
@@ -359,12 +359,12 @@ def test_evaluation_jobs_inherit_the_cluster_settings_of_the_campaign(folder: Pa
 def test_an_invalid_command_line_is_rejected_before_anything_starts(
     folder: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    stages = {"odd": {"verb": "convert", "args": ["jax", "a", "b"]}}
+    stages = {"odd": {"command": "convert", "args": ["jax", "a", "b"]}}
     assert run_cli("campaign", str(write_campaign(folder, stages=stages)), "--local") == 2
     assert "megadistill: stages.odd: " in (printed := capsys.readouterr().err)
     assert "No such command 'jax'" in printed
     assert not (folder / "runs").exists()
-    stages = {"odd": {"verb": "config", "args": ["schema"], "inputs": ["nowhere"]}}
+    stages = {"odd": {"command": "config", "args": ["schema"], "inputs": ["nowhere"]}}
     assert run_cli("campaign", str(write_campaign(folder, stages=stages)), "--local") == 2
     assert "stages.odd.inputs: found 'nowhere'" in capsys.readouterr().err
 
@@ -375,13 +375,15 @@ def test_a_stage_merges_site_settings_with_its_own_resources() -> None:
     merged = inherit(own, site)
     assert (merged.nodes, merged.gpus_per_node, merged.partition) == (4, 8, "a")
     assert merged.modules == ["cuda"]
-    work = WorkConfig(verb="eval", resources={"nodes": 1, "exclusive": False})  # type: ignore[arg-type]
+    work = WorkConfig(command="eval", resources={"nodes": 1, "exclusive": False})  # type: ignore[arg-type]
     assert with_resources(merged, work).nodes == 1
     assert not with_resources(merged, work).exclusive
 
 
 def test_placeholders_are_substituted_without_shell_expansion(folder: Path) -> None:
-    stages = {"array": {"verb": "eval", "args": ["part={shard}/{shards}", "$(id) {x}"], "array": 2}}
+    stages = {
+        "array": {"command": "eval", "args": ["part={shard}/{shards}", "$(id) {x}"], "array": 2}
+    }
     campaign = Campaign.load(write_campaign(folder, stages=stages))
     assert campaign.commands()["array"] == [
         ["eval", "part=0/2", "$(id) {x}"],
@@ -393,7 +395,7 @@ def test_placeholders_are_substituted_without_shell_expansion(folder: Path) -> N
 def test_a_sweep_is_an_array_of_uniquely_named_runs(folder: Path) -> None:
     stages = {
         "sweep": {
-            "verb": "train",
+            "command": "train",
             "config": str(folder / "run.yaml"),
             "args": ["name=lr-{shard}", "optimizer.lr={shard}e-6"],
             "array": 3,
@@ -417,7 +419,11 @@ def test_status_and_resume_work_from_any_directory(
     (folder / "sets").mkdir()
     (folder / "sets" / "run.yaml").write_text(yaml.safe_dump(settings()))
     stages = {
-        "first": {"verb": "config", "args": ["check", "sets/run.yaml"], "inputs": ["sets/run.yaml"]}
+        "first": {
+            "command": "config",
+            "args": ["check", "sets/run.yaml"],
+            "inputs": ["sets/run.yaml"],
+        }
     }
     write_campaign(folder, runs_dir="runs", stages=stages)
     monkeypatch.chdir(folder)
@@ -507,8 +513,12 @@ def test_a_stage_that_submits_jobs_from_a_container_is_reported(
 ) -> None:
     (refusing / "eval.yaml").write_text("cluster: {time_minutes: 60}")
     stages = {
-        "table": {"verb": "eval", "config": str(refusing / "eval.yaml")},
-        "alone": {"verb": "eval", "config": str(refusing / "eval.yaml"), "args": ["cluster=null"]},
+        "table": {"command": "eval", "config": str(refusing / "eval.yaml")},
+        "alone": {
+            "command": "eval",
+            "config": str(refusing / "eval.yaml"),
+            "args": ["cluster=null"],
+        },
     }
     image = {"container": {"kind": "pyxis", "image": "x.sqsh"}}
     config = write_campaign(refusing, stages=stages, cluster=image)
@@ -539,7 +549,7 @@ def test_a_stage_that_began_with_a_sampled_hash_keeps_it(tmp_path, monkeypatch):
     monkeypatch.setattr(hashing, "WHOLE_BYTES", 0)
     rows = tmp_path / "rows.jsonl"
     rows.write_text("{}")
-    stages = {"a": {"verb": "config", "args": ["schema"], "inputs": [str(rows)]}}
+    stages = {"a": {"command": "config", "args": ["schema"], "inputs": [str(rows)]}}
     config = write_campaign(tmp_path, stages=stages)
     with hashing.sampled_fingerprints():
         old = Campaign.load(config).plans["a"]
@@ -553,7 +563,7 @@ def test_a_hash_does_not_depend_on_which_stage_is_hashed_first(tmp_path, monkeyp
     monkeypatch.setattr(hashing, "WHOLE_BYTES", 0)
     rows = tmp_path / "rows.jsonl"
     rows.write_text("{}")
-    stage = {"verb": "config", "args": ["schema"]}
+    stage = {"command": "config", "args": ["schema"]}
     stages = {"a": stage | {"inputs": [str(rows)]}, "b": stage | {"needs": ["a"]}}
     config = write_campaign(tmp_path, stages=stages)
 

@@ -150,7 +150,7 @@ def test_a_killed_campaign_leaves_no_active_run_that_blocks_a_restart(
 ) -> None:
     tree = settings(runs_dir=str(tmp_path / "runs"))
     (tmp_path / "train.yaml").write_text(yaml.safe_dump(tree))
-    stage = {"verb": "train", "config": str(tmp_path / "train.yaml")}
+    stage = {"command": "train", "config": str(tmp_path / "train.yaml")}
     campaign = write_campaign(tmp_path, stages={"train": stage})
     (tmp_path / "runs/small/stages/train").mkdir(parents=True)
     make_command(

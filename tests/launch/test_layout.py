@@ -234,7 +234,7 @@ def test_an_unusable_second_job_component_is_rejected(
             r"parallel.dp: \D*3\D*8\b",
         ),
         ({"rollout": {"tp": 16}}, 1, 8, r"rollout.tp: \D*16\D*8"),
-        ({"rollout": {"publish": "ipc"}}, 2, 0, "rollout.weight_sync: .*ipc.* 2 nodes"),
+        ({"rollout": {"weight_sync": "ipc"}}, 2, 0, "rollout.weight_sync: .*ipc.* 2 nodes"),
         (
             {"rollout": {"engines": 5, "tp": 4, "placement": "colocated"}},
             2,

@@ -95,7 +95,7 @@ def on_both(nodes: list[int], verb: str, path: Path, interface: str = "") -> lis
 def test_ranks_engines_and_weights_find_the_network_between_the_nodes(
     nodes: list[int], tmp_path: Path
 ) -> None:
-    rollout = {"publish": "broadcast"}
+    rollout = {"weight_sync": "broadcast"}
     config = write_config(tmp_path, parallel={"dp": 2}, rollout=rollout)
     results = on_both(nodes, "node", config)
     assert [code for code, _ in results] == [0, 0], results

@@ -203,7 +203,7 @@ def test_gpu_roles_see_their_share_of_the_visible_gpus(job: Job) -> None:
 
 
 def test_an_ipc_engine_sees_the_gpu_of_the_first_trainer(job: Job) -> None:
-    rollout = {"engines": 2, "placement": "colocated", "publish": "ipc"}
+    rollout = {"engines": 2, "placement": "colocated", "weight_sync": "ipc"}
     job.configure(rollout=rollout, cluster={"gpus_per_node": 2})
     job.play("trainer-0", "work 3 trainer-1 engine-0 engine-1")
     job.start(CUDA_VISIBLE_DEVICES="3,4")

@@ -61,7 +61,7 @@ def test_a_user_copy_of_an_export_is_not_deleted(run: RunDir) -> None:
     write_exports(run, 10, 20, 30)
     aside = run.exports / "step-000010-best"
     aside.mkdir()
-    found = watch(run, WorkConfig(verb="eval"))
+    found = watch(run, WorkConfig(command="eval"))
     assert aside not in found.new_exports()
     found.delete_old()
     assert aside.is_dir()
@@ -72,7 +72,7 @@ def test_evaluated_exports_are_deleted_before_older_pending_ones(run: RunDir) ->
     write_exports(run, 10, 20, 30)
     for step in (10, 20, 30):
         submitted(run, step, done=step == 20)
-    watch(run, WorkConfig(verb="eval")).look()
+    watch(run, WorkConfig(command="eval")).look()
     assert left(run) == [10, 30]
     assert not log_file(run).exists()
 
@@ -89,7 +89,7 @@ def test_a_step_that_is_exported_again_can_be_deleted_again(run: RunDir) -> None
 def test_extending_a_run_evaluates_the_new_export_without_repeating_the_old_one(
     run: RunDir,
 ) -> None:
-    exports = watch(run, WorkConfig(verb="eval"))
+    exports = watch(run, WorkConfig(command="eval"))
     run.export.mkdir()
     run.write_progress({"step": 3, "steps": 3, "done": True})
     assert exports.new_exports() == [run.export]
@@ -108,7 +108,7 @@ def test_an_export_is_evaluated_with_the_config_from_submission_time(
     FakeSlurm(monkeypatch)
     monkeypatch.setattr(on_export, "live_jobs", dict)
     (tmp_path / "eval.yaml").write_text('name: "1e-5"\n')
-    work = {"verb": "eval", "config": str(tmp_path / "eval.yaml")}
+    work = {"command": "eval", "config": str(tmp_path / "eval.yaml")}
     run.create(make_config(checkpoint={"on_export": work}))
     assert on_export.submit_work(run, run.step_export(2)) == ["1"]
     (tmp_path / "eval.yaml").write_text("name: edited\n")
@@ -121,7 +121,7 @@ def test_deleting_an_export_with_pending_work_is_logged(run: RunDir) -> None:
     write_exports(run, 10, 20, 30)
     for step in (10, 20, 30):
         submitted(run, step, done=False)
-    watch(run, WorkConfig(verb="eval")).look()
+    watch(run, WorkConfig(command="eval")).look()
     assert left(run) == [20, 30]
     assert "step-000010: deleted" in log_file(run).read_text()
 
@@ -129,7 +129,7 @@ def test_deleting_an_export_with_pending_work_is_logged(run: RunDir) -> None:
 @pytest.mark.integration
 def test_an_export_is_not_deleted_while_its_work_is_being_submitted(run: RunDir) -> None:
     write_exports(run, 10, 20)
-    exports = watch(run, WorkConfig(verb="eval"), keep=1)
+    exports = watch(run, WorkConfig(command="eval"), keep=1)
     submitted(run, 20, done=True)
     exports.look()
     assert left(run) == [10]
@@ -140,7 +140,7 @@ def test_an_export_is_not_deleted_while_its_work_is_being_submitted(run: RunDir)
 @pytest.mark.integration
 def test_missing_slurm_is_logged_once_per_export(run: RunDir) -> None:
     write_exports(run, 10)
-    exports = watch(run, WorkConfig(verb="eval"))
+    exports = watch(run, WorkConfig(command="eval"))
     exports.look()
     exports.finish(timeout_s=60)
     assert log_file(run).read_text().count("no sbatch") == 1
@@ -159,7 +159,7 @@ def test_polling_for_exports_is_rate_limited(run: RunDir, monkeypatch: pytest.Mo
 
 
 def test_the_export_watcher_uses_the_configured_settings(tmp_path: Path) -> None:
-    work = {"verb": "eval", "config": "eval.yaml"}
+    work = {"command": "eval", "config": "eval.yaml"}
     config = make_config(
         steps=20,
         checkpoint={"every": 5, "export_every": 10, "keep_exports": 3, "on_export": work},

@@ -50,7 +50,7 @@ def test_the_variables_for_cpu_jobs_override_those_for_all(monkeypatch: pytest.M
 
 def test_a_stages_own_partition_holds_without_gpus_too() -> None:
     site = ClusterConfig(**GPU_SITE, cpu_jobs={"partition": "cpu", "qos": "cpu"})
-    work = WorkConfig(verb="report", resources={"partition": "bigmem", "account": "other"})
+    work = WorkConfig(command="report", resources={"partition": "bigmem", "account": "other"})
     assert place(options(with_resources(site, work))) == ["bigmem", "other", "cpu", None]
 
 

@@ -321,15 +321,6 @@ def test_offline_nodes_read_from_the_hub_cache(
         run_preparation(parse(PrepareConfig, tree))
 
 
-def test_the_legacy_mirror_setting_is_ignored_with_a_warning(
-    tmp_path: Path, caplog: pytest.LogCaptureFixture
-) -> None:
-    file = write_jsonl(tmp_path / "in.jsonl", [{"question": "why is it", "answer": "a"}])
-    tree = tree_of(tmp_path, [file], {"format": "pairs"}) | {"mirror": "./data/mirror"}
-    run_preparation(parse(PrepareConfig, tree))
-    assert "mirror: './data/mirror'" in caplog.text
-
-
 def test_unusable_rows_are_counted_by_their_reason(tmp_path: Path) -> None:
     calls = [{"role": "user", "content": "a"}, {"role": "assistant", "tool_calls": [{}]}]
     rows: Rows = [

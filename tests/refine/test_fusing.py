@@ -206,7 +206,7 @@ def test_a_rerun_fuses_only_the_failed_records(
     with pytest.raises(ValueError, match=holes):
         world.run()
     assert not (world.root / "refined.jsonl").exists()
-    summary = world.run(most_holes=0.1)
+    summary = world.run(max_missing_fraction=0.1)
     assert summary["decisions"] == {"fused": 9, "original": 1}
     assert summary["kept_original"] == {reason: 1}
     unfused = r"\b(\d+) answers? .*not .*fused"

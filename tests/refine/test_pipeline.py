@@ -364,7 +364,7 @@ def test_a_rerun_retries_only_the_empty_rewrites(
     world.engine.reply = lambda prompt: "" if "banana" in prompt else echo(prompt)
     with pytest.raises(ValueError, match=r"max_missing_fraction: 1 of 10 .*rewrite.*1 empty"):
         world.run()
-    assert world.run(most_holes=0.1)["missing"] == {"empty": 1}
+    assert world.run(max_missing_fraction=0.1)["missing"] == {"empty": 1}
     world.engine.reply = echo
     world.run()
     assert [row["answer"] for row in world.refined()] == [f"truly {p['answer']}" for p in PAIRS]

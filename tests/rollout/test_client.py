@@ -322,7 +322,7 @@ def test_engines_take_from_the_queue_when_they_have_room() -> None:
     stuck.before_step = lambda: wait_until(lambda: len(quick.added) == 10, 20)
     prompts = [prompt(index, 99 - index) for index in range(12)]
     with serving(stuck) as port, serving(quick) as other:
-        pool = pool_of(port, other, timeout_s=30, dealing="queue", max_num_seqs=2)
+        pool = pool_of(port, other, timeout_s=30, dispatch="queue", max_num_seqs=2)
         rollouts = pool.generate(prompts, range(12), expected_version=0)
     assert [rollout.prompt for rollout in rollouts] == prompts
     assert (len(stuck.added), len(quick.added)) == (2, 10)
@@ -343,7 +343,7 @@ def test_an_engine_that_stops_accepting_prompts_times_out(monkeypatch: pytest.Mo
         scripted(refuse) as port,
         pytest.raises(EngineTimeoutError, match=f"{NAMED}.*/add: no response .*1 s"),
     ):
-        generate_one(port, timeout_s=30, dealing="queue", max_num_seqs=1)
+        generate_one(port, timeout_s=30, dispatch="queue", max_num_seqs=1)
 
 
 def test_publishing_reaches_every_engine_and_changes_the_version() -> None:

@@ -27,8 +27,8 @@ NUM_STEPS = 8
 SIZE = 4
 ENDLESS = 7
 """A response to a prompt that starts with this token goes on until the engine's gate opens."""
-CONTINUOUS = {"tail": "carry", "max_staleness": 1, "carry": {"after": 0.5, "most": 2}}
-STREAM = CONTINUOUS | {"dealing": "queue", "carry": {"after": 0.5, "most": 9}}
+CONTINUOUS = {"tail": "carry", "max_staleness": 1, "carry": {"after": 0.5, "max_carries": 2}}
+STREAM = CONTINUOUS | {"dispatch": "queue", "carry": {"after": 0.5, "max_carries": 9}}
 NAMED = r"rollout engine 0 on node7"
 
 

@@ -17,7 +17,7 @@ def camopd(step):
 
 def continuous(staleness, most=2, after=0.5, num_steps=20):
     config = RolloutConfig(
-        tail="carry", max_staleness=staleness, carry={"after": after, "most": most}
+        tail="carry", max_staleness=staleness, carry={"after": after, "max_carries": most}
     )
     return Scheduler(config, num_steps, camopd)
 
@@ -111,7 +111,7 @@ def test_a_group_joins_a_step_only_as_a_whole():
 
 
 def test_a_carried_job_waits_for_its_own_branch_when_branches_share_a_pool():
-    config = RolloutConfig(tail="carry", max_staleness=1, carry={"after": 0.5, "most": 2})
+    config = RolloutConfig(tail="carry", max_staleness=1, carry={"after": 0.5, "max_carries": 2})
     order = "abab"
     scheduler = Scheduler(config, len(order), lambda step: {order[step]})
     for step in (0, 1):

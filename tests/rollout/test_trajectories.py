@@ -168,7 +168,7 @@ def test_waiting_tools_hold_no_slots_with_a_queue(engine, tmp_path):
         if len(ended) == 7:
             gate.touch()
 
-    rollouts = play(connect(engine, dealing="queue"), rows, finished=finished)
+    rollouts = play(connect(engine, dispatch="queue"), rows, finished=finished)
     assert sorted(ended[7:]) == [0, 1, 2]
     assert {rollout.episode.end_reason for rollout in rollouts} == {"done"}
 
@@ -278,12 +278,12 @@ def test_pending_trajectories_survive_a_checkpoint(engine, tmp_path):
 
 @pytest.mark.parametrize(
     ("precision", "environment", "expected"),
-    [("fp32", GAME, "turns"), ("bf16", GAME, "queue"), ("fp32", None, "queue")],
+    [("fp32", GAME, "round_robin"), ("bf16", GAME, "queue"), ("fp32", None, "queue")],
 )
 def test_a_queue_stays_deterministic_where_it_is_for_single_turns(precision, environment, expected):
     algorithm = algorithm_with(environment)
-    tree = camopd_tree(algorithm=algorithm, precision=precision, rollout={"dealing": "queue"})
-    assert pool_config(make_config(tree)).dealing == expected
+    tree = camopd_tree(algorithm=algorithm, precision=precision, rollout={"dispatch": "queue"})
+    assert pool_config(make_config(tree)).dispatch == expected
 
 
 @pytest.mark.vllm

@@ -227,7 +227,7 @@ def test_engines_in_different_processes_give_the_same_rollouts(engines: Running)
 
 
 def test_fp32_sampling_is_batch_invariant(engines: Running, rollouts: list[Rollout]) -> None:
-    settings = engines.pool.config.model_copy(update={"dealing": "queue", "max_num_seqs": 3})
+    settings = engines.pool.config.model_copy(update={"dispatch": "queue", "max_num_seqs": 3})
     lengths = {one.id: 1 + index % 7 for index, one in enumerate(PROMPTS)}
     pool = EnginePool(engines.pool.engines, settings, KnownLengths(lengths))
     found = pool.generate(PROMPTS, SEEDS, expected_version=0)
@@ -242,7 +242,7 @@ def test_fp32_sampling_is_batch_invariant(engines: Running, rollouts: list[Rollo
 
 def test_a_partial_rollout_continues_with_new_weights(engines: Running) -> None:
     """Each token keeps the log-probability of the weights that sampled it."""
-    settings = {"tail": "carry", "dealing": "queue", "max_num_seqs": 3}
+    settings = {"tail": "carry", "dispatch": "queue", "max_num_seqs": 3}
     pool = EnginePool(engines.pool.engines, engines.pool.config.model_copy(update=settings))
     whole: list[int] = []
 
@@ -473,7 +473,7 @@ def check_syncs_in_flight_with_adapters_and_cached_prefixes(engine, lora):
 def test_an_adapter_can_be_published_without_the_base_weights(tmp_path: Path) -> None:
     """And whole weights, as a teacher's for held-out texts, go into the same engine."""
     model, other = qwen2(0), qwen2(1)
-    lora = LoraConfig(rank=3, alpha=6, publish="adapter")
+    lora = LoraConfig(rank=3, alpha=6, weight_sync="adapter")
     path = str(save(model, tmp_path / "base"))
     student = {"path": path, "lora": lora.model_dump()}
     tensors, merged = random_adapter(lora, 0)

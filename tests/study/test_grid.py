@@ -14,7 +14,7 @@ STUDIES = sorted((ROOT / "configs/studies").glob("[!_]*.yaml"))
 
 
 def test_a_grid_expands_to_runs_in_lanes_followed_by_a_report_stage(tmp_path: Path) -> None:
-    before = {"model": {"verb": "download"}}
+    before = {"model": {"command": "download"}}
     stages = campaign_of(make_study(tmp_path, before=before, args=["steps=3"])).stages
     names = [
         f"{m}-{lr}-s{s}" for s in (0, 1) for m in ("vanilla", "camopd") for lr in ("low", "high")
@@ -50,12 +50,12 @@ def test_cells_can_be_left_out(tmp_path: Path) -> None:
         ({"factors": {"lr": {}}}, "factors.lr: .*level"),
         ({"factors": {"lr": {1: []}}}, "factors.lr.*1.*quote"),
         ({"without": [{"lr": "low"}, {"lr": "high"}]}, "without: .*every"),
-        ({"before": {"page": {"verb": "eval"}}}, "before: .*'page'"),
+        ({"before": {"page": {"command": "eval"}}}, "before: .*'page'"),
         (
-            {"before": {"a": {"verb": "eval", "needs": ["page"]}}},
+            {"before": {"a": {"command": "eval", "needs": ["page"]}}},
             "before.a.needs: .*'page'",
         ),
-        ({"before": {"a": {"verb": "eval", "needs": ["a"]}}}, "before: .*a -> a"),
+        ({"before": {"a": {"command": "eval", "needs": ["a"]}}}, "before: .*a -> a"),
         ({"trade": ["general", "domain/nll"]}, 'trade.0: .*"general"'),
     ],
 )

@@ -50,7 +50,7 @@ def study_of(config: StudyConfig) -> Study:
 
 def test_a_study_resumes_only_unfinished_runs(tmp_path: Path, trained: list[str]) -> None:
     figures = tmp_path / "figures"
-    config = make_study(tmp_path, seeds=[0], figures=str(figures))
+    config = make_study(tmp_path, seeds=[0], results_dir=str(figures))
     names = list(config.runs())
     assert not study_of(config).run_here()
     assert trained == names
@@ -67,11 +67,15 @@ def test_a_study_resumes_only_unfinished_runs(tmp_path: Path, trained: list[str]
     assert table in write_report(root)
     # Wherever it has its runs, and whatever it is called.
     elsewhere = {"runs_dir": str(tmp_path / "scratch"), "name": "again"}
-    assert study_of(make_study(tmp_path, seeds=[0], figures=str(figures), **elsewhere)).run_here()
+    assert study_of(
+        make_study(tmp_path, seeds=[0], results_dir=str(figures), **elsewhere)
+    ).run_here()
     assert len(trained) == len(names) + 1
     # Another setting is another run, whose figures take nobody's place.
     shutil.rmtree(root)
-    changed = make_study(tmp_path, seeds=[0], figures=str(figures), args=["optimizer.beta1=0.8"])
+    changed = make_study(
+        tmp_path, seeds=[0], results_dir=str(figures), args=["optimizer.beta1=0.8"]
+    )
     with pytest.raises(ValueError, match=f"{figures}/.* different inputs.*results_dir"):
         study_of(changed).run_here()
     assert len(trained) == len(names) + 1
@@ -90,9 +94,9 @@ def test_another_study_of_the_same_name_is_left_alone(tmp_path: Path, trained: l
 def test_the_report_can_be_built_from_saved_results_alone(
     tmp_path: Path, trained: list[str]
 ) -> None:
-    tree = study_tree(tmp_path, seeds=[0], figures=str(tmp_path / "figures"))
+    tree = study_tree(tmp_path, seeds=[0], results_dir=str(tmp_path / "figures"))
     (file := tmp_path / "study.yaml").write_text(yaml.safe_dump(tree, sort_keys=False))
-    study_of(make_study(tmp_path, seeds=[0], figures=tree["figures"])).run_here()
+    study_of(make_study(tmp_path, seeds=[0], results_dir=tree["results_dir"])).run_here()
     text, count = write_report(tmp_path / "runs/small"), len(trained)
     shutil.rmtree(tmp_path / "runs")
     assert write_report(file) == text
@@ -106,7 +110,7 @@ def test_the_report_can_be_built_from_saved_results_alone(
 
 def test_saved_results_leave_out_the_jobs_variables(tmp_path: Path, trained: list[str]) -> None:
     args = ["cluster.environment.UNUSUAL_LOGIN=made-up-login"]
-    config = make_study(tmp_path, seeds=[0], figures=str(tmp_path / "figures"), args=args)
+    config = make_study(tmp_path, seeds=[0], results_dir=str(tmp_path / "figures"), args=args)
     study = study_of(config)
     study.run_here()
     assert "made-up-login" in (study.root / "runs" / trained[0] / "config.yaml").read_text()
@@ -116,7 +120,7 @@ def test_saved_results_leave_out_the_jobs_variables(tmp_path: Path, trained: lis
 def test_lost_results_are_saved_again_without_retraining(
     tmp_path: Path, trained: list[str]
 ) -> None:
-    config = make_study(tmp_path, seeds=[0], figures=str(tmp_path / "figures"))
+    config = make_study(tmp_path, seeds=[0], results_dir=str(tmp_path / "figures"))
     study_of(config).run_here()
     shutil.rmtree(kept := tmp_path / "figures" / trained[0])
     study_of(config).run_here()
@@ -127,7 +131,7 @@ def test_lost_results_are_saved_again_without_retraining(
 def test_corrupt_saved_results_are_reported_and_accepted_once_fixed(
     tmp_path: Path, trained: list[str]
 ) -> None:
-    study = study_of(make_study(tmp_path, seeds=[0], figures=str(tmp_path / "figures")))
+    study = study_of(make_study(tmp_path, seeds=[0], results_dir=str(tmp_path / "figures")))
     study.run_here()
     shutil.rmtree(study.root)
     study.begin()
@@ -165,7 +169,7 @@ def test_a_missing_model_is_reported_before_any_run_starts(
     assert capsys.readouterr().err.count("student.path: ") == 1
     assert not trained
     assert len(Study.load(file).ready()) == 4
-    assert not Study.load(file, ["before.model.verb=download"]).ready()
+    assert not Study.load(file, ["before.model.command=download"]).ready()
 
 
 def test_a_directory_that_holds_a_run_is_left_alone(tmp_path: Path) -> None:
@@ -181,7 +185,7 @@ def test_a_copied_study_builds_its_report_without_the_original_directory(
     there, here = tmp_path / "there", tmp_path / "here"
     there.mkdir()
     monkeypatch.chdir(there)
-    config = make_study(there, seeds=[0], figures="figures")
+    config = make_study(there, seeds=[0], results_dir="figures")
     study_of(config).run_here()
     (root := study_of(config).root).rename(here)
     monkeypatch.chdir(tmp_path)
@@ -198,7 +202,7 @@ def test_results_are_saved_under_the_home_directory_despite_an_interruption(
     """Also by the next call, where the first was killed while it deleted what is heavy."""
     monkeypatch.setenv("HOME", str(tmp_path / "home"))
     monkeypatch.chdir(tmp_path)
-    config = make_study(tmp_path, seeds=[0], figures="~/figures")
+    config = make_study(tmp_path, seeds=[0], results_dir="~/figures")
     run = study_of(config).root / "runs" / next(iter(config.runs()))
 
     def killed(folder: Path, **_: object) -> None:
@@ -237,7 +241,7 @@ def test_a_study_stops_at_its_time_limit(
 
 
 def test_the_report_stage_comes_after_all_other_stages(tmp_path: Path) -> None:
-    config = make_study(tmp_path, before={"model": StageConfig(verb="download")})
+    config = make_study(tmp_path, before={"model": StageConfig(command="download")})
     names = [stage.name for stage in study_of(config).begin()]
     assert set(names) == {"model", *config.runs(), PAGE}
     assert names[-1] == PAGE

@@ -21,7 +21,7 @@ from megadistill.types import Prompt
 from megadistill.weight_sync.files import Published
 from tests.fake_engines import FakeRolloutEngine, FakeTrainingEngine
 from tests.rollout.fakes import wait_until
-from tests.tiny import Tree, camopd_tree, decisions, make_prompt, make_tokenizer
+from tests.tiny import Tree, camopd_tree, decisions, make_prompt, make_tokenizer, vanilla_mopd
 
 NUM_STEPS = 6
 
@@ -129,11 +129,8 @@ def test_gaps_come_from_the_scorer_and_mu_from_the_rollout_engine() -> None:
 
 
 def test_a_mixed_batch_gives_each_rollout_the_score_of_its_teacher() -> None:
-    branch = {"pool": "general", "teacher": "general"}
     algorithm = {
-        "kind": "mopd",
-        "general": branch,
-        "domain": {"pool": "medical", "teacher": "domain"},
+        **vanilla_mopd(),
         "importance": {"kind": "mis"},  # looks at whole responses, so that the student is asked
     }
     scorer = FakeTrainingEngine({"general": 0.5, "domain": -0.25})
@@ -150,7 +147,7 @@ BRANCH_POOLS = {"general": "general", "domain": "medical"}
 
 def test_two_branches_of_one_pool_draw_different_prompts() -> None:
     branch = {"pool": "general", "teacher": "general"}
-    algorithm = {"kind": "mopd", "general": branch, "domain": branch}
+    algorithm = vanilla_mopd(**branch)
     collector = make_collector(tree=camopd_tree(algorithm=algorithm))
     assert prompt_ids(collector.collect(0)) == [p.id for p in POOLS["general"].draw(0, 4)]
     assert collector.cursors == {"general": 4}
@@ -323,7 +320,7 @@ def test_finished_rollouts_are_scored_while_the_rest_are_sampled() -> None:
 def test_partial_rollouts_continue_when_their_pool_is_drawn_again() -> None:
     """Half of what is in work is waited for, and all that has been cut twice."""
     engines = FakeRolloutEngine()
-    sampler = make_sampler(engines, tail="carry", carry={"after": 0.5, "most": 2})
+    sampler = make_sampler(engines, tail="carry", carry={"after": 0.5, "max_carries": 2})
     collector = make_collector(sampler=sampler)
     batches = []
     for step in range(3):

@@ -327,7 +327,7 @@ ALTERNATING = {
 }
 RESUMED = {
     "no engines": (CASES["replay with forward KL"][0], {}),
-    "probed": (ALTERNATING, {"evaluate": {"probe": {"every": 2, "prompts": 4}}}),
+    "probed": (ALTERNATING, {"evaluate": {"gradients": {"every": 2, "prompts": 4}}}),
     "stale": (ALTERNATING, {"rollout": {"max_tokens": 8, "max_staleness": 2}}),
     "carried": (ALTERNATING, {"rollout": {"max_tokens": 8, "tail": "carry"}}),
     "continuous": (

@@ -44,6 +44,7 @@ from tests.tiny import (
     make_config,
     make_prompt,
     make_tokenizer,
+    vanilla_mopd,
     write_model_config,
 )
 from tests.trainer.collecting import connected
@@ -278,7 +279,7 @@ def test_every_step_samples_from_the_latest_weights(tmp_path: Path) -> None:
 
 
 def test_weights_are_published_as_files_when_configured(tmp_path: Path) -> None:
-    stage = attempt(tmp_path, rollout={"publish": "files"}).train()
+    stage = attempt(tmp_path, rollout={"weight_sync": "files"}).train()
     _, files, found = stage.engines.published[-1]
     assert float(load_file(files[0])["model.weight"]) == stage.trainer.weights
     assert found == checksum(stage.trainer.hf_tensors())
@@ -296,7 +297,7 @@ def test_a_probe_shows_gradients_and_changes_nothing_else(tmp_path: Path) -> Non
     plain = attempt(tmp_path / "plain", steps=4).train().rows
     heldout = {"all": {"pool": "medical", "teacher": "domain", "prompts": 2}}
     probe = {"every": 2, "prompts": 3}
-    evaluate = {"every": 2, "heldout": heldout, "probe": probe}
+    evaluate = {"every": 2, "heldout": heldout, "gradients": probe}
     probed = attempt(tmp_path / "probed", steps=4, evaluate=evaluate).train().rows
     for row, expected in zip(probed, plain, strict=True):
         found = {key: value for key, value in numbers(row).items() if key.startswith("probe/")}
@@ -666,11 +667,7 @@ def test_a_rollout_logprob_mismatch_stops_the_run_before_its_first_step(
     assert stage.engines.published == []
 
 
-VANILLA = {
-    "kind": "mopd",
-    "general": {"pool": "general", "teacher": "general"},
-    "domain": {"pool": "medical", "teacher": "domain"},
-}
+VANILLA = vanilla_mopd()
 
 
 def test_logprobs_from_the_training_pass_are_logged_and_stored(tmp_path: Path) -> None:

@@ -136,7 +136,7 @@ def stop_after_step_3(stage):
 
 BY_ROLLOUT = FAMILY | {"selection": "rollout"}
 SETTINGS = {
-    "probed": {"evaluate": {"probe": {"every": 2, "prompts": 2}}},
+    "probed": {"evaluate": {"gradients": {"every": 2, "prompts": 2}}},
     "no scoring pass": {"algorithm": VANILLA},
     "selection by rollout": {"algorithm": BY_ROLLOUT},
     "stale": {"rollout": {"max_staleness": 2}},

@@ -33,9 +33,9 @@ def on_gpu(student=None, **rollout):
     [
         ({}, 2),
         ({"tp": 4}, 1.25),
-        ({"tp": 4, "publish": "files"}, 0.25),
+        ({"tp": 4, "weight_sync": "files"}, 0.25),
         ({"placement": "colocated"}, 1),
-        ({"student": {"lora": {"rank": 8, "alpha": 8, "publish": "adapter"}}}, 0),
+        ({"student": {"lora": {"rank": 8, "alpha": 8, "weight_sync": "adapter"}}}, 0),
     ],
 )
 def test_a_sync_needs_the_received_tensor_and_a_copy_of_its_shard(settings, copies):

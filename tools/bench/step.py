@@ -48,12 +48,12 @@ from megadistill.support.processor import multiplies_bf16
 ROOT = Path(__file__).resolve().parents[2]
 SWITCHES = {
     "trainers keep their memory from step to step": "parallel.keep_heap=false",
-    "weights go from memory to memory": "rollout.publish=files",
-    "weights are sent, not mapped": "rollout.publish=ipc",
+    "weights go from memory to memory": "rollout.weight_sync=files",
+    "weights are sent, not mapped": "rollout.weight_sync=ipc",
     "equal prefixes are computed once": "batch.share_prefixes=false",
     # This forces a scoring pass, and gives the same weights as `mask` if no token is masked.
     "one pass of the student": "algorithm.importance.kind=mis",
-    "engines take prompts in turns, not from a queue": "rollout.dealing=queue",
+    "engines take prompts in turns, not from a queue": "rollout.dispatch=queue",
 }
 """Optimization -> the override that disables it."""
 PHASES = ("rollout", "score", "train", "publish")

@@ -166,8 +166,8 @@ def compare(pool: EnginePool, meter: Meter, count: int, options: argparse.Namesp
             Order(source=replace(prompt, columns=row), seed=seed, episode=episode)
             for seed, prompt in enumerate(prompts)
         ]
-        for name, dealing in (("round robin", "turns"), ("queue", "queue")):
-            dealt = replace(pool, config=pool.config.model_copy(update={"dealing": dealing}))
+        for name, dispatch in (("round robin", "round_robin"), ("queue", "queue")):
+            dealt = replace(pool, config=pool.config.model_copy(update={"dispatch": dispatch}))
             measure(f"{name}, {tool_s:g} s tools", dealt, meter, orders, baseline)
 
 

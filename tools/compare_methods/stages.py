@@ -121,7 +121,7 @@ class Comparison:
         needs: list[str] = []
         for name in config.domains[domain].needs:  # The rows need the downloads, not the training.
             stage = config.before[name]
-            needs += stage.needs if stage.verb == "train" else [name]
+            needs += stage.needs if stage.command == "train" else [name]
         return self._stage(f"rows-{domain}", [shard], needs)
 
     def _untrained(self, domain: str) -> Iterator[ShardedStage]:

@@ -297,7 +297,7 @@ class Node:
         if self.context.node == 0:
             return node_address(self.context)
         address = node_address(self.context, self.launch.master_address)
-        broadcasts = self.config.rollout is not None and self.config.rollout.publish != "files"
+        broadcasts = self.config.rollout is not None and self.config.rollout.weight_sync != "files"
         if self.own.trainers or (self.own.engines and broadcasts):
             master = self.launch.master_address or self.launch.hosts[0]
             if problem := connection_problem(master, self.launch.master_port):

@@ -105,7 +105,7 @@ def role_environment(
             # calls it there, but loads only with lazy binding.
             environment.pop("LD_BIND_NOW", None)
             environment |= _allocator_settings(config, environment)
-    elif role.kind == "engine" and config.rollout and config.rollout.publish == "ipc" and gpus:
+    elif role.kind == "engine" and config.rollout and config.rollout.weight_sync == "ipc" and gpus:
         # The engine maps the first trainer's memory, so it must see that GPU after its own.
         gpus = tuple(dict.fromkeys((*gpus, *node.trainers[0].gpus)))
     environment["CUDA_VISIBLE_DEVICES"] = visible_gpus(gpus)

@@ -21,6 +21,7 @@ from typing import Any
 
 from megadistill.compat.formats import check_format
 from megadistill.compat.migration import migrate
+from megadistill.compat.renamed_settings import as_hashed
 from megadistill.compat.stored_commands import StoredCommands
 from megadistill.config import CampaignConfig, RunConfig, dump, load, parse
 from megadistill.config.campaign import StageConfig, in_order, merge_clusters
@@ -103,10 +104,10 @@ class StagePlan:
     def _current_digest(self, needs: list[str]) -> str:
         return content_hash(
             {
-                "verb": self.hashed.verb,
+                "verb": self.hashed.command,
                 "args": [] if self.is_gang else self.hashed.args,  # A run's are in its settings.
                 "array": self.config.array,
-                "config": without_site_settings(self.settings),
+                "config": as_hashed(without_site_settings(self.settings)),
                 "inputs": [fingerprint(self.input_path(path)) for path in self.config.inputs],
                 "needs": needs,
             }
@@ -142,7 +143,7 @@ class StagePlan:
     @property
     def is_gang(self) -> bool:
         """Whether the stage is a single training run. An array of runs is sharded instead."""
-        return self.config.verb == "train" and not self.config.array
+        return self.config.command == "train" and not self.config.array
 
     @property
     def submits_jobs(self) -> bool:
@@ -175,7 +176,7 @@ class StagePlan:
             lanes=self.config.lanes,
             cluster=with_resources(self.campaign.cluster, self.config),
             job_name=job_name,
-            verb=self.config.verb,
+            verb=self.config.command,
         )
 
     def open_run(self) -> tuple[RunConfig, RunDir]:

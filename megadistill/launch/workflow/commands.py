@@ -52,7 +52,7 @@ def work_shards(
     count = max(work.array, 1)
     shards = []
     for index in range(count):
-        words = [work.verb, *([str(config)] if work.config is not None else [])]
+        words = [work.command, *([str(config)] if work.config is not None else [])]
         placeholders = {"{shard}": str(index), "{shards}": str(count)} if work.array else {}
         words += [fill(word, placeholders) for word in work.args]
         shard_label = f"{label}-{index}" if work.array else label

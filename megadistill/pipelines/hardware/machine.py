@@ -58,7 +58,7 @@ MAX_MODELS = 6
 UNIT_PARAMETERS = 8e9
 """The model size at which one H100 has a `relative_speed` of 1."""
 MIN_MEASURED_SHARE = 0.25
-COLOCATED: dict[str, Any] = {"rollout.placement": "colocated", "rollout.publish": "broadcast"}
+COLOCATED: dict[str, Any] = {"rollout.placement": "colocated", "rollout.weight_sync": "broadcast"}
 COLOCATED_FRACTIONS = (0.3, 0.45, 0.6, 0.75)
 """The shares of a GPU's memory to try for an engine that takes turns with a trainer."""
 ADAPTERS: dict[str, Any] = {"student.lora": {"rank": 64, "alpha": 64}}

@@ -6,10 +6,11 @@ to that file is noticed like any other change.
 
 import json
 from collections.abc import Iterator, Mapping
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, replace
 from pathlib import Path
 from typing import Any, Literal
 
+from megadistill.compat.renamed_settings import respelled
 from megadistill.config import parse
 from megadistill.config.data import PoolConfig, Source
 from megadistill.config.pipelines import PipelineConfig, RecoverConfig, SpecializeConfig
@@ -90,7 +91,8 @@ class InputsRecord:
 
 def read_record(root: Path) -> InputsRecord | None:
     """Read a directory's record, or return None if it is not a pipeline's."""
-    return read_as(InputsRecord, root / RECORD_FILE) if root.is_dir() else None
+    record = read_as(InputsRecord, root / RECORD_FILE) if root.is_dir() else None
+    return record and replace(record, settings=respelled(record.settings))
 
 
 def command_of(kind: type[PipelineConfig]) -> Command:

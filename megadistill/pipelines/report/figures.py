@@ -223,7 +223,7 @@ def _benchmark_series(column: compare.Column) -> MetricSeries:
     for model, one in scores.items():
         # The evaluation's own config has decided whether too many answers are missing.
         has_score = column.summaries[model].get("score") is not None
-        rules = results.Rules(most_holes=1.0 if has_score else 0.0)
+        rules = results.Rules(max_missing_fraction=1.0 if has_score else 0.0)
         estimate = results.estimate([one], rules, is_share=benchmark.is_share)
         figures[model] = _figure(estimate.interval, unit, len(one.items), estimate.remark)
         if estimate.interval is not None and one.items == items:

@@ -30,7 +30,7 @@ LAYOUT_KEYS = (
     "rollout.engines",
     "rollout.memory_fraction",
     "rollout.placement",
-    "rollout.publish",
+    "rollout.weight_sync",
     "rollout.tp",
     "student.offload",
 )

@@ -21,6 +21,7 @@ from typing import Any, TypeVar
 
 from pydantic import TypeAdapter
 
+from megadistill.compat.renamed_settings import as_hashed
 from megadistill.config import RunConfig, load
 from megadistill.config.core_yaml import write_yaml
 from megadistill.config.fields import Config
@@ -92,7 +93,7 @@ class Workspace:
         """
         name = run_config.name
         run = RunDir.of(run_config)
-        settings = hashed_settings(run_config, run)
+        settings = as_hashed(hashed_settings(run_config, run))
         if settings.pop("minutes", None) is not None:  # Such a run continues with higher limits.
             del settings["steps"]
         text = json.dumps(settings)

@@ -272,7 +272,7 @@ def engine_arguments(config: RunConfig, settings: EngineSettings) -> dict[str, A
     sleeps = settings.gpu and config.rollout.placement == "colocated"
     lora = config.student.lora
     adapters: dict[str, Any] = {}
-    if lora is not None and lora.publish == "adapter":
+    if lora is not None and lora.weight_sync == "adapter":
         max_rank = next((rank for rank in get_args(MaxLoRARanks) if rank >= lora.rank), lora.rank)
         adapters = {"enable_lora": True, "max_lora_rank": max_rank, "max_loras": 1}
     replay: dict[str, Any] = {}

@@ -70,7 +70,7 @@ class EnginePool:
             missing = [index for index in missing if index not in connections]
             if not missing:
                 engines = tuple(connections[index] for index in range(config.engines))
-                files = run.rollout_files()[-LENGTH_STEPS:] if config.dealing == "queue" else []
+                files = run.rollout_files()[-LENGTH_STEPS:] if config.dispatch == "queue" else []
                 return cls(engines, config, KnownLengths(response_lengths(files)))
             if time.monotonic() - start > config.start_timeout_s:
                 raise EngineTimeoutError(
@@ -185,7 +185,7 @@ class EnginePool:
             key=f"weights/{secrets.token_hex(8)}",
             num_workers=len(self.engines) * self.config.tp,
             timeout_s=self._control_timeout_s,
-            mapped=self.config.publish == "ipc",
+            mapped=self.config.weight_sync == "ipc",
             shares_gpu=is_colocated and is_beside,
             own_host=os.environ.get("MEGADISTILL_HOST", "127.0.0.1"),
         )
@@ -269,7 +269,7 @@ def pool_config(config: RunConfig) -> RolloutConfig:
         not config.on_gpu and (config.student.precision or config.precision) == "fp32"
     )
     if is_batch_invariant and config.algorithm.environments:
-        return config.rollout.model_copy(update={"dealing": "turns"})
+        return config.rollout.model_copy(update={"dispatch": "round_robin"})
     return config.rollout
 
 

@@ -172,7 +172,7 @@ class PoolBatch(Generic[Key]):
             return max(self._channels.values(), key=count).engine.name
 
     def _expected_lengths(self, orders: Sequence[Order]) -> list[float]:
-        if self._config.dealing == "turns":
+        if self._config.dispatch == "round_robin":
             return [0] * len(orders)
         mean, longest = self._lengths.mean_and_max()
         return [
@@ -188,7 +188,7 @@ class PoolBatch(Generic[Key]):
         for number, order in orders.items():
             if isinstance(order.source, Ticket):
                 engines[number] = order.source.engine
-            elif self._config.dealing == "turns":
+            elif self._config.dispatch == "round_robin":
                 turn = number if order.turn is None else order.turn
                 engines[number] = turn % len(self._engines)
         return engines
@@ -289,7 +289,7 @@ class PoolBatch(Generic[Key]):
             last=first.last,
             cuttable=config.tail == "carry",
             heartbeat_s=max(heartbeat_s, min(wire.HEARTBEAT_S, self._idle_s / 4)),
-            repeatable=config.dealing == "turns",
+            repeatable=config.dispatch == "round_robin",
         )
 
     def _note(self, channel: _Channel, line: wire.Opened | wire.Snapshot) -> None:

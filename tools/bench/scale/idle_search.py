@@ -32,7 +32,7 @@ POLICIES = {
 }
 ON_POLICY = (
     ("medical", ""),
-    ("medical", "rollout.publish=files"),
+    ("medical", "rollout.weight_sync=files"),
     ("medical", "rollout.tp=4"),
     ("medical", "rollout.memory_fraction=0.7"),
     ("medical", "parallel.recompute=none"),

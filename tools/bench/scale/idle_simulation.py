@@ -58,7 +58,7 @@ class Simulation:
     def __init__(self, job: estimate.PlannedJob, seed: int) -> None:
         config = job.config
         algorithm = Mopd.of(config, {})
-        if config.rollout is None or config.rollout.dealing != "queue":
+        if config.rollout is None or config.rollout.dispatch != "queue":
             raise ValueError("rollout.dispatch: only queue can be simulated")
         self._job = job
         self._rollout = config.rollout
