@@ -25,8 +25,9 @@ from megadistill.config.lora import LoraConfig
 from megadistill.config.schema import AnswersConfig, HeldoutConfig, ModelConfig, TeacherConfig
 from megadistill.convert.config_checks import check_vllm_config
 from megadistill.convert.embedding_rows import resized_rows, scoring_teacher, vocabulary_size
-from megadistill.convert.families import ModelSpec, read_spec
+from megadistill.convert.families import read_spec
 from megadistill.convert.lineage import pretrained_warning
+from megadistill.convert.model_spec import ModelSpec
 from megadistill.convert.parallel_checks import (
     parallel_problems,
     precision_problems,

@@ -12,7 +12,7 @@ from megadistill.convert.architectures.muse_glimmer import MUSE_GLIMMER
 from megadistill.convert.architectures.nemotron_h import NEMOTRON_H
 from megadistill.convert.layer_shapes import with_delta_net, with_gemma4_layers
 from megadistill.convert.mixtures import mixture_problems, parse_mixture, shared_ffn_size
-from megadistill.convert.model_spec import ModelSpec as ModelSpec
+from megadistill.convert.model_spec import ModelSpec
 from megadistill.convert.positions import (
     FULL,
     WINDOWED,

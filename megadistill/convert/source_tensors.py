@@ -12,9 +12,9 @@ from megadistill.config.lora import LoraConfig
 from megadistill.convert.adapters import PEFT_PREFIX, adapted_linears, with_adapters
 from megadistill.convert.checkpoint import CheckpointReader
 from megadistill.convert.entry import Entry
-from megadistill.convert.families import ModelSpec, read_spec
+from megadistill.convert.families import read_spec
 from megadistill.convert.mapping import entries, merged
-from megadistill.convert.model_spec import AdapterSpec
+from megadistill.convert.model_spec import AdapterSpec, ModelSpec
 from megadistill.convert.shapes import ROUTER_BIAS, lora_modules
 from megadistill.convert.tensor_names import plain_name
 from megadistill.convert.text_model import TextModelReader

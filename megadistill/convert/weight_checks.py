@@ -13,8 +13,9 @@ from typing import Self
 
 from megadistill.convert.config_checks import check_config, check_rope_blocks, check_vllm_config
 from megadistill.convert.dequantize import dequantized
-from megadistill.convert.families import ModelSpec, is_supported, read_spec
+from megadistill.convert.families import is_supported, read_spec
 from megadistill.convert.inner_adapters import inner_adapter_problem
+from megadistill.convert.model_spec import ModelSpec
 from megadistill.convert.quantization import (
     ADVICE,
     QuantizedModelError,

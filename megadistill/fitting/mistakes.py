@@ -15,7 +15,8 @@ from pathlib import Path
 import torch
 from torch import Tensor
 
-from megadistill.convert.families import ModelSpec, read_spec
+from megadistill.convert.families import read_spec
+from megadistill.convert.model_spec import ModelSpec
 from megadistill.convert.shapes import EMBEDDING, HEAD
 from megadistill.convert.text_model import TextModelReader
 from megadistill.fitting.blockwise import BlockwiseModel

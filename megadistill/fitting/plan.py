@@ -10,7 +10,8 @@ from typing import Self
 from megadistill.config.fit import FitConfig
 from megadistill.config.inference import EngineConfig
 from megadistill.convert.computation import computation_problem
-from megadistill.convert.families import ModelSpec, read_spec
+from megadistill.convert.families import read_spec
+from megadistill.convert.model_spec import ModelSpec
 from megadistill.fitting import estimate
 from megadistill.fitting.adapter_checks import adapter_problem
 from megadistill.fitting.calibration import ANSWERED_SHARE, PromptSurvey

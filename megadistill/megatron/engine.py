@@ -31,8 +31,7 @@ from megadistill.megatron.loading import (
     weights_gib,
 )
 from megadistill.megatron.offload import TeacherOffloader
-from megadistill.megatron.replica import STUDENT as STUDENT
-from megadistill.megatron.replica import EngineReplica, Models, notes_rank_on_error
+from megadistill.megatron.replica import STUDENT, EngineReplica, Models, notes_rank_on_error
 from megadistill.megatron.rounding import dither_master_weights
 from megadistill.megatron.scoring import Scorable, check_request
 from megadistill.megatron.timeouts import group_timeout, join_delay

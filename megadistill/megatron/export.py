@@ -7,8 +7,8 @@ import torch.distributed as dist
 from torch import Tensor
 
 from megadistill.convert.adapters import PART, find_entry, with_adapters
-from megadistill.convert.families import ModelSpec
 from megadistill.convert.mixtures import expert_number, renumbered
+from megadistill.convert.model_spec import ModelSpec
 from megadistill.megatron.layers.model import own_experts, stage_layers
 from megadistill.megatron.world import World
 

@@ -9,7 +9,8 @@ import torch
 
 from megadistill.config.schema import MAX_COPIES, ModelConfig, Precision, RunConfig, TeacherConfig
 from megadistill.convert.embedding_rows import scoring_teacher
-from megadistill.convert.families import ModelSpec, read_spec
+from megadistill.convert.families import read_spec
+from megadistill.convert.model_spec import ModelSpec
 from megadistill.convert.parallel_checks import FP8_MULTIPLE
 from megadistill.convert.shapes import check_lora
 from megadistill.convert.weight_checks import check_model_weights

@@ -8,7 +8,7 @@ from typing import Concatenate, ParamSpec, Protocol, TypeVar
 
 from torch import Tensor
 
-from megadistill.convert.families import ModelSpec
+from megadistill.convert.model_spec import ModelSpec
 from megadistill.data.batching import balance
 from megadistill.data.batching.packing import PackingRules, assign, assign_together, num_inputs
 from megadistill.losses import Loss

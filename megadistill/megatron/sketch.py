@@ -20,8 +20,8 @@ from torch import Tensor
 
 from megadistill.convert.adapters import find_entry
 from megadistill.convert.entry import Entry
-from megadistill.convert.families import ModelSpec
 from megadistill.convert.layouts import Replicated
+from megadistill.convert.model_spec import ModelSpec
 from megadistill.megatron.export import global_name
 from megadistill.megatron.training import Student
 from megadistill.megatron.world import World

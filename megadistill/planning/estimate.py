@@ -22,7 +22,7 @@ from megadistill.convert.model_spec import RECURRENT, ModelSpec
 from megadistill.launch.layout import Layout
 from megadistill.planning.hardware import Hardware
 from megadistill.planning.host_limit import HostLimit
-from megadistill.planning.lengths import Lengths as Lengths
+from megadistill.planning.lengths import Lengths
 from megadistill.planning.sampling import (
     Carry,
     EngineModel,

@@ -9,7 +9,7 @@ from typing import Literal
 import psutil
 
 from megadistill.config.schema import Precision
-from megadistill.convert.families import ModelSpec
+from megadistill.convert.model_spec import ModelSpec
 from megadistill.support.processor import multiplies_bf16
 from megadistill.support.stopwatch import seconds_of
 

@@ -11,8 +11,9 @@ from megadistill.config import RunConfig, parse
 from megadistill.config.core_yaml import read_yaml
 from megadistill.config.data import FileSource
 from megadistill.config.fields import Config
-from megadistill.convert.families import ModelSpec, read_spec
+from megadistill.convert.families import read_spec
 from megadistill.convert.model_card import render
+from megadistill.convert.model_spec import ModelSpec
 from megadistill.data.records import Record, trainable_turns
 from megadistill.data.rows import unused
 from megadistill.data.rows.layouts import ANSWERS

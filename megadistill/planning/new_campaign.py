@@ -16,8 +16,9 @@ from megadistill.config.data import FileSource
 from megadistill.config.inference import EngineConfig
 from megadistill.config.refine import InputConfig
 from megadistill.config.rows import SidecarConfig
-from megadistill.convert.families import ModelSpec, read_spec
+from megadistill.convert.families import read_spec
 from megadistill.convert.model_card import render
+from megadistill.convert.model_spec import ModelSpec
 from megadistill.data.readers.files import BadRowError
 from megadistill.data.records import Record
 from megadistill.data.rows.conversion import to_record

@@ -11,7 +11,8 @@ from pathlib import Path
 from rich.table import Table
 
 from megadistill.config import RunConfig
-from megadistill.convert.families import ModelSpec, read_spec
+from megadistill.convert.families import read_spec
+from megadistill.convert.model_spec import ModelSpec
 from megadistill.convert.parallel_checks import parallel_problems
 from megadistill.convert.quantization import declared_quantization
 from megadistill.data.pools import answer_ids, make_pools
@@ -19,11 +20,12 @@ from megadistill.data.tokens.tokenizer import load_tokenizer
 from megadistill.launch.layout import layout
 from megadistill.launch.runtime.node import gpus_per_node
 from megadistill.metrics import read_metrics
-from megadistill.planning.estimate import GIB, Lengths, PlannedJob, step_seconds, trainer_memory
+from megadistill.planning.estimate import GIB, PlannedJob, step_seconds, trainer_memory
 from megadistill.planning.gpus import requested_gpu
 from megadistill.planning.hardware import GPUS, HardwareName, measured_cpu
 from megadistill.planning.host import host_memory, host_problems, node_memory
 from megadistill.planning.host_limit import requested_memory
+from megadistill.planning.lengths import Lengths
 from megadistill.planning.measured import measured_gpu
 from megadistill.planning.served import describe_scorers
 from megadistill.planning.suggest import best_fit, differences, problems

@@ -30,7 +30,7 @@ from megadistill.trainer.episodes import EpisodeMonitor
 from megadistill.trainer.first_rank import from_first_rank
 from megadistill.trainer.generated import GeneratedAnswers
 from megadistill.trainer.scoring import Finish, RolloutScorer
-from megadistill.trainer.timing import timed as timed
+from megadistill.trainer.timing import timed
 from megadistill.types import Prompt, Replica, Rollout, Sample, Scored, TokenScores
 
 

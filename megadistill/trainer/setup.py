@@ -24,7 +24,6 @@ from megadistill.megatron.engine import Engine
 from megadistill.megatron.timeouts import TEXTS_WAIT_S
 from megadistill.metrics import MetricWriter
 from megadistill.planning.utilisation import Utilisation
-from megadistill.preflight import longest_answered as longest_answered
 from megadistill.rewards.rewarder import Rewarder
 from megadistill.rollout.pool.client import EnginePool, pool_config
 from megadistill.rollout.pool.fetcher import Fetcher

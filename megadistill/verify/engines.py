@@ -22,7 +22,8 @@ from megadistill.launch.findings import Finding
 from megadistill.launch.foreign_launchers import without_launcher
 from megadistill.launch.runtime.node_context import LOCALHOST, free_port
 from megadistill.launch.runtime.roles import visible_gpus
-from megadistill.megatron.engine import STUDENT, Engine
+from megadistill.megatron.engine import Engine
+from megadistill.megatron.replica import STUDENT
 from megadistill.rollout.pool.client import EnginePool
 from megadistill.rundir import RunDir
 from megadistill.types import Prompt

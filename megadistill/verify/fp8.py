@@ -16,7 +16,8 @@ from megadistill.algorithms.fp8_budget import PREFIX, gap_errors, rank_flips
 from megadistill.config import RunConfig
 from megadistill.config.schema import ChecksConfig, ModelConfig, Precision
 from megadistill.launch.findings import Finding
-from megadistill.megatron.engine import STUDENT, Engine
+from megadistill.megatron.engine import Engine
+from megadistill.megatron.replica import STUDENT
 from megadistill.types import FloatArray, Sample
 from megadistill.verify.findings import Device, StageContext, at_least, at_most, figure, needs_gpu
 from megadistill.verify.parity import nll, random_samples, run_config

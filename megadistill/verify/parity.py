@@ -24,7 +24,8 @@ from megadistill.config.schema import (
     StudentConfig,
 )
 from megadistill.head import VocabularyHead, weighted_nll
-from megadistill.megatron.engine import STUDENT, Engine
+from megadistill.megatron.engine import Engine
+from megadistill.megatron.replica import STUDENT
 from megadistill.types import FloatArray, MicroBatch, Sample, TokenSpan
 
 Layout = dict[str, Any]

@@ -7,7 +7,8 @@ from typing import Any
 
 import torch
 
-from megadistill.convert.families import ModelSpec, read_spec
+from megadistill.convert.families import read_spec
+from megadistill.convert.model_spec import ModelSpec
 from megadistill.launch.findings import Finding
 from megadistill.megatron.engine import Engine
 from megadistill.planning.estimate import forward_flops

@@ -5,7 +5,7 @@ from collections import Counter
 from functools import lru_cache
 
 from megadistill.config import RunConfig
-from megadistill.convert.families import ModelSpec
+from megadistill.convert.model_spec import ModelSpec
 from megadistill.convert.shapes import tensor_shapes
 
 GIB = 2**30

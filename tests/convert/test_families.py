@@ -8,7 +8,8 @@ import pytest
 from transformers import AutoConfig
 
 from megadistill.config.schema import ParallelConfig
-from megadistill.convert.families import ModelSpec, padded_vocab, parse_spec, read_spec
+from megadistill.convert.families import padded_vocab, parse_spec, read_spec
+from megadistill.convert.model_spec import ModelSpec
 from megadistill.convert.parallel_checks import parallel_problems
 from megadistill.convert.positions import LayerAttention, Llama3Scaling, Rotary
 from tests.messages import assert_messages

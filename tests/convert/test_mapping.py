@@ -5,7 +5,7 @@ from pathlib import Path
 import pytest
 import torch
 
-from megadistill.convert.families import ModelSpec, parse_spec, read_spec
+from megadistill.convert.families import parse_spec, read_spec
 from megadistill.convert.layouts import GateUp, QueryKeyValue, VocabularySharded
 from megadistill.convert.mapping import (
     entries,
@@ -13,6 +13,7 @@ from megadistill.convert.mapping import (
     load_shard,
     outer_entries,
 )
+from megadistill.convert.model_spec import ModelSpec
 from megadistill.convert.shapes import compare_names, describe_mismatch
 from tests.convert.conftest import assert_same, read_all, reads
 from tests.convert.test_families import config

@@ -9,7 +9,8 @@ from transformers import AutoModelForCausalLM
 
 from megadistill.convert.hf_files import writing_model
 from megadistill.losses import policy_gradient
-from megadistill.megatron.engine import STUDENT, Engine
+from megadistill.megatron.engine import Engine
+from megadistill.megatron.replica import STUDENT
 from megadistill.types import Sample, TokenSpan
 from tests.megatron.ranks import run_config
 from tests.rollout.test_vllm import PROMPTS, running

@@ -15,8 +15,9 @@ from torch.nn import functional
 from megadistill.config.lora import LoraConfig
 from megadistill.config.schema import ModelConfig, ParallelConfig, StudentConfig
 from megadistill.megatron.compat import adam, cpu
-from megadistill.megatron.engine import STUDENT, Engine
+from megadistill.megatron.engine import Engine
 from megadistill.megatron.layers import attention, model, spec
+from megadistill.megatron.replica import STUDENT
 from megadistill.rollout.wire import Meeting
 from megadistill.verify.parity import measure_engine
 from megadistill.weight_sync import broadcast

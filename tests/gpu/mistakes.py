@@ -12,7 +12,8 @@ from megadistill.megatron import engine as engine_module
 from megadistill.megatron import loading as models
 from megadistill.megatron import offload, schedule, world
 from megadistill.megatron.checkpoint import shards
-from megadistill.megatron.engine import STUDENT, Engine
+from megadistill.megatron.engine import Engine
+from megadistill.megatron.replica import STUDENT
 from megadistill.weight_sync import checksum
 from tests.megatron.ranks import nll, run_config
 from tests.megatron.reference import random_samples

@@ -14,7 +14,8 @@ from megadistill.config.lora import LoraConfig
 from megadistill.config.schema import ModelConfig, StudentConfig
 from megadistill.evaluate.teacher_states import TeacherStates
 from megadistill.losses import full_vocabulary
-from megadistill.megatron.engine import STUDENT, Engine
+from megadistill.megatron.engine import Engine
+from megadistill.megatron.replica import STUDENT
 from megadistill.types import ScoreRequest
 from megadistill.weight_sync.checksum import checksum
 from tests.megatron.ranks import run_config

@@ -14,8 +14,9 @@ from torch import Tensor
 from megadistill.config.lora import LoraConfig
 from megadistill.config.schema import StudentConfig
 from megadistill.megatron.compat.megatron_call import calls_megatron
-from megadistill.megatron.engine import STUDENT, Engine
+from megadistill.megatron.engine import Engine
 from megadistill.megatron.layers.adapters import Adapters
+from megadistill.megatron.replica import STUDENT
 from megadistill.types import FloatArray, Sample, TokenSpan
 from tests.megatron.depths import models_for
 from tests.megatron.ranks import (

@@ -13,7 +13,8 @@ import numpy as np
 from megadistill.config.algorithm import MopdConfig
 from megadistill.config.distillation import BranchConfig
 from megadistill.config.schema import ModelConfig
-from megadistill.megatron.engine import STUDENT, Engine
+from megadistill.megatron.engine import Engine
+from megadistill.megatron.replica import STUDENT
 from megadistill.types import FloatArray, TokenScores
 from tests.megatron.depths import models_for
 from tests.megatron.ranks import Layout, read_reference, run_config, scored_by, worst

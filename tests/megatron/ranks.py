@@ -23,7 +23,7 @@ from megadistill.config.schema import (
     ModelConfig,
 )
 from megadistill.convert import mapping
-from megadistill.convert.families import ModelSpec
+from megadistill.convert.model_spec import ModelSpec
 from megadistill.convert.text_model import TextModelReader
 from megadistill.evaluate.heldout import measure_texts
 from megadistill.head import logprobs
@@ -38,7 +38,8 @@ from megadistill.losses import (
 from megadistill.losses.divergence_rows import LOGPROBS
 from megadistill.megatron import export, scoring, training
 from megadistill.megatron.batches import replica_batches
-from megadistill.megatron.engine import STUDENT, Engine
+from megadistill.megatron.engine import Engine
+from megadistill.megatron.replica import STUDENT
 from megadistill.types import (
     FloatArray,
     Prompt,

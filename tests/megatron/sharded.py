@@ -12,7 +12,8 @@ import torch
 from megadistill.config.schema import ModelConfig
 from megadistill.losses import full_vocabulary, top_k
 from megadistill.megatron import scoring, transport
-from megadistill.megatron.engine import STUDENT, Engine
+from megadistill.megatron.engine import Engine
+from megadistill.megatron.replica import STUDENT
 from megadistill.types import Sample, ScoreRequest
 from tests.megatron.depths import models_for
 from tests.megatron.ranks import run_config

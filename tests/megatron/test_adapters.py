@@ -13,7 +13,8 @@ import torch
 
 from megadistill.config.lora import LoraConfig
 from megadistill.config.schema import ModelConfig, StudentConfig
-from megadistill.megatron.engine import STUDENT, Engine
+from megadistill.megatron.engine import Engine
+from megadistill.megatron.replica import STUDENT
 from megadistill.types import ScoreRequest
 from tests.megatron import oracle
 from tests.megatron.adapting import adapted_engine

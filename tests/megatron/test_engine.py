@@ -18,8 +18,9 @@ from megadistill.config.schema import BatchConfig, ModelConfig, OptimizerConfig,
 from megadistill.convert.families import read_spec
 from megadistill.head import VocabularyHead
 from megadistill.losses import answer_conditioned, full_vocabulary, policy_gradient
-from megadistill.megatron.engine import STUDENT, Engine
+from megadistill.megatron.engine import Engine
 from megadistill.megatron.layers.model import check_model, output_weight
+from megadistill.megatron.replica import STUDENT
 from megadistill.types import FloatArray, MicroBatch, Sample, ScoreRequest, TokenSpan
 from tests.megatron import oracle
 from tests.megatron.ranks import (

@@ -8,8 +8,8 @@ import pytest
 import torch
 from torch import Tensor
 
-from megadistill.megatron.engine import STUDENT
 from megadistill.megatron.layers.fp8 import Emulation, round_blocks, round_tensor
+from megadistill.megatron.replica import STUDENT
 from megadistill.types import FloatArray
 from tests.megatron.ranks import nll
 from tests.megatron.reference import random_samples, random_spans

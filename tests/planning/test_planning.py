@@ -16,14 +16,13 @@ from transformers import AutoConfig, LlamaForCausalLM
 from megadistill.cli.check import problem_of
 from megadistill.config import RunConfig, dump, parse
 from megadistill.config.inference import EngineConfig
-from megadistill.convert.families import ModelSpec, parse_spec
-from megadistill.convert.model_spec import DeltaNetSpec
+from megadistill.convert.families import parse_spec
+from megadistill.convert.model_spec import DeltaNetSpec, ModelSpec
 from megadistill.data.sources import read_pool
 from megadistill.launch.layout import layout
 from megadistill.planning import served, suggest, utilisation
 from megadistill.planning.estimate import (
     GIB,
-    Lengths,
     PlannedJob,
     cache_bytes,
     cache_tokens,
@@ -34,6 +33,7 @@ from megadistill.planning.estimate import (
 )
 from megadistill.planning.hardware import GPUS, product_rate
 from megadistill.planning.host import engine_memory
+from megadistill.planning.lengths import Lengths
 from megadistill.planning.plan import _phases, show_plan
 from megadistill.planning.suggest import differences, problems, process_counts, quickest
 from megadistill.planning.utilisation import Utilisation

@@ -12,7 +12,7 @@ from torch.autograd.profiler_util import FunctionEvent
 from megadistill.megatron.compat.cpu import multiply_bf16_in_fp32
 from megadistill.report import profile
 from megadistill.report.profile import Recorder, tables
-from megadistill.trainer.collect import timed
+from megadistill.trainer.timing import timed
 
 
 def step(size: int) -> None:

@@ -14,9 +14,10 @@ from megadistill.config.rollout import RolloutConfig
 from megadistill.data.pools import PromptPool
 from megadistill.data.tokens.teacher_view import TeacherViews
 from megadistill.rollout.sampler import Sampler
-from megadistill.trainer.collect import AnswerCollector, Batch, OnPolicyCollector, timed
+from megadistill.trainer.collect import AnswerCollector, Batch, OnPolicyCollector
 from megadistill.trainer.draws import Draws
 from megadistill.trainer.scoring import RolloutScorer
+from megadistill.trainer.timing import timed
 from megadistill.types import Prompt
 from megadistill.weight_sync.files import Published
 from tests.fake_engines import FakeRolloutEngine, FakeTrainingEngine

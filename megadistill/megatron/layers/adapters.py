@@ -40,9 +40,8 @@ from torch.nn import ParameterDict, functional
 from megadistill.config.lora import LoraConfig
 from megadistill.convert.adapters import PART, AdaptedLinear, adapted_linears
 from megadistill.convert.entry import Entry
-from megadistill.convert.families import ModelSpec
 from megadistill.convert.layouts import Sharded
-from megadistill.convert.model_spec import AdapterSpec
+from megadistill.convert.model_spec import AdapterSpec, ModelSpec
 from megadistill.convert.shapes import lora_modules
 from megadistill.megatron.layers.model import stage_layers
 from megadistill.megatron.layers.norms import normalised

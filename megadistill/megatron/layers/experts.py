@@ -17,8 +17,8 @@ from megatron.core.transformer.transformer_config import TransformerConfig
 from torch import Tensor
 
 from megadistill.config.schema import ParallelConfig
-from megadistill.convert.families import ModelSpec
 from megadistill.convert.mixtures import MixtureSpec
+from megadistill.convert.model_spec import ModelSpec
 from megadistill.megatron.layers.linears import Modules
 from megadistill.megatron.layers.norms import new_parameter, normalised
 

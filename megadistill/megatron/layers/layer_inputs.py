@@ -14,7 +14,8 @@ from megatron.core.transformer.transformer_config import TransformerConfig
 from torch import Tensor
 from torch.nn import functional
 
-from megadistill.convert.families import ModelSpec, padded_vocab
+from megadistill.convert.families import padded_vocab
+from megadistill.convert.model_spec import ModelSpec
 from megadistill.megatron.layers.norms import new_parameter, normalised
 from megadistill.megatron.layers.sequences import Sequences
 

@@ -25,9 +25,9 @@ from torch.distributed import ProcessGroup
 from torch.nn import functional
 
 from megadistill.config.schema import ParallelConfig, Precision
-from megadistill.convert.families import ModelSpec, padded_vocab
+from megadistill.convert.families import padded_vocab
 from megadistill.convert.mapping import load_shard
-from megadistill.convert.model_spec import Activation
+from megadistill.convert.model_spec import Activation, ModelSpec
 from megadistill.convert.parallel_checks import parallel_problems, precision_problems
 from megadistill.convert.text_model import TextModelReader
 from megadistill.megatron.compat.language_model import language_model

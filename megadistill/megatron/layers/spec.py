@@ -15,7 +15,7 @@ from megatron.core.transformer.transformer_block import TransformerBlockSubmodul
 from megatron.core.transformer.transformer_config import TransformerConfig
 from megatron.core.transformer.transformer_layer import TransformerLayer, TransformerLayerSubmodules
 
-from megadistill.convert.families import ModelSpec
+from megadistill.convert.model_spec import ModelSpec
 from megadistill.megatron.layers.attention import CoreAttention
 from megadistill.megatron.layers.delta_net import DeltaNetCore
 from megadistill.megatron.layers.experts import moe_spec

@@ -32,7 +32,7 @@ from megadistill.evaluate.mixed_use.sizes import (
 from megadistill.pipelines.mixture.hinted.amounts import restores_thinking, wants_tasks
 from megadistill.pipelines.setup.comparison_sizes import MIN_ITEMS
 from megadistill.pipelines.setup.context import Context
-from megadistill.planning.estimate import Lengths
+from megadistill.planning.lengths import Lengths
 
 ROW_SHARE = 0.2
 """The share of the domain rows that are also asked in each context."""

@@ -29,7 +29,7 @@ from megadistill.pipelines.stages.prompt_parts import (
     stored_parts,
 )
 from megadistill.pipelines.stages.shard_groups import grouped
-from megadistill.planning.estimate import Lengths
+from megadistill.planning.lengths import Lengths
 
 IFEVAL_PROMPT_TOKENS = 80
 SAMPLES = 6

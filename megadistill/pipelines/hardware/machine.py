@@ -12,7 +12,8 @@ from megadistill.config import RunConfig, parse
 from megadistill.config.inference import EngineConfig, ServedConfig
 from megadistill.config.loading import apply_overrides
 from megadistill.config.pipelines import PipelineConfig
-from megadistill.convert.families import ModelSpec, read_spec
+from megadistill.convert.families import read_spec
+from megadistill.convert.model_spec import ModelSpec
 from megadistill.convert.quantization import declared_quantization
 from megadistill.convert.shapes import lora_targets
 from megadistill.fitting.scratch import usable_memory
@@ -23,7 +24,6 @@ from megadistill.pipelines.hardware.defaults import CPU_DEFAULTS, GPU_DEFAULTS, 
 from megadistill.planning.estimate import (
     ENGINE_BYTES,
     GIB,
-    Lengths,
     PlannedJob,
     forward_flops,
     step_seconds,
@@ -33,6 +33,7 @@ from megadistill.planning.gpus import Gpu, local_gpu, requested_gpu
 from megadistill.planning.hardware import H100, Hardware, measured_cpu
 from megadistill.planning.host import node_memory
 from megadistill.planning.host_limit import HostLimit, requested_memory
+from megadistill.planning.lengths import Lengths
 from megadistill.planning.plan import kept_fraction
 from megadistill.planning.suggest import problems, quickest
 from megadistill.preflight import engine_problems

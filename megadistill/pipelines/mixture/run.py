@@ -31,7 +31,7 @@ from megadistill.pipelines.mixture.sizes import (
 )
 from megadistill.pipelines.setup.context import Context
 from megadistill.pipelines.stages.run_configs import run_tree
-from megadistill.planning.estimate import Lengths
+from megadistill.planning.lengths import Lengths
 
 ON_POLICY_LOSS = {"kind": "jsd", "beta": 0.5}
 ROW_TOKENS = MopdConfig.model_fields["max_tokens"].default

@@ -34,7 +34,7 @@ from megadistill.pipelines.mixture.recipe import (
 from megadistill.pipelines.mixture.scoping import persona_tokens
 from megadistill.pipelines.setup.context import Context
 from megadistill.pipelines.setup.prompt_limits import ROOM_TOKENS, prompt_room, row_share
-from megadistill.planning.estimate import Lengths
+from megadistill.planning.lengths import Lengths
 
 CONTEXT_TOKENS = 20
 TOOL_TOKENS = 30

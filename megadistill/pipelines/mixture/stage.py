@@ -37,7 +37,7 @@ from megadistill.pipelines.setup.context import Context
 from megadistill.pipelines.stages import measuring
 from megadistill.pipelines.stages.measuring import Prompts, SampledResponse
 from megadistill.pipelines.stages.prompt_parts import divided
-from megadistill.planning.estimate import Lengths
+from megadistill.planning.lengths import Lengths
 from megadistill.prepare.contexts import Contexts, PairedRow
 from megadistill.prepare.contexts.added_requests import ADDED_EVERY, added_requests, adds_requests
 from megadistill.prepare.contexts.modes import has_thinking_switch

@@ -27,7 +27,7 @@ from megadistill.pipelines.inputs.record import models_of
 from megadistill.pipelines.plain_runs.refining import MIN_REWRITER_PARAMETERS
 from megadistill.pipelines.sizing.budget import unplanned_s
 from megadistill.pipelines.workspace.directory import Workspace
-from megadistill.planning.estimate import Lengths
+from megadistill.planning.lengths import Lengths
 from megadistill.prepare.documents.assembly import QUESTIONS, REJECTED, QuestionSummary, write_lines
 from megadistill.prepare.documents.corpus import Corpus
 from megadistill.prepare.documents.entailment import WITHOUT_CHECKER

@@ -20,7 +20,7 @@ from megadistill.pipelines.stages.prompt_parts import (
     side_engines,
     stored_parts,
 )
-from megadistill.planning.estimate import Lengths
+from megadistill.planning.lengths import Lengths
 
 BUDGET_SHARE = 0.1
 """The largest part of a time budget that probing all three models takes by default."""

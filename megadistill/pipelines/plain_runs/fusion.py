@@ -8,7 +8,7 @@ from megadistill.config.inference import EndpointConfig
 from megadistill.config.pipelines import SpecializeConfig
 from megadistill.config.refine import FusionConfig
 from megadistill.pipelines.hardware.machine import Machine, machine_for
-from megadistill.planning.estimate import Lengths
+from megadistill.planning.lengths import Lengths
 
 FUSER = "fuser"
 FUSED_TOKENS = FusionConfig.model_fields["max_tokens"].default

@@ -25,7 +25,8 @@ from megadistill.pipelines.plain_runs.fusion import Fusion
 from megadistill.pipelines.setup.context import Context
 from megadistill.pipelines.setup.prompt_limits import wanted_limit
 from megadistill.pipelines.workspace.directory import Workspace
-from megadistill.planning.estimate import GIB, Lengths
+from megadistill.planning.estimate import GIB
+from megadistill.planning.lengths import Lengths
 from megadistill.refine.pipeline import Pipeline
 from megadistill.refine.records import read_records
 from megadistill.refine.similarity import has_other_scripts

@@ -15,7 +15,7 @@ from megadistill.pipelines.presets import PlainMethod
 from megadistill.pipelines.setup.comparison_sizes import ComparisonSizes
 from megadistill.pipelines.setup.context import Context
 from megadistill.pipelines.stages.run_configs import run_tree
-from megadistill.planning.estimate import Lengths
+from megadistill.planning.lengths import Lengths
 
 POOL = "domain"
 

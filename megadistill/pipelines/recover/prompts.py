@@ -37,7 +37,7 @@ from megadistill.pipelines.sizing.budget import unplanned_s
 from megadistill.pipelines.stages.lengths import sample_lengths, stored_lengths
 from megadistill.pipelines.stages.measuring import Prompts, read_responses
 from megadistill.pipelines.workspace.directory import Workspace
-from megadistill.planning.estimate import Lengths
+from megadistill.planning.lengths import Lengths
 from megadistill.prepare.magpie import prompt_stages
 
 log = logging.getLogger(__name__)

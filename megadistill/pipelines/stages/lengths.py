@@ -30,7 +30,7 @@ from megadistill.pipelines.stages.measuring import Prompts, SampledResponse
 from megadistill.pipelines.stages.prompt_parts import divided, planned_parts, stored_parts
 from megadistill.pipelines.stages.shard_groups import grouped
 from megadistill.pipelines.workspace.directory import Workspace
-from megadistill.planning.estimate import Lengths
+from megadistill.planning.lengths import Lengths
 
 LENGTHS = "lengths"
 """The name of the stage, and of its stored result."""

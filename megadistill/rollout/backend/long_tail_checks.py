@@ -8,7 +8,7 @@ from megadistill.config.distillation import SAMPLED, PrefixTokens
 from megadistill.config.long_tail import LoopConfig, SpeculativeConfig
 from megadistill.config.rollout import RolloutConfig
 from megadistill.config.teachers import TeacherServerConfig
-from megadistill.convert.families import ModelSpec
+from megadistill.convert.model_spec import ModelSpec
 from megadistill.resolve import resolve
 from megadistill.rollout.backend.vllm_arguments import step_tokens
 from megadistill.rollout.backend.vllm_source import argument_problems

@@ -14,7 +14,7 @@ import numpy as np
 
 from megadistill.algorithms import Mopd
 from megadistill.config.schema import scores_student, scoring_chunk_tokens
-from megadistill.convert.families import ModelSpec
+from megadistill.convert.model_spec import ModelSpec
 from megadistill.data.batching.packing import assign, pack
 from megadistill.planning import estimate
 from megadistill.rollout.pool.dealing import Dispatcher

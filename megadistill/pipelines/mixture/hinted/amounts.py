@@ -11,7 +11,7 @@ from megadistill.config.pipelines import RecoverConfig
 from megadistill.pipelines.mixture.recipe import MIXED
 from megadistill.pipelines.setup.context import Context
 from megadistill.pipelines.stages.lengths import END_TOKENS
-from megadistill.planning.estimate import Lengths
+from megadistill.planning.lengths import Lengths
 
 THINKING_SHARE = 1 / 3
 """The thinking prompts, as a share of the number of mixed prompts."""
