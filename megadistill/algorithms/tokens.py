@@ -50,7 +50,7 @@ def accepted_in_draws(overlap_R: FloatArray, num_draws: int, seed: Sequence[int]
     return (drawn_R < chance_R).astype(np.float32)
 
 
-def token_weights(  # noqa: PLR0913 - the first five are public API
+def token_weights(  # noqa: PLR0913 - all but two are keywords
     rule: Tokens,
     group: Sequence[Scored],
     *,

@@ -103,7 +103,7 @@ def response_advantage(config: DistillationConfig, item: Scored) -> FloatArray:
     return item.masked(advantage_R) + np.float32(item.reward_advantage)
 
 
-def response_weights(  # noqa: PLR0913 - the first five are public API
+def response_weights(  # noqa: PLR0913 - all but two are keywords
     config: DistillationConfig,
     group: Sequence[Scored],
     *,

@@ -95,7 +95,7 @@ class PromptPool:
         return order
 
 
-def make_pools(  # noqa: PLR0913 - the released arguments, and four more
+def make_pools(  # noqa: PLR0913 - each use of a pool is a keyword
     config: DataConfig,
     tokenizer: PreTrainedTokenizerBase,
     seed: int,

@@ -9,10 +9,7 @@ from megadistill.config import ConfigError
 
 
 class CheckError(ConfigError, RuntimeError):
-    """A failed check of the run's models, data or scores.
-
-    It is also a `RuntimeError`, which some of these checks raised in earlier releases.
-    """
+    """A failed check of the run's models, data or scores."""
 
 
 class KernelError(ConfigError, RuntimeError):

@@ -338,15 +338,12 @@ def status_of(found: Status, jobs: Sequence[str], live: Mapping[str, str] | None
     return "stopped" if found == "not submitted" and jobs else found
 
 
-def run_array_task(
-    folders: Sequence[str | ShardFolder], tries: int, grace_s: float = GRACE_S
-) -> int:
+def run_array_task(folders: Sequence[str], tries: int, grace_s: float = GRACE_S) -> int:
     """Run the shards of one array task.
 
     The task requeues itself on Slurm's time limit warning, or when its shards wait for other jobs.
     """
-    # Jobs of earlier releases pass objects, which not every version of Python can unpickle.
-    shards = [ShardFolder(Path(one)) if isinstance(one, str) else one for one in folders]
+    shards = [ShardFolder(Path(folder)) for folder in folders]
     restarts = int(os.environ.get("SLURM_RESTART_COUNT", "0"))
     job = os.environ.get("SLURM_JOB_ID", "local")
     with stop_requests() as stop, take_over(shards[0].path, job, restarts, stop, leads=True):
