@@ -30,7 +30,8 @@ pytestmark = pytest.mark.megatron
 
 CONFIGS = Path(__file__).parents[1] / "configs"
 GENERATING = ("medical_anchored", "medical_replayed")
-"""The teachers of these write their answers during the setup, which this file does not run."""
+"""The teachers of these write their answers during the setup, so `trainer/test_fixed_answers.py`
+runs them."""
 METHODS = sorted(
     str(file.relative_to(CONFIGS).with_suffix(""))
     for folder in ("mopd", "camopd")

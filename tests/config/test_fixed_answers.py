@@ -27,9 +27,22 @@ def taught(share=1, **loss):
     return {"teacher": "general", "fixed": {"share": share, "loss": loss or None}}
 
 
+def generating(**generate):
+    return {"teacher": "general", "fixed": {"generate": generate, "loss": {"kind": "forward_kl"}}}
+
+
 @pytest.mark.parametrize(
     ("branch", "algorithm", "changes", "message"),
     [
+        (generating(), {}, {}, r"rollout: .*missing.*b\.fixed\.generate"),
+        (generating(max_tokens=17), {}, ROLLOUT, r"generate\.max_tokens: found 17.* 16"),
+        ({"fixed": {"generate": {}}}, {}, ROLLOUT, r"b\.fixed\.generate: needs a `teacher`"),
+        (
+            generating() | {"teacher_context": {"kind": "last_turn"}},
+            {},
+            ROLLOUT,
+            r"b\.fixed\.generate: teacher 'general'",
+        ),
         (taught(), {}, {}, r"branches\.b\.fixed\.loss: .*sampled"),
         (
             taught(0.5),

@@ -80,3 +80,33 @@ def test_the_weights_reach_one_worker_through_ipc_and_the_other_over_nccl(tmp_pa
     assert run.num_attempts == 1
     assert not list(run.weights.glob("*"))
     assert {file.name for file in (tmp_path / "gpus" / LIMITS).iterdir()} == {"tokens", "cache"}
+
+
+def test_colocated_engines_generate_both_teachers_answers_and_then_sleep(tmp_path):
+    make_models(tmp_path, lambda: make_model(num_hidden_layers=1))
+    branches = {
+        teacher: {"pool": pool, "teacher": teacher, "fixed": {"generate": {}}}
+        for teacher, pool in (("general", "general"), ("domain", "medical"))
+    }
+    rollout = {"placement": "colocated", "weight_sync": "broadcast", "memory_fraction": 0.3}
+    rollout |= {"max_num_seqs": 8, "max_model_len": 96, "vllm_options": SMALL_ENGINE}
+    file = write_run(
+        tmp_path,
+        "replayed",
+        steps=2,
+        algorithm={"kind": "mopd", "branches": branches, "loss": {"kind": "forward_kl"}},
+        checkpoint={"every": 100},
+        device="cuda",
+        precision="bf16",
+        head="torch",
+        cluster={"gpus_per_node": 1},
+        rollout=rollout | {"max_tokens": 8},
+        evaluate={"every": 0},
+    )
+    with emulated_gpus(tmp_path / "gpus", 1, ["tests.gpu.thresholds"]):
+        finish(start(train_command(file)))
+    run = RunDir.of(load(RunConfig, file))
+    rows = [row for row in read_metrics(run.metrics_file) if row["step"]]
+    assert [row["general/fixed/response_tokens"] > 0 for row in rows] == [True, True]
+    assert all(row["loss"] > 0 and "publish/gb" not in row for row in rows)
+    assert run.num_attempts == 1

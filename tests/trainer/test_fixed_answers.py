@@ -14,7 +14,7 @@ import pytest
 import torch
 from transformers import AutoTokenizer, Qwen3Config, Qwen3ForCausalLM
 
-from megadistill.config import read_tree
+from megadistill.config import RunConfig, load, read_tree
 from megadistill.megatron import export
 from megadistill.metrics import read_metrics
 from megadistill.planning.estimate import step_seconds
@@ -418,6 +418,60 @@ def test_a_run_turns_on_policy_after_its_warmup(
     found = [{one.policy_version for one in read_rollouts(file)} for file in run.rollout_files()]
     assert found == [{version} for version in versions]
     assert [row["step"] for row in read_metrics(run.metrics_file) if "publish/gb" in row] == synced
+
+
+@pytest.mark.parametrize("folder", ["long_answers/", "camopd/medical_"])
+@pytest.mark.parametrize("method", ["anchored", "replayed"])
+def test_a_shipped_run_generates_each_answer_once(method, folder, files, start, tmp_path):
+    """The second run is stopped after its first step, and extended after its second."""
+    algorithm = load(RunConfig, CONFIGS / f"{folder}{method}.yaml").algorithm.model_dump()
+    for name, branch in algorithm["branches"].items():
+        branch["pool"] = name
+        if branch["teacher"]:
+            branch["teacher"] = "base"
+            branch["fixed"]["generate"]["max_tokens"] = None
+    rows = [{"prompt": " ".join(WORDS[n : n + 4])} for n in range(36)]
+    write_rows(tmp_path / "prompts.jsonl", rows)
+    sources = {"general": tmp_path / "prompts.jsonl", "domain": files / "domain.jsonl"}
+    pools = {name: {"sources": [{"kind": "file", "path": str(f)}]} for name, f in sources.items()}
+    changes = {"rollout": {"max_tokens": 8}, "data": {"max_prompt_tokens": 32, "pools": pools}}
+
+    def attempt(name, steps, *, stop=False):
+        config = config_of(files, tmp_path / name, algorithm, steps=steps, **changes)
+        parts, state = start(config)
+        if stop:
+            parts.run.request_stop("asked")
+        with closing(parts):
+            train(parts, state)
+        asked = [id_ for ids, _, _ in parts.sampler._engines.asked for id_ in ids]
+        return asked, [row["loss"] for row in read_metrics(parts.run.metrics_file)[1:]]
+
+    asked, losses = attempt("whole", 7)
+    first, _ = attempt("resumed", 2, stop=True)
+    second, _ = attempt("resumed", 2)
+    third, resumed_losses = attempt("resumed", 7)
+    assert first
+    assert not second
+    assert third
+    assert sorted(first + third) == sorted(asked)
+    assert resumed_losses == losses
+    assert len(losses) == 7
+
+
+def test_the_plan_counts_generated_answers(files, tmp_path):
+    generating = GENERAL | {"fixed": {"generate": {}, "loss": {"kind": "forward_kl"}}}
+    short, long = (
+        step_seconds(
+            make_job(
+                config_of(
+                    files, tmp_path, {"branches": {"g": generating}}, rollout={"max_tokens": limit}
+                )
+            )
+        )
+        for limit in (8, 32)
+    )
+    assert all(0 < short[phase] < long[phase] for phase in ("rollout", "score", "train"))
+    assert short["publish"] == 0
 
 
 def pools_of(files, folder, rows, branches):
