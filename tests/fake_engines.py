@@ -4,6 +4,7 @@ import json
 import threading
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
+from functools import cached_property
 from pathlib import Path
 from typing import Any, TypeVar, cast
 
@@ -153,8 +154,9 @@ class FakeTrainingEngine:
     meeting: threading.Barrier = field(default_factory=lambda: threading.Barrier(1))
     board: list[Any] = field(default_factory=lambda: [None])
 
-    def __post_init__(self) -> None:
-        self.replica = WholeBatch(self)
+    @cached_property
+    def replica(self) -> WholeBatch:
+        return WholeBatch(self)
 
     @property
     def is_writer(self) -> bool:

@@ -83,7 +83,7 @@ def test_every_variation_of_the_papers_run_fits() -> None:
 def finish_times(model: EngineModel, responses: list[Response]) -> list[float]:
     engine = SimulatedEngine(model)
     for index, response in enumerate(responses):
-        engine.add(0.0, Job(step=0, index=index, pool=""), response)
+        engine.add(0.0, Job(step=0, index=index, pool="", branch=""), response)
     times = {}
     while len(times) < len(responses):
         now = engine.next_event()
