@@ -23,8 +23,9 @@ from megadistill.data.readers.files import BadRowError
 from megadistill.data.records import Record
 from megadistill.data.rows.conversion import to_record
 from megadistill.data.sources import source_rows
+from megadistill.data.tokens.controls import UnreadableTextError
 from megadistill.data.tokens.targets import record_target
-from megadistill.data.tokens.tokenizer import UnreadableTextError, chat_options, load_tokenizer
+from megadistill.data.tokens.tokenizer import chat_options, load_tokenizer
 from megadistill.inference.thoughts import leading_thought, may_think
 from megadistill.planning import new
 from megadistill.planning.estimate import GIB
