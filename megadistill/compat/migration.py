@@ -8,12 +8,12 @@ therefore completed by the next command.
 """
 
 import json
+from collections.abc import Callable, Sequence
 from pathlib import Path
 
 from ruamel.yaml import YAML
 
 from megadistill.compat.changed_defaults import has_trained
-from megadistill.compat.format_1_shards import keep_measured_rows
 from megadistill.compat.formats import (
     CURRENT_FORMAT,
     FORMAT_FILE,
@@ -31,7 +31,7 @@ from megadistill.support.atomic import atomic_file, write_atomic
 from megadistill.support.json_files import read_json
 
 
-def migrate(root: Path) -> None:
+def migrate(root: Path, last_steps: Sequence[Callable[[Path], None]] = ()) -> None:
     """Give a new or an older directory the current format. The caller must hold its lock.
 
     Raises `FormatError` if it has a newer one.
@@ -39,7 +39,7 @@ def migrate(root: Path) -> None:
     check_format(root)
     if read_format(root) == CURRENT_FORMAT:
         return
-    for step in STEPS if has_stored_config(root) else ():
+    for step in (*STEPS, *last_steps) if has_stored_config(root) else ():
         step(root)
     write_atomic(root / FORMAT_FILE, f"{CURRENT_FORMAT}\n")
 
@@ -86,26 +86,10 @@ def respell_pipeline_configs(root: Path) -> None:
             write_atomic(file, json.dumps(current, indent=1))
 
 
-def reopen_answers(root: Path) -> None:
-    """Step 6: mark the answers of an evaluation that were misread, so that they are retried."""
-    if (root / "config.yaml").exists() and (root / "stages" / "generate").is_dir():
-        from megadistill.compat.format_7_answers import reopen_misread_answers  # noqa: PLC0415 - it imports the evaluation
-
-        reopen_misread_answers(root)
-
-
-def keep_diagnosis(root: Path) -> None:
-    """Step 7: keep the rows by which the statistics of a refinement of format 1 are recognized."""
-    if read_format(root) is None:
-        keep_measured_rows(root)
-
-
 STEPS = (
     record_defaults,
     record_commands,
     rewrite_configs,
     forget_unused_rows,
     respell_pipeline_configs,
-    reopen_answers,
-    keep_diagnosis,
 )

@@ -130,8 +130,8 @@ def _derive(request: _Request) -> Settings:
         return trainers | _separate_engines(request, rollout)
     engines, tp = _colocated_engines(request.cluster, rollout)
     shared = {"placement": "colocated", "memory_fraction": COLOCATED_FRACTION}
-    rollout = {"engines": engines, "tp": tp, "weight_sync": "broadcast", **shared}
-    return trainers | {"rollout": rollout}
+    sampling = {"engines": engines, "tp": tp, "weight_sync": "broadcast", **shared}
+    return trainers | {"rollout": sampling}
 
 
 def _colocates(request: _Request, rollout: RolloutConfig) -> bool:

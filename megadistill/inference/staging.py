@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import Any
 
 from megadistill.compat.formats import check_format
-from megadistill.compat.migration import migrate
+from megadistill.compat.staged_migration import migrate_staged
 from megadistill.config import KINDS, dump, kind_of
 from megadistill.config.staged import StagedConfig
 from megadistill.launch.allowed_paths import check_root
@@ -38,7 +38,7 @@ def begin(config: StagedConfig, *verb: str) -> StagedWork:
         )
     store_config = partial(write_atomic, config_file, dump(config))
     with sole_writer(config.root):
-        migrate(config.root)
+        migrate_staged(config.root)
         store_config()
     return StagedWork(
         name=config.name,
