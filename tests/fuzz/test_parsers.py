@@ -18,8 +18,13 @@ def test_any_input_gives_a_result_or_a_message(tmp_path, target):
         try_input(target, seed, tmp_path)
 
 
-def test_a_parquet_file_with_a_damaged_dictionary_index_gives_a_message(tmp_path):
-    try_input("columnar_file", 829, tmp_path)
+@pytest.mark.parametrize(
+    ("target", "seed"),
+    [("columnar_file", 829), ("workbook", 6000106)],
+    ids=["dictionary index", "zip version"],
+)
+def test_a_damaged_binary_file_gives_a_message(tmp_path, target, seed):
+    try_input(target, seed, tmp_path)
 
 
 @pytest.mark.parametrize("keyword", ["enum", "anyOf", "oneOf"])

@@ -19,7 +19,15 @@ from megadistill.data.readers.splits import is_split_column, split_named
 
 MAX_SHEET_ROWS = 1 << 20
 """The number of rows in an Excel sheet."""
-_DAMAGED = (zipfile.BadZipFile, zlib.error, EOFError, SyntaxError, LookupError, TypeError)
+_DAMAGED = (
+    zipfile.BadZipFile,
+    zlib.error,
+    EOFError,
+    SyntaxError,
+    LookupError,
+    TypeError,
+    RuntimeError,
+)
 """The exceptions that openpyxl raises for a damaged file, besides `ValueError` and `OSError`."""
 _ESCAPE = re.compile(r"_x(00[01][0-9A-Fa-f]|005[Ff])_")
 """Excel's encoding of a control character, such as the carriage return in pasted text."""
