@@ -63,5 +63,6 @@ def _defaults_of_format(root: Path) -> KeptDefaults:
         all_splits=has_read_rows,
         skips_documents=has_read_rows,
         merges_overrides=number >= 7 and not replaces,
-        inherits_settings=is_run and has_read_rows,
+        # A run that has logged metrics cannot change the settings that its config states.
+        inherits_settings=is_run and (has_read_rows or (root / "metrics.jsonl").exists()),
     )

@@ -7,9 +7,8 @@ written to. The migration stores the same result.
 from pathlib import Path
 from typing import Any
 
-from megadistill.compat.changed_defaults import with_old_defaults
+from megadistill.compat.changed_defaults import has_trained, with_old_defaults
 from megadistill.compat.formats import CURRENT_FORMAT, is_config_of_run, is_stored, read_format
-from megadistill.compat.kept_defaults import kept_defaults
 from megadistill.compat.renamed_settings import respelled
 
 TOLERATED_CONFLICTS = ("signal_seconds:", "optimizer.warmup_steps:", "checkpoint.export_every:")
@@ -49,4 +48,4 @@ def _with_run_defaults(run: Path, tree: dict[str, Any]) -> dict[str, Any]:
     if isinstance(algorithm, dict) and algorithm.get("selection") == "kept_graph":
         tree = tree | {"algorithm": algorithm | {"selection": "scored"}}
     is_older = (read_format(run) or 1) < CURRENT_FORMAT
-    return with_old_defaults(tree) if is_older and kept_defaults(run).inherits_settings else tree
+    return with_old_defaults(tree) if is_older and has_trained(run) else tree
