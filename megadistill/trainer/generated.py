@@ -5,7 +5,7 @@ The answers are kept as tokens. A truncated one has no end token, and so teaches
 """
 
 import time
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
 from typing import Any, Self
@@ -36,26 +36,40 @@ POLL_S = 0.1
 class GeneratedAnswers:
     """One branch's answers, memory-mapped so that the ranks of a node share one copy."""
 
-    def __init__(self, directory: Path, temperature: float, max_tokens: int) -> None:
+    def __init__(
+        self, directory: Path, temperature: float, max_tokens: int, *, teacher: str, seed: int
+    ) -> None:
+        """`teacher` is the fingerprint of its weights."""
         self.max_tokens = max_tokens
         changed = {"temperature": temperature} if temperature else {"top_k": 1}
         self.sampling = UNTEMPERED | changed
         """The settings that replace those of `rollout`."""
         self._directory = directory
+        # A run that has not trained yet accepts any change, so it may hold answers that are stale.
+        self._prefix = f"batch-{content_hash([teacher, seed, self.sampling, max_tokens])}"
         self._rows: dict[str, tuple[pa.Table, int]] = {}
 
     @classmethod
-    def of(cls, run: RunDir, config: RunConfig, branch: str) -> Self:
-        """Return the answers of a branch with `fixed.generate`. No file is opened yet."""
-        generate = config.algorithm.generating_branches[branch].generate
+    def of(cls, run: RunDir, config: RunConfig, branch: str, models: Mapping[str, str]) -> Self:
+        """Return the answers of a branch with `fixed.generate`. No file is opened yet.
+
+        `models` has the fingerprints of the run's models, by config key.
+        """
+        settings = config.algorithm.generating_branches[branch]
+        generate = settings.generate
         assert generate is not None
         assert config.rollout is not None
-        max_tokens = generate.max_tokens or config.rollout.max_tokens
-        return cls(run.path / "answers" / branch, generate.temperature, max_tokens)
+        return cls(
+            run.path / "answers" / branch,
+            generate.temperature,
+            generate.max_tokens or config.rollout.max_tokens,
+            teacher=models[f"teachers.{settings.teacher}"],
+            seed=config.seed,
+        )
 
     def file_names(self) -> list[str]:
         """List the saved batches. Only rank 0's list is certain to be complete."""
-        return sorted(file.name for file in self._directory.glob("batch-*.arrow"))
+        return sorted(file.name for file in self._directory.glob(f"{self._prefix}-*.arrow"))
 
     def open(self, names: Sequence[str]) -> None:
         """Index the files that rank 0 has listed."""
@@ -75,8 +89,9 @@ class GeneratedAnswers:
             "response_ids": [rollout.response_ids_R for rollout in rollouts],
             "finish_reason": [rollout.finish_reason for rollout in rollouts],
         }
-        self._directory.mkdir(parents=True, exist_ok=True)
-        file = self._directory / f"batch-{content_hash(keys)}.arrow"
+        self._directory.parent.mkdir(mode=0o700, exist_ok=True)
+        self._directory.mkdir(exist_ok=True)
+        file = self._directory / f"{self._prefix}-{content_hash(keys)}.arrow"
         with atomic_file(file) as temporary, pa.ipc.new_file(str(temporary), SCHEMA) as writer:
             writer.write_table(pa.table(columns, schema=SCHEMA))
 
@@ -105,5 +120,5 @@ class GeneratedAnswers:
         )
 
     def _key(self, prompt: Prompt) -> str:
-        """Hash what an answer depends on, so that an edited prompt or setting gets a new one."""
-        return content_hash([prompt.id, list(prompt.token_ids), self.sampling, self.max_tokens])
+        """Hash a prompt, so that an edited one gets a new answer."""
+        return content_hash([prompt.id, list(prompt.token_ids)])

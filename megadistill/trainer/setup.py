@@ -70,7 +70,7 @@ def assemble(run: RunDir, started: float | None = None) -> tuple[TrainerParts, R
     state = restore(run, engine, config)
     _check_engine(engine, pools, state)
     generating = config.algorithm.generating_branches
-    generated = {name: GeneratedAnswers.of(run, config, name) for name in generating}
+    generated = {name: GeneratedAnswers.of(run, config, name, state.models) for name in generating}
     parts = _build(run, engine, engines, pools, tokenizer, views, state, generated)
     if engine.is_writer:
         run.record_inputs(config)

@@ -458,6 +458,27 @@ def test_a_shipped_run_generates_each_answer_once(method, folder, files, start, 
     assert len(losses) == 7
 
 
+@pytest.mark.parametrize("change", ["teacher", "seed", "optimizer"])
+def test_a_run_that_has_not_trained_keeps_only_answers_that_still_apply(
+    change, files, start, tmp_path
+):
+    generating = GENERAL | {"fixed": {"generate": {}, "loss": {"kind": "forward_kl"}}}
+    corrections = {
+        "teacher": {"teachers": {"base": {"path": str(files / "student")}}},
+        "seed": {"seed": 5},
+        "optimizer": {"optimizer": {"lr": 1e-4}},
+    }
+    counts = []
+    for changes in ({}, corrections[change]):
+        changes = {"steps": 4, "rollout": {"max_tokens": 8}} | changes
+        parts, _ = start(config_of(files, tmp_path, {"branches": {"g": generating}}, **changes))
+        with closing(parts):
+            counts.append(sum(len(ids) for ids, _, _ in parts.sampler._engines.asked))
+    assert counts[0] > 0
+    assert counts[1] == (0 if change == "optimizer" else counts[0])
+    assert (parts.run.path / "answers").stat().st_mode & 0o777 == 0o700
+
+
 def test_the_plan_counts_generated_answers(files, tmp_path):
     generating = GENERAL | {"fixed": {"generate": {}, "loss": {"kind": "forward_kl"}}}
     short, long = (
