@@ -198,9 +198,12 @@ def _record_checks(config: RunConfig) -> Iterator[Check]:
         if name in counted:
             sizes[name] = _count_heldout(config, name, columns=columns)
         if not sizes.get(name):
-            teacher_columns = config.teacher_columns.get(name, ())
             check_pool(
-                config.data.pools[name], name, columns=columns, teacher_columns=teacher_columns
+                config.data.pools[name],
+                name,
+                columns=columns,
+                teacher_columns=config.teacher_columns.get(name, ()),
+                keeps_unfinished=name in config.algorithm.distilled_pools,
             )
 
     yield from (partial(read, name) for name in used_pools(config))
@@ -214,9 +217,14 @@ def _count_heldout(config: RunConfig, name: str, *, columns: bool) -> int:
     splitter = Splitter(config.data, by_columns=name in config.algorithm.reset_pools, pool=name)
     needs_answers = name in config.algorithm.answered_pools
     count = 0
-    key = f"data.pools.{name}"
-    teacher_columns = config.teacher_columns.get(name, ())
-    for record in read_pool(pool, key, columns=columns, teacher_columns=teacher_columns):
+    records = read_pool(
+        pool,
+        f"data.pools.{name}",
+        columns=columns,
+        teacher_columns=config.teacher_columns.get(name, ()),
+        keeps_unfinished=name in config.algorithm.distilled_pools,
+    )
+    for record in records:
         if splitter.holds_out(record, record.messages):
             uses_all = uses_all_turns(record, pool.turns, needs_answers=needs_answers)
             count += 1 + (len(trainable_turns(record.messages)) if uses_all else 0)

@@ -152,11 +152,22 @@ def _may_mix_splits(source: DatasetSource) -> bool:
 
 
 def check_pool(
-    config: PoolConfig, name: str, *, columns: bool = False, teacher_columns: Collection[str] = ()
+    config: PoolConfig,
+    name: str,
+    *,
+    columns: bool = False,
+    teacher_columns: Collection[str] = (),
+    keeps_unfinished: bool = False,
 ) -> None:
     """Read a whole pool. Raises `ValueError` as `read_pool` does, and if the pool is empty."""
     key = f"data.pools.{name}"
-    records = read_pool(config, key, columns=columns, teacher_columns=teacher_columns)
+    records = read_pool(
+        config,
+        key,
+        columns=columns,
+        teacher_columns=teacher_columns,
+        keeps_unfinished=keeps_unfinished,
+    )
     if not deque(records, maxlen=1):
         raise ValueError(f"{key}: its sources have no records")
 

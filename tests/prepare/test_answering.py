@@ -5,6 +5,7 @@ from types import SimpleNamespace
 
 import pytest
 
+from megadistill.api.checks import check_run
 from megadistill.config.data import FileSource
 from megadistill.config.inference import EngineConfig
 from megadistill.data.sources import source_records
@@ -83,7 +84,7 @@ def test_complete_answers_read_back_with_their_prompts_and_split(answer, tmp_pat
         (["forward_kl", "cross_entropy"], ["b c", "c"]),
     ],
 )
-def test_only_a_divergence_trains_on_a_truncated_answer(answer, tmp_path, losses, answers):
+def test_only_a_divergence_trains_on_a_truncated_answer(answer, tmp_path, caplog, losses, answers):
     answer(tmp_path / "answers.jsonl")
     model = {"path": str(tmp_path / "model")}
     branches = {
@@ -101,6 +102,8 @@ def test_only_a_divergence_trains_on_a_truncated_answer(answer, tmp_path, losses
         "algorithm": {"kind": "mopd", "branches": branches},
         "data": {"heldout_fraction": 0, "pools": {"stored": {"sources": [source]}}},
     }
+    check_run(make_config(tree))
+    assert ("unfinished answer" in caplog.text) == ("a" not in answers)
     pools = read_pools(make_config(tree), load_tokenizer(tmp_path / "model"))
     assert [prompt.answer for prompt in pools["stored"].train] == answers
 
