@@ -74,7 +74,7 @@ rollout: {{ rollout }}
 evaluate:
   every: {{ [steps // 4, 1] | max }}
 {% if heldout %}
-  heldout:  # KL to each teacher on its own texts (nats per token): general should fall, domain stay low
+  heldout:  # KL to each teacher on its own texts (nats per token): {{ "it should stay low" if kind in ("raft", "anchored") else "general should fall, domain stay low" }}
 {% for pool, count in heldout.items() %}
     {{ pool }}: {pool: {{ pool }}, teacher: {{ pool }}, prompts: {{ count }}, max_tokens: {{ heldout_tokens }}}
 {% endfor %}
