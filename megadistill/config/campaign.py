@@ -23,7 +23,9 @@ class StageConfig(WorkConfig):
     whether or not they succeed.
     """
     inputs: list[str] = Field(default_factory=list)
-    """Existing files or directories that the stage reads. If they change, the stage runs again."""
+    """Existing files, directories or glob patterns that the stage reads. If they change, the stage
+    runs again.
+    """
 
 
 def in_order(stages: Mapping[str, StageConfig]) -> list[str]:

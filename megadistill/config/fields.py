@@ -44,6 +44,14 @@ def existing_path(path: str | Path) -> Path:
     return Path(path if os.path.lexists(path) else resolve_path(str(path)))
 
 
+def matching_paths(path: str) -> list[Path]:
+    """List the file or directory at an input's path, or else those that match it as a pattern."""
+    found = existing_path(path)
+    if found.exists():
+        return [found]
+    return sorted(Path(found.anchor).glob(str(found.relative_to(found.anchor))))
+
+
 def _relative(path: str, parent: Path) -> str:
     """Expand a relative path, unless an existing directory has the `$` in its name."""
     if "$" not in path:

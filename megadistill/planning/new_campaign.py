@@ -13,6 +13,7 @@ from transformers import PreTrainedTokenizerBase
 from megadistill.config import RunConfig, parse
 from megadistill.config.core_yaml import read_yaml
 from megadistill.config.data import FileSource
+from megadistill.config.fields import matching_paths
 from megadistill.config.inference import EngineConfig
 from megadistill.config.refine import InputConfig
 from megadistill.config.rows import SidecarConfig
@@ -135,7 +136,7 @@ def _template_values(
         "student": options.student,
         "gpus": options.gpus,
         "input": new.flow_style(_refinement_input(source, domain.records)),
-        "inputs": [source.path] if Path(source.path).exists() else [],
+        "inputs": [source.path] if matching_paths(source.path) else [],
         "general": new.read_prompts("--general-prompts", general).flow_sources,
         "limits": limits,
         "engine": new.flow_style(engine),

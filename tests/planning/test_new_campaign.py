@@ -117,6 +117,22 @@ def test_a_model_thinks_only_if_the_answers_do(has_reasoning):
     assert refine.rewrite.enable_thinking is False
 
 
+def test_the_campaign_runs_again_if_the_files_of_a_pattern_change():
+    def write(name, count):
+        Path(name).write_text("\n".join(map(json.dumps, pairs(count))))
+
+    write("part-1.jsonl", 24)
+    options = NewRunOptions(
+        kind="raft", student="./base", general=None, domain_prompts=["part-*.jsonl"]
+    )
+    Path("mine.yaml").write_text(new_campaign(options))
+    digests = set()
+    for name, count in (("part-1.jsonl", 24), ("part-1.jsonl", 25), ("part-2.jsonl", 1)):
+        write(name, count)
+        digests.add(Campaign.load("mine.yaml").plans["refine"].digest)
+    assert len(digests) == 3
+
+
 def test_rows_that_cannot_be_split_are_refused():
     with pytest.raises(ValueError, match=r"--domain-prompts: mine\.jsonl .*too few"):
         generate(pairs(1) * 24)

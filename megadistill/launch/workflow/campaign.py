@@ -27,7 +27,7 @@ from megadistill.config import CampaignConfig, RunConfig, dump, load, parse
 from megadistill.config.campaign import StageConfig, in_order, merge_clusters
 from megadistill.config.cluster import ClusterConfig
 from megadistill.config.core_yaml import write_yaml
-from megadistill.config.fields import existing_path
+from megadistill.config.fields import matching_paths
 from megadistill.config.loading import Kind, apply_overrides, config_path
 from megadistill.config.stored_split import Split, campaign_split, keep_split, with_split
 from megadistill.launch.allowed_paths import check_root
@@ -108,7 +108,7 @@ class StagePlan:
                 "args": [] if self.is_gang else self.hashed.args,  # A run's are in its settings.
                 "array": self.config.array,
                 "config": as_hashed(without_site_settings(self.settings)),
-                "inputs": [fingerprint(self.input_path(path)) for path in self.config.inputs],
+                "inputs": [fingerprint(path) for path in self._input_paths()],
                 "needs": needs,
             }
         )
@@ -132,13 +132,14 @@ class StagePlan:
             return settings
         return settings | {"data": {key: v for key, v in data.items() if key != "split"}}
 
-    def input_path(self, path: str) -> Path:
-        if not existing_path(path).exists():
-            raise ValueError(
-                f"stages.{self.name}.inputs: found {path!r}, which does not exist. To depend on "
-                "another stage's output, use `needs` instead."
-            )
-        return existing_path(path)
+    def _input_paths(self) -> Iterator[Path]:
+        for path in self.config.inputs:
+            if not (matches := matching_paths(path)):
+                raise ValueError(
+                    f"stages.{self.name}.inputs: found {path!r}, which does not exist. To depend "
+                    "on another stage's output, use `needs` instead."
+                )
+            yield from matches
 
     @property
     def is_gang(self) -> bool:
