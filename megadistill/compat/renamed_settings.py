@@ -40,6 +40,8 @@ RENAMES = (
         r"(models|systems|judges)\..+|model|against|fuser|evaluation\.serve",
     ),
     Rename("verb", "command", r"(stages|before)\..+|checkpoint\.on_export"),
+    # A pipeline's plan stores the layout of each run by dotted keys.
+    Rename("rollout.publish", "rollout.weight_sync", r"runs\..+\.layout\.overrides"),
 )
 OLD_VALUES = (
     ("rollout", "dispatch", "turns", "round_robin"),

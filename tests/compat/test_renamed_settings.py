@@ -7,9 +7,10 @@ import pytest
 
 from megadistill.compat.migration import migrate
 from megadistill.compat.renamed_settings import RENAMES, as_hashed, respelled, respelled_override
-from megadistill.config import KINDS, ConfigError, kind_of, load, read_tree
+from megadistill.config import KINDS, ConfigError, RunConfig, kind_of, load, read_tree
 from megadistill.config.core_yaml import read_yaml
 from megadistill.launch.workflow.campaign import Campaign
+from megadistill.pipelines.inputs.record import PLAN_FILE
 from tests.tiny import camopd_tree, vanilla_mopd
 
 CONFIGS = Path(__file__).parents[2] / "configs"
@@ -38,7 +39,7 @@ def test_an_earlier_name_is_an_error_that_gives_todays(file, new, old):
     file = CONFIGS / file
     kind = KINDS[kind_of(file)]
     assert load(kind, file, [respelled_override(old)]) == load(kind, file, [new])
-    (name,) = (rename.new for rename in RENAMES if rename.new in new)
+    name = next(rename.new for rename in RENAMES if rename.new in new)
     with pytest.raises(ConfigError, match=f"now called {name}"):
         load(kind, file, [old])
 
@@ -91,6 +92,17 @@ def test_the_config_that_a_user_edited_in_a_pipeline_is_respelled_with_its_comme
     assert read_yaml(file.read_text()) == expected
     assert file.read_text().startswith("# Mine.")
     assert json.loads(record.read_text()) == {"rollout": {"weight_sync": "broadcast"}}
+
+
+def test_the_colocated_layout_that_a_pipeline_planned_still_gives_a_valid_run(tmp_path):
+    (tmp_path / "decisions").mkdir()
+    (tmp_path / "config.yaml").write_text("base: org/model")
+    (tmp_path / "FORMAT").write_text("7\n")
+    layout = {"overrides": {"rollout.placement": "colocated", "rollout.publish": "broadcast"}}
+    (file := tmp_path / PLAN_FILE).write_text(json.dumps({"runs": {"run": {"layout": layout}}}))
+    migrate(tmp_path)
+    overrides = json.loads(file.read_text())["runs"]["run"]["layout"]["overrides"]
+    assert load(RunConfig, CONFIGS / RUN, overrides).rollout.weight_sync == "broadcast"
 
 
 @pytest.mark.parametrize("share", [0.75, 1.0])
