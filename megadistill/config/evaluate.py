@@ -190,9 +190,7 @@ class EvaluateConfig(StagedConfig):
     benchmarks: dict[Name, BenchmarkConfig]
     """The benchmarks by name."""
     heldout_metrics: dict[Name, SignalConfig] = Field(default_factory=dict)
-    """Held-out KL divergences and likelihoods, which become columns of the same tables. This
-    setting is also called `heldout_metrics`.
-    """
+    """Held-out KL divergences and likelihoods, which become columns of the same tables."""
     data: DataConfig | None = None
     """The pools of the held-out metrics and of benchmarks with a `pool`. Use the same settings as
     in training, so that the same prompts are held out. An unset `split` or `heldout_fraction`

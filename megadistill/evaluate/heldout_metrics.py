@@ -186,8 +186,7 @@ def measure(directory: Path, arguments: HeldoutArguments) -> None:
         if writer_tokenizer.get_vocab() != tokenizer.get_vocab():
             raise ValueError(
                 f"heldout_metrics: {system} and {writer.name} have different tokenizers, but "
-                "held-out "
-                "metrics require the same vocabulary"
+                "held-out metrics require the same vocabulary"
             )
         if signal.kind != "nll":
             models.setdefault(writer.name, writer.served)
