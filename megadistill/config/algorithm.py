@@ -3,7 +3,7 @@
 from collections.abc import Collection, Iterator, Mapping
 from typing import Annotated, ClassVar, Literal, cast
 
-from pydantic import Discriminator, Field, Tag
+from pydantic import Discriminator, Field, Tag, model_validator
 
 from megadistill.config.custom import CustomConfig, ImportPath
 from megadistill.config.distillation import (
@@ -568,7 +568,8 @@ class RaftConfig(BaseAlgorithmConfig):
     balance: Literal["ema", "fixed"] = "fixed"
     """How lambda, the weight of the distillation loss, is set: to `weight`, or as in the paper to
     the ratio of the two losses' moving averages. That ratio makes the distillation gradient
-    several times the other, and so keeps the student from learning facts."""
+    several times the other, and so keeps the student from learning facts. Setting `beta`,
+    `lambda_mode` or `lambda_max` implies `ema`."""
     weight: PositiveFloat | None = None
     """The value of lambda with `balance: fixed`. The default is 0.3."""
     beta: Annotated[float, Field(ge=0, lt=1)] = 0.9
@@ -580,6 +581,14 @@ class RaftConfig(BaseAlgorithmConfig):
     """Upper bound on lambda, which would otherwise diverge as the distillation loss goes to 0."""
 
     decisions = "raft"
+
+    @model_validator(mode="before")
+    @classmethod
+    def _imply_ema(cls, tree: object) -> object:
+        """Choose the moving averages if one of their settings is given, and `balance` is not."""
+        if isinstance(tree, dict) and tree.keys() & {"beta", "lambda_mode", "lambda_max"}:
+            return {"balance": "ema"} | tree
+        return tree
 
     def all_branches(self) -> Mapping[str, BranchConfig]:
         return {"domain": BranchConfig(pool=self.pool, teacher=self.teacher)}

@@ -14,6 +14,7 @@ from pathlib import Path
 
 from megadistill.launch.runtime.final_errors import mark_if_final
 from megadistill.launch.runtime.processes import MISTAKE, answer_with_stacks
+from megadistill.launch.runtime.stopping import StoppedAtStartup
 from megadistill.rundir import RunDir
 from megadistill.support.imports import quick_imports
 from megadistill.support.logs import escape_log_messages, start_log
@@ -40,6 +41,8 @@ def main() -> int:
         parts, state = setup.assemble(run, started)
         loop.train(parts, state)
         parts.close()
+    except StoppedAtStartup as stop:
+        logging.info("%s", stop)
     except KeyboardInterrupt:  # The node interrupts all roles when one of them fails.
         return 128 + signal.SIGINT
     except (ValueError, OSError) as error:  # Usually a problem that the user can fix.

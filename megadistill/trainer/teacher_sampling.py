@@ -12,6 +12,7 @@ from megadistill.config import resolve_path
 from megadistill.config.algorithm import CustomMopdConfig
 from megadistill.convert.embedding_rows import sampling_teacher
 from megadistill.data.pools import PromptPool
+from megadistill.launch.runtime.stopping import StoppedAtStartup
 from megadistill.rollout.protocol import teacher_version
 from megadistill.rollout.seeds import seed_for
 from megadistill.trainer.first_rank import from_first_rank
@@ -57,7 +58,8 @@ def generate_answers(
 ) -> None:
     """Let each branch's teacher answer the prompts that the run will draw and that lack an answer.
 
-    Must be called on all ranks.
+    Raises `StoppedAtStartup` between two batches if the run is asked to stop. Must be called on all
+    ranks.
     """
     for name, answers in generated.items():
         pool = pools[parts.config.algorithm.generating_branches[name].pool]
@@ -73,6 +75,9 @@ def generate_answers(
         size = max(parts.config.batch.size, rollout.engines * rollout.max_num_seqs)
         num_missing = parts.engine.broadcast(len(missing))
         for first in range(0, num_missing, size):
+            if parts.engine.broadcast(parts.run.stop_file.exists()):
+                parts.close()
+                raise StoppedAtStartup("The answers that were generated so far are saved.")
             done = count - num_missing + first
             make_room(parts)
             prompts = [pool.train[row] for row in missing[first : first + size]]

@@ -123,6 +123,11 @@ def test_the_default_balance_is_fixed() -> None:
     assert balance_of(make_default().loss(forbidden)) == 0.3
 
 
+def test_a_setting_of_the_moving_averages_selects_them() -> None:
+    assert make_default(beta=0.5).config.balance == "ema"
+    assert make_default(beta=0.5, balance="fixed").config.balance == "fixed"
+
+
 def test_a_raw_prompt_has_no_chat_template() -> None:
     assert teacher_prompt([respond(QUESTIONS[0])], teacher_prompt_style="raw") == (
         "Background reference knowledge: this Answer the question based on the reference "

@@ -1,6 +1,7 @@
 """A run whose teachers write their own answers on real engines, against transformers in float64."""
 
 import shutil
+import time
 
 import pyarrow as pa
 import pyarrow.parquet as pq
@@ -9,6 +10,7 @@ import torch
 from transformers import AutoModelForCausalLM
 
 from megadistill.config import RunConfig, load
+from megadistill.launch.runtime.stopping import STOPPED
 from megadistill.metrics import read_metrics
 from megadistill.rundir import RunDir
 from megadistill.verify.small_run import finish, make_models, start, train_command, write_run
@@ -109,3 +111,17 @@ def test_a_lost_batch_is_sampled_again_and_the_others_are_kept(run):
     assert lost.read_bytes() == (run.path / "answers" / "domain" / lost.name).read_bytes()
     losses = [[row["loss"] for row in read_metrics(one.metrics_file)[1:]] for one in (run, other)]
     assert losses[1] == pytest.approx(losses[0], rel=1e-3)
+
+
+@pytest.mark.timeout(1200)
+def test_a_request_to_stop_does_not_wait_for_the_answers(run):
+    folder = run.path.parents[1]
+    other = RunDir(folder / "runs" / "stopped")
+    process = start(train_command(write_run(folder, "stopped", **REPLAYED)))
+    while not list((other.path / "logs").glob("trainer-*.log")):
+        assert process.poll() is None
+        time.sleep(0.01)
+    other.request_stop("asked")
+    output, _ = process.communicate()
+    assert process.returncode == STOPPED, output
+    assert not list(other.path.glob("answers/domain/*"))

@@ -31,6 +31,10 @@ STOP_SIGNALS = {
 }
 
 
+class StoppedAtStartup(Exception):  # noqa: N818 - not an error
+    """Raised on every rank that ends its startup early, because the run was asked to stop."""
+
+
 @dataclass(slots=True)
 class StopRequest:
     """Whether this process was asked to stop."""
