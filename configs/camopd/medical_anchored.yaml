@@ -1,6 +1,6 @@
 # yaml-language-server: $schema=../schemas/run.json
 # Anchored fine-tuning of Qwen3-8B: SFT on medical answers, plus forward KL to the original model on its own answers to
-# general prompts. The sizes are untuned, and only the 135M version (configs/long_answers/anchored.yaml) has been measured.
+# general prompts. The sizes are untuned, and it has not run on GPUs. configs/long_answers/anchored.yaml is the 135M version.
 # Create its rows with `megadistill prepare`, from configs/prepare/raft_qa.yaml and nemotron_10k.yaml.
 #
 #   sbatch --nodes=1 slurm/camopd_medical.sh configs/camopd/medical_anchored.yaml

@@ -36,7 +36,7 @@ from megadistill.types import (
 BRANCH = "domain"
 
 DEFAULT_WEIGHT = 0.3
-"""The fixed lambda. results/long_answers/README.md compares it with other balances."""
+"""The fixed lambda. results/long_answers/README.md compares it with the paper's balance."""
 
 TINY = 1e-8
 """Keeps lambda finite, Eq. (12)."""
