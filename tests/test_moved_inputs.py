@@ -13,7 +13,7 @@ from megadistill.api.checks import check_run
 from megadistill.config import ConfigError, dump, parse
 from megadistill.config.campaign import CampaignConfig
 from megadistill.config.schema import ModelConfig
-from megadistill.launch.workflow.campaign import StagePlan
+from megadistill.launch.workflow.campaign import Campaign
 from megadistill.rundir import RunDir
 from megadistill.support import hashing
 from tests.test_rundir import write_checkpoint
@@ -160,14 +160,13 @@ def test_a_small_tensor_of_a_large_file_changes_the_hash(monkeypatch):
     assert len(hashes - {None}) == 2
 
 
-def test_a_campaign_keeps_a_training_stage_whose_models_have_moved(tmp_path):
+def test_a_campaign_keeps_a_training_stage_whose_models_have_moved():
     stages = {"train": {"command": "train", "config": "run.yaml"}}
     campaign = parse(CampaignConfig, {"name": "campaign", "stages": stages})
 
     def digest(root):
         Path("run.yaml").write_text(dump(config_in(root)))
-        stage = campaign.stages["train"]
-        return StagePlan(name="train", config=stage, root=tmp_path, campaign=campaign).digest
+        return Campaign.of(campaign).plans["train"].digest
 
     before = digest("./old")
     begun(config_in("./old"))

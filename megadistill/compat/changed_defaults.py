@@ -46,13 +46,18 @@ def with_begun_defaults(config: Section, stored: Section) -> Section:
 
 
 def without_old_defaults(hashed: dict[str, Any], algorithm: BaseModel) -> dict[str, Any]:
-    """Leave out of an older run's `hashed` settings what was the default then, instead of now."""
+    """Leave out of an older RAFT run's `hashed` settings what was the default then, not now."""
     section = dict(hashed["algorithm"])
-    for name, default in OLD_RAFT_DEFAULTS.items() if section["kind"] == "raft" else ():
+    for name, default in OLD_RAFT_DEFAULTS.items():
         section[name] = getattr(algorithm, name)
         if section[name] == default:
             del section[name]
     return hashed | {"algorithm": section}
+
+
+def with_kept_graphs(hashed: dict[str, Any]) -> dict[str, Any]:
+    """Give a run's `hashed` settings the selection that today's default has replaced."""
+    return hashed | {"algorithm": {"selection": "kept_graph", **hashed["algorithm"]}}
 
 
 def _with_default(tree: Any, path: Sequence[str], value: object) -> Any:

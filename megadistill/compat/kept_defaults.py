@@ -11,6 +11,7 @@ from typing import Literal
 
 from megadistill.compat.changed_defaults import has_trained
 from megadistill.compat.formats import CURRENT_FORMAT, has_stored_config, read_format
+from megadistill.compat.stored_configs import read_as_stored
 from megadistill.support.atomic import write_atomic
 from megadistill.support.json_files import read_as
 
@@ -34,6 +35,8 @@ class KeptDefaults:
     """Whether `key={...}` in a stage's arguments is merged, instead of replacing the section."""
     inherits_settings: bool = False
     """Whether a run takes the unset `changed_defaults` from its stored config."""
+    kept_graphs: bool = False
+    """Whether a run began with `algorithm.selection: kept_graph`, which its hash still covers."""
 
 
 def kept_defaults(root: Path) -> KeptDefaults:
@@ -57,6 +60,9 @@ def _defaults_of_format(root: Path) -> KeptDefaults:
     by_id, is_plain, replaces = ((root / name).exists() for name in MARKERS)
     is_run = (root / "state").is_dir()
     has_read_rows = not is_run or has_trained(root)
+    has_metrics = (root / "metrics.jsonl").exists()  # A study's saved results have no `state`.
+    stored = read_as_stored(root / "config.yaml") if is_run or has_metrics else {}
+    algorithm = stored.get("algorithm")
     return KeptDefaults(
         split="id" if number < 3 or by_id else "content",
         text_format="plain" if number < 5 or is_plain else "auto",
@@ -64,5 +70,6 @@ def _defaults_of_format(root: Path) -> KeptDefaults:
         skips_documents=has_read_rows,
         merges_overrides=number >= 7 and not replaces,
         # A run that has logged metrics cannot change the settings that its config states.
-        inherits_settings=is_run and (has_read_rows or (root / "metrics.jsonl").exists()),
+        inherits_settings=has_metrics or (is_run and has_read_rows),
+        kept_graphs=isinstance(algorithm, dict) and algorithm.get("selection") == "kept_graph",
     )

@@ -15,6 +15,11 @@ _IGNORED_OPTIONS = {
 """The options that a command accepted with a value, and did not use."""
 
 
+def earlier_name(command: str) -> str | None:
+    """Return the other name that one of today's commands had, if any."""
+    return next((old for old, new in _COMMANDS.items() if new == command), None)
+
+
 def respelled_command(line: Sequence[str]) -> Iterator[str]:
     """Yield the words of a command line, with today's command and options."""
     command, *arguments = line

@@ -6,7 +6,7 @@ line that it respells, and a stage is hashed by the recorded line as long as bot
 
 import json
 import re
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import TypeVar
 
@@ -28,9 +28,12 @@ _MAPPING_OVERRIDE = re.compile(r"([^=\s{}]+)=\s*\{.*:.*\}\s*", re.DOTALL)
 
 
 class StoredCommands:
-    """The two spellings of each command in a campaign's directory, which need not exist."""
+    """The two spellings of each command in a campaign's directory, which need not exist.
 
-    def __init__(self, root: Path) -> None:
+    `earlier` has further lines by which stages were hashed, of which the directory has no record.
+    """
+
+    def __init__(self, root: Path, earlier: Mapping[str, list[str]] | None = None) -> None:
         self._root = root
         self._merges = kept_defaults(root).merges_overrides
         self._hashed: dict[str, list[str]] = read_json(root / HASHED_COMMANDS) or {}
@@ -38,6 +41,7 @@ class StoredCommands:
             self._hashed = {
                 name: line for name, line in self._stored_lines() if self._respelled(line) != line
             }
+        self._hashed.update(earlier or {})
 
     def record(self) -> None:
         """Store the earlier spellings, before the stored config loses them."""

@@ -28,6 +28,9 @@ def read_as_stored(file: Path) -> dict[str, Any]:
 
 def current_config(file: Path, tree: dict[str, Any]) -> dict[str, Any]:
     """Return the settings that were read from `file`, which are unchanged unless it is stored."""
+    is_workflow = file.name in ("campaign.yaml", "study.yaml")
+    if is_workflow and read_format(file.parent) == CURRENT_FORMAT:
+        return tree
     # A study's saved results may have neither a format number nor a `state`.
     if is_stored(file) or (file.name == "config.yaml" and file.with_name("metrics.jsonl").exists()):
         tree = respelled(tree)
@@ -44,8 +47,5 @@ def _with_run_defaults(run: Path, tree: dict[str, Any]) -> dict[str, Any]:
     """Spell out what the release that began a run did without saying so."""
     if isinstance(data := tree.get("data"), dict):
         tree = tree | {"data": {"split": "id", **data}}  # Formats 1 and 2 did not store it.
-    algorithm = tree.get("algorithm")
-    if isinstance(algorithm, dict) and algorithm.get("selection") == "kept_graph":
-        tree = tree | {"algorithm": algorithm | {"selection": "scored"}}
     is_older = (read_format(run) or 1) < CURRENT_FORMAT
     return with_old_defaults(tree) if is_older and has_trained(run) else tree

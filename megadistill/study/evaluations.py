@@ -135,7 +135,7 @@ def check_steps(config: StudyConfig, name: str, run: RunConfig) -> None:
             )
 
 
-def _digest(config: StudyConfig, campaign: Campaign, subject: Subject) -> str:
+def scores_digest(config: StudyConfig, campaign: Campaign, subject: Subject) -> str:
     """Hash what decides a subject's scores. Unlike its stage's hash, this holds on any machine."""
     evaluation = config.evaluation
     assert evaluation is not None
@@ -162,7 +162,7 @@ def restore(config: StudyConfig, campaign: Campaign) -> None:
     for subject in config.subjects():
         stage = campaign.plans[subject.stage].runnable()
         assert isinstance(stage, ShardedStage)
-        digest = _digest(config, campaign, subject)
+        digest = scores_digest(config, campaign, subject)
         write_atomic(stage.root / INPUTS, json.dumps({"digest": digest}))
         file = scores_file(root, subject)
         scores = _saved_scores(config.kept, subject, digest, rows) or read_scores(file)

@@ -15,10 +15,9 @@ from contextlib import nullcontext
 from dataclasses import dataclass
 from pathlib import Path
 
-from megadistill.compat.stored_configs import has_results_split_by_id
+from megadistill.compat.saved_results import plan_study
 from megadistill.config import CampaignConfig, RunConfig, StudyConfig, dump, load
 from megadistill.config.campaign import StageConfig
-from megadistill.config.stored_split import Split
 from megadistill.config.study import METHOD, PAGE, cell_name
 from megadistill.config.work import ResourcesConfig
 from megadistill.launch.runtime.processes import say
@@ -76,11 +75,6 @@ def campaign_of(config: StudyConfig) -> CampaignConfig:
     )
 
 
-def _saved_split(config: StudyConfig) -> Split | None:
-    """Return `id` if saved results imply that split, so that further runs are comparable."""
-    return "id" if config.kept is not None and has_results_split_by_id(config.kept) else None
-
-
 def check_trade(config: StudyConfig) -> None:
     """Raise `ValueError` unless the runs and evaluations measure what the report needs."""
     config = config.model_copy(update={"seeds": config.seeds[:1]})
@@ -112,7 +106,7 @@ class Study:
     def load(cls, source: str | Path, overrides: Sequence[str] = ()) -> "Study":
         """Load a study from a config file or from its directory."""
         config = load_file_or_directory(StudyConfig, source, overrides, FILE)
-        return cls(config=config, campaign=Campaign.of(campaign_of(config), _saved_split(config)))
+        return cls(config=config, campaign=plan_study(config, campaign_of(config)))
 
     @property
     def root(self) -> Path:

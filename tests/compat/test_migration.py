@@ -17,6 +17,7 @@ from tests.compat.support import contents
 from tests.tiny import camopd_tree, raft_tree, sft_tree
 
 FASTER = "optimizer={lr: 2e-5}"
+KEPT_GRAPH = "algorithm.selection=kept_graph"
 
 
 def as_read(root):
@@ -161,6 +162,30 @@ def test_a_raft_run_of_0_7_keeps_its_defaults_and_its_hash(campaign, override, b
         assert stage.digest == digest
         stage.begin()
         assert run.load_config().algorithm == config.algorithm
+
+
+@pytest.mark.parametrize("override", [KEPT_GRAPH, "algorithm={selection: kept_graph}"])
+def test_a_campaign_of_0_7_with_kept_graphs_loads_and_keeps_its_hash(campaign, override):
+    Path("run.yaml").write_text(json.dumps(camopd_tree()))
+    released = campaign(run=["train"])
+    released.begin()
+    released.stages["run"].begin()
+    run = released.stages["run"].run
+    run.config_file.write_text(json.dumps(read_tree(run.config_file, [KEPT_GRAPH])))
+    stages = {"run": {"verb": "train", "config": "run.yaml", "args": [override]}}
+    (released.root / "campaign.yaml").write_text(json.dumps({"name": "old", "stages": stages}))
+    for root in (released.root, run.path):
+        (root / "FORMAT").write_text("7\n")
+    for _ in range(2):  # The first pass migrates both directories.
+        for resumed in (Campaign.load(released.root), campaign(run=["train"])):
+            stage = resumed.stages["run"]
+            assert stage.config.algorithm.selection == "scored"
+            assert stage.digest == "6e400d4dfa82be8a"  # Release 0.7 computed it.
+        Campaign.load(released.root).begin()
+        stage.begin()
+    assert (
+        campaign(run=["train", "algorithm.selection=rollout"]).plans["run"].digest != stage.digest
+    )
 
 
 def test_a_stored_run_with_kept_graphs_resumes_with_a_scoring_pass(tmp_path):

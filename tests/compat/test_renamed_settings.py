@@ -5,6 +5,7 @@ from pathlib import Path
 
 import pytest
 
+from megadistill.compat.formats import CURRENT_FORMAT
 from megadistill.compat.migration import migrate
 from megadistill.compat.renamed_settings import RENAMES, as_hashed, respelled, respelled_override
 from megadistill.config import KINDS, ConfigError, RunConfig, kind_of, load, read_tree
@@ -56,6 +57,20 @@ def test_names_that_users_choose_are_left_alone():
         "data": {"most": 1},
     }
     assert respelled(tree) == as_hashed(tree) == tree
+
+
+def test_only_a_stage_itself_has_its_verb_renamed():
+    own = {"kwargs": {"verb": "walk", "args": ["figures=2"]}}
+    tree = {"stages": {"v1.config": {"verb": "eval", "config": own}}}
+    assert respelled(tree) == {"stages": {"v1.config": {"command": "eval", "config": own}}}
+
+
+@pytest.mark.parametrize(("name", "key"), [("campaign.yaml", "stages"), ("study.yaml", "before")])
+def test_a_workflow_of_the_current_format_is_read_as_it_was_stored(tmp_path, name, key):
+    stage = {"command": "eval", "config": {"kwargs": {"verb": "walk"}}, "args": ["figures=2"]}
+    (tmp_path / "FORMAT").write_text(f"{CURRENT_FORMAT}\n")
+    (tmp_path / name).write_text(json.dumps({key: {"one": stage}}))
+    assert read_tree(tmp_path / name) == {key: {"one": stage}}
 
 
 def test_a_campaign_of_0_7_keeps_the_hashes_of_stages_with_renamed_settings(tmp_path, monkeypatch):

@@ -75,11 +75,14 @@ class StagePlan:
     needs: list["StagePlan"] = field(default_factory=list)
     split: Split = "content"
     """The held-out split of the campaign's stages, unless their configs set another."""
+    results_dir: Path | None = None
+    """The saved results of runs, by stage, which take the place of runs that are not here."""
+    stored_commands: StoredCommands
 
     @cached_property
     def hashed(self) -> StageConfig:
         """The stage, with its command spelled as its directory has hashed it."""
-        return StoredCommands(self.root).hashed(self.name, self.config)
+        return self.stored_commands.hashed(self.name, self.config)
 
     @cached_property
     def digest(self) -> str:
@@ -121,9 +124,17 @@ class StagePlan:
         """
         if self.is_gang:
             config, run = self.open_run()
-            return self._without_split(hashed_settings(run.with_first_paths(config), run))
+            settings = hashed_settings(run.with_first_paths(config), self._saved_run(run) or run)
+            return self._without_split(settings)
         has_config = self.config.config is not None
         return self._without_split(self.config.read_config()) if has_config else None
+
+    def _saved_run(self, run: RunDir) -> RunDir | None:
+        """Return the saved results of a run, if it has any and was not trained here."""
+        if self.results_dir is None or run.num_attempts:
+            return None
+        saved = self.results_dir / self.name
+        return RunDir(saved) if (saved / BEGUN).exists() else None
 
     def _without_split(self, settings: dict[str, Any]) -> dict[str, Any]:
         """Remove a `data.split` that equals the campaign's, since stored hashes do not have it."""
@@ -289,14 +300,21 @@ class Campaign:
     """The stages, in dependency order."""
     split: Split = "content"
     """The held-out split of the stages, unless their configs set another."""
+    stored_commands: StoredCommands
 
     @classmethod
-    def of(cls, config: CampaignConfig, split: Split | None = None) -> "Campaign":
-        """Plan a campaign. By default, `split` is the one that its directory began with."""
+    def of(
+        cls,
+        config: CampaignConfig,
+        split: Split | None = None,
+        results_dir: Path | None = None,
+        commands: StoredCommands | None = None,
+    ) -> "Campaign":
+        """Plan a campaign. By default, `split` and `commands` are those of its directory."""
         root = (Path(config.runs_dir) / config.name).absolute()
         check_format(root)
         split = split or campaign_split(root)
-        commands = StoredCommands(root)
+        commands = commands or StoredCommands(root)
         stages = {name: commands.current(name, stage) for name, stage in config.stages.items()}
         config = config.model_copy(update={"stages": stages})
         plans: dict[str, StagePlan] = {}
@@ -304,9 +322,16 @@ class Campaign:
             stage = config.stages[name]
             needs = [plans[need] for need in stage.needs]
             plans[name] = StagePlan(
-                name=name, config=stage, root=root, campaign=config, needs=needs, split=split
+                name=name,
+                config=stage,
+                root=root,
+                campaign=config,
+                needs=needs,
+                split=split,
+                results_dir=results_dir,
+                stored_commands=commands,
             )
-        return cls(config=config, root=root, plans=plans, split=split)
+        return cls(config=config, root=root, plans=plans, split=split, stored_commands=commands)
 
     @classmethod
     def load(cls, source: str | Path, overrides: Sequence[str] = ()) -> "Campaign":
@@ -346,6 +371,7 @@ class Campaign:
         with self.writing():
             self._check_inputs()
             migrate(self.root)
+            self.stored_commands.record()
             if self.split == "id":
                 keep_split(self.root, self.split)
             (self.root / "configs").mkdir(exist_ok=True)

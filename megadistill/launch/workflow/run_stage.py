@@ -12,7 +12,7 @@ from typing import Any, TextIO
 
 from pydantic_core import to_jsonable_python
 
-from megadistill.compat.changed_defaults import without_old_defaults
+from megadistill.compat.changed_defaults import with_kept_graphs, without_old_defaults
 from megadistill.compat.kept_defaults import kept_defaults
 from megadistill.config import RunConfig
 from megadistill.config.fields import Config
@@ -66,7 +66,10 @@ def computed(value: Any, key: str = "") -> Any:
 def hashed_settings(config: RunConfig, run: RunDir) -> dict[str, Any]:
     """Return the `computed` settings of a run, relative to the defaults that it began with."""
     settings: dict[str, Any] = computed(config)
-    if not kept_defaults(run.path).inherits_settings:
+    kept = kept_defaults(run.path)
+    if kept.kept_graphs:
+        settings = with_kept_graphs(settings)
+    if not kept.inherits_settings or config.algorithm.kind != "raft":
         return settings
     return without_old_defaults(settings, run.as_begun(config).algorithm)
 
