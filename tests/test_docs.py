@@ -62,6 +62,8 @@ def has_key(schema, definitions, path):
         *schema.get("patternProperties", {}).values(),
         schema.get("items") if path[0].isdigit() else None,
     ]
+    if schema.get("additionalProperties") is True:  # A stage's own config, for example.
+        return True
     return any(
         isinstance(child, dict) and has_key(child, definitions, path[1:]) for child in children
     )

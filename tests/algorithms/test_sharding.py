@@ -32,6 +32,7 @@ SHIPPED = [
     f"{folder}/{file.stem}"
     for folder in ("mopd", "camopd")
     for file in sorted((CONFIGS / folder).glob("[!_]*.yaml"))
+    if load(RunConfig, file).algorithm.needs_rollouts  # The batches here are sampled responses.
 ]
 VARIANTS = {
     "selection by rollout": ("camopd/medical", "selection=rollout"),
