@@ -475,18 +475,18 @@ def test_resuming_without_slurm_reports_the_remaining_work_in_one_line(
     capsys.readouterr()
 
     def said(*words: str) -> str:
-        assert run_cli("campaign", *words, str(campaign.root)) == 2
+        assert run_cli(*words, str(campaign.root)) == 2
         (line,) = capsys.readouterr().err.splitlines()
         return line
 
     left = r"1 of 3 stages.*\(parts, last\).*squeue"
     monkeypatch.setenv("PATH", str(folder))  # another machine, from which no job can be seen
-    assert re.match(f"megadistill: {left}: command not found", said("resume"))
+    assert re.match(f"megadistill: {left}: command not found", said("campaign", "resume"))
     make_command(folder, "sbatch", "exit 1")
     make_command(folder, "squeue", "echo 'Unable to contact\nslurm controller' >&2; exit 1")
     monkeypatch.setenv("PATH", f"{folder}:/usr/bin:/bin")
     unable = r".* 0 s \(Unable to contact slurm controller\)"
-    assert re.match(f"megadistill: {left}{unable}", said("resume"))
+    assert re.match(f"megadistill: {left}{unable}", said("campaign", "resume"))
     assert re.match(f"megadistill: squeue{unable}", said("cancel"))
     assert campaign.was_submitted
 
@@ -540,7 +540,7 @@ def test_a_corrupt_stages_file_gives_a_one_line_error(
 ) -> None:
     (tmp_path / "stages.json").write_text(text)
     for verb in ("status", "cancel"):
-        assert run_cli("campaign", verb, str(tmp_path)) == 2
+        assert run_cli(verb, str(tmp_path)) == 2
         (line,) = capsys.readouterr().err.splitlines()
         assert line.startswith(f"megadistill: {tmp_path}/stages.json: damaged")
 
