@@ -196,7 +196,7 @@ else
   "$venv/bin/python" -c "import torch" 2>/dev/null ||
     "${pip[@]}" install --no-compile -r "${torch[0]}" "${torch[@]:1}"
   # Source packages are built with setuptools, which the other process must not be replacing at that moment.
-  grep '^setuptools==' "$temporary/list.txt" >"$temporary/build.txt"
+  sed -n '/^setuptools==/p' "$temporary/list.txt" >"$temporary/build.txt"
   "${pip[@]}" install --no-compile --no-deps -r "$temporary/build.txt"
   # Two pip processes take little more than half the time. This is safe because no two packages share a file.
   halves=()

@@ -36,7 +36,8 @@ class StoredCommands:
     def __init__(self, root: Path, earlier: Mapping[str, list[str]] | None = None) -> None:
         self._root = root
         self._merges = kept_defaults(root).merges_overrides
-        self._hashed: dict[str, list[str]] = read_json(root / HASHED_COMMANDS) or {}
+        stored = read_json(root / HASHED_COMMANDS) if root.is_dir() else None
+        self._hashed: dict[str, list[str]] = stored or {}
         if not self._hashed and (read_format(root) or 1) < CURRENT_FORMAT:
             self._hashed = {
                 name: line for name, line in self._stored_lines() if self._respelled(line) != line

@@ -205,9 +205,9 @@ class Sampler:
 
         `settings` replace the run's `temperature`, `top_p` or `top_k`.
         """
-        engines = self._engines.with_settings(**settings) if settings else self._engines
         self.wait_for_round()
         with self._awake():
+            engines = self._engines.with_settings(**settings) if settings else self._engines
             return engines.generate(
                 prompts, seeds, max_tokens=max_tokens, expected_version=self.version
             )

@@ -87,7 +87,7 @@ def test_a_failing_weight_sync_stops_a_warmup_before_its_first_step(
 def test_engines_that_disagree_stop_a_warmup_before_its_first_step(
     files, start, tmp_path, monkeypatch
 ):
-    monkeypatch.delattr(HonestEngine, "generate")  # Its base class makes up the log-probs.
+    monkeypatch.delattr(HonestEngine, "scored")  # Its base class makes up the log-probs.
     rollout = {"max_tokens": 8, "temperature": 0.5}
     with pytest.raises(CheckError, match=r"trial.*max_mean_log_ratio.*not sampling"):
         start(config_of(files, tmp_path, LATE, steps=6, rollout=rollout))
@@ -100,7 +100,7 @@ def test_engines_that_disagree_stop_a_warmup_before_its_first_step(
 def test_engines_that_disagree_fail_a_trial_if_no_batch_will_be_checked(
     algorithm, setting, files, start, tmp_path, monkeypatch
 ):
-    monkeypatch.delattr(HonestEngine, "generate")
+    monkeypatch.delattr(HonestEngine, "scored")
     rollout = {"max_tokens": 8, **setting}
     with pytest.raises(CheckError, match=r"trial.*checks\.max_mean_log_ratio"):
         start(config_of(files, tmp_path, algorithm, steps=6, rollout=rollout))
