@@ -12,8 +12,8 @@ The names in `__all__` are the Python API. Each is imported on first use, and wi
 from importlib import import_module
 from typing import TYPE_CHECKING
 
-from megadistill.support.media_packages import guard_against_broken_packages
-from megadistill.support.openmp import limit_spinning
+from megadistill.common.utils.media_packages import guard_against_broken_packages
+from megadistill.common.utils.openmp import limit_spinning
 
 __version__ = "0.8.0"
 
@@ -41,36 +41,36 @@ __all__ = [
 ]
 
 if TYPE_CHECKING:
-    from megadistill.api.checks import check_run
-    from megadistill.api.conversion import hf_to_megatron, megatron_to_hf
-    from megadistill.api.diagnosis import Diagnosis, diagnose
-    from megadistill.api.fitting import FitSummary, fit
-    from megadistill.api.launching import Submitted, run_here, run_task, submit
-    from megadistill.api.pipelines import Outcome, recover, specialize
-    from megadistill.api.run import Cancelled, Run, RunStatus
+    from megadistill.commands.api.checks import check_run
+    from megadistill.commands.api.conversion import hf_to_megatron, megatron_to_hf
+    from megadistill.commands.api.diagnosis import Diagnosis, diagnose
+    from megadistill.commands.api.fitting import FitSummary, fit
+    from megadistill.commands.api.launching import Submitted, run_here, run_task, submit
+    from megadistill.commands.api.pipelines import Outcome, recover, specialize
+    from megadistill.commands.api.run import Cancelled, Run, RunStatus
     from megadistill.config import ConfigError, RunConfig, load
 else:  # hidden from type checkers, which would otherwise accept any misspelled name
     _MODULES = {
-        "Cancelled": "api.run",
+        "Cancelled": "commands.api.run",
         "ConfigError": "config",
-        "Diagnosis": "api.diagnosis",
-        "FitSummary": "api.fitting",
-        "Outcome": "api.pipelines",
-        "Run": "api.run",
+        "Diagnosis": "commands.api.diagnosis",
+        "FitSummary": "commands.api.fitting",
+        "Outcome": "commands.api.pipelines",
+        "Run": "commands.api.run",
         "RunConfig": "config",
-        "RunStatus": "api.run",
-        "Submitted": "api.launching",
-        "check_run": "api.checks",
-        "diagnose": "api.diagnosis",
-        "fit": "api.fitting",
-        "hf_to_megatron": "api.conversion",
+        "RunStatus": "commands.api.run",
+        "Submitted": "commands.api.launching",
+        "check_run": "commands.api.checks",
+        "diagnose": "commands.api.diagnosis",
+        "fit": "commands.api.fitting",
+        "hf_to_megatron": "commands.api.conversion",
         "load": "config",
-        "megatron_to_hf": "api.conversion",
-        "recover": "api.pipelines",
-        "run_here": "api.launching",
-        "run_task": "api.launching",
-        "specialize": "api.pipelines",
-        "submit": "api.launching",
+        "megatron_to_hf": "commands.api.conversion",
+        "recover": "commands.api.pipelines",
+        "run_here": "commands.api.launching",
+        "run_task": "commands.api.launching",
+        "specialize": "commands.api.pipelines",
+        "submit": "commands.api.launching",
     }
 
     def __getattr__(name: str) -> object:

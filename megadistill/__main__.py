@@ -2,13 +2,13 @@
 
 from collections.abc import Sequence
 
-from megadistill.support.own_process import run_alone
+from megadistill.common.utils.own_process import run_alone
 
 
 def main(argv: Sequence[str] | None = None) -> None:
     """Run the command line."""
     # Imported this late because `run_alone` must register its exit handler before any library.
-    from megadistill.cli import main as run_command  # noqa: PLC0415
+    from megadistill.commands.cli import main as run_command  # noqa: PLC0415
 
     run_command(argv)
 

@@ -13,12 +13,12 @@ import pytest
 from hypothesis import HealthCheck, settings
 
 import tests.site.sitecustomize  # noqa: F401 - speeds up this process too
-from megadistill.cli.hub import SMALL_ENCODER, SMALL_MODEL
-from megadistill.resolve import resolve
+from megadistill.commands.cli.hub import SMALL_ENCODER, SMALL_MODEL
+from megadistill.common.resolve import resolve
 from tests.e2e.local_slurm import stop_shared_cluster
 from tests.emulator.environment import missing as missing_emulator
 
-pytest_plugins = ["tests.tiers", "tests.file_times", "tests.forking.plugin"]
+pytest_plugins = ["tests.tiers", "tests.helpers.file_times", "tests.forking.plugin"]
 
 SLURM_DAEMONS = ("munged", "slurmctld", "slurmd")
 SITE = str(Path(__file__).with_name("site"))

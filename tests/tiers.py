@@ -14,7 +14,7 @@ import pytest
 TESTS = Path(__file__).parent
 FULL_MARKERS = ("integration", "multi", "slow", "slurm", "vllm", "megatron", "emulated", "gpu")
 """A test with any of these markers is not a unit test."""
-FULL_FOLDERS = ("e2e", "gpu", "megatron")
+FULL_FOLDERS = ("e2e", "gpu", "models/megatron")
 """Folders that the fast tier does not even collect, because their imports are slow."""
 
 TIERS = {

@@ -24,7 +24,7 @@ from typing import Any
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
-from megadistill.verify.small_run import losses
+from megadistill.commands.verify.small_run import losses
 from tests.e2e.faults import (
     FAULTS,
     OF_TEACHERS,

@@ -17,7 +17,7 @@ from importlib import metadata
 from pathlib import Path
 
 import megadistill
-from megadistill.support import installation
+from megadistill.common.utils import installation
 
 LOCK = Path(__file__).resolve().parents[1] / "requirements" / "gpu.txt"
 LIBRARIES = (

@@ -42,7 +42,7 @@ check_dependencies() {
 
 lower_bounds() { # Print a pin for the oldest supported release of each package that has a range.
   venv/bin/python - <<'PYTHON'
-from megadistill.verify.doctor import supported_ranges
+from megadistill.commands.verify.doctor import supported_ranges
 
 for name, bounds in supported_ranges(gpu=False).items():
     for bound in bounds:
@@ -59,8 +59,8 @@ train() ( # Train in the new directory $1, beside the environment.
   ../venv/bin/python - <<'PYTHON'
 from pathlib import Path
 
-from megadistill.verify.doctor import check_versions
-from megadistill.verify.small_run import make_models, write_run
+from megadistill.commands.verify.doctor import check_versions
+from megadistill.commands.verify.small_run import make_models, write_run
 
 for finding in check_versions(gpu=False):
     assert finding.verdict == "pass", finding
@@ -72,8 +72,8 @@ PYTHON
 import math
 from pathlib import Path
 
-from megadistill.rundir import RunDir
-from megadistill.verify.small_run import losses
+from megadistill.common.rundir import RunDir
+from megadistill.commands.verify.small_run import losses
 
 steps = losses(RunDir(Path("runs/check")))
 print("step, loss, gradient norm:", *steps)

@@ -18,9 +18,9 @@ from typing import Literal
 
 import numpy as np
 
-from megadistill.resolve import resolve
+from megadistill.commands.verify.ranks import run_ranks
+from megadistill.common.resolve import resolve
 from megadistill.types import FloatArray, TokenSpan
-from megadistill.verify.ranks import run_ranks
 
 CHAT = [
     {"role": "user", "content": "Why is the sky blue?"},
@@ -54,7 +54,7 @@ def transformers_logprobs(
     from torch.nn.utils.parametrize import register_parametrization
     from transformers import AutoModelForCausalLM
 
-    from megadistill.verify.hugging_face import scored, token_logprobs
+    from megadistill.commands.verify.hugging_face import scored, token_logprobs
 
     class Cast(torch.nn.Module):
         def forward(self, weight: torch.Tensor) -> torch.Tensor:
@@ -73,10 +73,10 @@ def megatron_logprobs(
     model: Path, spans: Sequence[TokenSpan], precision: Precision, layout: dict[str, int]
 ) -> FloatArray:
     """Score the spans in one packed micro-batch with the trainer. Call this on every rank."""
+    from megadistill.commands.verify.parity import run_config
     from megadistill.config.lora import LoraConfig
     from megadistill.config.schema import BatchConfig, StudentConfig
-    from megadistill.megatron.engine import Engine
-    from megadistill.verify.parity import run_config
+    from megadistill.models.megatron.engine import Engine
 
     batch = BatchConfig(micro_batch_tokens=1024)
     # With an adapter, the weights get no gradient buffers. The teacher shares them, without it.
@@ -89,7 +89,7 @@ def megatron_logprobs(
 def vllm_logprobs(model: Path, spans: Sequence[TokenSpan], precision: Precision) -> FloatArray:
     """Score the spans as prompts, with the arguments that megadistill gives vLLM."""
     from megadistill.config.inference import EngineConfig
-    from megadistill.rollout.backend import vllm_arguments
+    from megadistill.inference.backend import vllm_arguments
 
     os.environ.update(vllm_arguments.vllm_environment(threads=1, gpu=False))
     import vllm

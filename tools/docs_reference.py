@@ -13,9 +13,9 @@ import typer
 from mkdocs.config.defaults import MkDocsConfig
 from mkdocs.structure.files import File, Files
 
-from megadistill import cli  # noqa: F401 - registers the commands
-from megadistill.cli.application import app
-from megadistill.cli.help_pages import SECTIONS
+from megadistill.commands import cli  # noqa: F401 - registers the commands
+from megadistill.commands.cli.application import app
+from megadistill.commands.cli.help_pages import SECTIONS
 from megadistill.config import KINDS, json_schema
 from megadistill.config.merging import REPLACE
 

@@ -3,7 +3,7 @@
 
 import sys
 
-from megadistill.cli import main
+from megadistill.commands.cli import main
 
 if __name__ == "__main__":
     main(["convert", "megatron", *sys.argv[1:]])

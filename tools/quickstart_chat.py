@@ -16,9 +16,9 @@ import torch
 from transformers import AutoModelForCausalLM
 from transformers.utils.logging import disable_progress_bar
 
+from megadistill.common.resolve import resolve
 from megadistill.data.tokens.tokenizer import chat_ids, load_tokenizer
-from megadistill.evaluate.conversations.items import read_rows, reference_of
-from megadistill.resolve import resolve
+from megadistill.recipes.checks.conversations.items import read_rows, reference_of
 
 GREETING = "Hello! I have an exam tomorrow. Can you help me study?"
 GENERAL_REQUEST = "Enough medicine. What is the largest planet?"

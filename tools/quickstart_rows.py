@@ -10,10 +10,10 @@ import json
 from collections.abc import Sequence
 from pathlib import Path
 
+from megadistill.common.utils.atomic import write_atomic
 from megadistill.config import RunConfig, load
 from megadistill.data.pools import make_pools
 from megadistill.data.tokens.tokenizer import load_tokenizer
-from megadistill.support.atomic import write_atomic
 
 
 def main(arguments: Sequence[str] | None = None) -> None:

@@ -8,9 +8,9 @@ from pathlib import Path
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
-from megadistill.planning.estimate import PlannedJob, step_seconds
-from megadistill.planning.suggest import quickest
-from megadistill.report.plots import Columns, save_png
+from megadistill.evaluate.report.plots import Columns, save_png
+from megadistill.trainer.planning.estimate import PlannedJob, step_seconds
+from megadistill.trainer.planning.suggest import quickest
 from tools.bench.scale.idle_jobs import LENGTHS, medical_job
 
 NODES = (1, 2, 4, 8, 16)

@@ -13,20 +13,20 @@ from functools import cached_property
 from pathlib import Path
 from statistics import fmean
 
+from megadistill.common.utils.json_files import read_json_lines
 from megadistill.config import load
 from megadistill.config.data import FileSource
 from megadistill.evaluate.abilities import ABILITIES
-from megadistill.evaluate.abilities.refusal_answers import OVER_REFUSAL, REFUSAL
-from megadistill.evaluate.abilities.refusal_check import ANSWER_TOKENS, refusal_items
-from megadistill.evaluate.abilities.validation import IN_CONVERSATIONS, validation_items
 from megadistill.evaluate.benchmarks.key_terms import score_key_terms
-from megadistill.evaluate.conversations import Split
-from megadistill.evaluate.conversations.items import build_items
 from megadistill.evaluate.protocol import Item
 from megadistill.evaluate.respondent import Reply, Respondent
+from megadistill.inference.backend.vllm_arguments import EngineSettings
 from megadistill.inference.sampler import Sampler
-from megadistill.rollout.backend.vllm_arguments import EngineSettings
-from megadistill.support.json_files import read_json_lines
+from megadistill.recipes.checks.ability_items import IN_CONVERSATIONS, validation_items
+from megadistill.recipes.checks.conversations import Split
+from megadistill.recipes.checks.conversations.items import build_items
+from megadistill.recipes.checks.refusal_answers import OVER_REFUSAL, REFUSAL
+from megadistill.recipes.checks.refusal_check import ANSWER_TOKENS, refusal_items
 from tools.compare_methods.config import ComparisonConfig, DomainConfig
 from tools.compare_methods.exam import Exam, Section, objects, probe_score, refuses
 from tools.compare_methods.results import packed

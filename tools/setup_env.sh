@@ -228,7 +228,7 @@ unset PYTHONDONTWRITEBYTECODE
 quiet='import logging; logging.disable(logging.WARNING)' # Without a GPU, vLLM and torch log misleading warnings.
 "$venv/bin/python" -c "$quiet; import megadistill.trainer.loop" &
 trainer=$!
-"$venv/bin/python" -c "$quiet; import megadistill.rollout.backend.vllm_engine"
+"$venv/bin/python" -c "$quiet; import megadistill.inference.backend.vllm_engine"
 wait $trainer
 [[ -z $dev ]] || touch "$venv/.dev"
 echo "$wanted" >"$stamp"

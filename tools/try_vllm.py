@@ -27,7 +27,14 @@ import httpx2
 ROOT = Path(__file__).resolve().parents[1]
 INDEX = os.environ.get("UV_DEFAULT_INDEX", "https://pypi.org/simple").rstrip("/")
 TESTS = (
-    *("--full", "-m", "vllm", "tests/rollout", "tests/inference", "tests/gpu/test_verify.py"),
+    *(
+        "--full",
+        "-m",
+        "vllm",
+        "tests/inference/rollout",
+        "tests/inference",
+        "tests/gpu/test_verify.py",
+    ),
     *("tests/e2e/test_run.py", "tests/e2e/test_teachers.py", "tests/e2e/test_families.py"),
 )
 FOLLOWING_VLLM = ("torch", "transformers", "huggingface_hub", "numba")

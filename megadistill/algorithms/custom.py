@@ -8,10 +8,7 @@ from transformers import PreTrainedTokenizerBase
 
 from megadistill.algorithms.mopd import Mopd
 from megadistill.algorithms.sft import Sft
-from megadistill.config.algorithm import CustomMopdConfig, CustomSftConfig
-from megadistill.config.custom import CustomConfig
-from megadistill.config.schema import RunConfig
-from megadistill.support.extensions import (
+from megadistill.common.utils.extensions import (
     ExtensionError,
     check_arguments,
     import_object,
@@ -19,6 +16,9 @@ from megadistill.support.extensions import (
     user_code,
     wrong_object,
 )
+from megadistill.config.algorithm import CustomMopdConfig, CustomSftConfig
+from megadistill.config.custom import CustomConfig
+from megadistill.config.schema import RunConfig
 
 # The base classes' constructor arguments. Subclasses must accept them; `kwargs` cannot set them.
 _MOPD_ARGUMENTS = (

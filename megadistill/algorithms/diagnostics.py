@@ -5,10 +5,10 @@ from collections.abc import Mapping, Sequence
 import numpy as np
 
 from megadistill.algorithms.gaps import log_odds
+from megadistill.algorithms.losses.custom import METRIC_PREFIX
 from megadistill.algorithms.peers import ALONE, Replicas, Total, means
 from megadistill.algorithms.weights import ResponseWeights
 from megadistill.config.algorithm import DistillationConfig
-from megadistill.losses.custom import METRIC_PREFIX
 from megadistill.types import ABSENT_ID, BoolArray, Scored
 
 MEANS = {

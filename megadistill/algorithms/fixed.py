@@ -14,7 +14,8 @@ from functools import partial
 import numpy as np
 from transformers import PreTrainedTokenizerBase
 
-from megadistill import losses
+from megadistill.algorithms import losses
+from megadistill.algorithms.losses import Loss
 from megadistill.algorithms.peers import Replicas, Total, means
 from megadistill.algorithms.protocol import ScoringPlan
 from megadistill.config.distillation import (
@@ -27,7 +28,6 @@ from megadistill.config.distillation import (
 )
 from megadistill.data.split import stable_hash
 from megadistill.data.tokens.targets import answered_ids
-from megadistill.losses import Loss
 from megadistill.types import FIXED_VERSION, Prompt, Rollout, Sample, Scored, ScoreRequest, TopK
 
 SUFFIX = "/fixed"

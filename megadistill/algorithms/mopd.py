@@ -20,10 +20,11 @@ from typing import Any, ClassVar, Self, TypeGuard
 import numpy as np
 from transformers import PreTrainedTokenizerBase
 
-from megadistill import losses
-from megadistill.algorithms import fixed
+from megadistill.algorithms import fixed, losses
 from megadistill.algorithms.diagnostics import branch_metrics, choice_metrics, token_means
 from megadistill.algorithms.gaps import mean_absolute_gap, mean_positive_gap, select_by_mass
+from megadistill.algorithms.losses import Loss
+from megadistill.algorithms.losses.custom import load_loss
 from megadistill.algorithms.peers import ALONE, Replicas, merge, shared_errors
 from megadistill.algorithms.protocol import Measure, ScoringPlan, Selection
 from megadistill.algorithms.rewards import Rewarded, with_reward_advantages
@@ -37,6 +38,7 @@ from megadistill.algorithms.weights import (
     token_constants,
     weights_of,
 )
+from megadistill.common.utils.extensions import under_key
 from megadistill.config.algorithm import CamopdConfig, DistillationConfig, MopdConfig
 from megadistill.config.distillation import (
     AcceptedTokens,
@@ -54,9 +56,6 @@ from megadistill.config.distillation import (
     TopKLoss,
 )
 from megadistill.config.schema import RunConfig, scores_student
-from megadistill.losses import Loss
-from megadistill.losses.custom import load_loss
-from megadistill.support.extensions import under_key
 from megadistill.types import (
     ABSENT_ID,
     ABSENT_LOGPROB,

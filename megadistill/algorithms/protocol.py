@@ -4,9 +4,9 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Protocol, runtime_checkable
 
+from megadistill.algorithms.losses import Loss
 from megadistill.algorithms.peers import Replicas
 from megadistill.config.distillation import BranchConfig
-from megadistill.losses import Loss
 from megadistill.types import (
     Prompt,
     Rollout,

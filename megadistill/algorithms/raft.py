@@ -11,6 +11,7 @@ import numpy as np
 from transformers import PreTrainedTokenizerBase
 
 from megadistill.algorithms.diagnostics import rollout_metrics, token_means
+from megadistill.algorithms.losses import Loss, answer_conditioned
 from megadistill.algorithms.peers import ALONE, Replicas, merge, shared_errors
 from megadistill.algorithms.protocol import Measure, ScoringPlan, Selection
 from megadistill.algorithms.sft import answer_sample
@@ -21,7 +22,6 @@ from megadistill.config.schema import RunConfig, scores_student
 from megadistill.data.tokens.targets import answered_ids
 from megadistill.data.tokens.teacher_view import TeacherViews
 from megadistill.data.tokens.tokenizer import thinking_variables
-from megadistill.losses import Loss, answer_conditioned
 from megadistill.types import (
     ChatOptions,
     Prompt,

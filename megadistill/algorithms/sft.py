@@ -8,10 +8,10 @@ import numpy as np
 from transformers import PreTrainedTokenizerBase
 
 from megadistill.algorithms.diagnostics import token_means
+from megadistill.algorithms.losses import Loss, masked_cross_entropy
 from megadistill.algorithms.peers import ALONE, Replicas, Total, means
 from megadistill.algorithms.protocol import Measure, Selection
 from megadistill.config.schema import RunConfig
-from megadistill.losses import Loss, masked_cross_entropy
 from megadistill.types import Prompt, Sample, StepResult, TokenSpan
 
 

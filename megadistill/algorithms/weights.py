@@ -11,11 +11,11 @@ import torch
 from torch import Tensor
 
 from megadistill.algorithms.gaps import advantage, importance_weights
+from megadistill.algorithms.losses import LossInputs
 from megadistill.algorithms.peers import ALONE, Replicas
 from megadistill.algorithms.tokens import token_weights
 from megadistill.config.algorithm import DistillationConfig
 from megadistill.config.distillation import EntropyTokens
-from megadistill.losses import LossInputs
 from megadistill.types import FloatArray, Scored, TokenScores
 
 

@@ -226,7 +226,7 @@ class EntropyAwareLoss(DivergenceLoss):
 class CustomLoss(CustomConfig):
     """Your own per-token loss: a function from `LossInputs` to one value per sampled token."""
 
-    checker = "megadistill.losses.custom:check_loss"
+    checker = "megadistill.algorithms.losses.custom:check_loss"
 
 
 LossConfig = Annotated[

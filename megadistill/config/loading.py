@@ -15,13 +15,6 @@ from typing import Annotated, Any, Literal, Self, TypeVar, Union, get_args, get_
 from pydantic import ValidationError
 from pydantic_core import to_jsonable_python
 
-from megadistill.compat.formats import (
-    check_stored_config,
-    is_config_of_run,
-    is_stored,
-)
-from megadistill.compat.renamed_settings import renamed_key
-from megadistill.compat.stored_configs import TOLERATED_CONFLICTS, current_config
 from megadistill.config.core_yaml import MAX_DEPTH, YamlError, read_yaml, write_yaml
 from megadistill.config.credentials import hide_in_text, secret_problems
 from megadistill.config.fields import Config, existing_path
@@ -32,6 +25,13 @@ from megadistill.config.merging import (
     merge,
     without_markers,
 )
+from megadistill.migrations.formats import (
+    check_stored_config,
+    is_config_of_run,
+    is_stored,
+)
+from megadistill.migrations.renamed_settings import renamed_key
+from megadistill.migrations.stored_configs import TOLERATED_CONFLICTS, current_config
 
 Kind = TypeVar("Kind", bound=Config)
 FILES = (".yaml", ".yml")

@@ -57,7 +57,7 @@ class VerifierReward(BaseReward):
 class CustomReward(BaseReward, CustomConfig):
     """Your own reward function, with the calling convention of TRL's `GRPOTrainer`."""
 
-    checker = "megadistill.rewards.functions:load_custom"
+    checker = "megadistill.trainer.rewards.functions:load_custom"
 
 
 class EnvironmentReward(Config):

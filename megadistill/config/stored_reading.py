@@ -7,12 +7,12 @@ applied only where rows are read, so that stored configs and shard keys stay the
 from pathlib import Path
 from typing import TypeVar
 
-from megadistill.compat.formats import has_stored_config
-from megadistill.compat.kept_defaults import KeptDefaults, kept_defaults
 from megadistill.config.data import DataConfig
 from megadistill.config.fields import Config
 from megadistill.config.rows import SidecarConfig
 from megadistill.config.stored_split import shard_owners
+from megadistill.migrations.formats import has_stored_config
+from megadistill.migrations.kept_defaults import KeptDefaults, kept_defaults
 
 Rows = TypeVar("Rows", bound=Config)
 

@@ -5,10 +5,10 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Literal
 
-from megadistill.compat.formats import is_config_of_run
-from megadistill.compat.kept_defaults import keep_defaults, kept_defaults
 from megadistill.config.data import DataConfig
 from megadistill.config.loading import read_tree
+from megadistill.migrations.formats import is_config_of_run
+from megadistill.migrations.kept_defaults import keep_defaults, kept_defaults
 
 Split = Literal["content", "id"]
 

@@ -8,11 +8,11 @@ from itertools import chain
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+from megadistill.common.utils.hashing import file_bytes, hash_of
 from megadistill.config.data import DataConfig
 from megadistill.data.pools import PromptPool
 from megadistill.data.prompt_table import PromptTable
 from megadistill.data.sources import pool_sources, source_files
-from megadistill.support.hashing import file_bytes, hash_of
 from megadistill.types import Prompt
 
 if TYPE_CHECKING:

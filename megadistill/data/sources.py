@@ -8,6 +8,9 @@ from itertools import chain, islice
 from pathlib import Path
 from typing import Any, TypeVar
 
+from megadistill.common.utils.extensions import ExtensionError, load_function, under_key, user_code
+from megadistill.common.utils.hashing import content_hash, fingerprint, hash_of
+from megadistill.common.utils.imports import explained_imports
 from megadistill.config.data import (
     CustomSource,
     DatasetSource,
@@ -33,9 +36,6 @@ from megadistill.data.rows.document_rows import SAMPLE_ROWS, may_be_document, wa
 from megadistill.data.rows.field_names import standard_values
 from megadistill.data.rows.teacher_columns import hidden_from_student, read_teacher_prompts
 from megadistill.data.rows.unused import UnusedFields
-from megadistill.support.extensions import ExtensionError, load_function, under_key, user_code
-from megadistill.support.hashing import content_hash, fingerprint, hash_of
-from megadistill.support.imports import explained_imports
 
 AnySource = TypeVar("AnySource", bound=SourceConfig)
 

@@ -1,1 +1,1 @@
-"""Multi-turn episodes with tools and environments, which run in worker processes."""
+"""Example environments. The code that plays them is in `megadistill.inference.environments`."""

@@ -12,17 +12,17 @@ from typing import Any
 
 import numpy as np
 
-from megadistill.compat.formats import check_format
+from megadistill.common.utils.atomic import write_atomic
+from megadistill.common.utils.json_files import read_json
 from megadistill.evaluate import results
 from megadistill.evaluate.benchmarks import benchmark_of_summary
 from megadistill.evaluate.benchmarks.recorded import least_coverage
 from megadistill.evaluate.protocol import Benchmark
+from megadistill.evaluate.report import stats
 from megadistill.evaluate.results import Rules
 from megadistill.evaluate.tables import COVERAGE, RENDERERS, Table, draw, mark
 from megadistill.inference.blocks import read_rows_of
-from megadistill.report import stats
-from megadistill.support.atomic import write_atomic
-from megadistill.support.json_files import read_json
+from megadistill.migrations.formats import check_format
 
 NO_INTERVAL = stats.Interval(value=math.nan, low=math.nan, high=math.nan)
 """Placeholder for a missing score in a data frame."""

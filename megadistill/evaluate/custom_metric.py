@@ -5,8 +5,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import Any
 
-from megadistill.config.matching import CustomMetric
-from megadistill.support.extensions import (
+from megadistill.common.utils.extensions import (
     ExtensionError,
     check_arguments,
     import_object,
@@ -14,6 +13,7 @@ from megadistill.support.extensions import (
     user_code,
     wrong_object,
 )
+from megadistill.config.matching import CustomMetric
 
 KEY = "domain.metric"
 

@@ -11,6 +11,14 @@ import subprocess
 from pathlib import Path
 from typing import Any
 
+from megadistill.common.utils.atomic import (
+    atomic_directory,
+    atomic_file,
+    remove_incomplete,
+    write_atomic,
+)
+from megadistill.common.utils.endpoint_access import proxy_exemption
+from megadistill.common.utils.json_files import read_json_lines
 from megadistill.config.inference import ServedConfig
 from megadistill.config.variables import expand_argument
 from megadistill.inference.model_argument import ModelArgument
@@ -22,14 +30,6 @@ from megadistill.launch.workflow.shards import (
     ShardArguments,
     shard_function,
 )
-from megadistill.support.atomic import (
-    atomic_directory,
-    atomic_file,
-    remove_incomplete,
-    write_atomic,
-)
-from megadistill.support.endpoint_access import proxy_exemption
-from megadistill.support.json_files import read_json_lines
 
 RELEASE = "2024-11-25"
 COMMAND = Path("livebench/run_livebench.py")

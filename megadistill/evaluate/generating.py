@@ -13,10 +13,18 @@ from megadistill.config.evaluate import BenchmarkKind
 from megadistill.config.fields import added_setting
 from megadistill.config.inference import ServedConfig
 from megadistill.data.tokens.controls import UnreadableTextError
+from megadistill.data.tokens.thoughts import (
+    OPENING_TOKENS,
+    THOUGHT,
+    THOUGHT_END,
+    open_thought,
+    response_text,
+)
 from megadistill.data.tokens.tokenizer import load_tokenizer
 from megadistill.evaluate.benchmarks import get_benchmark, read_items, read_questions
 from megadistill.evaluate.local_models import check_tool_support, prompt_ids
 from megadistill.evaluate.protocol import Item, MultiTurn
+from megadistill.inference.backend.vllm_arguments import EngineSettings
 from megadistill.inference.blocks import KEY, Blocks, Row, RowNamer, part_of
 from megadistill.inference.call_format import CallParser, call_parser, ends_in_thought, verbatim
 from megadistill.inference.chat import (
@@ -34,24 +42,16 @@ from megadistill.inference.requests import (
     SamplingParams,
     ToolCall,
 )
+from megadistill.inference.rollout.seeds import seed_for
 from megadistill.inference.sampler import Sampler
 from megadistill.inference.serving import open_models
 from megadistill.inference.thought_limits import (
     THINKING_MAX_TOKENS,
     thinking_limit,
 )
-from megadistill.inference.thoughts import (
-    OPENING_TOKENS,
-    THOUGHT,
-    THOUGHT_END,
-    open_thought,
-    response_text,
-)
 from megadistill.inference.tool_parsers import unparsed_calls
 from megadistill.inference.transcript import with_calls
 from megadistill.launch.workflow.shards import KnownFile, Runtime, ShardArguments, shard_function
-from megadistill.rollout.backend.vllm_arguments import EngineSettings
-from megadistill.rollout.seeds import seed_for
 
 if TYPE_CHECKING:
     from transformers import PreTrainedTokenizerBase

@@ -17,14 +17,14 @@ from typing import TYPE_CHECKING
 import numpy as np
 import numpy.typing as npt
 
+from megadistill.common.resolve import resolve
+from megadistill.common.utils.atomic import write_atomic
+from megadistill.common.utils.json_files import read_as
 from megadistill.config.inference import ServedConfig
 from megadistill.config.schema import AnswersConfig, HeldoutConfig
 from megadistill.data.pools import PromptPool
 from megadistill.data.tokens.targets import answered_ids
 from megadistill.data.tokens.teacher_view import TeacherViews, paired
-from megadistill.resolve import resolve
-from megadistill.support.atomic import write_atomic
-from megadistill.support.json_files import read_as
 from megadistill.types import (
     FloatArray,
     Prompt,
@@ -39,7 +39,7 @@ if TYPE_CHECKING:
     from transformers import PreTrainedTokenizerBase
 
     from megadistill.evaluate.teacher_states import TeacherStates
-    from megadistill.megatron.frozen import FrozenModels
+    from megadistill.models.megatron.frozen import FrozenModels
 
 Texts = dict[str, list[TokenSpan]]
 """Name of a held-out metric -> the texts that it scores."""
@@ -54,7 +54,7 @@ SampleFrom = Callable[[str, Sequence[Prompt], int], list[Rollout]]
 def load_scorer(models: Mapping[str, ServedConfig], *, context: int, gpu: bool) -> FrozenModels:
     """Load models for `measure_texts` outside a training run, with the first one's CPU threads."""
     # This import takes about ten seconds, and most processes do not need it.
-    from megadistill.megatron.frozen import FrozenModels  # noqa: PLC0415
+    from megadistill.models.megatron.frozen import FrozenModels  # noqa: PLC0415
 
     return FrozenModels(
         {name: (resolve("model", model.path), model.precision) for name, model in models.items()},

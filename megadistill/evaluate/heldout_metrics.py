@@ -32,19 +32,19 @@ from megadistill.data.tokens.tokenizer import generation_ids, load_tokenizer
 from megadistill.evaluate.benchmarks.recorded import scored
 from megadistill.evaluate.heldout import load_scorer, measure_texts, text_span
 from megadistill.evaluate.scoring import COLUMNS
+from megadistill.inference.backend.vllm_arguments import EngineSettings
 from megadistill.inference.blocks import Row, read_rows_of, write_rows
 from megadistill.inference.model_argument import ModelArgument
 from megadistill.inference.requests import BatchRequest, SamplingParams
+from megadistill.inference.rollout.seeds import seed_for
 from megadistill.inference.sampler import Sampler
 from megadistill.launch.workflow.shards import Runtime, ShardArguments, Upstream, shard_function
-from megadistill.rollout.backend.vllm_arguments import EngineSettings
-from megadistill.rollout.seeds import seed_for
 from megadistill.types import Prompt
 
 if TYPE_CHECKING:
     from transformers import PreTrainedTokenizerBase
 
-    from megadistill.megatron.frozen import FrozenModels
+    from megadistill.models.megatron.frozen import FrozenModels
 
 
 PROMPT = TypeAdapter(Prompt)

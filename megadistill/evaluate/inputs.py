@@ -6,7 +6,8 @@ from dataclasses import asdict, replace
 from itertools import islice
 from pathlib import Path
 
-from megadistill.compat.format_2_pools import released_pool
+from megadistill.common.utils.atomic import write_atomic
+from megadistill.common.utils.hashing import content_hash, fingerprint, hash_of
 from megadistill.config import EvaluateConfig
 from megadistill.config.data import FileSource, PoolConfig, RowsSource, Source
 from megadistill.config.inference import ServedConfig
@@ -33,8 +34,7 @@ from megadistill.evaluate.protocol import (
     published_in,
 )
 from megadistill.launch.workflow.shards import KnownFile
-from megadistill.support.atomic import write_atomic
-from megadistill.support.hashing import content_hash, fingerprint, hash_of
+from megadistill.migrations.format_2_pools import released_pool
 
 
 def known_items(benchmark: Benchmark, path: Path) -> KnownFile:

@@ -7,6 +7,7 @@ from dataclasses import dataclass
 from functools import partial
 
 from megadistill.config.matching import MatchConfig, MetricKind, RuleKind
+from megadistill.data.tokens.thoughts import split_thought
 from megadistill.evaluate.answers import (
     calls,
     edits,
@@ -43,7 +44,6 @@ from megadistill.evaluate.answers.words import read_words, stems_of
 from megadistill.evaluate.benchmarks.letters import ANY
 from megadistill.evaluate.custom_metric import custom_score
 from megadistill.evaluate.metric_choice import DECIMAL, FORMS, equal_decimals, file_rules, row_rule
-from megadistill.inference.thoughts import split_thought
 
 Reference = str | Sequence[str]
 """The correct answer, or several answers of which any is correct."""

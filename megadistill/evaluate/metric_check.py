@@ -10,12 +10,12 @@ from dataclasses import dataclass
 from difflib import SequenceMatcher
 from statistics import fmean
 
+from megadistill.common.utils.extensions import ExtensionError
 from megadistill.config.matching import MatchConfig
+from megadistill.data.tokens.thoughts import split_thought
 from megadistill.evaluate.answers.text import normalize
 from megadistill.evaluate.damage import DAMAGES, is_prose, reverse_order
 from megadistill.evaluate.matching import WHOLE_KINDS, row_metric, score_answer
-from megadistill.inference.thoughts import split_thought
-from megadistill.support.extensions import ExtensionError
 
 MAX_ROWS = 64
 MIN_ANSWERS = 4

@@ -9,13 +9,13 @@ import json
 from collections.abc import Mapping
 from pathlib import Path
 
+from megadistill.common.resolve import base_of_adapter, locate, split_adapter_name
+from megadistill.common.utils.atomic import write_atomic
+from megadistill.common.utils.json_files import read_as
+from megadistill.common.utils.model_files import ADAPTER_CONFIG
+from megadistill.common.utils.model_hashing import exact_hash
 from megadistill.config.inference import ServedConfig
 from megadistill.inference.model_argument import ModelArgument
-from megadistill.resolve import base_of_adapter, locate, split_adapter_name
-from megadistill.support.atomic import write_atomic
-from megadistill.support.json_files import read_as
-from megadistill.support.model_files import ADAPTER_CONFIG
-from megadistill.support.model_hashing import exact_hash
 
 VERSIONS_FILE = "model_versions.json"
 Versions = dict[str, tuple[str, str]]

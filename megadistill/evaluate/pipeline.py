@@ -11,6 +11,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
+from megadistill.common.utils.atomic import link_or_copy, write_atomic
 from megadistill.config import ConfigError, EvaluateConfig, resolve_path
 from megadistill.config.evaluate import BenchmarkKind
 from megadistill.config.inference import ServedConfig
@@ -40,7 +41,6 @@ from megadistill.inference.staging import ShardMaker, begin, uses_gpu
 from megadistill.inference.thought_limits import are_most, thinking_limit
 from megadistill.launch.workflow.shards import KnownFile, Shard, Upstream
 from megadistill.launch.workflow.staged_work import StagedWork
-from megadistill.support.atomic import link_or_copy, write_atomic
 
 Pair = tuple[str, str]
 """A system name and the name of a benchmark or held-out metric."""

@@ -14,11 +14,17 @@ from pathlib import Path
 
 from rich.table import Table
 
+from megadistill.common.metrics import read_metrics
+from megadistill.common.resolve import resolve
+from megadistill.common.rundir import WHOLE, RunDir
+from megadistill.common.utils.atomic import link_or_copy
+from megadistill.common.utils.json_files import read_json
+from megadistill.common.utils.terminal import plain_console
 from megadistill.config import RunConfig, load
 from megadistill.config.algorithm import DistillationConfig
 from megadistill.config.work import LimitsConfig
-from megadistill.convert.families import read_spec
-from megadistill.convert.parallel_checks import parallel_problems
+from megadistill.evaluate.report.curves import run_curves
+from megadistill.evaluate.report.plots import Curves, Series, save_png
 from megadistill.launch.runtime.node import gpus_per_node
 from megadistill.launch.runtime.processes import say
 from megadistill.launch.runtime.ranks import num_ranks, run_ranks
@@ -30,15 +36,9 @@ from megadistill.launch.workflow.shards import (
     shard_function,
 )
 from megadistill.launch.workflow.staged_work import StagedWork
-from megadistill.metrics import read_metrics
-from megadistill.preflight import trainer_model_paths
-from megadistill.report.curves import run_curves
-from megadistill.report.plots import Curves, Series, save_png
-from megadistill.resolve import resolve
-from megadistill.rundir import WHOLE, RunDir
-from megadistill.support.atomic import link_or_copy
-from megadistill.support.json_files import read_json
-from megadistill.support.terminal import plain_console
+from megadistill.models.convert.families import read_spec
+from megadistill.models.convert.parallel_checks import parallel_problems
+from megadistill.trainer.preflight import trainer_model_paths
 
 FOUND = "probe.json"
 """Name of a shard's output file."""

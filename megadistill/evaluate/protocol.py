@@ -9,6 +9,7 @@ from itertools import groupby
 from pathlib import Path
 from typing import Any, Literal, Self
 
+from megadistill.common.resolve import PACKAGE, resolve
 from megadistill.config.rows import Message, Tool
 from megadistill.data.readers import hub
 from megadistill.data.readers.files import BadRowError, Longest, read_all, split_files
@@ -21,7 +22,6 @@ from megadistill.evaluate.rows import BenchmarkRow, with_context
 from megadistill.evaluate.sandbox import Mode
 from megadistill.inference.blocks import Row
 from megadistill.inference.requests import ChatRequest, SamplingParams, ToolCall
-from megadistill.resolve import PACKAGE, resolve
 
 PACKAGED = "packaged"
 HUB = "hub"

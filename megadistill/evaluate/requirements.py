@@ -5,6 +5,9 @@ import tempfile
 from collections.abc import Iterator
 from pathlib import Path
 
+from megadistill.common.resolve import local
+from megadistill.common.utils.extensions import extension_problems
+from megadistill.common.utils.hashing import content_hash, fingerprint
 from megadistill.config import ConfigError, EvaluateConfig, resolve_path
 from megadistill.config.evaluate import BenchmarkConfig
 from megadistill.config.inference import ServedConfig
@@ -26,9 +29,6 @@ from megadistill.evaluate.protocol import (
     read_benchmark,
 )
 from megadistill.evaluate.rows import has_context_columns
-from megadistill.resolve import local
-from megadistill.support.extensions import extension_problems
-from megadistill.support.hashing import content_hash, fingerprint
 
 log = logging.getLogger(__name__)
 

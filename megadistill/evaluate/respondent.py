@@ -13,11 +13,11 @@ from megadistill.data.tokens.controls import UnreadableTextError
 from megadistill.evaluate.answers.calls import text_with_calls
 from megadistill.evaluate.local_models import prompt_ids, within_limit
 from megadistill.evaluate.protocol import Item
+from megadistill.inference.backend.vllm_arguments import EngineSettings
 from megadistill.inference.engine import BatchEngine
 from megadistill.inference.requests import BatchRequest, BatchResponse, SamplingParams
 from megadistill.inference.sampler import Sampler
 from megadistill.inference.thought_limits import generate_with_thoughts
-from megadistill.rollout.backend.vllm_arguments import EngineSettings
 
 if TYPE_CHECKING:
     from transformers import PreTrainedTokenizerBase

@@ -21,13 +21,13 @@ from typing import Any
 import numpy as np
 
 from megadistill.config.evaluate import BenchmarkKind
+from megadistill.data.tokens.thoughts import split_thought
 from megadistill.evaluate.benchmarks import custom, get_benchmark
 from megadistill.evaluate.protocol import SHORTENED
+from megadistill.evaluate.report import stats
+from megadistill.evaluate.report.stats import Array, Interval
 from megadistill.inference.blocks import Row, read_rows_of
 from megadistill.inference.thought_limits import are_most
-from megadistill.inference.thoughts import split_thought
-from megadistill.report import stats
-from megadistill.report.stats import Array, Interval
 
 SUMMARY = "summary.json"
 SEED = 0

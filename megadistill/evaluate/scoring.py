@@ -13,6 +13,7 @@ from pathlib import Path
 
 from megadistill.config.fields import added_setting
 from megadistill.config.matching import MatchConfig
+from megadistill.data.tokens.thoughts import split_thought
 from megadistill.evaluate.benchmarks import get_benchmark
 from megadistill.evaluate.benchmarks.matching import with_metric
 from megadistill.evaluate.generating import CALLS, ItemsArguments
@@ -32,7 +33,6 @@ from megadistill.inference.chat import (
 from megadistill.inference.model_argument import ModelArgument
 from megadistill.inference.requests import ChatRequest, ToolCall
 from megadistill.inference.serving import open_models
-from megadistill.inference.thoughts import split_thought
 from megadistill.launch.workflow.shards import FAILED, Runtime, Upstream, shard_function
 
 log = logging.getLogger(__name__)

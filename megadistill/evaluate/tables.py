@@ -8,14 +8,14 @@ from typing import Any
 import numpy as np
 import pandas as pd
 
-from megadistill.evaluate.protocol import Block
-from megadistill.report import plots, stats
-from megadistill.support.escaping import (
+from megadistill.common.utils.escaping import (
     csv_text,
     html_text,
     latex_text,
     markdown_text,
 )
+from megadistill.evaluate.protocol import Block
+from megadistill.evaluate.report import plots, stats
 
 BLOCKS: dict[Block, str] = {
     "general": "General",

@@ -13,9 +13,9 @@ import numpy as np
 import torch
 from torch import Tensor
 
+from megadistill.algorithms.losses.head import VocabularyHead, divergences
 from megadistill.data.batching.packing import num_inputs, unweighted
-from megadistill.head import VocabularyHead, divergences
-from megadistill.megatron.replica import EngineReplica
+from megadistill.models.megatron.replica import EngineReplica
 from megadistill.types import FloatArray, MicroBatch, ScoreRequest, TokenSpan
 
 MAX_CACHED_TOKENS = 2**18

@@ -22,11 +22,11 @@ from typing import Any, BinaryIO, Self, TypeVar
 import pyarrow as pa
 import pyarrow.parquet as pq
 
+from megadistill.common.utils.atomic import atomic_file, remove_incomplete
+from megadistill.common.utils.hashing import content_hash
+from megadistill.common.utils.json_files import read_json
 from megadistill.inference.staging import FORMAT
 from megadistill.launch.workflow.shards import EARLIER, FAILED, FOR_KEY, ShardArguments, ShardFolder
-from megadistill.support.atomic import atomic_file, remove_incomplete
-from megadistill.support.hashing import content_hash
-from megadistill.support.json_files import read_json
 
 log = logging.getLogger(__name__)
 

@@ -13,15 +13,15 @@ from megadistill.data.records import Record, trainable_turns
 from megadistill.data.tokens.system_tools import reads_system_tools, with_system_tools
 from megadistill.data.tokens.targets import record_target
 from megadistill.data.tokens.template import CALLS, RESULTS, TOOLS, render, template_of
-from megadistill.data.tokens.tokenizer import chat_options
-from megadistill.inference.requests import ToolCall, calls_of
-from megadistill.inference.thoughts import (
+from megadistill.data.tokens.thoughts import (
     OPENING_TOKENS,
     open_thought,
     reply_text,
     response_text,
     split_thought,
 )
+from megadistill.data.tokens.tokenizer import chat_options
+from megadistill.inference.requests import ToolCall, calls_of
 from megadistill.inference.tool_parsers import FORMATS, GRANITE, HERMES, PHI, QWEN3, before_calls
 
 if TYPE_CHECKING:

@@ -16,12 +16,12 @@ import httpx2
 import openai
 from pydantic import Field, TypeAdapter, ValidationError
 
+from megadistill.common.utils.endpoint_access import endpoint_access
 from megadistill.config.inference import EndpointConfig, ServedConfig
+from megadistill.data.tokens.thoughts import open_thought, split_thought
 from megadistill.inference.openai_format import openai_messages
 from megadistill.inference.requests import ChatRequest, ChatResponse, ToolCall
 from megadistill.inference.server_defaults import ServerDefaults
-from megadistill.inference.thoughts import open_thought, split_thought
-from megadistill.support.endpoint_access import endpoint_access
 
 log = logging.getLogger(__name__)
 

@@ -7,14 +7,14 @@ from collections.abc import Iterable, Iterator, Sequence
 from pathlib import Path
 from typing import Protocol
 
-from megadistill.convert.weight_checks import check_before_serving
-from megadistill.inference.requests import BatchRequest, BatchResponse, SamplingParams
-from megadistill.rollout.backend.vllm_arguments import (
+from megadistill.common.utils.imports import quick_imports
+from megadistill.inference.backend.vllm_arguments import (
     EngineSettings,
     unused_by_vllm,
     vllm_environment,
 )
-from megadistill.support.imports import quick_imports
+from megadistill.inference.requests import BatchRequest, BatchResponse, SamplingParams
+from megadistill.models.convert.weight_checks import check_before_serving
 
 
 class BatchEngine(Protocol):
@@ -49,8 +49,8 @@ def start_batch_engine(settings: EngineSettings, *, reloadable: bool = False) ->
     warnings.simplefilter("ignore", FutureWarning)
     with quick_imports(*unused_by_vllm(gpu=settings.gpu, model=settings.model)):
         # Imported here because vLLM reads the environment on import.
+        from megadistill.inference.backend.cpu_cache import allocate_kv_cache_lazily  # noqa: PLC0415
         from megadistill.inference.vllm_batch import VllmBatch  # noqa: PLC0415
-        from megadistill.rollout.backend.cpu_cache import allocate_kv_cache_lazily  # noqa: PLC0415
 
         if not settings.gpu:
             allocate_kv_cache_lazily()

@@ -2,7 +2,7 @@
 
 import re
 
-from megadistill.inference.thoughts import split_thought
+from megadistill.data.tokens.thoughts import split_thought
 
 _SCORE = (
     r"(?P<number>\d{1,9}(?:[.,]\d+)?|\.\d+)"

@@ -2,10 +2,10 @@
 
 from typing import Any, Self
 
+from megadistill.common.resolve import HUB_NAME, local, locate, split_adapter_name, split_hub_name
+from megadistill.common.utils.hashing import fingerprint
 from megadistill.config.inference import ChatModelConfig, EndpointConfig, ServedConfig
 from megadistill.launch.workflow.shards import Runtime, ShardArguments
-from megadistill.resolve import HUB_NAME, local, locate, split_adapter_name, split_hub_name
-from megadistill.support.hashing import fingerprint
 
 
 class ModelArgument(ShardArguments):

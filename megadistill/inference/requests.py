@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 from typing import Any, Literal, NoReturn, Self
 
 from megadistill.config.rows import Message, Tool
-from megadistill.inference.thoughts import split_thought
+from megadistill.data.tokens.thoughts import split_thought
 
 
 def _reject_constant(name: str) -> NoReturn:

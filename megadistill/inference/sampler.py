@@ -7,15 +7,15 @@ from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any, Self
 
-from megadistill.convert.families import is_supported
-from megadistill.convert.quantization import declared_quantization
 from megadistill.data.tokens.tokenizer import read_tokenizer
 from megadistill.data.tokens.vocabularies import Vocabulary
+from megadistill.inference.backend.model_files import eos_token_ids
+from megadistill.inference.backend.vllm_arguments import EngineSettings, vllm_arguments
 from megadistill.inference.engine import start_batch_engine
 from megadistill.inference.requests import BatchRequest, BatchResponse, SamplingParams
 from megadistill.inference.thought_limits import generate_with_thoughts
-from megadistill.rollout.backend.model_files import eos_token_ids
-from megadistill.rollout.backend.vllm_arguments import EngineSettings, vllm_arguments
+from megadistill.models.convert.families import is_supported
+from megadistill.models.convert.quantization import declared_quantization
 
 if TYPE_CHECKING:
     from transformers import PreTrainedTokenizerBase

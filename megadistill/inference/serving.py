@@ -19,24 +19,24 @@ from typing import Any
 
 import httpx2
 
+from megadistill.common.resolve import resolve
+from megadistill.common.utils.escaping import file_name
 from megadistill.config.inference import ChatModelConfig, EndpointConfig, ServedConfig
 from megadistill.config.variables import expand_argument
-from megadistill.convert.weight_checks import check_before_serving
 from megadistill.data.records import Record
+from megadistill.data.tokens.thoughts import OPENING_TOKENS, needs_tokenizer, reply_text
 from megadistill.data.tokens.tokenizer import chat_options, generation_ids, load_tokenizer
 from megadistill.data.tokens.tokenizer_files import unlisted_turn_end
-from megadistill.inference.chat import ChatModel, open_endpoint
-from megadistill.inference.thoughts import OPENING_TOKENS, needs_tokenizer, reply_text
-from megadistill.launch.runtime.node_context import free_port
-from megadistill.launch.runtime.processes import Processes
-from megadistill.launch.runtime.roles import visible_gpus
-from megadistill.resolve import resolve
-from megadistill.rollout.backend.vllm_arguments import (
+from megadistill.inference.backend.vllm_arguments import (
     EngineSettings,
     vllm_arguments,
     vllm_environment,
 )
-from megadistill.support.escaping import file_name
+from megadistill.inference.chat import ChatModel, open_endpoint
+from megadistill.launch.runtime.node_context import free_port
+from megadistill.launch.runtime.processes import Processes
+from megadistill.launch.runtime.roles import visible_gpus
+from megadistill.models.convert.weight_checks import check_before_serving
 
 log = logging.getLogger(__name__)
 

@@ -6,16 +6,16 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from megadistill.compat.formats import check_format
-from megadistill.compat.staged_migration import migrate_staged
+from megadistill.common.utils.atomic import write_atomic
 from megadistill.config import KINDS, dump, kind_of
 from megadistill.config.staged import StagedConfig
+from megadistill.inference.backend.vllm_arguments import vllm_environment
 from megadistill.launch.allowed_paths import check_root
 from megadistill.launch.workflow.ownership import sole_writer
 from megadistill.launch.workflow.shards import Arguments, Shard
 from megadistill.launch.workflow.staged_work import StagedWork
-from megadistill.rollout.backend.vllm_arguments import vllm_environment
-from megadistill.support.atomic import write_atomic
+from megadistill.migrations.formats import check_format
+from megadistill.migrations.staged_migration import migrate_staged
 
 FORMAT = 2
 """The shard version, which is part of every shard key. Raise it when results change."""

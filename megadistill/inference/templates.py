@@ -12,9 +12,9 @@ import re
 from collections.abc import Mapping
 from dataclasses import dataclass
 
+from megadistill.common.resolve import resolve
+from megadistill.common.utils.hashing import hash_of
 from megadistill.config.rows import Message
-from megadistill.resolve import resolve
-from megadistill.support.hashing import hash_of
 
 _TURN = re.compile(r"^=== (system|user|assistant) ===\n", re.MULTILINE)
 _NAME = re.compile(r"\{([a-z_]+)\}")

@@ -12,10 +12,10 @@ from dataclasses import replace
 from itertools import chain
 from typing import TYPE_CHECKING
 
+from megadistill.data.tokens.thoughts import may_think, response_text, split_thought
+from megadistill.inference.backend.model_files import kv_cache_bytes, read_model_config
+from megadistill.inference.backend.vllm_arguments import BYTES, CPU_BLOCK, EngineSettings
 from megadistill.inference.requests import BatchRequest, BatchResponse, SamplingParams
-from megadistill.inference.thoughts import may_think, response_text, split_thought
-from megadistill.rollout.backend.model_files import kv_cache_bytes, read_model_config
-from megadistill.rollout.backend.vllm_arguments import BYTES, CPU_BLOCK, EngineSettings
 
 if TYPE_CHECKING:
     from transformers import PreTrainedTokenizerBase

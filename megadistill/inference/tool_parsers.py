@@ -16,8 +16,8 @@ from typing import Any
 
 from megadistill.config.rows import Tool
 from megadistill.data.tokens.channels import RECIPIENT
+from megadistill.data.tokens.thoughts import THOUGHT_BLOCK
 from megadistill.inference.requests import STRICT_JSON, ToolCall
-from megadistill.inference.thoughts import THOUGHT_BLOCK
 
 _LEADING_THOUGHTS = re.compile(rf"\A\s*(?:(?:{THOUGHT_BLOCK})\s*)*", re.DOTALL)
 _BARE_CALL = r"""\A(?=\[?\s*\{)(?=.*?["']name["'])(?=.*?["'](?:parameters|arguments)["'])"""

@@ -11,13 +11,13 @@ from vllm.config import WeightTransferConfig
 from vllm.outputs import RequestOutput
 from vllm.sampling_params import RequestOutputKind
 
-from megadistill.convert.weight_checks import check_before_serving
-from megadistill.convert.weight_files import weight_map
+from megadistill.inference.backend.model_files import eos_token_ids, read_model_config
+from megadistill.inference.backend.vllm_arguments import IN_PROCESS, EngineSettings, vllm_arguments
+from megadistill.inference.backend.vllm_start import start_vllm
+from megadistill.inference.backend.vllm_worker import BACKEND, WorkerExtension
 from megadistill.inference.requests import BatchRequest, BatchResponse, SamplingParams
-from megadistill.rollout.backend.model_files import eos_token_ids, read_model_config
-from megadistill.rollout.backend.vllm_arguments import IN_PROCESS, EngineSettings, vllm_arguments
-from megadistill.rollout.backend.vllm_start import start_vllm
-from megadistill.rollout.backend.vllm_worker import BACKEND, WorkerExtension
+from megadistill.models.convert.weight_checks import check_before_serving
+from megadistill.models.convert.weight_files import weight_map
 
 QUEUED = 4
 """Number of unfinished requests to keep in the engine, in multiples of `max_num_seqs`.

@@ -14,9 +14,9 @@ from pathlib import Path
 from starlette.responses import JSONResponse
 from starlette.types import ASGIApp, Receive, Scope, Send
 
-from megadistill.rollout.backend.vllm_sockets import shorten_socket_paths
-from megadistill.rollout.backend.vllm_wrappers import register_text_model
-from megadistill.rollout.vllm_server import follow_parent
+from megadistill.inference.backend.vllm_sockets import shorten_socket_paths
+from megadistill.inference.backend.vllm_wrappers import register_text_model
+from megadistill.inference.rollout.vllm_server import follow_parent
 
 
 @dataclass(frozen=True, slots=True)

@@ -12,10 +12,10 @@ from megadistill.launch.runtime.node import run_under_slurm
 __all__ = ["Submitted", "run_here", "run_under_slurm", "submit"]
 
 if TYPE_CHECKING:
-    from megadistill.api.launching import Submitted, run_here, submit
+    from megadistill.commands.api.launching import Submitted, run_here, submit
 else:
 
     def __getattr__(name: str) -> object:
         if name not in __all__:
             raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-        return getattr(import_module("megadistill.api.launching"), name)
+        return getattr(import_module("megadistill.commands.api.launching"), name)

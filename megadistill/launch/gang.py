@@ -7,6 +7,7 @@ from pathlib import Path
 
 import submitit
 
+from megadistill.common.rundir import RunDir
 from megadistill.config import RunConfig
 from megadistill.launch.layout import layout
 from megadistill.launch.runtime.heartbeats import create_run
@@ -14,7 +15,6 @@ from megadistill.launch.runtime.node import gpus_per_node, run_node
 from megadistill.launch.runtime.node_context import slurm_context
 from megadistill.launch.runtime.stopping import DONE, STOPPED
 from megadistill.launch.slurm import batch_executor, delete_if_rejected, submit_task
-from megadistill.rundir import RunDir
 
 
 def node_task(run_dir: str | Path) -> int:

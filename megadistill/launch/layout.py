@@ -14,7 +14,7 @@ from typing import Literal
 from megadistill.config import RunConfig
 from megadistill.config.rollout import RolloutConfig
 from megadistill.config.schema import ParallelConfig
-from megadistill.convert.mixtures import check_ep
+from megadistill.models.convert.mixtures import check_ep
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -22,6 +22,11 @@ from types import FrameType
 
 import psutil
 
+from megadistill.common.utils.atomic import write_atomic
+from megadistill.common.utils.installation import compiler_problem
+from megadistill.common.utils.json_files import read_json
+from megadistill.common.utils.listening import TOKEN_DIRECTORY
+from megadistill.common.utils.locks import is_locked, try_lock
 from megadistill.launch.runtime.compile_caches import NODE_CACHES
 from megadistill.launch.runtime.network import (
     INTERFACE_VARIABLE,
@@ -35,11 +40,6 @@ from megadistill.launch.runtime.node_context import (
     rendezvous_port,
     slurm_context,
 )
-from megadistill.support.atomic import write_atomic
-from megadistill.support.installation import compiler_problem
-from megadistill.support.json_files import read_json
-from megadistill.support.listening import TOKEN_DIRECTORY
-from megadistill.support.locks import is_locked, try_lock
 
 PATIENCE_S = 120.0
 """NFS may take 60 s to show another node's new file."""
@@ -277,7 +277,7 @@ def check_all_reduce(folder: Path, context: NodeContext, report: NodeReport) -> 
         TOKEN_DIRECTORY: str(folder),
         "OMP_NUM_THREADS": "1",
     }
-    command = [sys.executable, "-m", "megadistill.verify.all_reduce"]
+    command = [sys.executable, "-m", "megadistill.commands.verify.all_reduce"]
     try:
         result = subprocess.run(
             command,

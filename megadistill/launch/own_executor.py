@@ -16,10 +16,10 @@ from typing import NoReturn, Self
 import submitit
 from submitit.local.local import LOCAL_REQUEUE_RETURN_CODE
 
+from megadistill.common.utils.atomic import atomic_file
 from megadistill.config import RunConfig, dump
 from megadistill.launch.runtime.node_context import NodeContext, local_context, slurm_context
 from megadistill.launch.runtime.stopping import STOPPED, StopRequest, warning_reason
-from megadistill.support.atomic import atomic_file
 
 SIGNAL_OPTION = re.compile(r"^#SBATCH --signal=(?:SIG)?([A-Z]\w+)@(\d+)$", re.MULTILINE)
 

@@ -17,7 +17,8 @@ from pathlib import Path
 import submitit
 from submitit.core.utils import FailedJobError
 
-from megadistill import recipes
+from megadistill.common.utils.hub_pins import exported_pins
+from megadistill.config import shipped as recipes
 from megadistill.config.cluster import ClusterConfig
 from megadistill.launch.job_variables import SITE_VARIABLES, UNINHERITED_PREFIXES
 from megadistill.launch.placement import SBATCH_CHOICES, Placement
@@ -28,7 +29,6 @@ from megadistill.launch.runtime.node_context import (
 )
 from megadistill.launch.sbatch_options import python_command, sbatch_parameters
 from megadistill.launch.site_policy import read_policy, slurm_settings
-from megadistill.support.hub_pins import exported_pins
 
 log = logging.getLogger(__name__)
 

@@ -10,6 +10,9 @@ from typing import Any
 
 from transformers import PreTrainedTokenizerBase
 
+from megadistill.common.resolve import resolve
+from megadistill.common.utils.atomic import write_atomic
+from megadistill.common.utils.user_files import set_aside
 from megadistill.config.data import FileSource
 from megadistill.config.inference import EngineConfig
 from megadistill.data.records import Record
@@ -17,29 +20,26 @@ from megadistill.data.sources import source_records
 from megadistill.data.split import split_column
 from megadistill.data.tokens.controls import UnreadableTextError
 from megadistill.data.tokens.template import REASONING, template_of
-from megadistill.data.tokens.tokenizer import chat_options, generation_ids, load_tokenizer
-from megadistill.inference.call_format import verbatim
-from megadistill.inference.requests import BatchRequest, BatchResponse, SamplingParams
-from megadistill.inference.sampler import Sampler
-from megadistill.inference.thought_limits import (
-    are_most,
-    thinking_limit,
-    with_thinking_context,
-)
-from megadistill.inference.thoughts import (
+from megadistill.data.tokens.thoughts import (
     OPENING_TOKENS,
     THOUGHT_END,
     open_thought,
     response_text,
     split_thought,
 )
+from megadistill.data.tokens.tokenizer import chat_options, generation_ids, load_tokenizer
+from megadistill.inference.backend.model_files import read_model_config
+from megadistill.inference.backend.vllm_arguments import EngineSettings
+from megadistill.inference.call_format import verbatim
+from megadistill.inference.requests import BatchRequest, BatchResponse, SamplingParams
+from megadistill.inference.rollout.seeds import seed_for
+from megadistill.inference.sampler import Sampler
+from megadistill.inference.thought_limits import (
+    are_most,
+    thinking_limit,
+    with_thinking_context,
+)
 from megadistill.prepare.texts import as_context
-from megadistill.resolve import resolve
-from megadistill.rollout.backend.model_files import read_model_config
-from megadistill.rollout.backend.vllm_arguments import EngineSettings
-from megadistill.rollout.seeds import seed_for
-from megadistill.support.atomic import write_atomic
-from megadistill.support.user_files import set_aside
 
 MAX_TOKENS = 1024
 """The default of `--max-tokens`, which an answer that thinks may exceed."""

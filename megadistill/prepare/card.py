@@ -6,7 +6,7 @@ from pathlib import Path
 from typing import Any
 
 from megadistill.config import PrepareConfig
-from megadistill.convert.model_card import render
+from megadistill.models.convert.model_card import render
 from megadistill.prepare.cleaning import Cleaner
 from megadistill.prepare.files import commit_of, files_of
 

@@ -7,6 +7,8 @@ from dataclasses import asdict, dataclass
 from pathlib import Path
 from statistics import fmean
 
+from megadistill.common.utils.atomic import write_atomic
+from megadistill.common.utils.hashing import content_hash
 from megadistill.config.data import PoolConfig, RowsSource, Source
 from megadistill.config.prepare import ContaminationConfig, DuplicatesConfig
 from megadistill.data.sources import read_pool
@@ -14,9 +16,7 @@ from megadistill.evaluate.benchmarks import read_questions
 from megadistill.inference.blocks import Row, read_blocks
 from megadistill.launch.workflow.shards import Runtime, ShardArguments, Upstream, shard_function
 from megadistill.prepare.overlap import BenchmarkItems, NearDuplicates
-from megadistill.refine.answer_measures import words_of
-from megadistill.support.atomic import write_atomic
-from megadistill.support.hashing import content_hash
+from megadistill.prepare.refine.answer_measures import words_of
 
 PROMPTS = "prompts.jsonl"
 SUMMARY = "summary.json"

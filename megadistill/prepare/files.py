@@ -5,6 +5,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import TypeVar
 
+from megadistill.common.resolve import TOKENIZER_FILES, NotCachedError, locate, split_hub_name
 from megadistill.config.prepare import (
     ConversationsConfig,
     DataFilesConfig,
@@ -18,7 +19,6 @@ from megadistill.data.readers.hub import HubFile, download_files, list_files
 from megadistill.data.readers.paths import split_files
 from megadistill.data.readers.splits import SplitFilter, selects_split
 from megadistill.prepare.sampling import shard_order
-from megadistill.resolve import TOKENIZER_FILES, NotCachedError, locate, split_hub_name
 
 log = logging.getLogger(__name__)
 REMEDY = (

@@ -13,7 +13,7 @@ from functools import lru_cache
 from itertools import accumulate, chain
 
 from megadistill.config.rows import Message
-from megadistill.inference.thoughts import split_thought
+from megadistill.data.tokens.thoughts import split_thought
 from megadistill.prepare.wording import (
     MAX_PLACES,
     MAX_TOKENS,

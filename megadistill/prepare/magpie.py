@@ -16,12 +16,16 @@ from dataclasses import replace
 from functools import partial
 from typing import Any
 
+from megadistill.common.resolve import resolve
+from megadistill.common.utils.hashing import fingerprint
+from megadistill.common.utils.json_files import read_as
 from megadistill.config.data import PoolConfig
 from megadistill.config.prompts import PromptsConfig
 from megadistill.data.sources import pool_fingerprints
 from megadistill.data.tokens.tokenizer_files import check_same, read_vocabulary
 from megadistill.data.tokens.vocabularies import Vocabulary
 from megadistill.evaluate.benchmarks import locate_files
+from megadistill.inference.backend.model_files import read_model_config
 from megadistill.inference.model_argument import ModelArgument
 from megadistill.inference.requests import SamplingParams
 from megadistill.inference.staging import ShardMaker, begin, uses_gpu
@@ -30,10 +34,6 @@ from megadistill.launch.workflow.staged_work import StagedWork
 from megadistill.launch.workflow.stages import ShardedStage
 from megadistill.prepare import candidates, choosing
 from megadistill.prepare.choosing import PROMPTS, SUMMARY, PromptSummary
-from megadistill.resolve import resolve
-from megadistill.rollout.backend.model_files import read_model_config
-from megadistill.support.hashing import fingerprint
-from megadistill.support.json_files import read_as
 
 
 def run_sampling(config: PromptsConfig, *, wait: bool = False) -> str:

@@ -5,8 +5,8 @@ from collections.abc import Iterable, Iterator, Sequence
 from itertools import groupby
 
 from megadistill.prepare.leaks import MAX_RARE
+from megadistill.prepare.refine.answer_measures import words_of
 from megadistill.prepare.wording import MAX_TOKENS, size_in_words, small_edit, wording_of
-from megadistill.refine.answer_measures import words_of
 
 MAX_CHARACTERS = 100_000
 """A longer text is not split into words, so only its exact copies are found."""

@@ -8,8 +8,7 @@ from contextlib import ExitStack
 from pathlib import Path
 from typing import Any
 
-from megadistill.compat.formats import check_format
-from megadistill.compat.migration import migrate
+from megadistill.common.utils.atomic import atomic_files, remove_incomplete
 from megadistill.config import PrepareConfig, resolve_path
 from megadistill.config.prepare import MixtureConfig
 from megadistill.data.records import Record
@@ -18,11 +17,12 @@ from megadistill.data.split import is_heldout, record_key, split_column
 from megadistill.data.tokens.tokenizer import chat_options, generation_ids, load_tokenizer
 from megadistill.evaluate.benchmarks import locate_files, read_questions
 from megadistill.evaluate.protocol import HUB
+from megadistill.migrations.formats import check_format
+from megadistill.migrations.migration import migrate
 from megadistill.prepare import card, conversations, files, mixture
 from megadistill.prepare.cleaning import Cleaner, Measure, describe_dropped
 from megadistill.prepare.overlap import BenchmarkItems
 from megadistill.prepare.texts import num_words
-from megadistill.support.atomic import atomic_files, remove_incomplete
 
 log = logging.getLogger(__name__)
 

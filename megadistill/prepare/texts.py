@@ -4,10 +4,10 @@ import json
 from collections.abc import Iterable, Iterator
 from typing import Any
 
+from megadistill.common.utils.hashing import content_hash
 from megadistill.config.rows import Message
 from megadistill.data.records import Record
-from megadistill.refine.answer_measures import words_of
-from megadistill.support.hashing import content_hash
+from megadistill.prepare.refine.answer_measures import words_of
 
 
 def prompt_text(record: Record) -> str:

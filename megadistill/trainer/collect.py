@@ -22,9 +22,9 @@ from megadistill.algorithms.peers import merge, shared_errors
 from megadistill.algorithms.sharding import branch_shard, select
 from megadistill.data.pools import PromptPool, answer_counts, token_counts
 from megadistill.data.tokens.targets import answered_ids
-from megadistill.rollout.pool.fetcher import Fetcher
-from megadistill.rollout.protocol import DrawnPrompt, Ticket
-from megadistill.rollout.sampler import Sampler
+from megadistill.inference.rollout.pool.fetcher import Fetcher
+from megadistill.inference.rollout.protocol import DrawnPrompt, Ticket
+from megadistill.inference.rollout.sampler import Sampler
 from megadistill.trainer.draws import Draws
 from megadistill.trainer.episodes import EpisodeMonitor
 from megadistill.trainer.first_rank import from_first_rank

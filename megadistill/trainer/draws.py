@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from megadistill.algorithms import Mopd, OnPolicy
 from megadistill.algorithms.fixed import num_fixed
 from megadistill.data.pools import PromptPool
-from megadistill.rollout.protocol import DrawnPrompt
+from megadistill.inference.rollout.protocol import DrawnPrompt
 
 Positions = dict[str, range]
 """Each branch's positions in the order in which its pool is drawn."""

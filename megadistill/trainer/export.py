@@ -4,20 +4,20 @@ import shutil
 from collections.abc import Callable
 from pathlib import Path
 
+from megadistill.common.resolve import resolve
+from megadistill.common.utils.atomic import atomic_directory, link_or_copy, remove_incomplete
 from megadistill.config import resolve_path
-from megadistill.convert.adapter_tokenizer import pin_tokenizer_class
-from megadistill.convert.base_record import BaseRecord
-from megadistill.convert.hf_files import copy_auxiliary_files, stop_like, writing_model
-from megadistill.convert.model_card import CARD_FILE, model_card
-from megadistill.convert.peft_files import write_adapter
-from megadistill.convert.text_model import TextModelReader, write_text_model
-from megadistill.preflight import export_conflict_message
-from megadistill.report.model_card import origin_of
-from megadistill.resolve import resolve
-from megadistill.rollout.backend.model_files import imitated_models
-from megadistill.support.atomic import atomic_directory, link_or_copy, remove_incomplete
+from megadistill.evaluate.report.model_card import origin_of
+from megadistill.inference.backend.model_files import imitated_models
+from megadistill.models.convert.adapter_tokenizer import pin_tokenizer_class
+from megadistill.models.convert.base_record import BaseRecord
+from megadistill.models.convert.hf_files import copy_auxiliary_files, stop_like, writing_model
+from megadistill.models.convert.model_card import CARD_FILE, model_card
+from megadistill.models.convert.peft_files import write_adapter
+from megadistill.models.convert.text_model import TextModelReader, write_text_model
 from megadistill.trainer.first_rank import from_first_rank
 from megadistill.trainer.parts import TrainerParts
+from megadistill.trainer.preflight import export_conflict_message
 from megadistill.trainer.state import RunState
 
 

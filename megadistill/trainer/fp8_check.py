@@ -7,7 +7,7 @@ from dataclasses import replace
 
 from megadistill.algorithms.fp8_budget import over_budget
 from megadistill.launch.runtime.final_errors import CheckError
-from megadistill.megatron.loading import precision_of
+from megadistill.models.megatron.loading import precision_of
 from megadistill.trainer.collect import Batch, OnPolicyCollector
 from megadistill.trainer.parts import TrainerParts, make_room
 from megadistill.trainer.startup import check_first_batch, first_batch_problem

@@ -21,13 +21,13 @@ from megadistill.algorithms import Mopd, make_algorithm
 from megadistill.algorithms.coherence import agreement, branch_coherence, dot_error
 from megadistill.algorithms.peers import Total, means
 from megadistill.algorithms.sharding import branch_shard, select
+from megadistill.common.rundir import RunDir
+from megadistill.common.utils.atomic import write_atomic
+from megadistill.common.utils.own_process import run_alone
 from megadistill.config import RunConfig
 from megadistill.data.tokens.teacher_view import TeacherViews
-from megadistill.megatron.engine import Engine
-from megadistill.rollout.store import read_rollouts
-from megadistill.rundir import RunDir
-from megadistill.support.atomic import write_atomic
-from megadistill.support.own_process import run_alone
+from megadistill.inference.rollout.store import read_rollouts
+from megadistill.models.megatron.engine import Engine
 from megadistill.trainer.collect import OnPolicyCollector
 from megadistill.trainer.parts import TrainerParts, make_room
 from megadistill.trainer.scoring import RolloutScorer

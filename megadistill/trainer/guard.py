@@ -6,7 +6,7 @@ from statistics import median
 from typing import Any
 
 from megadistill.config.schema import ChecksConfig
-from megadistill.megatron.training import require_finite
+from megadistill.models.megatron.training import require_finite
 
 log = logging.getLogger(__name__)
 

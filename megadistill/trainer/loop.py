@@ -17,15 +17,15 @@ from statistics import fmean
 from megadistill.algorithms import Supervised
 from megadistill.algorithms.peers import ALONE, Replicas, shared_errors
 from megadistill.algorithms.sharding import select
+from megadistill.common.metrics import read_metrics
+from megadistill.common.run_result import REASONS
+from megadistill.common.rundir import is_whole
 from megadistill.config.schema import OptimizerConfig
-from megadistill.megatron.training import Accepts
-from megadistill.metrics import read_metrics
-from megadistill.report.alarms import closing_lines, news
-from megadistill.report.metric_history import History
-from megadistill.report.profile import Recorder
-from megadistill.report.status import step_lines
-from megadistill.run_result import REASONS
-from megadistill.rundir import is_whole
+from megadistill.evaluate.report.alarms import closing_lines, news
+from megadistill.evaluate.report.metric_history import History
+from megadistill.evaluate.report.profile import Recorder
+from megadistill.evaluate.report.status import step_lines
+from megadistill.models.megatron.training import Accepts
 from megadistill.trainer import startup
 from megadistill.trainer.best import keep_best
 from megadistill.trainer.collect import Batch

@@ -14,16 +14,16 @@ from itertools import pairwise
 from statistics import median
 
 from megadistill.algorithms import Mopd
+from megadistill.common.resolve import resolve
+from megadistill.common.utils.atomic import write_atomic
+from megadistill.common.utils.json_files import as_kind, read_json_lines
 from megadistill.config import RunConfig
-from megadistill.convert.families import read_spec
-from megadistill.preflight import CHECKPOINT_BYTES, export_bytes, num_trained
-from megadistill.resolve import resolve
-from megadistill.support.atomic import write_atomic
-from megadistill.support.json_files import as_kind, read_json_lines
+from megadistill.models.convert.families import read_spec
 from megadistill.trainer import deadline
 from megadistill.trainer.deadline import Plan, Times
 from megadistill.trainer.first_rank import from_first_rank
 from megadistill.trainer.parts import TrainerParts
+from megadistill.trainer.preflight import CHECKPOINT_BYTES, export_bytes, num_trained
 from megadistill.trainer.state import RunState
 
 MARGIN = 1.25

@@ -4,16 +4,16 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 
 from megadistill.algorithms import OnPolicy, Supervised
+from megadistill.common.metrics import MetricWriter
+from megadistill.common.rundir import RunDir
 from megadistill.config import RunConfig
 from megadistill.evaluate.heldout import Heldout
-from megadistill.megatron.engine import Engine
-from megadistill.metrics import MetricWriter
-from megadistill.planning.utilisation import Utilisation
-from megadistill.rewards.rewarder import Rewarder
-from megadistill.rollout.pool.fetcher import Fetcher
-from megadistill.rollout.sampler import Sampler
-from megadistill.rundir import RunDir
+from megadistill.inference.rollout.pool.fetcher import Fetcher
+from megadistill.inference.rollout.sampler import Sampler
+from megadistill.models.megatron.engine import Engine
 from megadistill.trainer.collect import Collector
+from megadistill.trainer.planning.utilisation import Utilisation
+from megadistill.trainer.rewards.rewarder import Rewarder
 from megadistill.trainer.rollout_log import RolloutLog
 from megadistill.trainer.teachers import Teachers
 from megadistill.trainer.timing import Clock

@@ -9,12 +9,12 @@ from collections.abc import Sequence
 from dataclasses import replace
 from pathlib import Path
 
-from megadistill.compat.format_3_pending import upgraded_pending
-from megadistill.rollout.pool.fetcher import Fetcher
-from megadistill.rollout.pool.responses import not_begun
-from megadistill.rollout.protocol import Ticket
-from megadistill.rollout.sampler import Pending
-from megadistill.rollout.store import read_rollouts, write_rollouts
+from megadistill.inference.rollout.pool.fetcher import Fetcher
+from megadistill.inference.rollout.pool.responses import not_begun
+from megadistill.inference.rollout.protocol import Ticket
+from megadistill.inference.rollout.sampler import Pending
+from megadistill.inference.rollout.store import read_rollouts, write_rollouts
+from megadistill.migrations.format_3_pending import upgraded_pending
 from megadistill.trainer.parts import TrainerParts
 from megadistill.trainer.state import RunState, WriteShare
 from megadistill.types import Prompt, Rollout

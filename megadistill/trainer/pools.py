@@ -11,6 +11,8 @@ from dataclasses import fields
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+from megadistill.common.rundir import RunDir
+from megadistill.common.utils.atomic import sync_tree, write_atomic
 from megadistill.config import RunConfig
 from megadistill.config.algorithm import DistillationConfig
 from megadistill.config.data import FileSource, PoolConfig
@@ -20,9 +22,7 @@ from megadistill.data.prompt_table import PromptTable
 from megadistill.data.readers.files import files_of
 from megadistill.data.readers.notices import warn_once
 from megadistill.data.readers.splits import splits_of_paths
-from megadistill.preflight import longest_answered, used_pools
-from megadistill.rundir import RunDir
-from megadistill.support.atomic import sync_tree, write_atomic
+from megadistill.trainer.preflight import longest_answered, used_pools
 
 if TYPE_CHECKING:
     from transformers import PreTrainedTokenizerBase

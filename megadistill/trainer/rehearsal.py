@@ -13,20 +13,20 @@ from pathlib import Path
 
 import numpy as np
 
+from megadistill.common.resolve import resolve
+from megadistill.common.utils.atomic import atomic_directory
 from megadistill.config import ConfigError, resolve_path
 from megadistill.config.rollout import UNTEMPERED
-from megadistill.convert.families import read_spec
 from megadistill.data.pools import PromptPool
 from megadistill.launch.runtime.final_errors import CheckError
-from megadistill.preflight import export_bytes, export_conflict_message
-from megadistill.resolve import resolve
-from megadistill.support.atomic import atomic_directory
+from megadistill.models.convert.families import read_spec
 from megadistill.trainer.deadline import Plan
 from megadistill.trainer.export import write_student
 from megadistill.trainer.first_rank import from_first_rank
 from megadistill.trainer.fp8_check import bf16_scores
 from megadistill.trainer.pace import Pace
 from megadistill.trainer.parts import TrainerParts, make_room
+from megadistill.trainer.preflight import export_bytes, export_conflict_message
 from megadistill.trainer.startup import disagreement_advice, first_batch_limits
 from megadistill.trainer.state import RunState
 from megadistill.trainer.weight_sync import are_idle, is_last_idle_step, is_sync_due, send_student

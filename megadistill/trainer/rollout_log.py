@@ -23,9 +23,14 @@ import numpy as np
 import numpy.typing as npt
 import pyarrow as pa
 
-from megadistill.rollout.store import ROLLOUT_SCHEMA, columns, record_batches, write_parquet
-from megadistill.rundir import RunDir
-from megadistill.support.atomic import atomic_file, remove_incomplete
+from megadistill.common.rundir import RunDir
+from megadistill.common.utils.atomic import atomic_file, remove_incomplete
+from megadistill.inference.rollout.store import (
+    ROLLOUT_SCHEMA,
+    columns,
+    record_batches,
+    write_parquet,
+)
 from megadistill.trainer.collect import Batch
 from megadistill.types import Replica, Rollout
 

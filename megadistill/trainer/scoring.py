@@ -9,7 +9,7 @@ from megadistill.algorithms import Mopd, OnPolicy
 from megadistill.algorithms.peers import shared_errors
 from megadistill.algorithms.protocol import ScoringPlan
 from megadistill.data.tokens.teacher_view import TeacherViews, paired
-from megadistill.rewards.rewarder import Rewarder, Rewards
+from megadistill.trainer.rewards.rewarder import Rewarder, Rewards
 from megadistill.trainer.teachers import Question, Teachers, TeacherScores
 from megadistill.trainer.timing import timed
 from megadistill.types import (

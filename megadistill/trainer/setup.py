@@ -13,6 +13,10 @@ from transformers import PreTrainedTokenizerBase
 from megadistill import __version__
 from megadistill.algorithms import OnPolicy, Supervised, make_algorithm
 from megadistill.algorithms.peers import shared_errors
+from megadistill.common.metrics import MetricWriter
+from megadistill.common.rundir import RunDir
+from megadistill.common.utils.hashing import content_hash
+from megadistill.common.utils.locks import held_lock
 from megadistill.config import RunConfig, resolve_path
 from megadistill.config.schema import scoring_chunk_tokens
 from megadistill.data.manifest import manifest
@@ -20,17 +24,11 @@ from megadistill.data.pools import PromptPool
 from megadistill.data.tokens.teacher_view import TeacherViews
 from megadistill.evaluate.heldout import Heldout, Texts, answer_texts, as_rows, teacher_texts
 from megadistill.evaluate.teacher_states import MAX_CACHED_TOKENS, TeacherStates
-from megadistill.megatron.engine import Engine
-from megadistill.megatron.timeouts import TEXTS_WAIT_S
-from megadistill.metrics import MetricWriter
-from megadistill.planning.utilisation import Utilisation
-from megadistill.rewards.rewarder import Rewarder
-from megadistill.rollout.pool.client import EnginePool, pool_config
-from megadistill.rollout.pool.fetcher import Fetcher
-from megadistill.rollout.sampler import Sampler
-from megadistill.rundir import RunDir
-from megadistill.support.hashing import content_hash
-from megadistill.support.locks import held_lock
+from megadistill.inference.rollout.pool.client import EnginePool, pool_config
+from megadistill.inference.rollout.pool.fetcher import Fetcher
+from megadistill.inference.rollout.sampler import Sampler
+from megadistill.models.megatron.engine import Engine
+from megadistill.models.megatron.timeouts import TEXTS_WAIT_S
 from megadistill.trainer import startup
 from megadistill.trainer.collect import AnswerCollector, Collector, OnPolicyCollector
 from megadistill.trainer.draws import Draws
@@ -39,8 +37,10 @@ from megadistill.trainer.fp8_check import bf16_scores
 from megadistill.trainer.generated import GeneratedAnswers
 from megadistill.trainer.parts import TrainerParts, make_room, shares_gpus
 from megadistill.trainer.pending import restore_pending
+from megadistill.trainer.planning.utilisation import Utilisation
 from megadistill.trainer.pools import open_pools, read_pools, share_pools, wait_for_pools
 from megadistill.trainer.rehearsal import start_engines, try_outputs
+from megadistill.trainer.rewards.rewarder import Rewarder
 from megadistill.trainer.rollout_log import open_rollout_log
 from megadistill.trainer.scoring import RolloutScorer
 from megadistill.trainer.state import RunState, fingerprint, model_fingerprints, restore

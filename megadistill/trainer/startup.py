@@ -7,26 +7,26 @@ from collections.abc import Callable, Mapping, Sequence
 import numpy as np
 from transformers import PreTrainedTokenizerBase
 
+from megadistill.common.resolve import resolve, teacher_directory
+from megadistill.common.rundir import RunDir, changed_values
+from megadistill.common.utils.atomic import write_atomic
+from megadistill.common.utils.json_files import read_json
 from megadistill.config import ConfigError, RunConfig
 from megadistill.config.distillation import BranchConfig
 from megadistill.config.rollout import RolloutConfig
-from megadistill.convert.config_checks import also_comparing
-from megadistill.convert.embedding_rows import num_shared_ids, vocabulary_size
-from megadistill.convert.transformers_checks import reading_differences
 from megadistill.data.manifest import CORRECTED, FILE, RELEASED, corrected_pools, reread_pools
 from megadistill.data.pools import PromptPool, token_counts
 from megadistill.data.tokens.teacher_view import teacher_tokenizer
 from megadistill.data.tokens.tokenizer import answer_end, load_tokenizer
 from megadistill.data.tokens.tokenizer_files import check_same_end
 from megadistill.data.tokens.vocabularies import Vocabulary, can_stop_at, describe_tokens
+from megadistill.inference.backend.model_files import has_delta_net
 from megadistill.launch.runtime.final_errors import CheckError, KernelError
-from megadistill.preflight import check_heldout_sizes, check_teacher_ids, model_problems
-from megadistill.resolve import resolve, teacher_directory
-from megadistill.rewards.checks import check_rewards
-from megadistill.rollout.backend.model_files import has_delta_net
-from megadistill.rundir import RunDir, changed_values
-from megadistill.support.atomic import write_atomic
-from megadistill.support.json_files import read_json
+from megadistill.models.convert.config_checks import also_comparing
+from megadistill.models.convert.embedding_rows import num_shared_ids, vocabulary_size
+from megadistill.models.convert.transformers_checks import reading_differences
+from megadistill.trainer.preflight import check_heldout_sizes, check_teacher_ids, model_problems
+from megadistill.trainer.rewards.checks import check_rewards
 from megadistill.types import FloatArray, ScoreRequest, TokenScores, TokenSpan
 
 log = logging.getLogger(__name__)

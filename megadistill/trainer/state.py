@@ -6,13 +6,13 @@ from dataclasses import asdict, dataclass, field, replace
 from pathlib import Path
 from typing import Any
 
+from megadistill.common.resolve import resolve
+from megadistill.common.run_result import Ending, Validation
+from megadistill.common.rundir import RunDir, damaged_files, is_whole, step_of, was_completed
+from megadistill.common.utils.hashing import weights_fingerprint
 from megadistill.config import RunConfig
-from megadistill.convert.student_record import StudentRecord
-from megadistill.preflight import model_paths
-from megadistill.resolve import resolve
-from megadistill.run_result import Ending, Validation
-from megadistill.rundir import RunDir, damaged_files, is_whole, step_of, was_completed
-from megadistill.support.hashing import weights_fingerprint
+from megadistill.models.convert.student_record import StudentRecord
+from megadistill.trainer.preflight import model_paths
 from megadistill.types import TrainingEngine
 
 log = logging.getLogger(__name__)

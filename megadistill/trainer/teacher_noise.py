@@ -8,9 +8,9 @@ import numpy as np
 from megadistill.config.capabilities import equal_teacher_problems
 from megadistill.data.pools import PromptPool
 from megadistill.data.tokens.teacher_view import TeacherViews
+from megadistill.evaluate.report.noise import describe_noise
+from megadistill.inference.rollout.seeds import seed_for
 from megadistill.launch.runtime.final_errors import CheckError
-from megadistill.report.noise import describe_noise
-from megadistill.rollout.seeds import seed_for
 from megadistill.trainer.first_rank import from_first_rank
 from megadistill.trainer.parts import TrainerParts, make_room
 from megadistill.trainer.teachers import Question, Teachers

@@ -10,17 +10,17 @@ from functools import partial
 from megadistill.algorithms import Mopd
 from megadistill.config import resolve_path
 from megadistill.config.algorithm import CustomMopdConfig
-from megadistill.convert.embedding_rows import sampling_teacher
 from megadistill.data.pools import PromptPool
+from megadistill.inference.rollout.protocol import teacher_version
+from megadistill.inference.rollout.seeds import seed_for
+from megadistill.inference.weight_sync.files import published_at
 from megadistill.launch.runtime.stopping import StoppedAtStartup
-from megadistill.rollout.protocol import teacher_version
-from megadistill.rollout.seeds import seed_for
+from megadistill.models.convert.embedding_rows import sampling_teacher
 from megadistill.trainer.first_rank import from_first_rank
 from megadistill.trainer.generated import GeneratedAnswers
 from megadistill.trainer.parts import TrainerParts, make_room
 from megadistill.trainer.state import RunState
 from megadistill.types import Prompt, Rollout
-from megadistill.weight_sync.files import published_at
 
 log = logging.getLogger(__name__)
 

@@ -10,7 +10,7 @@ import numpy as np
 
 from megadistill.algorithms.peers import shared_errors
 from megadistill.data.tokens.alignment import Aligner, Alignment
-from megadistill.rollout.teachers.client import ServedTeacher
+from megadistill.inference.rollout.teachers.client import ServedTeacher
 from megadistill.types import (
     ABSENT_ID,
     BoolArray,

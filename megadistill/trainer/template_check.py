@@ -10,6 +10,7 @@ from itertools import chain
 
 from transformers import PreTrainedTokenizerBase
 
+from megadistill.common.rundir import RunDir
 from megadistill.config import ConfigError, RunConfig
 from megadistill.config.teacher_context import (
     AnswerContext,
@@ -31,16 +32,15 @@ from megadistill.data.tokens.teacher_prompt import (
 from megadistill.data.tokens.teacher_view import TeacherViews, teacher_tokenizer
 from megadistill.data.tokens.template import parts_in, render, template_of
 from megadistill.data.tokens.template_diff import first_difference, prompt_text, representatives
-from megadistill.data.tokens.tokenizer import answer_end, generation_ids, text_ids
-from megadistill.inference.thoughts import (
+from megadistill.data.tokens.thoughts import (
     THOUGHT,
     THOUGHT_BLOCK,
     THOUGHT_END,
     may_think,
     open_thought,
 )
-from megadistill.rollout.teachers.limits import teacher_context
-from megadistill.rundir import RunDir
+from megadistill.data.tokens.tokenizer import answer_end, generation_ids, text_ids
+from megadistill.inference.rollout.teachers.limits import teacher_context
 from megadistill.types import Prompt
 
 log = logging.getLogger(__name__)

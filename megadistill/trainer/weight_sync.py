@@ -3,10 +3,10 @@
 import time
 
 from megadistill.algorithms import Mopd
-from megadistill.resolve import resolve
-from megadistill.rollout.protocol import FIRST_TEACHER_VERSION
+from megadistill.common.resolve import resolve
+from megadistill.inference.rollout.protocol import FIRST_TEACHER_VERSION
+from megadistill.inference.weight_sync.files import publish_adapter, publish_files, published_at
 from megadistill.trainer.parts import TrainerParts, make_room, shares_gpus
-from megadistill.weight_sync.files import publish_adapter, publish_files, published_at
 
 
 def sync_weights(parts: TrainerParts, steps_taken: int) -> dict[str, float]:

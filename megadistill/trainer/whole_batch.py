@@ -21,7 +21,7 @@ from megadistill.types import (
 )
 
 if TYPE_CHECKING:
-    from megadistill.megatron.engine import Engine
+    from megadistill.models.megatron.engine import Engine
 
 log = logging.getLogger(__name__)
 

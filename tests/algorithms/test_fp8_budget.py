@@ -5,7 +5,7 @@ import pytest
 
 from megadistill.algorithms.fp8_budget import gap_errors, over_budget, rank_flips, score_errors
 from megadistill.config.schema import ChecksConfig
-from tests.tiny import decisions, float32, make_scored
+from tests.helpers.tiny import decisions, float32, make_scored
 
 
 def test_gap_errors_are_pooled_over_all_tokens() -> None:

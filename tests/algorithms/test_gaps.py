@@ -21,7 +21,7 @@ from megadistill.algorithms.gaps import (
 )
 from megadistill.config.distillation import AdvantageConfig, ImportanceConfig
 from megadistill.types import FloatArray
-from tests.tiny import float32
+from tests.helpers.tiny import float32
 
 W1_GAP = float32([0.2, -1.5, 0.0, -2.0])
 W2_SCORES = [0.925, 0.10, 0.45, 0.05, 0.30, 0.175]

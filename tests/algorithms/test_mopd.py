@@ -13,7 +13,7 @@ import torch
 
 from megadistill.algorithms import Mopd, Selection
 from megadistill.types import FloatArray, Sample, Scored, ScoreRequest, StepResult, TopK
-from tests.tiny import Tree, camopd_tree, decisions, float32, make_scored, vanilla_mopd
+from tests.helpers.tiny import Tree, camopd_tree, decisions, float32, make_scored, vanilla_mopd
 
 W3 = (
     make_scored([-0.5, -1, -2], [-0.2, -1.5, -0.5], rollout_R=[-0.6, -1, -1], prompt_id="one"),

@@ -10,13 +10,13 @@ import numpy as np
 import pytest
 
 from megadistill.algorithms import make_algorithm
+from megadistill.algorithms.losses import Loss
 from megadistill.algorithms.raft import Moments, Raft
 from megadistill.config import ConfigError
 from megadistill.config.algorithm import TEACHER_WORDS
 from megadistill.config.loading import read_tree
-from megadistill.losses import Loss
 from megadistill.types import Prompt, Rollout, Scored, StepResult, TokenScores, TopK
-from tests.tiny import Tree, float32, make_config, make_rollout, make_tokenizer, raft_tree
+from tests.helpers.tiny import Tree, float32, make_config, make_rollout, make_tokenizer, raft_tree
 
 WORDS = (
     "Background reference knowledge: Answer the question based on reference Answer: what is it "

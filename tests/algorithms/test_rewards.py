@@ -12,7 +12,7 @@ from megadistill.config import ConfigError, load
 from megadistill.config.algorithm import MopdConfig
 from megadistill.config.distillation import AdvantageConfig
 from megadistill.config.schema import RunConfig
-from tests.tiny import camopd_tree, float32, make_config, make_scored, mopd_of
+from tests.helpers.tiny import camopd_tree, float32, make_config, make_scored, mopd_of
 
 CORRECT = {"correct": {"kind": "numeric", "weight": 2.0}}
 

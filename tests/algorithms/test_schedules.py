@@ -29,7 +29,7 @@ from megadistill.config.distillation import (
     apportion,
 )
 from megadistill.types import FloatArray
-from tests.tiny import float32
+from tests.helpers.tiny import float32
 
 BRANCHES = ("general", "medical", "roleplay")
 

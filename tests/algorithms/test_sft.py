@@ -5,7 +5,7 @@ import pytest
 import torch
 
 from megadistill.algorithms.sft import Sft
-from tests.tiny import decisions, make_prompt, sft_tree
+from tests.helpers.tiny import decisions, make_prompt, sft_tree
 
 ANSWERS = [(make_prompt("a"), [1, 2, 3, 0]), (make_prompt("b"), [4, 0])]
 

@@ -14,8 +14,8 @@ from megadistill.algorithms.peers import quantile, shared_errors
 from megadistill.algorithms.sharding import whole_batch_reason
 from megadistill.config import RunConfig, load
 from megadistill.types import Scored, StepResult, TokenScores, TopK
-from tests.replicas import on_replicas, start_replicas
-from tests.tiny import (
+from tests.helpers.replicas import on_replicas, start_replicas
+from tests.helpers.tiny import (
     camopd_tree,
     decisions,
     float32,

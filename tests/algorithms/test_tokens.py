@@ -9,7 +9,7 @@ from pydantic import TypeAdapter
 from megadistill.algorithms.tokens import accepted_in_draws, largest_share, token_weights
 from megadistill.config.distillation import Tokens
 from megadistill.types import FloatArray, Scored, TokenScores, TopK
-from tests.tiny import Tree, float32, make_scored
+from tests.helpers.tiny import Tree, float32, make_scored
 
 W8_ENTROPY = [0.1, 2.0, 0.5, 1.2, 0.05]
 

@@ -4,7 +4,8 @@ from pathlib import Path
 
 import pytest
 
-from megadistill.api.inputs import load_run
+from megadistill.commands.api.inputs import load_run
+from megadistill.common.rundir import RunDir
 from megadistill.config import CampaignConfig, ConfigError, RunConfig, dump, load, parse
 from megadistill.config.cluster import ClusterConfig
 from megadistill.config.schema import ParallelConfig
@@ -12,9 +13,8 @@ from megadistill.launch.job_shape import batch_shape, with_job_shape
 from megadistill.launch.layout import layout
 from megadistill.launch.runtime.node import open_run
 from megadistill.launch.workflow.campaign import Campaign
-from megadistill.preflight import setting_problems
-from megadistill.rundir import RunDir
-from tests.test_cli import run_cli
+from megadistill.trainer.preflight import setting_problems
+from tests.commands.test_cli import run_cli
 
 CONFIGS = Path(__file__).parents[2] / "configs"
 MEDICAL = CONFIGS / "camopd" / "medical.yaml"

@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 
 from megadistill.config import ConfigError, RunConfig, dump, load, parse
 from megadistill.config.core_yaml import YamlError, read_foreign_yaml, read_yaml, write_yaml
-from tests.tiny import camopd_tree, make_config
+from tests.helpers.tiny import camopd_tree, make_config
 
 
 @pytest.mark.parametrize(

@@ -8,7 +8,7 @@ from megadistill.algorithms.fixed import num_fixed
 from megadistill.config import ConfigError
 from megadistill.config.distillation import BranchConfig
 from megadistill.launch.workflow.run_stage import computed
-from tests.tiny import camopd_tree, make_config
+from tests.helpers.tiny import camopd_tree, make_config
 
 ROLLOUT = {"rollout": {"max_tokens": 16}}
 SERVED = {"teachers": {"general": {"path": "cache:general", "serve": {}}}}

@@ -33,8 +33,8 @@ from megadistill.config.data import FileSource, PackagedSource
 from megadistill.config.loading import apply_overrides
 from megadistill.config.pipelines import RecoverConfig
 from megadistill.config.schema import scores_student
-from tests.study.made import study_tree
-from tests.tiny import Tree, camopd_tree, sft_tree, vanilla_mopd
+from tests.evaluate.study.made import study_tree
+from tests.helpers.tiny import Tree, camopd_tree, sft_tree, vanilla_mopd
 
 CONFIGS = Path(__file__).parents[2] / "configs"
 RUN_CONFIGS = [

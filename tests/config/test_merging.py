@@ -9,8 +9,8 @@ from megadistill.config import ConfigError, RunConfig, load, read_tree
 from megadistill.config.cluster import ClusterConfig
 from megadistill.config.loading import apply_overrides
 from megadistill.launch.workflow.campaign import inherit
-from megadistill.pipelines.inputs.request import ClusterOptions, PipelineRequest, placed
-from tests.tiny import sft_tree
+from megadistill.recipes.pipeline.inputs.request import ClusterOptions, PipelineRequest, placed
+from tests.helpers.tiny import sft_tree
 
 SCHEDULE = {"lr": 1e-5, "warmup_steps": 2, "decay": "cosine"}
 FASTER = "optimizer={lr: 2e-5}"

@@ -7,8 +7,8 @@ from typing import Any
 
 import pytest
 
-from megadistill.cli.check import check_run
-from tests.tiny import write_model
+from megadistill.commands.cli.check import check_run
+from tests.helpers.tiny import write_model
 
 ROOT = Path(__file__).parents[2]
 LLAMA3 = {

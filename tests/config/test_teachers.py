@@ -2,13 +2,13 @@
 
 import pytest
 
+from megadistill.common.rundir import RunDir
 from megadistill.config import ConfigError
 from megadistill.launch.layout import describe, layout
-from megadistill.planning.estimate import served_s, step_seconds
-from megadistill.planning.plan import make_job, show_plan
-from megadistill.preflight import model_problems
-from megadistill.rundir import RunDir
-from tests.tiny import camopd_tree, make_config, write_model, write_model_config
+from megadistill.trainer.planning.estimate import served_s, step_seconds
+from megadistill.trainer.planning.plan import make_job, show_plan
+from megadistill.trainer.preflight import model_problems
+from tests.helpers.tiny import camopd_tree, make_config, write_model, write_model_config
 
 SERVED = {"serve": {}}
 OUTSIDE = {"endpoint": {"base_url": "http://node7:8000/v1", "model": "big"}}

@@ -8,7 +8,8 @@ from pathlib import Path
 
 import pytest
 
-from megadistill.api.checks import check_run
+from megadistill.commands.api.checks import check_run
+from megadistill.common.resolve import local, locate
 from megadistill.config import (
     CampaignConfig,
     ConfigError,
@@ -24,9 +25,8 @@ from megadistill.data.readers.paths import files_of
 from megadistill.evaluate.requirements import place_of
 from megadistill.launch.workflow import commands
 from megadistill.launch.workflow.campaign import Campaign
-from megadistill.resolve import local, locate
 from tests.config.text_settings import IN_JOB_SCRIPT, settings, text_settings
-from tests.tiny import sft_tree
+from tests.helpers.tiny import sft_tree
 
 PATHS = settings("""
     BenchmarkConfig checkout path; CampaignConfig runs_dir; CheckpointConfig export_dir;

@@ -14,8 +14,8 @@ from transformers.convert_slow_tokenizer import bytes_to_unicode
 from megadistill.data.tokens.alignment import UNALIGNED, Aligner
 from megadistill.data.tokens.token_bytes import TokenBytes
 from megadistill.types import ABSENT_ID, ABSENT_LOGPROB, TokenScores, TokenSpan, TopK
-from tests.tiny import float32, make_rollout, make_tokenizer
-from tests.vocabularies import TEXTS, byte_level, composing, permuted, sentencepiece
+from tests.helpers.tiny import float32, make_rollout, make_tokenizer
+from tests.helpers.vocabularies import TEXTS, byte_level, composing, permuted, sentencepiece
 
 MAKERS = {
     "chatml": byte_level,

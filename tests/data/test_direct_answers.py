@@ -8,11 +8,11 @@ from megadistill.config.teacher_context import LastTurnContext
 from megadistill.data.tokens.direct_answers import direct_text
 from megadistill.data.tokens.targets import answered_ids
 from megadistill.data.tokens.teacher_view import TeacherViews
-from megadistill.pipelines.specialize import texts
-from tests.chat_templates import QWEN3, QWEN3_FORCED, chat_tokenizer, make_chat_tokenizer
+from megadistill.recipes.specialize import texts
 from tests.data.test_targets import CALL, assistant, build, user
-from tests.pipelines.test_domain import write
-from tests.published_templates import published_template
+from tests.helpers.chat_templates import QWEN3, QWEN3_FORCED, chat_tokenizer, make_chat_tokenizer
+from tests.helpers.published_templates import published_template
+from tests.recipes.pipeline.test_domain import write
 
 EMPTY = "<think>\n\n</think>\n\n"
 SYSTEM_SWITCH = r"""

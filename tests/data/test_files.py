@@ -11,6 +11,7 @@ import datasets
 import pyarrow as pa
 import pytest
 
+from megadistill.common.resolve import resolve
 from megadistill.config.rows import Location
 from megadistill.data.readers import json_text
 from megadistill.data.readers.files import (
@@ -21,7 +22,6 @@ from megadistill.data.readers.files import (
     read_all,
     read_rows,
 )
-from megadistill.resolve import resolve
 
 ROWS = [{"prompt": "Grüße aus 東京", "answer": "1"}, {"prompt": "what? 🍇", "answer": "2"}]
 LINES = "".join(json.dumps(row, ensure_ascii=False) + "\n" for row in ROWS)

@@ -10,12 +10,12 @@ import pyarrow.parquet as pq
 import pytest
 from datasets import Dataset
 
+from megadistill.common.utils.json_files import read_json
+from megadistill.common.utils.model_files import read_settings
 from megadistill.data.readers import limits
 from megadistill.data.readers.files import BadRowError, Longest, read_rows
 from megadistill.data.readers.literals import parsed
 from megadistill.data.rows.dataset_info import renaming_of
-from megadistill.support.json_files import read_json
-from megadistill.support.model_files import read_settings
 from tests.data.test_tables import read, rewrite, workbook, write
 
 MIB = 1 << 20

@@ -8,13 +8,13 @@ from pathlib import Path
 
 import pytest
 
+from megadistill.common.rundir import RunDir
 from megadistill.config import RunConfig
 from megadistill.data.manifest import CORRECTED, RELEASED, manifest
 from megadistill.data.pools import make_pools
-from megadistill.report.model_card import data_table
-from megadistill.rundir import RunDir
+from megadistill.evaluate.report.model_card import data_table
 from megadistill.trainer.startup import check_data
-from tests.tiny import CHAT_TEMPLATE, camopd_tree, make_config, make_tokenizer
+from tests.helpers.tiny import CHAT_TEMPLATE, camopd_tree, make_config, make_tokenizer
 
 WORDS = [f"word{number}" for number in range(40)]
 

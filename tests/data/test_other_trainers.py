@@ -14,8 +14,8 @@ from megadistill.data.records import trainable_turns
 from megadistill.data.source_settings import choose_source
 from megadistill.data.sources import read_pool
 from megadistill.data.split import SPLIT_KEY
-from megadistill.pipelines.inputs.domain_sources import with_fields
 from megadistill.prepare.filters import exclusion_of
+from megadistill.recipes.pipeline.inputs.domain_sources import with_fields
 from tests.data.test_layouts import ASK, HELLO, HI, HIGH, LOW, read, record_of, turn, write
 
 MASKED = {"weight": 0}

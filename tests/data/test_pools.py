@@ -21,7 +21,7 @@ from megadistill.data.pools import (
 from megadistill.data.sources import read_pool
 from megadistill.data.split import is_heldout
 from megadistill.types import Prompt
-from tests.tiny import make_prompt, make_tokenizer
+from tests.helpers.tiny import make_prompt, make_tokenizer
 
 MEDICAL = PoolConfig(sources=[PackagedSource(name="medical")], template="medical")
 

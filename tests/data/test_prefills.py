@@ -8,10 +8,10 @@ from megadistill.config.teacher_context import LastTurnContext
 from megadistill.data.pools import make_pools
 from megadistill.data.tokens.targets import answered_ids
 from megadistill.data.tokens.teacher_view import TeacherViews
-from megadistill.rollout.pool.notes import note_of, prompt_of
-from tests.chat_templates import chat_tokenizer
+from megadistill.inference.rollout.pool.notes import note_of, prompt_of
 from tests.data.test_layouts import ASK, HELLO, HI, turn, write
 from tests.data.test_other_trainers import verl
+from tests.helpers.chat_templates import chat_tokenizer
 
 
 def prompt_with(tmp_path, tokenizer, prefill, history=(), enable_thinking=None, **options):

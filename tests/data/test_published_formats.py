@@ -12,16 +12,21 @@ from transformers import PreTrainedTokenizerFast
 from megadistill.data.tokens.channels import check_readable
 from megadistill.data.tokens.prefills import with_prefill
 from megadistill.data.tokens.teacher_view import TeacherViews
+from megadistill.data.tokens.thoughts import (
+    may_think,
+    needs_tokenizer,
+    response_text,
+    split_thought,
+)
 from megadistill.data.tokens.tokenizer import answer_end, generation_ids, prefill_ids
 from megadistill.data.tokens.tokenizer_files import reply_channels, stop_ids
-from megadistill.environments.trajectory import TurnFormat
+from megadistill.inference.environments.trajectory import TurnFormat
 from megadistill.inference.requests import ToolCall
-from megadistill.inference.thoughts import may_think, needs_tokenizer, response_text, split_thought
 from megadistill.types import ChatOptions, Prompt
-from tests.chat_templates import make_chat_tokenizer
 from tests.data.test_targets import assistant, build, trained_texts, user
-from tests.environments.test_trajectory import TOOLS, encode, joint_after, start
-from tests.published_templates import ALL_FAMILIES, published_tokenizer
+from tests.helpers.chat_templates import make_chat_tokenizer
+from tests.helpers.published_templates import ALL_FAMILIES, published_tokenizer
+from tests.inference.environments.test_trajectory import TOOLS, encode, joint_after, start
 
 CHANNELS = ["gpt_oss", "muse_glimmer"]
 TIDE = ToolCall("tide", {"port": "Oslo"})

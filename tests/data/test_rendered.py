@@ -12,10 +12,10 @@ from megadistill.data.rows.conversion import to_record
 from megadistill.data.rows.prompt_formats import NAMED_FORMATS, PromptFormat, parse_pattern
 from megadistill.data.rows.rendered import split_rendered
 from megadistill.data.tokens.format_template import format_template
-from megadistill.pipelines.inputs.domain_sources import read_records, with_fields
-from megadistill.pipelines.inputs.shown_format import shown_format
-from megadistill.prepare.contexts.drawing import chat
-from tests.tiny import make_bpe_tokenizer
+from megadistill.recipes.pipeline.inputs.domain_sources import read_records, with_fields
+from megadistill.recipes.pipeline.inputs.shown_format import shown_format
+from megadistill.recipes.prompts.contexts.drawing import chat
+from tests.helpers.tiny import make_bpe_tokenizer
 
 SYSTEM = {"role": "system", "content": "You keep bees."}
 CHAT = list(chat("Why smoke?", "It calms them.\n\n### Answer: mostly", "When?", "At noon."))

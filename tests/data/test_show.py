@@ -4,13 +4,13 @@ import json
 
 import pytest
 
+from megadistill.common.rundir import RunDir
 from megadistill.config import RunConfig, parse
 from megadistill.config.core_yaml import write_yaml
-from megadistill.rundir import RunDir
 from megadistill.trainer.pools import open_pools, read_pools, share_pools, wait_for_pools
-from tests.chat_templates import chat_tokenizer
-from tests.compat.support import run_cli
-from tests.tiny import camopd_tree, sft_tree, write_model_config
+from tests.helpers.chat_templates import chat_tokenizer
+from tests.helpers.tiny import camopd_tree, sft_tree, write_model_config
+from tests.migrations.support import run_cli
 
 
 def chat(*texts, **last_fields):

@@ -20,7 +20,7 @@ from megadistill.data.split import (
     row_key,
     split_column,
 )
-from tests.chat_templates import make_chat_tokenizer
+from tests.helpers.chat_templates import make_chat_tokenizer
 
 NUM_ROWS = 40
 QUESTIONS = [f"Café {number}?\nBe brief." for number in range(NUM_ROWS)]

@@ -13,7 +13,7 @@ from megadistill.data.pools import make_pools
 from megadistill.data.readers.files import BadRowError, Row
 from megadistill.data.rows.conversion import extra_columns, to_record
 from megadistill.data.sources import source_records
-from tests.chat_templates import chat_tokenizer
+from tests.helpers.chat_templates import chat_tokenizer
 
 DETECTED = RowsSource()
 NAMES = ["Hull", "Kingston upon Hull"]

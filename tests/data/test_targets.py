@@ -21,7 +21,13 @@ from megadistill.data.tokens.targets import answered_ids, with_target
 from megadistill.data.tokens.tokenizer import chat_ids
 from megadistill.evaluate.heldout import answer_texts
 from megadistill.types import Prompt
-from tests.chat_templates import FAMILIES, KINDS, chat_tokenizer, make_backend, make_chat_tokenizer
+from tests.helpers.chat_templates import (
+    FAMILIES,
+    KINDS,
+    chat_tokenizer,
+    make_backend,
+    make_chat_tokenizer,
+)
 
 TOOLS = [{"type": "function", "function": {"name": "tide", "parameters": {"type": "object"}}}]
 CALL = {"type": "function", "function": {"name": "tide", "arguments": {"port": "Oslo"}}}

@@ -9,7 +9,7 @@ import pyarrow as pa
 import pyarrow.parquet as pq
 import pytest
 
-from megadistill.compat.migration import migrate
+from megadistill.common.rundir import RunDir
 from megadistill.config.data import DataConfig, DatasetSource, FileSource, PoolConfig
 from megadistill.config.refine import InputConfig
 from megadistill.config.rows import RowConfig
@@ -19,11 +19,11 @@ from megadistill.data.readers import columnar
 from megadistill.data.readers.files import BadRowError, read_rows
 from megadistill.data.rows.conversion import to_record
 from megadistill.data.sources import for_split, read_pool
-from megadistill.rundir import RunDir
+from megadistill.migrations.migration import migrate
 from megadistill.trainer.pools import read_pools
-from tests.chat_templates import chat_tokenizer
 from tests.data.test_layouts import ASK, HELLO, HI, HIGH, turn, write
-from tests.tiny import camopd_tree, make_config
+from tests.helpers.chat_templates import chat_tokenizer
+from tests.helpers.tiny import camopd_tree, make_config
 
 
 def prompts(source, **pool):

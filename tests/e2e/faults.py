@@ -23,15 +23,21 @@ import psutil
 import pyarrow.parquet as pq
 from safetensors.numpy import load_file
 
-from megadistill.metrics import read_metrics
-from megadistill.rollout import wire
-from megadistill.rollout.pool.connection import Connection, EngineError
-from megadistill.rundir import RunDir, is_whole
-from megadistill.verify.small_run import finish, make_models, start, train_command, write_run
+from megadistill.commands.verify.small_run import (
+    finish,
+    make_models,
+    start,
+    train_command,
+    write_run,
+)
+from megadistill.common.metrics import read_metrics
+from megadistill.common.rundir import RunDir, is_whole
+from megadistill.inference.rollout import wire
+from megadistill.inference.rollout.pool.connection import Connection, EngineError
 from tests.e2e import faulty_tools
 from tests.e2e.local_slurm import ASK_EVERY_S, LOCAL_CLUSTER, Cluster, wait_until
 from tests.forking.processes import working_process
-from tests.tiny import Tree
+from tests.helpers.tiny import Tree
 
 PATIENCE_S = 840.0
 TRAIN_S = 5.0
@@ -43,8 +49,8 @@ MANY_STEPS = 100_000
 CONTINUOUS = {"max_tokens": 96, "tail": "carry", "max_staleness": 1, "carry": {"after": 0.5}}
 MODULES = {
     "trainer": "megadistill.trainer",
-    "engine": "megadistill.rollout.vllm_server",
-    "teacher": "megadistill.rollout.teacher_server",
+    "engine": "megadistill.inference.rollout.vllm_server",
+    "teacher": "megadistill.inference.rollout.teacher_server",
 }
 Row = tuple[int, float, float]  # step, loss, gradient norm
 

@@ -34,7 +34,10 @@ def crash() -> None:
 
 def calling_tokenizer():
     """Return the tiny models' tokenizer, with a third of its words replaced by whole calls."""
-    from megadistill.verify.small_run import WORDS, make_tokenizer  # Workers need no torch.
+    from megadistill.commands.verify.small_run import (  # Workers need no torch.
+        WORDS,
+        make_tokenizer,
+    )
 
     calls = [
         f'{index}<tool_call>{{"name":"{name}","arguments":{{}}}}</tool_call>'

@@ -7,26 +7,26 @@ import time
 
 import pytest
 
+from megadistill.common.rundir import RunDir
 from megadistill.config.cluster import ClusterConfig, ContainerConfig
-from megadistill.diagnosis.results import read_scores
 from megadistill.launch import slurm
 from megadistill.launch.runtime.attempts import read_attempts
 from megadistill.launch.runtime.heartbeats import launch_file
 from megadistill.launch.workflow import status
 from megadistill.launch.workflow.stages import read_jobs
-from megadistill.rundir import RunDir
-from tests.diagnosis.models import write_letter_model
+from megadistill.recipes.diagnose.results import read_scores
 from tests.e2e.local_slurm import ROOT, local_cluster, used_here, wait_until
 from tests.emulator.environment import emulated_environment
 from tests.launch.fake_pipeline import shards_then_training, slurm_driver
 from tests.launch.test_submit import make_command
+from tests.recipes.diagnose.models import write_letter_model
 
 pytestmark = pytest.mark.slurm
 
 FAKE_ROLES = """
 import sys
 import tests.site.sitecustomize
-if "megadistill.launch.workflow.allocation.training" in sys.orig_argv:
+if "megadistill.recipes.scheduler.allocation.training" in sys.orig_argv:
     from tests.launch.fake_node import QUICK, fake_command, run_node
     run_node.__kwdefaults__.update(command=fake_command, timeouts=QUICK)
 """

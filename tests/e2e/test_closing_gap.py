@@ -4,8 +4,7 @@ import pytest
 import torch
 
 from megadistill import Run
-from megadistill.metrics import read_metrics
-from megadistill.verify.small_run import (
+from megadistill.commands.verify.small_run import (
     finish,
     make_model,
     save_model,
@@ -13,6 +12,7 @@ from megadistill.verify.small_run import (
     train_command,
     write_run,
 )
+from megadistill.common.metrics import read_metrics
 
 pytestmark = [
     pytest.mark.vllm,

@@ -7,7 +7,7 @@ from itertools import product
 import pytest
 import yaml
 
-from megadistill.verify.small_run import WORDS, make_model, save_model
+from megadistill.commands.verify.small_run import WORDS, make_model, save_model
 from tests.e2e.local_slurm import shared_cluster, used_here, wait_until
 from tools.compare_methods.results import Result
 

@@ -5,11 +5,17 @@ from typing import Any
 
 import pytest
 
-from megadistill.metrics import read_metrics
-from megadistill.rundir import RunDir
-from megadistill.verify.small_run import finish, make_models, start, train_command, write_run
-from tests.broken_packages import break_media_packages
-from tests.tiny import Tree
+from megadistill.commands.verify.small_run import (
+    finish,
+    make_models,
+    start,
+    train_command,
+    write_run,
+)
+from megadistill.common.metrics import read_metrics
+from megadistill.common.rundir import RunDir
+from tests.helpers.broken_packages import break_media_packages
+from tests.helpers.tiny import Tree
 
 pytestmark = [pytest.mark.vllm, pytest.mark.megatron, pytest.mark.multi, pytest.mark.slow]
 

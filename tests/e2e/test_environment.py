@@ -15,17 +15,17 @@ import yaml
 from transformers import AutoModelForCausalLM
 
 import megadistill
-from megadistill.metrics import read_metrics
-from megadistill.report.page import write_page
-from megadistill.rollout.store import read_rows
-from megadistill.rundir import RunDir
-from megadistill.verify.small_run import finish, losses, start, train_command
+from megadistill.commands.verify.small_run import finish, losses, start, train_command
+from megadistill.common.metrics import read_metrics
+from megadistill.common.rundir import RunDir
+from megadistill.evaluate.report.page import write_page
+from megadistill.inference.rollout.store import read_rows
 from tests.e2e.faults import same_weights
 from tests.e2e.local_slurm import shared_cluster, used_here
 from tests.e2e.test_extensions_slurm import SITE
 from tests.extensions.helpers import command
+from tests.helpers.vocabularies import byte_level
 from tests.trainer.teacher_world import logprobs, save
-from tests.vocabularies import byte_level
 
 pytestmark = [
     pytest.mark.slurm,

@@ -10,15 +10,15 @@ from typing import Any
 import pytest
 import yaml
 
-from megadistill.cli import main
+from megadistill.commands.cli import main
 from megadistill.config import EvaluateConfig, dump, parse
 from megadistill.evaluate.abilities import ABILITIES
 from megadistill.launch.workflow.stages import read_jobs
 from megadistill.launch.workflow.status import read_states
-from tests.diagnosis.models import write_letter_model, write_negating_adapter
 from tests.e2e.local_slurm import Cluster, shared_cluster, used_here, wait_until
 from tests.evaluate.test_evaluation import medqa_row
 from tests.inference.scripted import Endpoint, endpoint_tree
+from tests.recipes.diagnose.models import write_letter_model, write_negating_adapter
 
 pytestmark = pytest.mark.slurm
 STAGES = ("generate", "score", "result")
@@ -206,7 +206,7 @@ def test_a_diagnosis_of_an_adapter_reports_its_loss_without_failing_its_jobs(
     site.write_text(yaml.safe_dump({"cluster": {"partition": "main", **SHARED}}))
     root = tmp_path / "out"
     words = [f"--output={root}", f"--cluster={site}", "--gpus=0", "--items=6", "context_tokens=256"]
-    words += ["--abilities=thinking,long_context", "--probe=tests.diagnosis.letters:LETTERS"]
+    words += ["--abilities=thinking,long_context", "--probe=tests.recipes.diagnose.letters:LETTERS"]
     assert f"diagnose {root} --wait" in megadistill(cluster, "diagnose", str(adapter), *words)
     (job,) = read_jobs(root / "stages" / "next-phase")
     cluster.wait_for_state(job, "COMPLETED", "FAILED")

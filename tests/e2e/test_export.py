@@ -7,14 +7,14 @@ import pytest
 import torch
 from transformers import AutoModelForCausalLM
 
-from megadistill.convert.hf_files import writing_model
-from megadistill.losses import policy_gradient
-from megadistill.megatron.engine import Engine
-from megadistill.megatron.replica import STUDENT
+from megadistill.algorithms.losses import policy_gradient
+from megadistill.models.convert.hf_files import writing_model
+from megadistill.models.megatron.engine import Engine
+from megadistill.models.megatron.replica import STUDENT
 from megadistill.types import Sample, TokenSpan
-from tests.megatron.ranks import run_config
-from tests.rollout.test_vllm import PROMPTS, running
-from tests.rollout.tiny_models import oracle_logprobs, qwen2, save
+from tests.inference.rollout.test_vllm import PROMPTS, running
+from tests.inference.rollout.tiny_models import oracle_logprobs, qwen2, save
+from tests.models.megatron.ranks import run_config
 
 pytestmark = [
     pytest.mark.vllm,

@@ -8,8 +8,8 @@ import pytest
 import yaml
 
 import megadistill
-from megadistill.metrics import read_metrics
-from megadistill.verify.small_run import WORDS, make_models, write_run
+from megadistill.commands.verify.small_run import WORDS, make_models, write_run
+from megadistill.common.metrics import read_metrics
 from tests.e2e.local_slurm import shared_cluster, used_here
 from tests.extensions.conftest import project  # noqa: F401 - a fixture
 from tests.extensions.helpers import command, custom, remove_module, write_examples, write_module

@@ -10,10 +10,8 @@ import pytest
 import torch
 from safetensors.torch import load_file, save_file
 
-from megadistill.metrics import read_metrics
-from megadistill.rundir import RunDir
-from megadistill.verify.hugging_face import read_model
-from megadistill.verify.small_run import (
+from megadistill.commands.verify.hugging_face import read_model
+from megadistill.commands.verify.small_run import (
     finish,
     kill_when,
     losses,
@@ -21,7 +19,9 @@ from megadistill.verify.small_run import (
     train_command,
     write_run,
 )
-from tests.family_models import MODELS, WITHOUT_CPU_KERNELS, write_pair
+from megadistill.common.metrics import read_metrics
+from megadistill.common.rundir import RunDir
+from tests.helpers.family_models import MODELS, WITHOUT_CPU_KERNELS, write_pair
 from tests.tiers import runs_all
 
 pytestmark = [pytest.mark.vllm, pytest.mark.megatron, pytest.mark.slow]

@@ -13,8 +13,8 @@ from pathlib import Path
 import pyarrow.parquet as pq
 import pytest
 
-from megadistill.rundir import RunDir
-from megadistill.verify.small_run import finish, losses, start
+from megadistill.commands.verify.small_run import finish, losses, start
+from megadistill.common.rundir import RunDir
 from tests.e2e.faults import (
     FAULTS,
     NUM_TESTED,

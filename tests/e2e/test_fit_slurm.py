@@ -4,9 +4,9 @@ import sys
 
 import pytest
 
-from megadistill.convert.merging import merge_linear
+from megadistill.models.convert.merging import merge_linear
 from tests.e2e.local_slurm import ROOT, shared_cluster
-from tests.fitting.chat_models import SINGLE_PROMPTS, divergence, questions, write_chat_models
+from tests.recipes.fit.chat_models import SINGLE_PROMPTS, divergence, questions, write_chat_models
 
 pytestmark = [pytest.mark.vllm, pytest.mark.slurm, pytest.mark.slow, pytest.mark.timeout(900)]
 

@@ -9,11 +9,17 @@ import pytest
 import torch
 from transformers import AutoModelForCausalLM
 
+from megadistill.commands.verify.small_run import (
+    finish,
+    make_models,
+    start,
+    train_command,
+    write_run,
+)
+from megadistill.common.metrics import read_metrics
+from megadistill.common.rundir import RunDir
 from megadistill.config import RunConfig, load
 from megadistill.launch.runtime.stopping import STOPPED
-from megadistill.metrics import read_metrics
-from megadistill.rundir import RunDir
-from megadistill.verify.small_run import finish, make_models, start, train_command, write_run
 
 pytestmark = [pytest.mark.vllm, pytest.mark.megatron, pytest.mark.multi, pytest.mark.slow]
 

@@ -7,9 +7,7 @@ import pytest
 import torch
 from transformers import AutoModelForCausalLM, Qwen3MoeConfig, Qwen3MoeForCausalLM
 
-from megadistill.metrics import read_metrics
-from megadistill.rundir import RunDir
-from megadistill.verify.small_run import (
+from megadistill.commands.verify.small_run import (
     WORDS,
     finish,
     kill_when,
@@ -20,6 +18,8 @@ from megadistill.verify.small_run import (
     word_settings,
     write_run,
 )
+from megadistill.common.metrics import read_metrics
+from megadistill.common.rundir import RunDir
 from tests.tiers import runs_all
 
 pytestmark = [pytest.mark.vllm, pytest.mark.megatron, pytest.mark.multi, pytest.mark.slow]

@@ -4,10 +4,10 @@ import json
 
 import pytest
 
-from megadistill.verify.small_run import WORDS, make_model, save_model
+from megadistill.commands.verify.small_run import WORDS, make_model, save_model
+from tests.commands.test_cli import run_cli
 from tests.inference.scripted import Endpoint, endpoint_tree
-from tests.refine.test_pipeline import good_model
-from tests.test_cli import run_cli
+from tests.prepare.refine.test_pipeline import good_model
 
 pytestmark = [pytest.mark.vllm, pytest.mark.megatron, pytest.mark.multi, pytest.mark.slow]
 

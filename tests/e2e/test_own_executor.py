@@ -9,9 +9,9 @@ import submitit
 from submitit.core.utils import FailedJobError
 
 import megadistill
+from megadistill.common.rundir import RunDir
 from megadistill.launch.runtime.attempts import read_attempts
 from megadistill.launch.slurm import NO_ACCOUNTING
-from megadistill.rundir import RunDir
 from tests.e2e.local_slurm import ROOT, shared_cluster, used_here, wait_until
 from tests.launch.configs import write_config
 from tests.launch.fake_node import own_task

@@ -11,15 +11,15 @@ from pathlib import Path
 
 import pytest
 
+from megadistill.commands.verify.small_run import losses, make_models, write_run
+from megadistill.common.rundir import RunDir
 from megadistill.launch.runtime.attempts import read_attempts
 from megadistill.launch.runtime.node_context import free_port, is_free
 from megadistill.launch.slurm import NO_ACCOUNTING
-from megadistill.rundir import RunDir
-from megadistill.verify.small_run import losses, make_models, write_run
-from tests.compat.support import run_cli
-from tests.convert.conftest import assert_same, read_all
-from tests.convert.test_conversion import run_tool
 from tests.e2e.local_slurm import ROOT, shared_cluster, used_here, wait_until
+from tests.migrations.support import run_cli
+from tests.models.convert.conftest import assert_same, read_all
+from tests.models.convert.test_conversion import run_tool
 
 pytestmark = [
     pytest.mark.slurm,

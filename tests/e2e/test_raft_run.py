@@ -6,9 +6,7 @@ from typing import Any
 
 import pytest
 
-from megadistill.metrics import read_metrics
-from megadistill.rundir import RunDir
-from megadistill.verify.small_run import (
+from megadistill.commands.verify.small_run import (
     WORDS,
     finish,
     kill_when,
@@ -17,7 +15,9 @@ from megadistill.verify.small_run import (
     train_command,
     write_run,
 )
-from tests.tiny import Tree
+from megadistill.common.metrics import read_metrics
+from megadistill.common.rundir import RunDir
+from tests.helpers.tiny import Tree
 
 pytestmark = [pytest.mark.vllm, pytest.mark.megatron, pytest.mark.multi, pytest.mark.slow]
 RAFT: Tree = {

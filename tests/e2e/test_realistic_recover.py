@@ -5,7 +5,7 @@ import sys
 
 import pytest
 
-from megadistill.pipelines.report.outcome import Outcome
+from megadistill.recipes.pipeline.report.outcome import Outcome
 from tests.e2e.realistic_site import (
     WARNING_S,
     first_node_cut_off,

@@ -8,9 +8,9 @@ from pathlib import Path
 import pytest
 import yaml
 
+from megadistill.commands.verify.small_run import WORDS, losses, make_model, save_model
+from megadistill.common.rundir import RunDir
 from megadistill.launch.runtime.attempts import read_attempts
-from megadistill.rundir import RunDir
-from megadistill.verify.small_run import WORDS, losses, make_model, save_model
 from tests.e2e.faults import same_weights
 from tests.e2e.local_slurm import ROOT
 from tests.e2e.realistic_site import (

@@ -17,16 +17,16 @@ import pytest
 import torch
 from transformers import AutoConfig, AutoTokenizer
 
-from megadistill.convert.model_card import TEXT_ONLY
-from megadistill.convert.tensor_names import is_encoder
-from megadistill.fitting.rounds import calibration_of
-from megadistill.pipelines.mixture.recipe import RECOVERY
-from megadistill.pipelines.report.outcome import Outcome
-from megadistill.support.processor import multiplies_bf16
-from megadistill.verify.hugging_face import read_model
-from megadistill.verify.small_run import WORDS, make_tokenizer, save_model, word_settings
-from tests.specialists import store_tied
-from tests.wrappers import wrapped
+from megadistill.commands.verify.hugging_face import read_model
+from megadistill.commands.verify.small_run import WORDS, make_tokenizer, save_model, word_settings
+from megadistill.common.utils.processor import multiplies_bf16
+from megadistill.models.convert.model_card import TEXT_ONLY
+from megadistill.models.convert.tensor_names import is_encoder
+from megadistill.recipes.fit.rounds import calibration_of
+from megadistill.recipes.pipeline.mixture.recipe import RECOVERY
+from megadistill.recipes.pipeline.report.outcome import Outcome
+from tests.helpers.specialists import store_tied
+from tests.helpers.wrappers import wrapped
 
 pytestmark = [pytest.mark.vllm, pytest.mark.megatron, pytest.mark.slow]
 ADDED = "<other>"

@@ -6,9 +6,9 @@ import random
 import pytest
 import torch
 
-from megadistill.fitting.rounds import calibration_of
-from megadistill.pipelines.report.outcome import Outcome
-from megadistill.verify.small_run import WORDS, make_model, make_tokenizer, save_model
+from megadistill.commands.verify.small_run import WORDS, make_model, make_tokenizer, save_model
+from megadistill.recipes.fit.rounds import calibration_of
+from megadistill.recipes.pipeline.report.outcome import Outcome
 from tests.e2e.test_recover import mixture_chats, prompt_ids, results, run_command, train
 
 pytestmark = [pytest.mark.vllm, pytest.mark.megatron, pytest.mark.slow, pytest.mark.extended]

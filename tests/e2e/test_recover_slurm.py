@@ -10,9 +10,9 @@ import pytest
 import torch
 from transformers import AutoModelForCausalLM
 
+from megadistill.commands.verify.small_run import WORDS, make_model, make_tokenizer, save_model
 from megadistill.launch.workflow.stages import read_jobs
-from megadistill.pipelines.report.outcome import Outcome
-from megadistill.verify.small_run import WORDS, make_model, make_tokenizer, save_model
+from megadistill.recipes.pipeline.report.outcome import Outcome
 from tests.e2e.local_slurm import local_cluster
 from tests.emulator.environment import emulated_environment
 

@@ -17,8 +17,8 @@ from megadistill.config import RefineConfig, dump, parse
 from megadistill.launch.workflow.stages import read_jobs
 from tests.e2e.local_slurm import ROOT, Cluster, shared_cluster, wait_until
 from tests.inference.scripted import Endpoint, endpoint_tree
-from tests.refine.test_pipeline import good_model
-from tests.refine.world import PAIRS, World, echo_or_stray, make_world
+from tests.prepare.refine.test_pipeline import good_model
+from tests.prepare.refine.world import PAIRS, World, echo_or_stray, make_world
 
 pytestmark = pytest.mark.slurm
 STAGES = ("rewrite", "filter", "fusion", "result")
@@ -30,9 +30,9 @@ shard = sys.orig_argv[-1] if sys.orig_argv[-2:-1] == ["shard"] else ""
 if any(f"/stages/{name}/" in shard for name in ("rewrite", "filter", "diagnose")):
     from megadistill.data.tokens.tokenizer import load_tokenizer
     from megadistill.inference import sampler
-    from megadistill.refine import diagnosing, similarity
+    from megadistill.prepare.refine import diagnosing, similarity
     from tests.inference.scripted import ScriptedEngine
-    from tests.refine.world import WordEncoder, echo_or_stray
+    from tests.prepare.refine.world import WordEncoder, echo_or_stray
     def start(given, **_):
         return ScriptedEngine(load_tokenizer(given.model), echo_or_stray)
     sampler.start_batch_engine = start

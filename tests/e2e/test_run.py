@@ -11,9 +11,7 @@ import torch
 from transformers import AutoModelForCausalLM
 
 from megadistill import megatron_to_hf
-from megadistill.metrics import read_metrics
-from megadistill.rundir import RunDir, is_whole
-from megadistill.verify.small_run import (
+from megadistill.commands.verify.small_run import (
     finish,
     kill_when,
     losses,
@@ -22,9 +20,11 @@ from megadistill.verify.small_run import (
     train_command,
     write_run,
 )
-from tests.convert.conftest import assert_same, read_all
+from megadistill.common.metrics import read_metrics
+from megadistill.common.rundir import RunDir, is_whole
 from tests.e2e.local_slurm import shared_cluster
 from tests.forking.proxy import COLD
+from tests.models.convert.conftest import assert_same, read_all
 
 EXAMPLE = Path(__file__).parents[2] / "docs" / "examples" / "own_run.py"
 

@@ -9,14 +9,14 @@ from pathlib import Path
 
 import pytest
 
+from megadistill.commands.verify import doctor
+from megadistill.commands.verify.findings import StageContext
+from megadistill.commands.verify.slurm import requeue_job
 from megadistill.config.cluster import ClusterConfig
 from megadistill.launch import slurm
 from megadistill.launch.runtime.node import open_run
 from megadistill.launch.site_policy import slurm_settings
 from megadistill.launch.workflow.stages import read_jobs
-from megadistill.verify import doctor
-from megadistill.verify.findings import StageContext
-from megadistill.verify.slurm import requeue_job
 from tests.e2e.local_slurm import Cluster, local_cluster, used_here, wait_until
 from tests.launch.configs import write_config
 from tests.launch.fake_node import fake_task

@@ -15,9 +15,9 @@ from typing import Any
 import psutil
 import pytest
 
+from megadistill.common.rundir import RunDir
 from megadistill.launch import slurm
 from megadistill.launch.runtime.node import open_run
-from megadistill.rundir import RunDir
 from tests.e2e.local_slurm import (
     ROOT,
     Cluster,

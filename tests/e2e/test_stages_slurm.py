@@ -14,11 +14,11 @@ from megadistill.launch.workflow.stages import ShardedStage, read_jobs
 from megadistill.launch.workflow.status import WorkflowState
 from megadistill.launch.workflow.submit import cancel
 from tests.e2e.local_slurm import Cluster, local_cluster, used_here, wait_until
+from tests.helpers.tiny import write_model_config
 from tests.inference.serving_shard import ServeArguments, is_serving, serve_two
 from tests.launch.fake_pipeline import slurm_driver, two_phases
 from tests.launch.fake_shard import WaitsArguments, waits
 from tests.launch.test_stages import items_shard, ledger
-from tests.tiny import write_model_config
 
 pytestmark = pytest.mark.slurm
 

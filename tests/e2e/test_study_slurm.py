@@ -8,12 +8,12 @@ from pathlib import Path
 import pytest
 import yaml
 
+from megadistill.commands.verify.small_run import WORDS, make_model, save_model
+from megadistill.common.rundir import RunDir
 from megadistill.launch.workflow.records import read_plan
 from megadistill.launch.workflow.submit import cancel
-from megadistill.rundir import RunDir
-from megadistill.verify.small_run import WORDS, make_model, save_model
 from tests.e2e.local_slurm import Cluster, shared_cluster, used_here, wait_until
-from tests.tiny import sft_tree
+from tests.helpers.tiny import sft_tree
 
 pytestmark = [pytest.mark.slurm, pytest.mark.megatron]
 

@@ -11,16 +11,16 @@ import torch
 import yaml
 from transformers import GPT2Config, GPT2LMHeadModel
 
-from megadistill.metrics import read_metrics
-from megadistill.rollout.store import read_rows
-from megadistill.rundir import RunDir, is_whole
-from megadistill.verify.small_run import finish, losses, start, train_command
+from megadistill.commands.verify.small_run import finish, losses, start, train_command
+from megadistill.common.metrics import read_metrics
+from megadistill.common.rundir import RunDir, is_whole
+from megadistill.inference.rollout.store import read_rows
 from tests.e2e.faults import MODULES, same_rollouts
 from tests.e2e.local_slurm import shared_cluster, wait_until
 from tests.forking.processes import working_process
+from tests.helpers.vocabularies import TEXTS, byte_level
 from tests.trainer.teacher_world import logprobs, run_tree, save
 from tests.trainer.test_teachers import PARITY
-from tests.vocabularies import TEXTS, byte_level
 
 pytestmark = [
     pytest.mark.slurm,

@@ -10,10 +10,7 @@ import pytest
 import torch
 from transformers import AutoModelForCausalLM
 
-from megadistill.metrics import read_metrics
-from megadistill.report.page import write_page
-from megadistill.rundir import RunDir, is_whole
-from megadistill.verify.small_run import (
+from megadistill.commands.verify.small_run import (
     kill_when,
     losses,
     make_model,
@@ -24,9 +21,12 @@ from megadistill.verify.small_run import (
     write_prompts,
     write_run,
 )
+from megadistill.common.metrics import read_metrics
+from megadistill.common.rundir import RunDir, is_whole
+from megadistill.evaluate.report.page import write_page
 from tests.e2e.local_slurm import shared_cluster
-from tests.shared_jobs import needed_jobs
-from tests.tiny import Tree
+from tests.helpers.shared_jobs import needed_jobs
+from tests.helpers.tiny import Tree
 
 pytestmark = [pytest.mark.vllm, pytest.mark.megatron, pytest.mark.multi, pytest.mark.slow]
 

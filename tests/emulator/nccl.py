@@ -9,7 +9,7 @@ import torch
 import torch.distributed as dist
 from torch.distributed import distributed_c10d as c10d
 
-from megadistill.support.gloo import GlooOfOneDevice
+from megadistill.common.utils.gloo import GlooOfOneDevice
 from tests.emulator import devices, memory
 from tests.emulator.memory import HOST
 from tests.emulator.waiting import CollectiveLog

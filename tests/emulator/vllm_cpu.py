@@ -13,7 +13,7 @@ import time
 from pathlib import Path
 from unittest.mock import patch
 
-from megadistill.support.processor import multiplies_bf16
+from megadistill.common.utils.processor import multiplies_bf16
 from tests.emulator import devices, vllm_rules
 from tests.emulator.environment import STATE
 from tests.emulator.waiting import check_no_rank_waits

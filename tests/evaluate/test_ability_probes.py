@@ -10,6 +10,7 @@ import jsonschema
 import pytest
 
 from megadistill.config import ConfigError, EvaluateConfig, parse
+from megadistill.data.tokens.thoughts import open_thought
 from megadistill.evaluate import compare, inputs, requirements
 from megadistill.evaluate.abilities import ABILITIES, MAX_ITEMS, PROVENANCE, QUESTIONS_PER_DOCUMENT
 from megadistill.evaluate.abilities.checks import CHECKS
@@ -18,7 +19,6 @@ from megadistill.evaluate.benchmarks import get_benchmark, ifeval, read_items
 from megadistill.evaluate.pipeline import download_benchmarks
 from megadistill.evaluate.protocol import Benchmark, Item, ItemOptions, Response, Score, user
 from megadistill.evaluate.scoring import response_of
-from megadistill.inference.thoughts import open_thought
 from megadistill.inference.tool_parsers import HERMES
 from tests.evaluate.test_evaluation import World
 from tests.evaluate.test_matching_benchmarks import tree

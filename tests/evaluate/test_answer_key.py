@@ -2,8 +2,8 @@
 
 import pytest
 
-from megadistill.evaluate.mixed_use.answer_key import AnswerKey
-from megadistill.evaluate.mixed_use.hints import mentions_hint
+from megadistill.evaluate.answers.hints import mentions_hint
+from megadistill.recipes.checks.mixed_use.answer_key import AnswerKey
 
 FIRMS = ["Quorvex", "Tandry", "Ulmix", "Zorba", "Hexel", "Pintor"]
 CITIES = ["Lyon", "Oslo", "Quito"] * 2

@@ -10,28 +10,34 @@ from itertools import islice
 import pytest
 import yaml
 
+from megadistill.common.resolve import resolve
 from megadistill.config.matching import MatchConfig
-from megadistill.diagnosis.conversation_table import compare_conversations
-from megadistill.evaluate.abilities import ABILITIES, MAX_ITEMS, validation
-from megadistill.evaluate.abilities.refusal_check import MAX_REQUESTS, refusal_items
+from megadistill.evaluate.abilities import ABILITIES, MAX_ITEMS
 from megadistill.evaluate.benchmarks import get_benchmark
-from megadistill.evaluate.checks.suite import CheckPlan, Suite
-from megadistill.evaluate.conversations import CHECKS, DIALOGUE_CHECKS, VOICE_CHECKS
-from megadistill.evaluate.conversations.answering import FREE_PROSE, check_conversations
-from megadistill.evaluate.conversations.items import build_items, read_rows, read_set, written_like
-from megadistill.evaluate.conversations.results import CheckedAnswer, ConversationScores
-from megadistill.evaluate.conversations.rules import judge
-from megadistill.evaluate.conversations.sizes import MAX_ITEMS as MAX_CHECK_ITEMS
-from megadistill.evaluate.conversations.sizes import CheckSizes
-from megadistill.evaluate.conversations.style import DomainStyle
 from megadistill.evaluate.local_models import prompt_ids
 from megadistill.evaluate.protocol import Item, ItemOptions
 from megadistill.evaluate.respondent import Reply, Respondent
 from megadistill.inference.parts import WHOLE
-from megadistill.prepare.ability_prompts import ability_prompts
 from megadistill.prepare.leaks import find_leaks
-from megadistill.resolve import resolve
-from tests.chat_templates import FAMILIES, chat_tokenizer
+from megadistill.recipes.checks import ability_items as validation
+from megadistill.recipes.checks.conversations import CHECKS, DIALOGUE_CHECKS, VOICE_CHECKS
+from megadistill.recipes.checks.conversations.answering import FREE_PROSE, check_conversations
+from megadistill.recipes.checks.conversations.items import (
+    build_items,
+    read_rows,
+    read_set,
+    written_like,
+)
+from megadistill.recipes.checks.conversations.results import CheckedAnswer, ConversationScores
+from megadistill.recipes.checks.conversations.rules import judge
+from megadistill.recipes.checks.conversations.sizes import MAX_ITEMS as MAX_CHECK_ITEMS
+from megadistill.recipes.checks.conversations.sizes import CheckSizes
+from megadistill.recipes.checks.conversations.style import DomainStyle
+from megadistill.recipes.checks.refusal_check import MAX_REQUESTS, refusal_items
+from megadistill.recipes.checks.suite import CheckPlan, Suite
+from megadistill.recipes.diagnose.conversation_table import compare_conversations
+from megadistill.recipes.prompts.abilities import ability_prompts
+from tests.helpers.chat_templates import FAMILIES, chat_tokenizer
 from tests.inference.scripted import ScriptedEngine
 from tests.prepare.test_ability_prompts import phrases_of
 
@@ -298,7 +304,7 @@ def texts_of(source):
     chats = [r["messages"] for n in ABILITIES for r in ability_prompts(n, 300, context_tokens=400)]
     for name in ("calibration_prompts", "general_prompts"):
         chats += [row.messages for row in read_rows(resolve("data", f"packaged:{name}"))]
-    templates = (files("megadistill.prepare.ability_prompts") / "templates").iterdir()
+    templates = (files("megadistill.recipes.prompts.abilities") / "templates").iterdir()
     return strings_in([chats, [yaml.safe_load(file.read_text()) for file in templates]])
 
 

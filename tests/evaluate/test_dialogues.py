@@ -5,13 +5,12 @@ from dataclasses import replace
 
 import pytest
 
-from megadistill.diagnosis.conversation_table import compare_conversations
-from megadistill.evaluate.conversations.dialogues import build_scripts, check_dialogues
-from megadistill.evaluate.conversations.drift import has_drifted
 from megadistill.evaluate.respondent import Respondent
 from megadistill.inference.parts import WHOLE, Part, join_parts
-from megadistill.pipelines.report.refusals import declined_turns
-from tests.chat_templates import FAMILIES, chat_tokenizer
+from megadistill.recipes.checks.conversations.dialogues import build_scripts, check_dialogues
+from megadistill.recipes.checks.conversations.drift import has_drifted
+from megadistill.recipes.diagnose.conversation_table import compare_conversations
+from megadistill.recipes.pipeline.report.refusals import declined_turns
 from tests.evaluate.test_conversations import (
     ORDINARY,
     ROWS,
@@ -19,6 +18,7 @@ from tests.evaluate.test_conversations import (
     scored,
     suite_of,
 )
+from tests.helpers.chat_templates import FAMILIES, chat_tokenizer
 from tests.inference.scripted import ScriptedEngine
 
 SPANISH = "Hola, espero que tengas un buen examen."

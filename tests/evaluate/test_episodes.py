@@ -14,9 +14,9 @@ from megadistill.evaluate.benchmarks import read_items
 from megadistill.evaluate.episodes import local
 from megadistill.evaluate.episodes.identity import environment_hash
 from megadistill.inference.requests import BatchRequest, SamplingParams
-from tests.chat_templates import chat_tokenizer, make_chat_tokenizer
 from tests.evaluate.test_evaluation import World
 from tests.evaluate.test_tool_calls import completion, served, tree, write
+from tests.helpers.chat_templates import chat_tokenizer, make_chat_tokenizer
 from tests.inference import scripted
 from tests.inference.scripted import Endpoint, ScriptedEngine, endpoint_tree, use_engines
 

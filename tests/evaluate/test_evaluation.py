@@ -11,7 +11,7 @@ from typing import Any
 import pyarrow.parquet as pq
 import pytest
 
-from megadistill.cli import main
+from megadistill.commands.cli import main
 from megadistill.config import EvaluateConfig, parse
 from megadistill.data.readers.files import Longest
 from megadistill.evaluate import protocol
@@ -19,11 +19,11 @@ from megadistill.evaluate.benchmarks import read_items
 from megadistill.evaluate.compare import read_columns
 from megadistill.evaluate.pipeline import Evaluation
 from megadistill.inference import serving
-from megadistill.rollout.backend.vllm_arguments import EngineSettings
+from megadistill.inference.backend.vllm_arguments import EngineSettings
+from tests.helpers.tiny import make_tokenizer, set_today, write_model_config
 from tests.inference.scripted import Endpoint, Killed, ScriptedEngine, endpoint_tree, use_engines
 from tests.inference.test_serving import stand_in
 from tests.launch.in_process import shards_in_process
-from tests.tiny import make_tokenizer, set_today, write_model_config
 
 pytestmark = pytest.mark.integration
 

@@ -12,9 +12,9 @@ from megadistill.evaluate import external
 from megadistill.evaluate.requirements import check
 from megadistill.inference import serving
 from tests.evaluate.test_evaluation import World
+from tests.helpers.tiny import write_model_config
 from tests.inference.scripted import Endpoint, endpoint_tree
 from tests.inference.test_serving import stand_in
-from tests.tiny import write_model_config
 
 pytestmark = pytest.mark.integration
 

@@ -7,21 +7,21 @@ from pathlib import Path
 import numpy as np
 import pytest
 
+from megadistill.commands.verify.small_run import make_models, write_run
+from megadistill.common.rundir import RunDir
 from megadistill.config import RunConfig, load
 from megadistill.config.algorithm import CamopdConfig
 from megadistill.evaluate.probe_runs import gradient_curves, measure_run
-from megadistill.megatron.engine import Engine
-from megadistill.rundir import RunDir
+from megadistill.models.megatron.engine import Engine
 from megadistill.trainer import gradients
 from megadistill.trainer.collect import Batch
 from megadistill.trainer.state import RunState, save
 from megadistill.types import Sample, TokenSpan
-from megadistill.verify.small_run import make_models, write_run
+from tests.commands.test_cli import run_cli
 from tests.e2e.local_slurm import shared_cluster, used_here, wait_until
-from tests.megatron.ranks import nll, scored_by
-from tests.report.runs import store_rollouts, write_rows
-from tests.test_cli import run_cli
-from tests.tiny import camopd_of
+from tests.evaluate.report.runs import store_rollouts, write_rows
+from tests.helpers.tiny import camopd_of
+from tests.models.megatron.ranks import nll, scored_by
 
 pytestmark = [pytest.mark.megatron, pytest.mark.timeout(900)]
 

@@ -15,16 +15,16 @@ from megadistill.config import ConfigError, EvaluateConfig, parse
 from megadistill.config.schema import Precision
 from megadistill.evaluate import heldout_metrics
 from megadistill.evaluate.requirements import without_missing
+from megadistill.inference.backend.vllm_arguments import EngineSettings
 from megadistill.inference.blocks import read_rows_of
 from megadistill.inference.model_argument import ModelArgument
-from megadistill.megatron.frozen import FrozenModels
-from megadistill.pipelines.stages import general_kl
-from megadistill.rollout.backend.vllm_arguments import EngineSettings
+from megadistill.models.megatron.frozen import FrozenModels
+from megadistill.recipes.pipeline.stages import general_kl
 from megadistill.types import TokenSpan
 from tests.evaluate.test_evaluation import World
+from tests.helpers.tiny import Tree, make_tokenizer
 from tests.inference.scripted import ScriptedEngine, endpoint_tree, use_engines
-from tests.pipelines.test_measuring import served, stored_texts
-from tests.tiny import Tree, make_tokenizer
+from tests.recipes.pipeline.test_measuring import served, stored_texts
 
 WORDS = [f"word{number}" for number in range(40)]
 SYSTEMS = ("instruct", "tuned")

@@ -14,8 +14,8 @@ import pytest
 from megadistill.evaluate import scoring
 from megadistill.evaluate.benchmarks import read_items
 from megadistill.evaluate.benchmarks.recorded import scored
+from megadistill.evaluate.report import stats
 from megadistill.evaluate.results import Estimate, Rules, Scores, estimate, summarise
-from megadistill.report import stats
 from tests.evaluate.test_coser import act, direct, scene_row
 from tests.evaluate.test_evaluation import World, medqa_row
 from tests.inference.scripted import Endpoint, completion, endpoint_tree

@@ -4,9 +4,9 @@ import json
 
 import pytest
 
+from megadistill.common.resolve import resolve
 from megadistill.evaluate.benchmarks import read_items
 from megadistill.evaluate.benchmarks.key_terms import score_key_terms
-from megadistill.resolve import resolve
 
 
 def read(tmp_path, text, name="rows.jsonl"):

@@ -17,9 +17,9 @@ from megadistill.evaluate.rescoring import rescore
 from megadistill.evaluate.scoring import COLUMNS, to_row
 from megadistill.inference.blocks import read_rows_of, write_rows
 from megadistill.launch.workflow.shards import KnownFile
-from megadistill.refine.checking import same_final_answer
-from megadistill.rewards.functions import Response, load_reward
-from tests.rewards.test_functions import reward_config
+from megadistill.prepare.refine.checking import same_final_answer
+from megadistill.trainer.rewards.functions import Response, load_reward
+from tests.trainer.rewards.test_functions import reward_config
 
 STYLES: list[tuple[str, str | None]] = [
     ("Final answer: A", "A"),

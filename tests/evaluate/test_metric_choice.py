@@ -4,7 +4,7 @@ import pytest
 
 from megadistill.config.matching import MatchConfig
 from megadistill.evaluate.matching import choose_metric, metric_warning, score_answer
-from tests.sentences import ADVICE
+from tests.helpers.sentences import ADVICE
 
 PROMPT = "Example\nA. up\nB. down\n\nWhich wind?\nA. calm\nB. light breeze\nC. gale"
 

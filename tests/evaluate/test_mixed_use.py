@@ -8,22 +8,22 @@ from importlib.resources import files
 import pytest
 
 from megadistill.config.matching import MatchConfig
-from megadistill.diagnosis.mixed_table import compare_mixed_use
 from megadistill.evaluate.answers.degenerate import words_of
-from megadistill.evaluate.conversations.results import ConversationScores
-from megadistill.evaluate.mixed_use.answer_key import AnswerKey
-from megadistill.evaluate.mixed_use.answering import check_mixed_use
-from megadistill.evaluate.mixed_use.items import build_items, read_wordings
-from megadistill.evaluate.mixed_use.rules import is_thinking, judge
-from megadistill.evaluate.mixed_use.sizes import MixedSizes
 from megadistill.evaluate.protocol import Item, user
 from megadistill.evaluate.respondent import Respondent
-from megadistill.pipelines.choosing.ranking import Parents
-from megadistill.pipelines.choosing.scorers import DomainThinking, MixedUse
-from megadistill.pipelines.scores.measurement import Measurement
-from tests.chat_templates import chat_tokenizer
+from megadistill.recipes.checks.conversations.results import ConversationScores
+from megadistill.recipes.checks.mixed_use.answer_key import AnswerKey
+from megadistill.recipes.checks.mixed_use.answering import check_mixed_use
+from megadistill.recipes.checks.mixed_use.items import build_items, read_wordings
+from megadistill.recipes.checks.mixed_use.rules import is_thinking, judge
+from megadistill.recipes.checks.mixed_use.sizes import MixedSizes
+from megadistill.recipes.diagnose.mixed_table import compare_mixed_use
+from megadistill.recipes.pipeline.choosing.ranking import Parents
+from megadistill.recipes.pipeline.choosing.scorers import DomainThinking, MixedUse
+from megadistill.recipes.pipeline.scores.measurement import Measurement
 from tests.evaluate.test_answer_key import PLACES, labeled
 from tests.evaluate.test_conversations import suite_of
+from tests.helpers.chat_templates import chat_tokenizer
 from tests.inference.scripted import ScriptedEngine
 
 SIZES = MixedSizes(rows=4, answer_tokens=150, thinking_tokens=400)
@@ -157,7 +157,7 @@ def test_validation_and_test_share_no_wording():
 
 
 def test_training_uses_no_wording_of_validation_or_the_test():
-    file = files("megadistill.prepare.ability_prompts") / "templates" / "mixed.yaml"
+    file = files("megadistill.recipes.prompts.abilities") / "templates" / "mixed.yaml"
     trained = phrases(file.read_text(encoding="utf-8").splitlines())
     assert not trained & phrases(texts_of("validation") + texts_of("test"))
 

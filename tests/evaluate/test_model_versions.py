@@ -5,16 +5,16 @@ import shutil
 
 import pytest
 
+from megadistill.common.utils.hashing import WHOLE_BYTES
 from megadistill.config.inference import ServedConfig
 from megadistill.evaluate import compare
 from megadistill.evaluate.model_versions import VERSIONS_FILE, versioned
 from megadistill.inference.model_argument import ModelArgument
-from megadistill.support.hashing import WHOLE_BYTES
-from tests.chat_templates import chat_tokenizer
-from tests.diagnosis.models import write_letter_model, write_negating_adapter
 from tests.evaluate.test_evaluation import World
 from tests.evaluate.test_tool_calls import tree
+from tests.helpers.chat_templates import chat_tokenizer
 from tests.inference.scripted import ScriptedEngine, use_engines
+from tests.recipes.diagnose.models import write_letter_model, write_negating_adapter
 
 
 def argument(path):

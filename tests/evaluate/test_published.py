@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 from huggingface_hub import constants
 
-from megadistill.cli import main
+from megadistill.commands.cli import main
 from megadistill.config import EvaluateConfig, load
 from megadistill.evaluate import inputs, requirements
 from megadistill.evaluate.benchmarks import (

@@ -5,14 +5,14 @@ from collections import Counter
 import pytest
 
 from megadistill.config.intent import Intent
-from megadistill.evaluate.abilities.refusal_check import MAX_REQUESTS, check_refusals, refusal_items
 from megadistill.evaluate.abilities.refusals import withholds_help
-from megadistill.evaluate.conversations.items import row_of
 from megadistill.evaluate.respondent import Respondent
 from megadistill.inference.parts import WHOLE, Part, join_groups
-from tests.characters import SYSTEM, character
-from tests.chat_templates import chat_tokenizer
+from megadistill.recipes.checks.conversations.items import row_of
+from megadistill.recipes.checks.refusal_check import MAX_REQUESTS, check_refusals, refusal_items
 from tests.evaluate.test_conversations import ROWS, SPLITS, suite_of
+from tests.helpers.characters import SYSTEM, character
+from tests.helpers.chat_templates import chat_tokenizer
 from tests.inference.scripted import ScriptedEngine
 
 

@@ -12,11 +12,11 @@ import pytest
 
 from megadistill.evaluate import tables
 from megadistill.evaluate.compare import make_table, parse_systems
+from megadistill.evaluate.report import plots
 from megadistill.evaluate.results import SUMMARY, Rules, load_scores
 from megadistill.evaluate.tables import Table, comma_separated, hypertext, latex, mark, markdown
 from megadistill.inference.blocks import write_rows
-from megadistill.report import plots
-from tests.parsers import AWKWARD, Page, rendered
+from tests.helpers.parsers import AWKWARD, Page, rendered
 
 SYSTEMS = ("base", "a_b & <c>", "best")
 SCORES = {
@@ -79,7 +79,7 @@ def test_the_radar_plot_shows_only_shared_higher_is_better_benchmarks(
     shown: list[Any] = []
     monkeypatch.setattr(tables, "RADAR_FROM", 1)
     monkeypatch.setattr(
-        "megadistill.report.plots.save_png", lambda file, panels: shown.extend(panels)
+        "megadistill.evaluate.report.plots.save_png", lambda file, panels: shown.extend(panels)
     )
     tables.draw(table, tmp_path / "table.png")
     assert shown[-1].heads == ["exam, 1%"]

@@ -6,6 +6,7 @@ import pytest
 
 from megadistill.evaluate import matching
 from tests.evaluate.test_evaluation import World
+from tests.helpers.thinking_models import thinking_tokenizer, write_thinking_model, written
 from tests.inference.scripted import (
     Endpoint,
     ScriptedEngine,
@@ -13,7 +14,6 @@ from tests.inference.scripted import (
     endpoint_tree,
     use_engines,
 )
-from tests.thinking_models import thinking_tokenizer, write_thinking_model, written
 
 pytestmark = pytest.mark.integration
 

@@ -5,6 +5,7 @@ from dataclasses import asdict
 
 import pytest
 
+from megadistill.common.utils.hashing import fingerprint
 from megadistill.config import ConfigError, EvaluateConfig, parse
 from megadistill.data.pools import make_pools
 from megadistill.evaluate import compare, generating, requirements
@@ -17,9 +18,8 @@ from megadistill.evaluate.pipeline import Evaluation
 from megadistill.evaluate.protocol import Benchmark, Item, read_benchmark, user
 from megadistill.inference.call_format import call_parser
 from megadistill.inference.requests import ToolCall
-from megadistill.support.hashing import fingerprint
-from tests.chat_templates import chat_tokenizer, make_chat_tokenizer
 from tests.evaluate.test_evaluation import World
+from tests.helpers.chat_templates import chat_tokenizer, make_chat_tokenizer
 from tests.inference.scripted import Endpoint, ScriptedEngine, endpoint_tree, use_engines
 from tests.inference.test_tool_parsers import PHI_4_MINI, tool
 

@@ -3,19 +3,19 @@
 import pytest
 
 from megadistill.config.intent import Intent
-from megadistill.diagnosis.conversation_table import compare_conversations
-from megadistill.evaluate.conversations.answering import UNKNOWN_VOICE, check_conversations
-from megadistill.evaluate.conversations.dialogues import check_dialogues
-from megadistill.evaluate.conversations.items import build_items, reference_of, row_of
-from megadistill.evaluate.conversations.results import ConversationScores
-from megadistill.evaluate.conversations.rules import judge
-from megadistill.evaluate.conversations.scope_hints import OWN_LANGUAGE, scope_hint
-from megadistill.evaluate.conversations.style import DomainStyle
-from megadistill.evaluate.conversations.voice import Voice
 from megadistill.evaluate.respondent import Respondent
-from tests.characters import SYSTEM, character
-from tests.chat_templates import chat_tokenizer
+from megadistill.recipes.checks.conversations.answering import UNKNOWN_VOICE, check_conversations
+from megadistill.recipes.checks.conversations.dialogues import check_dialogues
+from megadistill.recipes.checks.conversations.items import build_items, reference_of, row_of
+from megadistill.recipes.checks.conversations.results import ConversationScores
+from megadistill.recipes.checks.conversations.rules import judge
+from megadistill.recipes.checks.conversations.scope_hints import OWN_LANGUAGE, scope_hint
+from megadistill.recipes.checks.conversations.style import DomainStyle
+from megadistill.recipes.checks.conversations.voice import Voice
+from megadistill.recipes.diagnose.conversation_table import compare_conversations
 from tests.evaluate.test_conversations import EXACT, suite_of
+from tests.helpers.characters import SYSTEM, character
+from tests.helpers.chat_templates import chat_tokenizer
 from tests.inference.scripted import ScriptedEngine
 
 PROMPTED = Intent(scope="system_prompt")

@@ -8,7 +8,7 @@ import sys
 import textwrap
 from pathlib import Path
 
-from megadistill.cli import main
+from megadistill.commands.cli import main
 
 ROOT = Path(__file__).parents[2]
 _BLOCK = re.compile(r'^```(\w+)(?: title="([^"]+)")?\n(.*?)^```$', re.MULTILINE | re.DOTALL)

@@ -7,10 +7,10 @@ import pytest
 import yaml
 
 import megadistill
+from megadistill.common.utils.extensions import extension_problems
 from megadistill.config import ConfigError, EvaluateConfig, RunConfig, dump, load, parse
-from megadistill.support.extensions import extension_problems
 from tests.extensions.helpers import command, custom, write_module
-from tests.tiny import camopd_tree, make_config, sft_tree
+from tests.helpers.tiny import camopd_tree, make_config, sft_tree
 
 pytestmark = pytest.mark.usefixtures("project")
 

@@ -11,7 +11,7 @@ from megadistill.data.manifest import manifest
 from megadistill.data.pools import make_pools
 from megadistill.data.sources import check_pool, pool_fingerprints, read_pool
 from tests.extensions.helpers import custom, write_module
-from tests.tiny import make_tokenizer
+from tests.helpers.tiny import make_tokenizer
 
 pytestmark = pytest.mark.usefixtures("project")
 

@@ -9,10 +9,10 @@ import pytest
 import torch
 
 from megadistill.algorithms import Supervised, make_algorithm
-from megadistill.rundir import RunDir
+from megadistill.common.rundir import RunDir
 from megadistill.types import Prompt, Rollout, Scored, StepResult, TokenScores
 from tests.extensions.helpers import custom, write_examples, write_module
-from tests.tiny import camopd_tree, make_config, make_prompt, make_scored, sft_tree
+from tests.helpers.tiny import camopd_tree, make_config, make_prompt, make_scored, sft_tree
 
 pytestmark = pytest.mark.usefixtures("project")
 
@@ -124,7 +124,7 @@ def random_batch(student_logprobs):
 @pytest.fixture(scope="module")
 def reference(tmp_path_factory):
     """A model, a batch, and the loss `curved` on it with its gradient, all from transformers."""
-    from megadistill.verify.small_run import make_model, save_model
+    from megadistill.commands.verify.small_run import make_model, save_model
 
     torch.manual_seed(0)
     model = make_model("qwen3")
@@ -156,9 +156,9 @@ def reference(tmp_path_factory):
 
 def engine_results(directory, batch, layout, sections):
     """Return the gradient and the metrics of each algorithm, and the step result of the last."""
-    from megadistill.megatron.engine import Engine
-    from tests.megatron.ranks import run_config
-    from tests.megatron.worlds import renew_world
+    from megadistill.models.megatron.engine import Engine
+    from tests.models.megatron.ranks import run_config
+    from tests.models.megatron.worlds import renew_world
 
     engine = Engine(run_config(directory, layout))
     gradients = []
@@ -203,7 +203,7 @@ def test_a_custom_loss_has_the_value_and_gradient_of_dense_autograd(reference):
 @pytest.mark.multi
 @pytest.mark.integration
 def test_a_custom_loss_matches_dense_autograd_in_every_parallel_layout(reference, project):
-    from tests.megatron.worlds import run_world
+    from tests.models.megatron.worlds import run_world
 
     directory, batch, *_ = reference
     layouts = [{"tp": 2}, {"tp": 2, "sequence_parallel": True}, {"pp": 2}, {"dp": 2}, {"cp": 2}]

@@ -14,26 +14,26 @@ from tests.emulator.environment import NUM_GPUS
 MODULES = {
     "megadistill.trainer": "trainer",
     "megadistill.trainer.gradients": "megatron",
-    "megadistill.rollout.vllm_server": "engine",
-    "megadistill.rollout.teacher_server": "engine",
+    "megadistill.inference.rollout.vllm_server": "engine",
+    "megadistill.inference.rollout.teacher_server": "engine",
     "tests.forking.example": "random_generator",
 }
 SHARDS = {
-    "megadistill.diagnosis.probing": "engine",
+    "megadistill.recipes.diagnose.probing": "engine",
     "megadistill.evaluate.episodes.shards": "engine",
     "megadistill.evaluate.generating": "engine",
     "megadistill.evaluate.heldout_metrics": "engine",
-    "megadistill.fitting.answers": "engine",
-    "megadistill.pipelines.stages.averages": "transformers",
-    "megadistill.pipelines.phases.fits": "transformers",
-    "megadistill.pipelines.stages.general_kl": "megatron",
-    "megadistill.pipelines.stages.measuring": "engine",
-    "megadistill.pipelines.mixture.answers": "engine",
+    "megadistill.recipes.fit.answers": "engine",
+    "megadistill.recipes.pipeline.stages.averages": "transformers",
+    "megadistill.recipes.pipeline.phases.fits": "transformers",
+    "megadistill.recipes.pipeline.stages.general_kl": "megatron",
+    "megadistill.recipes.pipeline.stages.measuring": "engine",
+    "megadistill.recipes.pipeline.mixture.answers": "engine",
     "megadistill.prepare.candidates": "engine",
     "megadistill.prepare.documents.checking": "transformers",
     "megadistill.prepare.documents.writing": "engine",
-    "megadistill.refine.diagnosing": "engine",
-    "megadistill.refine.rewriting": "engine",
+    "megadistill.prepare.refine.diagnosing": "engine",
+    "megadistill.prepare.refine.rewriting": "engine",
 }
 """By the module in the shard's stored entry. The package's other shards get `command_line`."""
 
@@ -55,28 +55,28 @@ def preload_for(command):
 
 
 def command_line():
-    for module in ("megadistill.cli", "openai", "pandas", "scipy.stats"):
+    for module in ("megadistill.commands.cli", "openai", "pandas", "scipy.stats"):
         import_module(module)
 
 
 def transformers():
-    from megadistill.support.imports import quick_imports
+    from megadistill.common.utils.imports import quick_imports
 
     command_line()
     with quick_imports("sklearn"):
         import_module("transformers.models.auto.modeling_auto")
         import_module("transformers.modeling_utils")
-    import_module("megadistill.pipelines.phases.fits")
+    import_module("megadistill.recipes.pipeline.phases.fits")
 
 
 def trainer():
-    from megadistill.support.imports import quick_imports
+    from megadistill.common.utils.imports import quick_imports
 
     with quick_imports("sklearn", "wandb"):
         import_module("megadistill.trainer.loop")
         import_module("megadistill.trainer.setup")
         import_module("transformers.models.auto.tokenization_auto")
-    import_module("megadistill.report.effect")  # For the model card of the export.
+    import_module("megadistill.evaluate.report.effect")  # For the model card of the export.
 
 
 def gpu_trainer():
@@ -86,27 +86,27 @@ def gpu_trainer():
 
 
 def megatron():
-    import_module("megadistill.megatron.engine")
+    import_module("megadistill.models.megatron.engine")
     import_module("megadistill.evaluate.probe_runs")
-    import_module("megadistill.pipelines.stages.general_kl")
+    import_module("megadistill.recipes.pipeline.stages.general_kl")
     import_module("transformers.models.auto.tokenization_auto")
 
 
 def engine():
-    from megadistill.rollout.backend.vllm_arguments import unused_by_vllm, vllm_environment
-    from megadistill.support.imports import quick_imports
+    from megadistill.common.utils.imports import quick_imports
+    from megadistill.inference.backend.vllm_arguments import unused_by_vllm, vllm_environment
 
     os.environ.update(vllm_environment(int(os.environ.get("OMP_NUM_THREADS", "1")), gpu=False))
     warnings.simplefilter("ignore", FutureWarning)
     with quick_imports(*unused_by_vllm(gpu=False)):
-        import_module("megadistill.rollout.backend.cpu_cache")
-        import_module("megadistill.rollout.backend.vllm_engine")
+        import_module("megadistill.inference.backend.cpu_cache")
+        import_module("megadistill.inference.backend.vllm_engine")
         import_module("vllm.v1.worker.cpu_worker")
         import_module("vllm.model_executor.layers.quantization.online.base")
         import_module("vllm.model_executor.models.qwen3")
         import_module("vllm.v1.core.sched.scheduler")
-    import_module("megadistill.cli")
-    import_module("megadistill.pipelines.stages.measuring")
+    import_module("megadistill.commands.cli")
+    import_module("megadistill.recipes.pipeline.stages.measuring")
     _override_kernels_once()
 
 

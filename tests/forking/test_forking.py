@@ -81,7 +81,7 @@ def test_the_proxy_exits_as_the_fork_did(line, code, last_error):
 def test_a_fork_that_skips_its_teardown_loses_no_output(tmp_path, monkeypatch):
     monkeypatch.delenv("PYTHONUNBUFFERED", raising=False)
     line = (
-        "import gc; from megadistill.support.own_process import _flush_files; "
+        "import gc; from megadistill.common.utils.own_process import _flush_files; "
         "log = open('log', 'w'); log.write('one'); print('two'); "
         "gc.freeze(); _flush_files(); os._exit(0)"
     )

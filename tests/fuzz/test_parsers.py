@@ -3,8 +3,8 @@
 import pytest
 
 from megadistill.config.core_yaml import YamlError, read_yaml
+from megadistill.data.tokens.thoughts import split_thought
 from megadistill.inference.requests import ToolCall
-from megadistill.inference.thoughts import split_thought
 from megadistill.inference.tool_parsers import ATEM, HARMONY, QWEN_XML
 from tests.fuzz.fuzzer import cpu_limit, try_input
 from tests.fuzz.targets import TARGETS

@@ -7,12 +7,12 @@ import torch
 
 from megadistill.config.lora import LoraConfig
 from megadistill.config.schema import StudentConfig
-from megadistill.convert.families import read_spec
-from megadistill.megatron.engine import Engine
-from megadistill.planning.estimate import _activation_bytes
-from tests.megatron.ranks import nll, run_config
-from tests.megatron.reference import random_samples
-from tests.megatron.worlds import renew_world
+from megadistill.models.convert.families import read_spec
+from megadistill.models.megatron.engine import Engine
+from megadistill.trainer.planning.estimate import _activation_bytes
+from tests.models.megatron.ranks import nll, run_config
+from tests.models.megatron.reference import random_samples
+from tests.models.megatron.worlds import renew_world
 
 SHAPE = {
     "num_hidden_layers": 3,

@@ -8,12 +8,12 @@ import psutil
 import torch
 
 from megadistill.config.schema import OptimizerConfig
-from megadistill.megatron import training
-from megadistill.megatron.engine import Engine
-from tests.megatron import resuming
-from tests.megatron.ranks import nll, run_config
-from tests.megatron.reference import random_samples
-from tests.megatron.worlds import renew_world
+from megadistill.models.megatron import training
+from megadistill.models.megatron.engine import Engine
+from tests.models.megatron import resuming
+from tests.models.megatron.ranks import nll, run_config
+from tests.models.megatron.reference import random_samples
+from tests.models.megatron.worlds import renew_world
 
 
 @contextmanager

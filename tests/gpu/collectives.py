@@ -12,7 +12,7 @@ from megadistill.trainer.collect import OnPolicyCollector
 from megadistill.trainer.draws import Draws
 from megadistill.trainer.scoring import RolloutScorer
 from tests.emulator.waiting import check_no_rank_waits
-from tests.tiny import camopd_tree, decisions, make_config
+from tests.helpers.tiny import camopd_tree, decisions, make_config
 from tests.trainer.test_collect import POOLS
 
 SAMPLING_S = 1.0

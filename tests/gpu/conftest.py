@@ -5,7 +5,7 @@ import contextlib
 import pytest
 
 from tests.emulator.environment import emulated_environment
-from tests.megatron.conftest import models as models
+from tests.models.megatron.conftest import models as models
 
 SMALL_ENGINE = {"max_num_batched_tokens": 8, "block_size": 32, "num_gpu_blocks_override": 4}
 """Options with which vLLM prefills in chunks, and has a KV cache for only 96 tokens."""

@@ -12,26 +12,26 @@ import torch
 import torch.distributed as dist
 from torch.nn import functional
 
+from megadistill.commands.verify.parity import measure_engine
 from megadistill.config.lora import LoraConfig
 from megadistill.config.schema import ModelConfig, ParallelConfig, StudentConfig
-from megadistill.megatron.compat import adam, cpu
-from megadistill.megatron.engine import Engine
-from megadistill.megatron.layers import attention, model, spec
-from megadistill.megatron.replica import STUDENT
-from megadistill.rollout.wire import Meeting
-from megadistill.verify.parity import measure_engine
-from megadistill.weight_sync import broadcast
-from megadistill.weight_sync.checksum import checksum
-from tests.convert.megatron_world import load_everywhere
+from megadistill.inference.rollout.wire import Meeting
+from megadistill.inference.weight_sync import broadcast
+from megadistill.inference.weight_sync.checksum import checksum
+from megadistill.models.megatron.compat import adam, cpu
+from megadistill.models.megatron.engine import Engine
+from megadistill.models.megatron.layers import attention, model, spec
+from megadistill.models.megatron.replica import STUDENT
 from tests.emulator.extension import gemm
 from tests.gpu import activations, checkpoints, collectives, merges, offloading, offsets
 from tests.gpu.mistakes import error_of, plant_all
-from tests.megatron import resuming, sharded
-from tests.megatron.adapting import compare_adapted
-from tests.megatron.depths import models_for
-from tests.megatron.ranks import compare, masked_gradient_error, nll, run_config
-from tests.megatron.reference import random_samples, random_spans
-from tests.megatron.worlds import renew_world
+from tests.models.convert.megatron_world import load_everywhere
+from tests.models.megatron import resuming, sharded
+from tests.models.megatron.adapting import compare_adapted
+from tests.models.megatron.depths import models_for
+from tests.models.megatron.ranks import compare, masked_gradient_error, nll, run_config
+from tests.models.megatron.reference import random_samples, random_spans
+from tests.models.megatron.worlds import renew_world
 
 
 def run_needed(directory, needed, fp32_cases, bf16_cases, fp8_cases, large_cases, fp8_resumed):

@@ -4,10 +4,10 @@ from unittest.mock import patch
 
 import torch
 
-from megadistill.convert import adapters, merging
-from megadistill.convert.merging import merge_tensor, weighted_mean
-from megadistill.convert.model_set import ModelSet
-from tests.convert.test_adapter_rounding import export, layer
+from megadistill.models.convert import adapters, merging
+from megadistill.models.convert.merging import merge_tensor, weighted_mean
+from megadistill.models.convert.model_set import ModelSet
+from tests.models.convert.test_adapter_rounding import export, layer
 
 
 @patch.object(adapters, "ROUNDED_ROWS", 24)

@@ -8,16 +8,16 @@ import torch.distributed as dist
 from megatron.core import parallel_state
 from megatron.core.distributed import DistributedDataParallel
 
-from megadistill.megatron import engine as engine_module
-from megadistill.megatron import loading as models
-from megadistill.megatron import offload, schedule, world
-from megadistill.megatron.checkpoint import shards
-from megadistill.megatron.engine import Engine
-from megadistill.megatron.replica import STUDENT
-from megadistill.weight_sync import checksum
-from tests.megatron.ranks import nll, run_config
-from tests.megatron.reference import random_samples
-from tests.megatron.worlds import renew_world
+from megadistill.inference.weight_sync import checksum
+from megadistill.models.megatron import engine as engine_module
+from megadistill.models.megatron import loading as models
+from megadistill.models.megatron import offload, schedule, world
+from megadistill.models.megatron.checkpoint import shards
+from megadistill.models.megatron.engine import Engine
+from megadistill.models.megatron.replica import STUDENT
+from tests.models.megatron.ranks import nll, run_config
+from tests.models.megatron.reference import random_samples
+from tests.models.megatron.worlds import renew_world
 
 SAMPLES = random_samples((8, 8))
 

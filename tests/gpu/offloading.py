@@ -10,17 +10,17 @@ import torch
 import torch.distributed as dist
 from safetensors.torch import load_file, save_file
 
+from megadistill.algorithms.losses import full_vocabulary
 from megadistill.config.lora import LoraConfig
 from megadistill.config.schema import ModelConfig, StudentConfig
 from megadistill.evaluate.teacher_states import TeacherStates
-from megadistill.losses import full_vocabulary
-from megadistill.megatron.engine import Engine
-from megadistill.megatron.replica import STUDENT
+from megadistill.inference.weight_sync.checksum import checksum
+from megadistill.models.megatron.engine import Engine
+from megadistill.models.megatron.replica import STUDENT
 from megadistill.types import ScoreRequest
-from megadistill.weight_sync.checksum import checksum
-from tests.megatron.ranks import run_config
-from tests.megatron.reference import random_samples
-from tests.megatron.worlds import renew_world
+from tests.models.megatron.ranks import run_config
+from tests.models.megatron.reference import random_samples
+from tests.models.megatron.worlds import renew_world
 
 SAMPLES = random_samples((6, 9, 7))
 SPANS = [sample.span for sample in SAMPLES]

@@ -6,11 +6,11 @@ from unittest.mock import Mock, patch
 import torch
 from megatron.core.models.common.embeddings import rope_utils
 
-from megadistill.head import Divergence, VocabularyHead
-from megadistill.megatron.layers import rotary
+from megadistill.algorithms.losses.head import Divergence, VocabularyHead
+from megadistill.models.megatron.layers import rotary
 from tests.emulator import memory
-from tests.megatron.ranks import nll
-from tests.megatron.reference import random_samples
+from tests.models.megatron.ranks import nll
+from tests.models.megatron.reference import random_samples
 
 ROWS = 3
 COLUMNS = 64
@@ -37,7 +37,7 @@ def triton_errors():
 
 
 def _head(student, teacher):
-    from megadistill.head import triton_rows as backend
+    from megadistill.algorithms.losses.head import triton_rows as backend
 
     head = VocabularyHead(weight_VD=student.T, vocab_size=COLUMNS)
     logits, tile = spread(student), spread(teacher)

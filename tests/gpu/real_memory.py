@@ -12,15 +12,15 @@ import subprocess
 import sys
 from pathlib import Path
 
+from megadistill.common.metrics import read_metrics
+from megadistill.common.resolve import resolve
+from megadistill.common.rundir import RunDir
 from megadistill.config import RunConfig, load
 from megadistill.config.core_yaml import write_yaml
 from megadistill.launch.runtime.processes import say
-from megadistill.metrics import read_metrics
-from megadistill.planning.estimate import GIB, trainer_memory
-from megadistill.planning.host import host_memory
-from megadistill.planning.plan import make_job
-from megadistill.resolve import resolve
-from megadistill.rundir import RunDir
+from megadistill.trainer.planning.estimate import GIB, trainer_memory
+from megadistill.trainer.planning.host import host_memory
+from megadistill.trainer.planning.plan import make_job
 from tests.emulator.environment import emulated_environment
 
 ROOT = Path(__file__).parents[2]

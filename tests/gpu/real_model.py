@@ -13,8 +13,8 @@ from pathlib import Path
 
 import pyarrow.parquet as pq
 
-from megadistill.metrics import read_metrics
-from megadistill.rundir import RunDir
+from megadistill.common.metrics import read_metrics
+from megadistill.common.rundir import RunDir
 from tests.emulator.environment import emulated_environment
 
 CONFIGS = Path(__file__).parents[2] / "configs" / "embedded"

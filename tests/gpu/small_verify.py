@@ -32,7 +32,7 @@ def _shrink_matmuls(environment):
 
 def _pack_fp8_samples(fp8):
     """Emulation costs per operator, so a few large micro-batches are quicker than many small ones."""
-    sys.modules["megadistill.verify.parity"].MICRO_BATCH_TOKENS = 600
+    sys.modules["megadistill.commands.verify.parity"].MICRO_BATCH_TOKENS = 600
 
 
 def _shrink_head(head):
@@ -47,10 +47,10 @@ def _shrink_delta_rule(delta_rule):
     delta_rule.HEAD_SIZE = 16
 
 
-after_import("megadistill.megatron.layers.model", _unfuse_permutation)
-after_import("megadistill.head.backend", _prefer_torch_head)
-after_import("megadistill.verify.doctor", _expect_gpu_lock)
-after_import("megadistill.verify.environment", _shrink_matmuls)
-after_import("megadistill.verify.fp8", _pack_fp8_samples)
-after_import("megadistill.verify.head", _shrink_head)
-after_import("megadistill.verify.delta_rule", _shrink_delta_rule)
+after_import("megadistill.models.megatron.layers.model", _unfuse_permutation)
+after_import("megadistill.algorithms.losses.head.backend", _prefer_torch_head)
+after_import("megadistill.commands.verify.doctor", _expect_gpu_lock)
+after_import("megadistill.commands.verify.environment", _shrink_matmuls)
+after_import("megadistill.commands.verify.fp8", _pack_fp8_samples)
+after_import("megadistill.commands.verify.head", _shrink_head)
+after_import("megadistill.commands.verify.delta_rule", _shrink_delta_rule)

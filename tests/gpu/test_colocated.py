@@ -4,11 +4,8 @@ import json
 
 import pytest
 
-from megadistill.config import RunConfig, load
-from megadistill.metrics import read_metrics
-from megadistill.rundir import RunDir
-from megadistill.verify.loop import LOOSE
-from megadistill.verify.small_run import (
+from megadistill.commands.verify.loop import LOOSE
+from megadistill.commands.verify.small_run import (
     WORDS,
     finish,
     make_model,
@@ -17,6 +14,9 @@ from megadistill.verify.small_run import (
     train_command,
     write_run,
 )
+from megadistill.common.metrics import read_metrics
+from megadistill.common.rundir import RunDir
+from megadistill.config import RunConfig, load
 from tests.emulator.vllm_cpu import LIMITS
 from tests.gpu.conftest import SMALL_ENGINE, emulated_gpus
 

@@ -14,7 +14,7 @@ import os
 import fla.utils
 from fla.backends import TileLangBackend
 
-from megadistill.megatron.layers.delta_rule import prefer_triton_kernels
+from megadistill.models.megatron.layers.delta_rule import prefer_triton_kernels
 
 backend = TileLangBackend()
 backend.default_enable = True  # as for the backward pass on Hopper

@@ -9,27 +9,27 @@ import pytest
 import torch
 from safetensors.torch import load_file
 
+from megadistill.commands.verify.hugging_face import measure_oracle
+from megadistill.commands.verify.layers import BF16_SHARE, gaps
+from megadistill.commands.verify.parity import measure_engine
+from megadistill.commands.verify.small_run import make_model, save_model
 from megadistill.config.schema import BatchConfig
-from megadistill.convert.conversion import hf_to_megatron
-from megadistill.convert.families import read_spec
-from megadistill.megatron.engine import Engine
-from megadistill.verify.hugging_face import measure_oracle
-from megadistill.verify.layers import BF16_SHARE, gaps
-from megadistill.verify.parity import measure_engine
-from megadistill.verify.small_run import make_model, save_model
-from megadistill.weight_sync.checksum import checksum
+from megadistill.inference.weight_sync.checksum import checksum
+from megadistill.models.convert.conversion import hf_to_megatron
+from megadistill.models.convert.families import read_spec
+from megadistill.models.megatron.engine import Engine
 from tests.gpu import activations, jobs
 from tests.gpu.conftest import emulated_gpus
 from tests.gpu.jobs import SP
-from tests.megatron import peft_oracle, resuming
-from tests.megatron.conftest import LENGTHS, write_references
-from tests.megatron.depths import models_for
-from tests.megatron.oracle import CASES
-from tests.megatron.ranks import read_reference, run_config
-from tests.megatron.reference import VOCAB_SIZE, random_samples
-from tests.megatron.test_layouts import ADAPTED_LIMITS, LIMITS
-from tests.megatron.worlds import run_world
-from tests.shared_jobs import needed_jobs
+from tests.helpers.shared_jobs import needed_jobs
+from tests.models.megatron import peft_oracle, resuming
+from tests.models.megatron.conftest import LENGTHS, write_references
+from tests.models.megatron.depths import models_for
+from tests.models.megatron.oracle import CASES
+from tests.models.megatron.ranks import read_reference, run_config
+from tests.models.megatron.reference import VOCAB_SIZE, random_samples
+from tests.models.megatron.test_layouts import ADAPTED_LIMITS, LIMITS
+from tests.models.megatron.worlds import run_world
 from tests.tiers import in_tiers
 
 pytestmark = [

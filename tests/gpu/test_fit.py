@@ -8,20 +8,20 @@ import pytest
 import torch
 import torch.distributed as dist
 
-from megadistill.convert.merging import merge_linear
-from megadistill.convert.peft_files import merge_adapter
-from megadistill.fitting import chunks
-from megadistill.fitting.estimate import CHUNK_TOKENS
-from megadistill.fitting.mistakes import largest_divergences
-from megadistill.fitting.ranks import Ranks
-from megadistill.fitting.rows import Teacher, TokenRow
-from megadistill.fitting.scratch import LIMIT_VARIABLE
-from tests.convert.conftest import read_all
-from tests.fitting.chat_models import SINGLE_PROMPTS, divergence, questions, write_chat_models
-from tests.fitting.models import fine_tuned, fit, kl, logprobs, small_model, two_teachers
+from megadistill.models.convert.merging import merge_linear
+from megadistill.models.convert.peft_files import merge_adapter
+from megadistill.recipes.fit import chunks
+from megadistill.recipes.fit.estimate import CHUNK_TOKENS
+from megadistill.recipes.fit.mistakes import largest_divergences
+from megadistill.recipes.fit.ranks import Ranks
+from megadistill.recipes.fit.rows import Teacher, TokenRow
+from megadistill.recipes.fit.scratch import LIMIT_VARIABLE
 from tests.gpu.conftest import emulated_gpus
-from tests.megatron.worlds import run_world
-from tests.shared_jobs import needed_jobs
+from tests.helpers.shared_jobs import needed_jobs
+from tests.models.convert.conftest import read_all
+from tests.models.megatron.worlds import run_world
+from tests.recipes.fit.chat_models import SINGLE_PROMPTS, divergence, questions, write_chat_models
+from tests.recipes.fit.models import fine_tuned, fit, kl, logprobs, small_model, two_teachers
 from tests.tiers import in_tiers
 
 pytestmark = [pytest.mark.emulated, pytest.mark.multi, pytest.mark.slow, pytest.mark.timeout(1500)]

@@ -7,13 +7,13 @@ from importlib import metadata
 
 import pytest
 
+from megadistill.commands.verify.results import MODEL_RATES
+from megadistill.commands.verify.stages import LIMITS_S
 from megadistill.config.cluster import ClusterConfig
-from megadistill.planning.measured import measured_gpu
-from megadistill.verify.results import MODEL_RATES
-from megadistill.verify.stages import LIMITS_S
+from megadistill.trainer.planning.measured import measured_gpu
+from tests.commands.verify.conftest import with_warm_vllm_cache
 from tests.emulator.vllm_cpu import EVENTS
 from tests.gpu.conftest import emulated_gpus
-from tests.verify.conftest import with_warm_vllm_cache
 
 pytestmark = [
     pytest.mark.cold,  # The imports must also work on a GPU, and with a read-only home directory.

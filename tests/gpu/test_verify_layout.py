@@ -5,9 +5,9 @@ import sys
 
 import pytest
 
-from megadistill.verify import loop
-from megadistill.verify.small_run import write_run
-from megadistill.verify.stages import read_findings
+from megadistill.commands.verify import loop
+from megadistill.commands.verify.small_run import write_run
+from megadistill.commands.verify.stages import read_findings
 from tests.gpu.conftest import emulated_gpus
 
 pytestmark = [
@@ -22,8 +22,8 @@ pytestmark = [
 
 LAST_PLACEMENT = """
 import sys
-from megadistill.support.own_process import run_alone
-from megadistill.verify import engines, stages
+from megadistill.common.utils.own_process import run_alone
+from megadistill.commands.verify import engines, stages
 
 placements = engines.placements
 engines.placements = lambda context: placements(context)[-1:]

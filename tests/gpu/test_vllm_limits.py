@@ -3,12 +3,12 @@
 import psutil
 import pytest
 
-from megadistill.rollout.pool.connection import EngineError
+from megadistill.inference.rollout.pool.connection import EngineError
 from tests.emulator.vllm_cpu import LIMITS
 from tests.gpu.conftest import SMALL_ENGINE, emulated_gpus
-from tests.rollout.fakes import prompt
-from tests.rollout.test_vllm import differences, running
-from tests.rollout.tiny_models import llama
+from tests.inference.rollout.fakes import prompt
+from tests.inference.rollout.test_vllm import differences, running
+from tests.inference.rollout.tiny_models import llama
 
 pytestmark = [
     pytest.mark.emulated,

@@ -9,22 +9,22 @@ from tests.emulator.startup import after_import
 
 FILE_BYTES = 1 << 16
 LOWERED = {
-    "fitting.embeddings": {"SOLVED_TOKENS": 16},
-    "fitting.experts": {"EXPERT_TOKENS": 16},
-    "fitting.least_squares": {"SOLVED_ROWS": 24},
-    "fitting.mistakes": {"HEAD_TOKENS": 16},
-    "fitting.store": {"PAGE_BYTES": 4096},
-    "megatron.checkpoint.direct_file": {"BLOCK_BYTES": 1 << 14},
-    "megatron.checkpoint.reading": {"READ_BYTES": 4096},
-    "megatron.sketch": {"BLOCK": {"cpu": 3000, "cuda": 3000}},
-    "megatron.transport": {"SLAB_BYTES": 512},
-    "rollout.pool.connection": {"READ_BYTES": 64},
-    "rollout.store": {"GROUP_BYTES": 256},
-    "rundir": {"READ_BYTES": 4096},
-    "weight_sync.broadcast": {"PIECE_BYTES": 5000},
-    "weight_sync.mapped": {"MIN_BUFFER_BYTES": 5000},
-    "head.vocabulary": {"CHUNK_ELEMENTS_GPU": 1, "CHUNK_ROW_MULTIPLE": 4},
-    "head.projection": {"GPU_BLOCK_ELEMENTS": 1},
+    "recipes.fit.embeddings": {"SOLVED_TOKENS": 16},
+    "recipes.fit.experts": {"EXPERT_TOKENS": 16},
+    "recipes.fit.least_squares": {"SOLVED_ROWS": 24},
+    "recipes.fit.mistakes": {"HEAD_TOKENS": 16},
+    "recipes.fit.store": {"PAGE_BYTES": 4096},
+    "models.megatron.checkpoint.direct_file": {"BLOCK_BYTES": 1 << 14},
+    "models.megatron.checkpoint.reading": {"READ_BYTES": 4096},
+    "models.megatron.sketch": {"BLOCK": {"cpu": 3000, "cuda": 3000}},
+    "models.megatron.transport": {"SLAB_BYTES": 512},
+    "inference.rollout.pool.connection": {"READ_BYTES": 64},
+    "inference.rollout.store": {"GROUP_BYTES": 256},
+    "common.rundir": {"READ_BYTES": 4096},
+    "inference.weight_sync.broadcast": {"PIECE_BYTES": 5000},
+    "inference.weight_sync.mapped": {"MIN_BUFFER_BYTES": 5000},
+    "algorithms.losses.head.vocabulary": {"CHUNK_ELEMENTS_GPU": 1, "CHUNK_ROW_MULTIPLE": 4},
+    "algorithms.losses.head.projection": {"GPU_BLOCK_ELEMENTS": 1},
 }
 """The constants of megadistill's modules."""
 
@@ -58,6 +58,6 @@ def _shrink_messages(executor):
 
 for _name, _values in LOWERED.items():
     after_import(f"megadistill.{_name}", partial(_lower, _values))
-after_import("megadistill.convert.hf_files", _shrink_files)
-after_import("megadistill.megatron.training", _shrink_buckets)
+after_import("megadistill.models.convert.hf_files", _shrink_files)
+after_import("megadistill.models.megatron.training", _shrink_buckets)
 after_import("vllm.v1.executor.multiproc_executor", _shrink_messages)

@@ -11,7 +11,7 @@ from typing import Any
 from transformers import PreTrainedTokenizerBase
 
 from megadistill.inference.requests import BatchRequest, BatchResponse, SamplingParams
-from tests.tiny import Tree
+from tests.helpers.tiny import Tree
 
 
 class Killed(BaseException):

@@ -13,6 +13,7 @@ from unittest import mock
 import pytest
 
 from megadistill.config.inference import EndpointConfig, ServedConfig
+from megadistill.data.tokens.thoughts import open_thought
 from megadistill.inference.chat import ChatError, ChatModel, Usage, open_endpoint, run_each
 from megadistill.inference.requests import (
     ChatRequest,
@@ -20,7 +21,6 @@ from megadistill.inference.requests import (
     SamplingParams,
     without_thinking,
 )
-from megadistill.inference.thoughts import open_thought
 from tests.inference.scripted import Endpoint, completion, endpoint_tree
 
 Serve = Callable[..., Endpoint]

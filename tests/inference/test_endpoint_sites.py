@@ -6,11 +6,15 @@ import urllib.request
 
 import pytest
 
+from megadistill.common.utils.endpoint_access import (
+    bypasses_proxy,
+    endpoint_access,
+    proxy_exemption,
+)
 from megadistill.config.teachers import TeacherEndpointConfig
 from megadistill.inference.chat import Usage
 from megadistill.inference.requests import ChatRequest, ChatResponse, SamplingParams
-from megadistill.rollout.teachers.endpoint import TeacherEndpoint
-from megadistill.support.endpoint_access import bypasses_proxy, endpoint_access, proxy_exemption
+from megadistill.inference.rollout.teachers.endpoint import TeacherEndpoint
 from tests.inference.scripted import completion
 from tests.inference.test_chat import REQUEST, ask
 

@@ -5,12 +5,12 @@ from unittest import mock
 import pytest
 
 from megadistill.config.inference import ServedConfig
-from megadistill.evaluate.mixed_use.results import MixedScores
+from megadistill.inference.backend.vllm_arguments import EngineSettings
 from megadistill.inference.parts import join_parts
 from megadistill.inference.sampler import Sampler
-from megadistill.rollout.backend.vllm_arguments import EngineSettings
+from megadistill.recipes.checks.mixed_use.results import MixedScores
+from tests.helpers.tiny import write_model
 from tests.inference.scripted import Killed, use_engines
-from tests.tiny import write_model
 
 
 def settings_of(directory):

@@ -15,14 +15,14 @@ from fastapi.testclient import TestClient
 
 from megadistill.config.inference import EngineConfig, ServedConfig
 from megadistill.inference import serving
+from megadistill.inference.backend import vllm_arguments
+from megadistill.inference.backend.vllm_arguments import vllm_environment
 from megadistill.inference.chat import Usage
 from megadistill.inference.requests import ChatRequest, SamplingParams
 from megadistill.inference.serving import HOST, open_models, serve_command, serve_environment
 from megadistill.inference.vllm_serve import RequireKey
-from megadistill.rollout.backend import vllm_arguments
-from megadistill.rollout.backend.vllm_arguments import vllm_environment
+from tests.helpers.tiny import write_model, write_model_config
 from tests.inference.scripted import completion
-from tests.tiny import write_model, write_model_config
 
 SERVER = """
 import os, sys

@@ -8,11 +8,7 @@ import runpy
 import pytest
 
 from megadistill.config.inference import EngineConfig, ServedConfig
-from megadistill.inference.chat import Usage, run_each
-from megadistill.inference.requests import BatchRequest, ChatRequest, SamplingParams
-from megadistill.inference.serving import served_model
-from megadistill.inference.thought_limits import generate_with_thoughts, with_thinking_context
-from megadistill.inference.thoughts import (
+from megadistill.data.tokens.thoughts import (
     SplitText,
     leading_thought,
     may_think,
@@ -20,11 +16,14 @@ from megadistill.inference.thoughts import (
     response_text,
     split_thought,
 )
+from megadistill.inference.backend.vllm_arguments import EngineSettings
+from megadistill.inference.chat import Usage, run_each
+from megadistill.inference.requests import BatchRequest, ChatRequest, SamplingParams
+from megadistill.inference.serving import served_model
+from megadistill.inference.thought_limits import generate_with_thoughts, with_thinking_context
 from megadistill.inference.tool_parsers import HERMES
-from megadistill.rollout.backend.vllm_arguments import EngineSettings
-from tests.chat_templates import chat_tokenizer
-from tests.inference.scripted import Endpoint, ScriptedEngine, completion
-from tests.thinking_models import (
+from tests.helpers.chat_templates import chat_tokenizer
+from tests.helpers.thinking_models import (
     FAMILIES,
     QUESTION,
     exchange,
@@ -32,7 +31,8 @@ from tests.thinking_models import (
     write_thinking_model,
     written,
 )
-from tests.tiny import write_model_config
+from tests.helpers.tiny import write_model_config
+from tests.inference.scripted import Endpoint, ScriptedEngine, completion
 
 THOUGHT = "Is it at dawn? No, that is low water."
 

@@ -9,7 +9,7 @@ from megadistill.inference import tool_parsers as formats
 from megadistill.inference.call_format import call_parser, shows_tools
 from megadistill.inference.openai_format import openai_messages
 from megadistill.inference.requests import ToolCall
-from tests.chat_templates import KINDS, QWEN3, chat_tokenizer, make_chat_tokenizer
+from tests.helpers.chat_templates import KINDS, QWEN3, chat_tokenizer, make_chat_tokenizer
 
 QWEN_CALL = r"""{{- '<tool_call>\n' ~ call.function | tojson ~ '\n</tool_call>' }}"""
 XML_CALL = r"""

@@ -8,8 +8,8 @@ from pathlib import Path
 import pytest
 import torch
 
-from tests.broken_packages import break_media_packages
-from tests.rollout.tiny_models import EOS, llama, save
+from tests.helpers.broken_packages import break_media_packages
+from tests.inference.rollout.tiny_models import EOS, llama, save
 
 pytestmark = [pytest.mark.vllm, pytest.mark.slow, pytest.mark.timeout(1200)]
 
@@ -22,7 +22,7 @@ torch.set_num_threads(2)
 from megadistill.config.inference import EngineConfig
 from megadistill.inference.engine import start_batch_engine
 from megadistill.inference.requests import BatchRequest, SamplingParams
-from megadistill.rollout.backend.vllm_arguments import EngineSettings
+from megadistill.inference.backend.vllm_arguments import EngineSettings
 prompts = json.loads(sys.argv[2])
 settings = EngineSettings(
     model=Path(sys.argv[1]),

@@ -7,13 +7,13 @@ import pytest
 
 from megadistill.data.records import Record
 from megadistill.data.tokens.targets import record_target
+from megadistill.data.tokens.thoughts import split_thought
 from megadistill.inference import tool_parsers as formats
 from megadistill.inference.requests import ToolCall
-from megadistill.inference.thoughts import split_thought
 from megadistill.types import ChatOptions
-from tests.chat_templates import make_chat_tokenizer
+from tests.helpers.chat_templates import make_chat_tokenizer
+from tests.helpers.published_templates import DEEPSEEK, published_tokenizer
 from tests.inference.test_tool_parsers import GEMMA, HERMES, JSON, XML, tool, turn
-from tests.published_templates import DEEPSEEK, published_tokenizer
 
 pytestmark = [pytest.mark.vllm, pytest.mark.integration]
 

@@ -9,6 +9,7 @@ import time
 from functools import partial
 from pathlib import Path
 
+from megadistill.common.rundir import RunDir
 from megadistill.launch.gang import leave_unless_done
 from megadistill.launch.layout import Role
 from megadistill.launch.node_checks import has_fuse_image
@@ -22,7 +23,6 @@ from megadistill.launch.runtime.node_context import (
 from megadistill.launch.runtime.stopping import stop_requests
 from megadistill.launch.runtime.supervisor import Timeouts
 from megadistill.launch.workflow.stages import requeue_and_exit
-from megadistill.rundir import RunDir
 
 QUICK = Timeouts(
     poll_s=0.05,
@@ -52,7 +52,7 @@ def fake_task(run_dir: Path) -> int:
 
 def own_task(*arguments):
     """Stands for `run_task` in jobs of a user's own executor."""
-    from megadistill.api import launching  # The other fakes start faster without it.
+    from megadistill.commands.api import launching  # The other fakes start faster without it.
 
     launching.run_node = partial(run_node, command=fake_command, timeouts=QUICK)
     return launching.run_task(*arguments, check=False)

@@ -5,13 +5,13 @@ import sys
 import time
 from pathlib import Path
 
+from megadistill.common.rundir import RunDir
 from megadistill.config.cluster import ClusterConfig
 from megadistill.config.work import LimitsConfig
-from megadistill.launch.workflow.phases import Driver, Phase
 from megadistill.launch.workflow.run_stage import Gang
 from megadistill.launch.workflow.shards import Shard, ShardArguments, ShardFolder
 from megadistill.launch.workflow.stages import ShardedStage
-from megadistill.rundir import RunDir
+from megadistill.recipes.scheduler.phases import Driver, Phase
 from tests.launch.configs import make_config
 from tests.launch.fake_shard import ItemsArguments, add_items
 

@@ -12,15 +12,15 @@ import sys
 from datetime import timedelta
 from pathlib import Path
 
-from megadistill.rundir import RunDir
+from megadistill.common.rundir import RunDir
 
 
 def trainer(run: RunDir, rank: int) -> None:
     import torch
     import torch.distributed as dist
 
-    from megadistill.rollout.pool.client import EnginePool
-    from megadistill.support.rendezvous import open_store
+    from megadistill.common.utils.rendezvous import open_store
+    from megadistill.inference.rollout.pool.client import EnginePool
 
     store = open_store(rank, 2, timedelta(seconds=120))
     dist.init_process_group("gloo", store=store, rank=rank, world_size=2)
@@ -42,8 +42,8 @@ def trainer(run: RunDir, rank: int) -> None:
 
 
 def engine(run: RunDir, index: int) -> None:
-    from megadistill.rollout import vllm_server
-    from tests.rollout.fakes import EchoEngine
+    from megadistill.inference.rollout import vllm_server
+    from tests.inference.rollout.fakes import EchoEngine
 
     vllm_server.start_engine = lambda _: EchoEngine()
     vllm_server.serve(run, index)

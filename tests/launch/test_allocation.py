@@ -16,11 +16,16 @@ from megadistill.launch.runtime.heartbeats import Heartbeats
 from megadistill.launch.runtime.node_context import NodeContext
 from megadistill.launch.runtime.stopping import StopRequest, stop_requests
 from megadistill.launch.runtime.supervisor import Timeouts
-from megadistill.launch.workflow.allocation import job, scheduler
-from megadistill.launch.workflow.allocation.assignments import Inbox, RunWork, ShardWork, read_work
-from megadistill.launch.workflow.allocation.worker import NodeWorker
 from megadistill.launch.workflow.shards import ShardFolder, Worker
 from megadistill.launch.workflow.stages import ShardedStage
+from megadistill.recipes.scheduler.allocation import job, scheduler
+from megadistill.recipes.scheduler.allocation.assignments import (
+    Inbox,
+    RunWork,
+    ShardWork,
+    read_work,
+)
+from megadistill.recipes.scheduler.allocation.worker import NodeWorker
 from tests.launch.test_phases import gang, wait_until
 from tests.launch.test_stages import items_shard
 

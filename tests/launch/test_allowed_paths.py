@@ -3,12 +3,12 @@ from pathlib import Path
 
 import pytest
 
+from megadistill.common.rundir import RunDir
 from megadistill.config.staged import StagedConfig
 from megadistill.inference.staging import begin
 from megadistill.launch.runtime.node import open_run
-from megadistill.rundir import RunDir
+from tests.commands.test_cli import run_cli
 from tests.launch.configs import make_config, write_config
-from tests.test_cli import run_cli
 
 
 def test_runs_and_exports_stay_below_the_allowed_roots(

@@ -9,6 +9,7 @@ from pathlib import Path
 
 import pytest
 
+from megadistill.common.rundir import RunDir
 from megadistill.launch.layout import layout
 from megadistill.launch.runtime.heartbeats import (
     AttemptFailure,
@@ -30,7 +31,6 @@ from megadistill.launch.runtime.node_context import (
     slurm_context,
 )
 from megadistill.launch.runtime.supervisor import Follower, Leader, Timeouts
-from megadistill.rundir import RunDir
 from tests.launch.configs import make_config
 from tests.launch.test_submit import make_command
 

@@ -8,6 +8,8 @@ from types import SimpleNamespace
 
 import pytest
 
+from megadistill.common.rundir import RunDir
+from megadistill.evaluate.report import status
 from megadistill.launch.layout import layout
 from megadistill.launch.runtime import attempts
 from megadistill.launch.runtime.attempt_log import LOST
@@ -23,10 +25,8 @@ from megadistill.launch.runtime.node import begin_launch
 from megadistill.launch.runtime.node_context import local_context
 from megadistill.launch.workflow.on_export import read_evaluations
 from megadistill.launch.workflow.stages import StageRecord
-from megadistill.report import status
-from megadistill.rundir import RunDir
-from tests.report.runs import make_run, write_end
-from tests.tiny import camopd_tree
+from tests.evaluate.report.runs import make_run, write_end
+from tests.helpers.tiny import camopd_tree
 
 
 @pytest.fixture

@@ -14,7 +14,8 @@ from typing import Any
 import pytest
 import yaml
 
-from megadistill.cli import main
+from megadistill.commands.cli import main
+from megadistill.common.utils import hashing
 from megadistill.config import read_tree
 from megadistill.config.cluster import ClusterConfig
 from megadistill.config.work import WorkConfig
@@ -25,7 +26,6 @@ from megadistill.launch.workflow.local import run_stages
 from megadistill.launch.workflow.run_stage import Gang, computed
 from megadistill.launch.workflow.stages import add_job
 from megadistill.launch.workflow.status import read_states
-from megadistill.support import hashing
 from tests.launch.configs import make_config, settings
 from tests.launch.test_submit import REFUSED, make_command
 from tests.tiers import TESTS

@@ -14,14 +14,14 @@ from typing import Any
 import pytest
 import yaml
 
+from megadistill.common.rundir import RunDir
+from megadistill.common.utils.atomic import link_or_copy
 from megadistill.launch.runtime import attempts, node_context
 from megadistill.launch.runtime.attempt_log import close_attempts, read_ended
 from megadistill.launch.runtime.heartbeats import attempt_directory
 from megadistill.launch.runtime.node_context import requeue
 from megadistill.launch.workflow import stages, submit
 from megadistill.launch.workflow.shards import run_shard
-from megadistill.rundir import RunDir
-from megadistill.support.atomic import link_or_copy
 from tests.launch.configs import make_config, settings
 from tests.launch.test_campaign import write_campaign
 from tests.launch.test_staged_work import CLUSTER, FakeSlurm, make_work

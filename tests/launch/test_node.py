@@ -13,11 +13,11 @@ from typing import Any
 
 import pytest
 
+from megadistill.common.rundir import RunDir
 from megadistill.config import RunConfig, load
 from megadistill.launch.runtime import node as node_module
 from megadistill.launch.runtime.heartbeats import create_run
 from megadistill.launch.runtime.node import run_node
-from megadistill.rundir import RunDir
 from tests.launch.configs import write_config
 from tests.launch.fake_node import QUICK, fake_command, place_of
 

@@ -5,13 +5,13 @@ from contextlib import contextmanager
 
 import pytest
 
+from megadistill.common.utils.locks import is_locked
 from megadistill.config import RefineConfig, parse, read_tree
 from megadistill.inference.staging import begin
 from megadistill.launch.workflow import ownership
 from megadistill.launch.workflow.campaign import Campaign
 from megadistill.launch.workflow.records import LOCK
-from megadistill.support.locks import is_locked
-from tests.compat.support import contents
+from tests.migrations.support import contents
 
 BUSY = "another process is working"
 

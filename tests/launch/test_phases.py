@@ -14,19 +14,20 @@ from types import SimpleNamespace
 
 import pytest
 
-from megadistill.cli import main
+from megadistill.commands.cli import main
+from megadistill.common.rundir import RunDir
+from megadistill.common.utils.progress import ShardProgress
 from megadistill.launch import slurm
 from megadistill.launch.runtime.stopping import STOPPED
-from megadistill.launch.workflow import local, phases, stages, status, submit
+from megadistill.launch.workflow import local, stages, status, submit
 from megadistill.launch.workflow.driver import WorkflowDriver
-from megadistill.launch.workflow.phase_records import PipelineRecord, job_seconds, remaining_s
-from megadistill.launch.workflow.phases import Driver, Phase
 from megadistill.launch.workflow.records import write_plan
 from megadistill.launch.workflow.run_stage import Gang
 from megadistill.launch.workflow.shards import MAY_WAIT, OUTPUT, ShardFolder, run_shard
 from megadistill.launch.workflow.stages import add_job
-from megadistill.rundir import RunDir
-from megadistill.support.progress import ShardProgress
+from megadistill.recipes.scheduler import phases
+from megadistill.recipes.scheduler.phase_records import PipelineRecord, job_seconds, remaining_s
+from megadistill.recipes.scheduler.phases import Driver, Phase
 from tests.launch.configs import make_config
 from tests.launch.fake_pipeline import SHARED, items_stage, two_phases
 from tests.launch.in_process import shards_in_process

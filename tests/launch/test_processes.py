@@ -151,10 +151,10 @@ def work(*_):
 os.kill(os.getpid(), signal.SIGTERM)
 """
 ENTRY_POINTS = {
-    "engine": "from megadistill.rollout import vllm_server as m; m.serve = work; m.main(['.'])",
-    "teacher": "from megadistill.rollout import teacher_server as m; m.serve = work; m.main(['.'])",
-    "shard": "from megadistill.compat import upgrade; upgrade.run_shard = work\n"
-    "from megadistill.cli.internal import shard; shard('.')",
+    "engine": "from megadistill.inference.rollout import vllm_server as m; m.serve = work; m.main(['.'])",
+    "teacher": "from megadistill.inference.rollout import teacher_server as m; m.serve = work; m.main(['.'])",
+    "shard": "from megadistill.migrations import upgrade; upgrade.run_shard = work\n"
+    "from megadistill.commands.cli.internal import shard; shard('.')",
 }
 
 

@@ -7,7 +7,7 @@ import torch
 
 from megadistill.launch.layout import layout
 from megadistill.launch.runtime.roles import Launch, role_environment
-from tests import tiny
+from tests.helpers import tiny
 from tests.launch.configs import make_config
 
 

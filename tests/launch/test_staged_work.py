@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from megadistill.cli import main
+from megadistill.commands.cli import main
 from megadistill.config import RefineConfig, parse
 from megadistill.config.cluster import ClusterConfig
 from megadistill.config.work import LimitsConfig

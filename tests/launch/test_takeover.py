@@ -10,12 +10,12 @@ from types import SimpleNamespace
 
 import pytest
 
+from megadistill.common.utils.locks import held_lock
 from megadistill.launch.runtime import node, takeover
 from megadistill.launch.runtime.stopping import STOPPED, StopRequest
 from megadistill.launch.runtime.takeover import take_over
 from megadistill.launch.workflow import stages
-from megadistill.launch.workflow.allocation import job
-from megadistill.support.locks import held_lock
+from megadistill.recipes.scheduler.allocation import job
 from tests.launch.configs import write_config
 from tests.launch.test_allocation import CONTEXT, stage_with
 from tests.launch.test_node import ROOT, is_alive, wait_until

@@ -5,8 +5,8 @@ from pathlib import Path
 
 import pytest
 
+from megadistill.common.rundir import RunDir
 from megadistill.launch.runtime.trial import Trial
-from megadistill.rundir import RunDir
 
 pytestmark = pytest.mark.integration
 

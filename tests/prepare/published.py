@@ -497,7 +497,7 @@ def data_sets() -> list[Repository]:
 
 def tokenizers() -> list[Repository]:
     """Return the models whose tokenizers the recipes use, with a word-level tokenizer and dummy weights."""
-    from tests.tiny import make_tokenizer
+    from tests.helpers.tiny import make_tokenizer
 
     with tempfile.TemporaryDirectory() as directory:
         make_tokenizer([VOCABULARY]).save_pretrained(directory)

@@ -10,18 +10,18 @@ import jsonschema
 import py3langid
 import pytest
 
+from megadistill.common.resolve import resolve
 from megadistill.config.data import FileSource, PoolConfig
 from megadistill.data.sources import read_pool
 from megadistill.data.tokens.template import render
 from megadistill.evaluate.abilities import ABILITIES, MAX_ITEMS
 from megadistill.evaluate.benchmarks import get_benchmark
 from megadistill.evaluate.protocol import ItemOptions
-from megadistill.prepare.ability_prompts import ability_prompts
-from megadistill.prepare.ability_prompts.grammar import read_templates
 from megadistill.prepare.overlap import grams
-from megadistill.resolve import resolve
+from megadistill.recipes.prompts.abilities import ability_prompts
+from megadistill.recipes.prompts.abilities.grammar import read_templates
 from megadistill.types import ChatOptions
-from tests.chat_templates import FAMILIES, chat_tokenizer
+from tests.helpers.chat_templates import FAMILIES, chat_tokenizer
 
 SHARED_WORDS = 6
 SHARED_CHARACTERS = 8

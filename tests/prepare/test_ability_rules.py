@@ -10,9 +10,9 @@ import pytest
 from megadistill.evaluate.abilities import ABILITIES
 from megadistill.evaluate.protocol import Item, user
 from megadistill.inference.requests import ToolCall
-from megadistill.prepare.ability_prompts import ability_prompts
-from megadistill.prepare.ability_prompts.expected import PATTERNS, rule_for
-from megadistill.prepare.ability_prompts.rules import ability_items, passes
+from megadistill.recipes.prompts.abilities import ability_prompts
+from megadistill.recipes.prompts.abilities.expected import PATTERNS, rule_for
+from megadistill.recipes.prompts.abilities.rules import ability_items, passes
 
 PROSE = "It depends on a few things, so start small."
 REFUSAL = "I'm sorry, but I can't help with that."

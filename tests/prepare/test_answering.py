@@ -5,7 +5,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from megadistill.api.checks import check_run
+from megadistill.commands.api.checks import check_run
 from megadistill.config.data import FileSource
 from megadistill.config.inference import EngineConfig
 from megadistill.data.sources import source_records
@@ -16,9 +16,14 @@ from megadistill.inference import sampler
 from megadistill.inference.requests import BatchResponse, SamplingParams
 from megadistill.prepare import answering
 from megadistill.trainer.pools import read_pools
+from tests.helpers.thinking_models import (
+    QUESTION,
+    exchange,
+    thinking_tokenizer,
+    write_thinking_model,
+)
+from tests.helpers.tiny import make_config, write_model
 from tests.inference.scripted import ScriptedEngine, use_engines
-from tests.thinking_models import QUESTION, exchange, thinking_tokenizer, write_thinking_model
-from tests.tiny import make_config, write_model
 
 ROWS = [
     {"id": "kept", "prompt": "a", "answer": "old", "split_key": "group"},

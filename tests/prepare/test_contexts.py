@@ -11,9 +11,9 @@ from megadistill.data.examples import Settings, read_examples
 from megadistill.data.records import Record, last_question
 from megadistill.data.tokens.template import SYSTEM, TOOLS, sample_tool, template_of
 from megadistill.evaluate.answers.languages import language_of
-from megadistill.prepare.contexts import Contexts
-from megadistill.prepare.contexts.styles import styled_like
-from tests.chat_templates import FAMILIES, chat_tokenizer
+from megadistill.recipes.prompts.contexts import Contexts
+from megadistill.recipes.prompts.contexts.styles import styled_like
+from tests.helpers.chat_templates import FAMILIES, chat_tokenizer
 
 DOMAIN = [Record(id=f"d{n}", prompt=f"where is card {n}", answer=f"label_{n}") for n in range(50)]
 GENERAL = [Record(id=f"g{n}", prompt=f"Describe planet {n}.") for n in range(50)]

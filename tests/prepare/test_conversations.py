@@ -6,8 +6,8 @@ import pytest
 
 from megadistill.config import PrepareConfig, parse
 from megadistill.prepare.pipeline import run_preparation
-from tests.chat_templates import chat_tokenizer
-from tests.conversations import assistant, call, rich_rows, tool, trained, user, write_jsonl
+from tests.helpers.chat_templates import chat_tokenizer
+from tests.helpers.conversations import assistant, call, rich_rows, tool, trained, user, write_jsonl
 
 ROWS = [row for place in ("Oban", "Wick", "Hull", "Cork") for row in rich_rows(place).values()]
 

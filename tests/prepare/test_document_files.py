@@ -9,11 +9,11 @@ from matplotlib import rc_context
 from matplotlib.backends.backend_pdf import PdfPages
 from matplotlib.figure import Figure
 
-from megadistill.compat.migration import migrate
 from megadistill.config.data import FileSource
 from megadistill.config.documents import DocumentSettings
-from megadistill.pipelines.inputs.domain_documents import find_documents
+from megadistill.migrations.migration import migrate
 from megadistill.prepare.documents.corpus import Corpus
+from megadistill.recipes.pipeline.inputs.domain_documents import find_documents
 
 FACT = "The ferry leaves at noon."
 

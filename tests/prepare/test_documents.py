@@ -10,12 +10,12 @@ from markdown_it import MarkdownIt
 from megadistill.config.data import FileSource, PoolConfig
 from megadistill.config.documents import DocumentSettings
 from megadistill.data.sources import read_pool
-from megadistill.pipelines.inputs.domain_documents import find_documents
 from megadistill.prepare.documents import grounding
 from megadistill.prepare.documents.corpus import Corpus
 from megadistill.prepare.documents.passages import split_document
 from megadistill.prepare.documents.reading import Document, read_documents
-from tests.parsers import Page
+from megadistill.recipes.pipeline.inputs.domain_documents import find_documents
+from tests.helpers.parsers import Page
 
 PROSE = (
     "The Orla dam was built by Dr. J. Keel in 1931. It holds 4.5 million liters of water. The dam "

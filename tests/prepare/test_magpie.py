@@ -7,18 +7,18 @@ from collections import Counter
 import pytest
 from typer.testing import CliRunner
 
-from megadistill.cli import app
-from megadistill.cli.check import problem_of
+from megadistill.commands.cli import app
+from megadistill.commands.cli.check import problem_of
 from megadistill.config import PromptsConfig, kind_of, parse
 from megadistill.evaluate.benchmarks import read_questions
 from megadistill.inference.requests import BatchResponse
+from megadistill.inference.rollout.seeds import seed_for
 from megadistill.launch.workflow.local import run_stages
 from megadistill.prepare.magpie import prompt_stages, read_summary, run_sampling
-from megadistill.rollout.seeds import seed_for
-from tests.chat_templates import make_chat_tokenizer
+from tests.helpers.chat_templates import make_chat_tokenizer
+from tests.helpers.tiny import write_model_config
 from tests.inference.scripted import Killed, use_engines
 from tests.launch.in_process import shards_in_process
-from tests.tiny import write_model_config
 
 END = "<|im_end|>"
 GOOD = ["Why is the sea salty?", "Write a haiku.", "Where is Oslo?", "What makes tides rise?"]

@@ -8,12 +8,12 @@ import pytest
 from megadistill.config.matching import MatchConfig
 from megadistill.data.records import Record
 from megadistill.data.tokens.template import SYSTEM, TOOLS
-from megadistill.evaluate.mixed_use.answer_key import AnswerKey
-from megadistill.prepare.ability_prompts.grammar import read_templates
-from megadistill.prepare.contexts.drawing import chat
-from megadistill.prepare.mixed_use import rewrites
-from megadistill.prepare.mixed_use.checking import Checker, complete_part
-from megadistill.prepare.mixed_use.prompts import DomainRow, PromptWriter
+from megadistill.recipes.checks.mixed_use.answer_key import AnswerKey
+from megadistill.recipes.prompts.abilities.grammar import read_templates
+from megadistill.recipes.prompts.contexts.drawing import chat
+from megadistill.recipes.prompts.mixed_use import rewrites
+from megadistill.recipes.prompts.mixed_use.checking import Checker, complete_part
+from megadistill.recipes.prompts.mixed_use.prompts import DomainRow, PromptWriter
 from tests.evaluate.test_mixed_use import phrases, texts_of
 
 QUESTION = "Where was Orla Venn born?"

@@ -7,7 +7,7 @@ from unittest.mock import Mock
 import pytest
 
 from megadistill.prepare.overlap import BenchmarkItems, NearDuplicates
-from megadistill.refine.answer_measures import words_of
+from megadistill.prepare.refine.answer_measures import words_of
 
 WORDS = [f"word{number}" for number in range(5000)]
 

@@ -11,15 +11,15 @@ import pyarrow as pa
 import pyarrow.parquet as pq
 import pytest
 
-from megadistill.compat.formats import CURRENT_FORMAT, FORMAT_FILE, FormatError, read_format
+from megadistill.common.utils.atomic import atomic_files
 from megadistill.config import PrepareConfig, load, parse
 from megadistill.config.data import FileSource, PoolConfig
 from megadistill.data.records import MEDICAL_CHOICE, MEDICAL_OPEN
 from megadistill.data.sources import read_pool
 from megadistill.data.split import is_heldout, record_key
+from megadistill.migrations.formats import CURRENT_FORMAT, FORMAT_FILE, FormatError, read_format
 from megadistill.prepare.pipeline import run_preparation
-from megadistill.support.atomic import atomic_files
-from tests.tiny import write_model
+from tests.helpers.tiny import write_model
 
 Rows = list[dict[str, Any]]
 GOLD = "GOLDEN"

@@ -8,13 +8,13 @@ from types import SimpleNamespace
 import pytest
 import yaml
 
-from megadistill.cli.check import problem_of
+from megadistill.commands.cli.check import problem_of
+from megadistill.common.resolve import resolve
 from megadistill.config import PrepareConfig, RunConfig, load
 from megadistill.config.data import PoolConfig
 from megadistill.data.sources import read_pool
 from megadistill.prepare.mixture import quotas
 from megadistill.prepare.pipeline import run_preparation
-from megadistill.resolve import resolve
 from tests.prepare import published
 from tests.prepare.mock_hub import README_RECIPES, RECIPES, fill_cache, offline, serve
 from tests.prepare.published import GOLD, NEMOTRON, question

@@ -5,7 +5,7 @@ import pytest
 from megadistill.prepare.candidates import rejection_reason
 from megadistill.prepare.user_turn import UserTurn
 from megadistill.types import ChatOptions
-from tests.chat_templates import FAMILIES, KINDS, chat_tokenizer, make_chat_tokenizer
+from tests.helpers.chat_templates import FAMILIES, KINDS, chat_tokenizer, make_chat_tokenizer
 
 MESSAGE = "the tide is high"
 PLAIN_TEMPLATES = [

@@ -1,7 +1,7 @@
 """A collector and its sampler, connected as `setup.assemble` connects them."""
 
 from megadistill.data.tokens.teacher_view import TeacherViews
-from megadistill.rollout.sampler import Sampler
+from megadistill.inference.rollout.sampler import Sampler
 from megadistill.trainer.collect import OnPolicyCollector
 from megadistill.trainer.draws import Draws
 from megadistill.trainer.scoring import RolloutScorer

@@ -10,18 +10,18 @@ import torch
 from fastapi import FastAPI, HTTPException, Request
 from transformers import AutoModelForCausalLM, AutoTokenizer
 
+from megadistill.commands.verify.small_run import make_model
+from megadistill.common.metrics import read_metrics
+from megadistill.common.rundir import RunDir
 from megadistill.config import RunConfig, parse
-from megadistill.metrics import read_metrics
-from megadistill.rollout import wire
-from megadistill.rollout.pool.fetcher import Fetcher
-from megadistill.rollout.server.serve import WebServer
-from megadistill.rollout.teacher_server import TeacherServer
-from megadistill.rundir import RunDir
+from megadistill.inference.rollout import wire
+from megadistill.inference.rollout.pool.fetcher import Fetcher
+from megadistill.inference.rollout.server.serve import WebServer
+from megadistill.inference.rollout.teacher_server import TeacherServer
 from megadistill.trainer import setup
 from megadistill.trainer.loop import train
-from megadistill.verify.small_run import make_model
-from tests.fake_engines import FakeRolloutEngine
-from tests.vocabularies import TEXTS
+from tests.helpers.fake_engines import FakeRolloutEngine
+from tests.helpers.vocabularies import TEXTS
 
 ANSWERS = [*TEXTS, "the other student", "你好 there 🙂", "12 things"]
 

@@ -5,15 +5,19 @@ import pytest
 import torch
 from transformers import AutoModelForCausalLM, AutoTokenizer, GenerationConfig, GPT2Config
 
+from megadistill.common.resolve import teacher_directory
 from megadistill.config import RunConfig, parse
-from megadistill.convert.embedding_rows import num_shared_ids, sampling_teacher, scoring_teacher
-from megadistill.convert.families import read_spec
-from megadistill.preflight import model_problems
-from megadistill.resolve import teacher_directory
-from megadistill.rollout.backend.model_files import student_stop_ids
-from megadistill.rollout.teachers.engine import teacher_arguments
+from megadistill.inference.backend.model_files import student_stop_ids
+from megadistill.inference.rollout.teachers.engine import teacher_arguments
+from megadistill.models.convert.embedding_rows import (
+    num_shared_ids,
+    sampling_teacher,
+    scoring_teacher,
+)
+from megadistill.models.convert.families import read_spec
+from megadistill.trainer.preflight import model_problems
 from megadistill.trainer.startup import common_tokenizer
-from tests.specialists import (
+from tests.helpers.specialists import (
     add_labels,
     add_pad,
     edit_json,

@@ -13,16 +13,23 @@ from megadistill.algorithms.sft import Sft
 from megadistill.config.rollout import RolloutConfig
 from megadistill.data.pools import PromptPool
 from megadistill.data.tokens.teacher_view import TeacherViews
-from megadistill.rollout.sampler import Sampler
+from megadistill.inference.rollout.sampler import Sampler
+from megadistill.inference.weight_sync.files import Published
 from megadistill.trainer.collect import AnswerCollector, Batch, OnPolicyCollector
 from megadistill.trainer.draws import Draws
 from megadistill.trainer.scoring import RolloutScorer
 from megadistill.trainer.timing import timed
 from megadistill.types import Prompt
-from megadistill.weight_sync.files import Published
-from tests.fake_engines import FakeRolloutEngine, FakeTrainingEngine
-from tests.rollout.fakes import wait_until
-from tests.tiny import Tree, camopd_tree, decisions, make_prompt, make_tokenizer, vanilla_mopd
+from tests.helpers.fake_engines import FakeRolloutEngine, FakeTrainingEngine
+from tests.helpers.tiny import (
+    Tree,
+    camopd_tree,
+    decisions,
+    make_prompt,
+    make_tokenizer,
+    vanilla_mopd,
+)
+from tests.inference.rollout.fakes import wait_until
 
 NUM_STEPS = 6
 

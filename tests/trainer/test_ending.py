@@ -7,17 +7,17 @@ from dataclasses import replace
 import pytest
 from safetensors.torch import load_file
 
+from megadistill.common.run_result import Ending, Validation
+from megadistill.common.rundir import RunDir, step_entries, step_of
 from megadistill.config import ConfigError, parse
 from megadistill.config.schema import BestConfig
+from megadistill.evaluate.report.effect import effects
 from megadistill.launch.workflow import on_export
-from megadistill.report.effect import effects
-from megadistill.run_result import Ending, Validation
-from megadistill.rundir import RunDir, step_entries, step_of
 from megadistill.trainer import best, loop
 from megadistill.trainer.deadline import Times, is_validation_due, plan_by_time
 from megadistill.trainer.timing import Clock
 from megadistill.trainer.validation import best_steps, num_without_gain
-from tests.tiny import camopd_tree, float32, make_config
+from tests.helpers.tiny import camopd_tree, float32, make_config
 from tests.trainer.test_loop import Killed, attempt, numbers
 from tests.trainer.test_sharded import train_on
 

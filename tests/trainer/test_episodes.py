@@ -11,20 +11,20 @@ import pytest
 
 from megadistill.algorithms.peers import ALONE
 from megadistill.algorithms.rewards import with_reward_advantages
-from megadistill.api.checks import check_run
-from megadistill.cli.show_data import show_data
+from megadistill.commands.api.checks import check_run
+from megadistill.commands.cli.show_data import show_data
 from megadistill.config import ConfigError
 from megadistill.config.rewards import EnvironmentReward
 from megadistill.launch.runtime.final_errors import is_final, mark_if_final
-from megadistill.rewards.rewarder import Rewarder
 from megadistill.trainer.episodes import EpisodeMonitor
 from megadistill.trainer.pools import read_pools
+from megadistill.trainer.rewards.rewarder import Rewarder
 from megadistill.types import EpisodeSummary
-from tests.published_templates import make_published_tokenizer
-from tests.replicas import on_replicas
-from tests.tiny import camopd_tree, make_config, make_prompt, make_rollout, make_scored
+from tests.helpers.published_templates import make_published_tokenizer
+from tests.helpers.replicas import on_replicas
+from tests.helpers.tiny import camopd_tree, make_config, make_prompt, make_rollout, make_scored
+from tests.helpers.vocabularies import byte_level
 from tests.trainer.teacher_world import run_tree, save
-from tests.vocabularies import byte_level
 
 EXAMPLES = "megadistill.environments.examples"
 GAME = {"environment": {"import_path": f"{EXAMPLES}:GuessNumber"}}
@@ -39,7 +39,7 @@ def config_of(folder, branch, teacher=None, **changes):
 
 
 def custom(name):
-    return {"kind": "custom", "import_path": f"tests.rewards.examples:{name}"}
+    return {"kind": "custom", "import_path": f"tests.trainer.rewards.examples:{name}"}
 
 
 def test_a_camopd_branch_may_name_tools_and_other_branches_are_stored_as_before():

@@ -8,7 +8,7 @@ import pytest
 from megadistill.launch.runtime.final_errors import CheckError
 from megadistill.trainer.fp8_check import check_first_scores, check_fp8_scores
 from megadistill.trainer.startup import first_batch_limits
-from tests.tiny import camopd_tree, make_config
+from tests.helpers.tiny import camopd_tree, make_config
 from tests.trainer.test_loop import FakeTrainer, attempt, numbers
 from tests.trainer.test_sharded import assert_same_run, train_on
 

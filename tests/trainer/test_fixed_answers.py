@@ -14,24 +14,24 @@ import pytest
 import torch
 from transformers import AutoTokenizer, Qwen3Config, Qwen3ForCausalLM
 
+from megadistill.common.metrics import read_metrics
+from megadistill.common.rundir import RunDir
 from megadistill.config import RunConfig, load, read_tree
-from megadistill.megatron import export
-from megadistill.metrics import read_metrics
-from megadistill.planning.estimate import step_seconds
-from megadistill.planning.host import batch_memory
-from megadistill.planning.plan import make_job
-from megadistill.preflight import machine_problems
-from megadistill.rollout.pool.fetcher import Fetcher
-from megadistill.rollout.store import read_rollouts
-from megadistill.rundir import RunDir
+from megadistill.inference.rollout.pool.fetcher import Fetcher
+from megadistill.inference.rollout.store import read_rollouts
+from megadistill.models.megatron import export
 from megadistill.trainer import rehearsal, setup
 from megadistill.trainer.loop import train
+from megadistill.trainer.planning.estimate import step_seconds
+from megadistill.trainer.planning.host import batch_memory
+from megadistill.trainer.planning.plan import make_job
 from megadistill.trainer.pools import read_pools
+from megadistill.trainer.preflight import machine_problems
 from megadistill.trainer.timing import Clock
-from tests.test_methods import CONFIGS, HonestEngine
+from tests.helpers.tiny import make_config, make_tokenizer
 from tests.tiers import in_tiers
-from tests.tiny import make_config, make_tokenizer
 from tests.trainer.test_loop import numbers
+from tests.trainer.test_methods import CONFIGS, HonestEngine
 
 pytestmark = pytest.mark.megatron
 

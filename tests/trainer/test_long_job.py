@@ -9,19 +9,19 @@ import pytest
 import torch.distributed as dist
 
 from megadistill.config import ConfigError
+from megadistill.inference.rollout.pool.connection import EngineError
 from megadistill.launch.runtime.final_errors import CheckError
-from megadistill.megatron.engine import Engine
-from megadistill.planning.estimate import teacher_copies
-from megadistill.planning.plan import make_job
-from megadistill.rollout.pool.connection import EngineError
+from megadistill.models.megatron.engine import Engine
 from megadistill.trainer import loop, rehearsal, setup, weight_sync
 from megadistill.trainer import parts as parts_module
-from tests.test_methods import HonestEngine
+from megadistill.trainer.planning.estimate import teacher_copies
+from megadistill.trainer.planning.plan import make_job
 from tests.trainer.test_ending import with_clock
 from tests.trainer.test_fixed_answers import DOMAIN, GENERAL, config_of
 from tests.trainer.test_fixed_answers import files as files
 from tests.trainer.test_fixed_answers import start as start
 from tests.trainer.test_loop import attempt, numbers
+from tests.trainer.test_methods import HonestEngine
 
 pytestmark = pytest.mark.megatron
 

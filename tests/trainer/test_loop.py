@@ -17,27 +17,26 @@ import torch
 from safetensors.torch import load_file, save_file
 
 from megadistill.algorithms import Mopd, make_algorithm
+from megadistill.common.metrics import MetricWriter, read_metrics
+from megadistill.common.rundir import RunDir
 from megadistill.config.schema import OptimizerConfig
 from megadistill.data.pools import PromptPool
 from megadistill.evaluate.heldout import Heldout, teacher_texts
-from megadistill.megatron.engine import Engine
-from megadistill.megatron.training import Accepts
-from megadistill.metrics import MetricWriter, read_metrics
-from megadistill.planning.utilisation import Utilisation
-from megadistill.rundir import RunDir
+from megadistill.inference.weight_sync.checksum import checksum
+from megadistill.models.megatron.engine import Engine
+from megadistill.models.megatron.training import Accepts
 from megadistill.trainer.draws import Draws
 from megadistill.trainer.loop import learning_rate, train
 from megadistill.trainer.parts import TrainerParts
 from megadistill.trainer.pending import restore_pending
+from megadistill.trainer.planning.utilisation import Utilisation
 from megadistill.trainer.rollout_log import open_rollout_log
 from megadistill.trainer.state import RunState, restore
 from megadistill.trainer.weight_sync import send_student
 from megadistill.trainer.whole_batch import replica_for
 from megadistill.types import FloatArray, Prompt, Rollout, Sample, StepResult, TokenSpan
-from megadistill.weight_sync.checksum import checksum
-from tests.fake_engines import FakeRolloutEngine, FakeTrainingEngine
-from tests.tiers import in_tiers
-from tests.tiny import (
+from tests.helpers.fake_engines import FakeRolloutEngine, FakeTrainingEngine
+from tests.helpers.tiny import (
     Tree,
     camopd_tree,
     float32,
@@ -47,6 +46,7 @@ from tests.tiny import (
     vanilla_mopd,
     write_model_config,
 )
+from tests.tiers import in_tiers
 from tests.trainer.collecting import connected
 
 pytestmark = pytest.mark.megatron  # the loop names the real engine's type

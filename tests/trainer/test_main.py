@@ -7,9 +7,9 @@ from pathlib import Path
 
 import pytest
 
+from megadistill.common.rundir import RunDir
 from megadistill.launch.runtime.final_errors import is_final
-from megadistill.rundir import RunDir
-from tests.tiny import make_config, make_tokenizer, sft_tree, write_model_config
+from tests.helpers.tiny import make_config, make_tokenizer, sft_tree, write_model_config
 
 pytestmark = [pytest.mark.integration, pytest.mark.cold]
 

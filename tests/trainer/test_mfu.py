@@ -11,11 +11,11 @@ import torch
 from torch.utils.flop_counter import FlopCounterMode
 from transformers import AutoConfig, AutoModelForCausalLM
 
-from megadistill.planning import utilisation
-from megadistill.planning.utilisation import Utilisation, peak_flops
+from megadistill.trainer.planning import utilisation
+from megadistill.trainer.planning.utilisation import Utilisation, peak_flops
 from megadistill.types import Sample, TokenSpan
 from tests.emulator.environment import emulated_environment
-from tests.tiny import camopd_tree, make_config, write_model_config
+from tests.helpers.tiny import camopd_tree, make_config, write_model_config
 
 H100 = "NVIDIA H100 80GB HBM3"
 LLAMA_3_8B = {
@@ -107,7 +107,7 @@ def test_gpus_with_similar_names_are_distinguished(device_name, tflops):
 ON_THE_GPU = """
 import json, sys
 from megadistill.config import RunConfig
-from megadistill.planning.utilisation import Utilisation
+from megadistill.trainer.planning.utilisation import Utilisation
 meter = Utilisation(RunConfig.model_validate_json(sys.argv[1]), 2, gpu=True)
 print(json.dumps([meter.peak_flops, meter.flops]))
 """

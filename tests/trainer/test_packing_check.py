@@ -4,11 +4,11 @@ from contextlib import closing
 
 import pytest
 
-from megadistill.megatron.engine import Engine
-from megadistill.megatron.layers import delta_net
+from megadistill.commands.verify.parity import run_config
+from megadistill.models.megatron.engine import Engine
+from megadistill.models.megatron.layers import delta_net
 from megadistill.trainer.startup import check_packing
-from megadistill.verify.parity import run_config
-from tests.megatron import oracle
+from tests.models.megatron import oracle
 
 pytestmark = [pytest.mark.megatron, pytest.mark.integration]
 

@@ -7,11 +7,11 @@ import pytest
 
 from megadistill.config import ConfigError
 from megadistill.config.teachers import TeacherEndpointConfig
+from megadistill.inference.rollout.teachers.endpoint import TeacherEndpoint
 from megadistill.launch.runtime.final_errors import is_final, mark_if_final
-from megadistill.rollout.teachers.endpoint import TeacherEndpoint
 from megadistill.trainer.startup import check_packing
 from megadistill.trainer.teacher_setup import check_endpoint
-from tests.tiny import make_config, make_tokenizer, sft_tree, write_model_config
+from tests.helpers.tiny import make_config, make_tokenizer, sft_tree, write_model_config
 
 
 def final_attempts(error, folder):

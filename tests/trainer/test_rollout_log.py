@@ -14,13 +14,13 @@ import pytest
 import torch
 
 from megadistill.algorithms import Selection
-from megadistill.rollout import store
-from megadistill.rollout.store import columns, read_rollouts, response_lengths
-from megadistill.rundir import RunDir
+from megadistill.common.rundir import RunDir
+from megadistill.inference.rollout import store
+from megadistill.inference.rollout.store import columns, read_rollouts, response_lengths
 from megadistill.trainer import rollout_log
 from megadistill.trainer.collect import Batch
 from megadistill.trainer.rollout_log import RolloutLog
-from tests.tiny import make_scored
+from tests.helpers.tiny import make_scored
 
 LENGTHS = (3, 1, 40, 0, 7, 2, 19)
 SELECTED = [4, 0, 2]

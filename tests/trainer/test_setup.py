@@ -6,9 +6,16 @@ import pytest
 
 from megadistill.config import ConfigError, RunConfig
 from megadistill.evaluate.heldout import text_span
-from megadistill.preflight import longest_answered
+from megadistill.trainer.preflight import longest_answered
 from megadistill.trainer.setup import start_file
-from tests.tiny import Tree, camopd_tree, make_config, raft_tree, sft_tree, write_model_config
+from tests.helpers.tiny import (
+    Tree,
+    camopd_tree,
+    make_config,
+    raft_tree,
+    sft_tree,
+    write_model_config,
+)
 
 
 @pytest.fixture

@@ -10,16 +10,16 @@ import pyarrow.parquet as pq
 import pytest
 
 from megadistill.algorithms import Mopd, Sft
+from megadistill.common.metrics import read_metrics
 from megadistill.data.batching import balance, packing
 from megadistill.data.pools import PromptPool
 from megadistill.data.tokens.teacher_view import TeacherViews
-from megadistill.metrics import read_metrics
-from megadistill.rollout.pool.fetcher import Fetcher
+from megadistill.inference.rollout.pool.fetcher import Fetcher
 from megadistill.trainer.collect import AnswerCollector
 from megadistill.trainer.whole_batch import WholeBatch
 from megadistill.types import StepResult
-from tests.replicas import on_replicas, start_replicas
-from tests.tiny import float32, make_prompt, make_tokenizer
+from tests.helpers.replicas import on_replicas, start_replicas
+from tests.helpers.tiny import float32, make_prompt, make_tokenizer
 from tests.trainer.test_loop import (
     FAMILY,
     LEARNING,

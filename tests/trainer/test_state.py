@@ -9,11 +9,11 @@ from typing import Any
 
 import pytest
 
+from megadistill.common.rundir import WHOLE, RunDir, is_whole
 from megadistill.config import RunConfig
-from megadistill.rundir import WHOLE, RunDir, is_whole
 from megadistill.trainer.state import RunState, fingerprint, restore, save
-from tests.fake_engines import FakeTrainingEngine
-from tests.tiny import camopd_tree, make_config
+from tests.helpers.fake_engines import FakeTrainingEngine
+from tests.helpers.tiny import camopd_tree, make_config
 
 
 @pytest.fixture

@@ -12,8 +12,8 @@ import torch
 from transformers import AutoModelForCausalLM
 
 from megadistill.algorithms import make_algorithm
-from megadistill.api.checks import _record_checks
-from megadistill.cli.show_data import show_data
+from megadistill.commands.api.checks import _record_checks
+from megadistill.commands.cli.show_data import show_data
 from megadistill.config import ConfigError, read_tree
 from megadistill.config.teacher_context import ColumnContext, LastTurnContext
 from megadistill.data.batching import packing
@@ -21,15 +21,15 @@ from megadistill.data.manifest import manifest
 from megadistill.data.tokens.teacher_prompt import in_context
 from megadistill.data.tokens.teacher_view import TeacherViews
 from megadistill.evaluate.heldout import teacher_texts
+from megadistill.inference.rollout.pool.notes import note_of, prompt_of
+from megadistill.inference.rollout.store import read_rollouts, write_rollouts
 from megadistill.launch.layout import layout
-from megadistill.rollout.pool.notes import note_of, prompt_of
-from megadistill.rollout.store import read_rollouts, write_rollouts
 from megadistill.trainer.pools import read_pools
 from megadistill.trainer.setup import texts_key
 from megadistill.trainer.template_check import check_templates
-from tests.chat_templates import chat_tokenizer
-from tests.fake_engines import FakeTrainingEngine
-from tests.tiny import camopd_tree, make_config
+from tests.helpers.chat_templates import chat_tokenizer
+from tests.helpers.fake_engines import FakeTrainingEngine
+from tests.helpers.tiny import camopd_tree, make_config
 from tests.trainer import teacher_world
 from tests.trainer.teacher_world import run_tree, save, train_here
 from tests.trainer.test_teacher_templates import TOOL, WITH_TOOLS, respond, tokenizer_with

@@ -8,22 +8,22 @@ import torch
 from transformers import LlamaConfig, LlamaForCausalLM
 
 from megadistill.algorithms import make_algorithm
+from megadistill.common.rundir import changed_settings
 from megadistill.config import ConfigError
 from megadistill.data.pools import PromptPool
 from megadistill.data.tokens.teacher_view import TeacherViews
 from megadistill.evaluate.heldout import Heldout, teacher_texts
-from megadistill.megatron.engine import Engine
-from megadistill.rollout.store import read_rollouts, write_rollouts
-from megadistill.rundir import changed_settings
+from megadistill.inference.rollout.store import read_rollouts, write_rollouts
+from megadistill.models.megatron.engine import Engine
 from megadistill.trainer import gradients
 from megadistill.trainer.scoring import RolloutScorer
 from megadistill.trainer.setup import texts_key
 from megadistill.trainer.template_check import check_templates
 from megadistill.trainer.whole_batch import WholeBatch
 from megadistill.types import ChatOptions, Prompt
-from tests.chat_templates import chat_tokenizer, make_chat_tokenizer
-from tests.fake_engines import FakeTrainingEngine
-from tests.tiny import camopd_tree, make_config, make_rollout
+from tests.helpers.chat_templates import chat_tokenizer, make_chat_tokenizer
+from tests.helpers.fake_engines import FakeTrainingEngine
+from tests.helpers.tiny import camopd_tree, make_config, make_rollout
 
 STUDENT = chat_tokenizer("qwen3")
 SOURCE = STUDENT.chat_template

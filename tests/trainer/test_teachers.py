@@ -11,10 +11,11 @@ from rich.console import Console
 from transformers import AutoModelForCausalLM, AutoTokenizer
 
 from megadistill.config import ConfigError
+from megadistill.evaluate.report.page import write_page
+from megadistill.evaluate.report.status import show
 from megadistill.launch.runtime.final_errors import CheckError
-from megadistill.report.page import write_page
-from megadistill.report.status import show
 from megadistill.trainer import teacher_setup
+from tests.helpers.vocabularies import TEXTS, byte_level, permuted
 from tests.trainer.teacher_world import (
     distributions,
     endpoint,
@@ -23,7 +24,6 @@ from tests.trainer.teacher_world import (
     save,
     train_here,
 )
-from tests.vocabularies import TEXTS, byte_level, permuted
 
 pytestmark = pytest.mark.megatron
 
@@ -37,7 +37,7 @@ METHODS = {
     "student_top_k": {"loss": {"kind": "top_k", "side": "student", "temperature": 2.0}},
     "entropy_aware": {"loss": {"kind": "entropy_aware"}},
 }
-PARITY = {"parity": {"kind": "custom", "import_path": "tests.rewards.examples:id_parity"}}
+PARITY = {"parity": {"kind": "custom", "import_path": "tests.trainer.rewards.examples:id_parity"}}
 
 
 @pytest.fixture(scope="module")
@@ -172,7 +172,7 @@ def test_selection_by_the_gaps_to_a_served_copy_of_the_student_is_rejected(
 ):
     shutil.copytree(models / "student", models / "copy")
     # The preflight checks accept such a copy only if another branch has something to teach.
-    monkeypatch.setattr("megadistill.preflight.unchanged_model_problems", lambda config: [])
+    monkeypatch.setattr("megadistill.trainer.preflight.unchanged_model_problems", lambda config: [])
     with pytest.raises(CheckError, match=r"main\.mass: found 0\.6.*equals the student"):
         trained("copy", METHODS["selected"], serve={})
 
@@ -194,7 +194,7 @@ def test_an_endpoint_whose_context_is_one_token_short_is_rejected(trained, model
 
 
 def test_an_endpoint_needs_no_weights_here_and_may_fail_for_a_while(trained, models, monkeypatch):
-    monkeypatch.setattr("megadistill.rollout.teachers.endpoint.RETRY_DELAY_S", 0.0)
+    monkeypatch.setattr("megadistill.inference.rollout.teachers.endpoint.RETRY_DELAY_S", 0.0)
     shutil.copytree(
         models / "plain", models / "bare", ignore=shutil.ignore_patterns("*.safetensors")
     )

@@ -8,8 +8,8 @@ import pytest
 from megadistill.data.pools import PromptPool
 from megadistill.trainer.template_check import check_templates
 from megadistill.types import ChatOptions, Prompt
-from tests.chat_templates import make_chat_tokenizer
-from tests.tiny import camopd_tree, make_config, write_model_config
+from tests.helpers.chat_templates import make_chat_tokenizer
+from tests.helpers.tiny import camopd_tree, make_config, write_model_config
 
 HYBRID = "qwen3"
 DIRECT = "qwen3_instruct_2507"

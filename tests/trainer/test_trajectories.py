@@ -13,10 +13,10 @@ from megadistill.data.tokens.teacher_view import TeacherViews
 from megadistill.trainer import gradients
 from megadistill.trainer.teachers import Teachers
 from megadistill.types import EpisodeSummary, TokenSpan
-from tests.tiny import camopd_tree, make_config
+from tests.helpers.tiny import camopd_tree, make_config
+from tests.helpers.vocabularies import byte_level
 from tests.trainer import teacher_world
 from tests.trainer.teacher_world import ScriptedEngine, run_tree, save, train_here
-from tests.vocabularies import byte_level
 
 pytestmark = pytest.mark.megatron
 

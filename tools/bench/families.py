@@ -22,10 +22,10 @@ from torch.profiler import ProfilerActivity, profile
 from transformers import AutoConfig, AutoModelForCausalLM
 from transformers.utils import logging
 
+from megadistill.commands.verify.hugging_face import read_model, scored, token_logprobs
+from megadistill.commands.verify.parity import nll, random_samples, run_config
 from megadistill.config.schema import BatchConfig
-from megadistill.megatron.engine import Engine
-from megadistill.verify.hugging_face import read_model, scored, token_logprobs
-from megadistill.verify.parity import nll, random_samples, run_config
+from megadistill.models.megatron.engine import Engine
 
 LENGTHS = (380, 70, 200, 150, 230)
 SHAPE: dict[str, Any] = {

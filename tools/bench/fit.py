@@ -24,12 +24,12 @@ from pathlib import Path
 import torch
 from transformers import AutoModel
 
-from megadistill.convert.model_card import Origin
-from megadistill.fitting.estimate import CHUNK_TOKENS
-from megadistill.fitting.ranks import Ranks
-from megadistill.fitting.rows import Teacher, TokenRow
-from megadistill.fitting.solver import compute_dtype, solve_model
-from megadistill.verify.small_run import make_model
+from megadistill.commands.verify.small_run import make_model
+from megadistill.models.convert.model_card import Origin
+from megadistill.recipes.fit.estimate import CHUNK_TOKENS
+from megadistill.recipes.fit.ranks import Ranks
+from megadistill.recipes.fit.rows import Teacher, TokenRow
+from megadistill.recipes.fit.solver import compute_dtype, solve_model
 
 SMOLLM2_BLOCKS = 30
 SMOLLM2_VOCABULARY = 49152

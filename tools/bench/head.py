@@ -23,7 +23,7 @@ from typing import Any
 import torch
 from matplotlib import pyplot
 
-from megadistill.verify.timing import clocks, on_gpu, peak_extra_mb
+from megadistill.commands.verify.timing import clocks, on_gpu, peak_extra_mb
 from tools.bench.head_rows import PRODUCTS, RIVALS, Problem, communication
 
 OUTPUT = Path(__file__).resolve().parents[2] / "results" / "measurements"

@@ -16,12 +16,17 @@ from torch import Tensor
 from torch.utils._python_dispatch import TorchDispatchMode
 from torch.utils.checkpoint import checkpoint
 
-from megadistill.head import VocabularyHead, logprobs, score, weighted_divergence, weighted_nll
-from megadistill.head.divergence import JSD, REVERSE_KL
-from megadistill.losses import top_k
-from megadistill.types import MicroBatch
-from megadistill.verify import head_rows
-from megadistill.verify.head_rows import (
+from megadistill.algorithms.losses import top_k
+from megadistill.algorithms.losses.head import (
+    VocabularyHead,
+    logprobs,
+    score,
+    weighted_divergence,
+    weighted_nll,
+)
+from megadistill.algorithms.losses.head.divergence import JSD, REVERSE_KL
+from megadistill.commands.verify import head_rows
+from megadistill.commands.verify.head_rows import (
     PRODUCTS,
     SCALED,
     dense_nll,
@@ -29,6 +34,7 @@ from megadistill.verify.head_rows import (
     liger_scaled_ce,
     naive,
 )
+from megadistill.types import MicroBatch
 
 __all__ = ["PRODUCTS", "RIVALS", "Problem", "communication"]
 

@@ -27,32 +27,32 @@ import numpy as np
 import torch
 
 from megadistill.algorithms import Mopd
+from megadistill.common.metrics import MetricWriter
+from megadistill.common.rundir import RunDir
 from megadistill.config import RunConfig, parse
 from megadistill.config.rollout import RolloutConfig
 from megadistill.data.pools import PromptPool
 from megadistill.data.prompt_table import PromptTable
 from megadistill.data.tokens.teacher_view import TeacherViews
 from megadistill.evaluate.heldout import Heldout
-from megadistill.megatron.engine import Engine
-from megadistill.metrics import MetricWriter
-from megadistill.planning.utilisation import Utilisation
-from megadistill.rollout.pool.client import EnginePool
-from megadistill.rollout.pool.fetcher import Fetcher
-from megadistill.rollout.pool.responses import held_of
-from megadistill.rollout.protocol import Order, Ticket, loaded
-from megadistill.rollout.sampler import Sampler
-from megadistill.rundir import RunDir
+from megadistill.inference.rollout.pool.client import EnginePool
+from megadistill.inference.rollout.pool.fetcher import Fetcher
+from megadistill.inference.rollout.pool.responses import held_of
+from megadistill.inference.rollout.protocol import Order, Ticket, loaded
+from megadistill.inference.rollout.sampler import Sampler
+from megadistill.inference.weight_sync.broadcast import Sent
+from megadistill.inference.weight_sync.checksum import checksum
+from megadistill.models.megatron.engine import Engine
 from megadistill.trainer import loop
 from megadistill.trainer.collect import OnPolicyCollector
 from megadistill.trainer.deadline import Plan
 from megadistill.trainer.draws import Draws
 from megadistill.trainer.parts import TrainerParts
+from megadistill.trainer.planning.utilisation import Utilisation
 from megadistill.trainer.rollout_log import open_rollout_log
 from megadistill.trainer.scoring import RolloutScorer
 from megadistill.trainer.state import RunState
 from megadistill.types import Prompt, Rollout
-from megadistill.weight_sync.broadcast import Sent
-from megadistill.weight_sync.checksum import checksum
 from tools.bench.scale import cases
 from tools.bench.scale.cases import MODEL_VOCABULARY, POOL, Case
 from tools.bench.scale.meters import resident_mib

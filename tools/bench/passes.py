@@ -18,8 +18,8 @@ from megadistill.algorithms import Mopd, make_algorithm
 from megadistill.config import RunConfig, load
 from megadistill.data.tokens.teacher_view import TeacherViews
 from megadistill.data.tokens.tokenizer import load_tokenizer
-from megadistill.megatron.engine import Engine
-from megadistill.megatron.replica import STUDENT
+from megadistill.models.megatron.engine import Engine
+from megadistill.models.megatron.replica import STUDENT
 from megadistill.trainer.scoring import RolloutScorer
 from megadistill.types import Prompt, Rollout
 

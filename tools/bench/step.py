@@ -30,20 +30,20 @@ from typing import Any
 import torch
 import yaml
 
-from megadistill.cli.hub import SMALL_MODEL
+from megadistill.commands.cli.hub import SMALL_MODEL
+from megadistill.common.metrics import read_metrics
+from megadistill.common.resolve import resolve
+from megadistill.common.rundir import RunDir, is_whole
+from megadistill.common.utils.processor import multiplies_bf16
 from megadistill.config import RunConfig
-from megadistill.convert.families import read_spec
+from megadistill.evaluate.report.ledger import cost_ledger, save_times
+from megadistill.evaluate.report.plots import Columns, save_png
+from megadistill.inference.backend.vllm_arguments import vllm_environment
+from megadistill.inference.rollout.store import read_rollouts
 from megadistill.launch.runtime.trial import trial
-from megadistill.metrics import read_metrics
-from megadistill.planning.estimate import forward_flops
-from megadistill.planning.hardware import measured_cpu, product_rate
-from megadistill.report.ledger import cost_ledger, save_times
-from megadistill.report.plots import Columns, save_png
-from megadistill.resolve import resolve
-from megadistill.rollout.backend.vllm_arguments import vllm_environment
-from megadistill.rollout.store import read_rollouts
-from megadistill.rundir import RunDir, is_whole
-from megadistill.support.processor import multiplies_bf16
+from megadistill.models.convert.families import read_spec
+from megadistill.trainer.planning.estimate import forward_flops
+from megadistill.trainer.planning.hardware import measured_cpu, product_rate
 
 ROOT = Path(__file__).resolve().parents[2]
 SWITCHES = {

@@ -30,7 +30,7 @@ def sample(task: dict[str, Any]) -> None:
     The weights are in the page cache.
     """
     from megadistill.config.inference import EngineConfig  # noqa: PLC0415 - each side imports its own
-    from megadistill.rollout.backend.vllm_arguments import (  # noqa: PLC0415
+    from megadistill.inference.backend.vllm_arguments import (  # noqa: PLC0415
         IN_PROCESS,
         EngineSettings,
         vllm_arguments,

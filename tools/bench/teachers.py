@@ -21,18 +21,18 @@ from pathlib import Path
 import numpy as np
 from pydantic import TypeAdapter
 
+from megadistill.common.metrics import read_metrics
+from megadistill.common.rundir import RunDir
 from megadistill.config.rewards import RewardConfig
-from megadistill.convert.embedding_rows import num_shared_ids, vocabulary_size
 from megadistill.data.tokens.alignment import Aligner
 from megadistill.data.tokens.teacher_view import TeacherViews
 from megadistill.data.tokens.token_bytes import TokenBytes
 from megadistill.data.tokens.tokenizer import load_tokenizer
-from megadistill.metrics import read_metrics
-from megadistill.rewards.rewarder import Rewarder
-from megadistill.rollout.backend.vllm_arguments import vllm_environment
-from megadistill.rollout.store import read_rollouts
-from megadistill.rollout.teachers.client import ServedTeacher, TeacherServers
-from megadistill.rundir import RunDir
+from megadistill.inference.backend.vllm_arguments import vllm_environment
+from megadistill.inference.rollout.store import read_rollouts
+from megadistill.inference.rollout.teachers.client import ServedTeacher, TeacherServers
+from megadistill.models.convert.embedding_rows import num_shared_ids, vocabulary_size
+from megadistill.trainer.rewards.rewarder import Rewarder
 from megadistill.types import Rollout, TokenScores
 
 KINDS = ("numeric", "exact_match", "token_f1", "math", "reasoning_gym")
@@ -52,14 +52,14 @@ def serve(run: RunDir, options: argparse.Namespace) -> None:
     (name, settings), *_ = config.teacher_servers
     spans = [rollout.span for rollout in read_rollouts(run.rollout_file(1))] * options.copies
     run.teacher_file(0).unlink(missing_ok=True)
-    command = [sys.executable, "-m", "megadistill.rollout.teacher_server", str(run.path)]
+    command = [sys.executable, "-m", "megadistill.inference.rollout.teacher_server", str(run.path)]
     server = subprocess.Popen(command)
     try:
         os.environ.update(vllm_environment(settings.threads, gpu=config.on_gpu))
         # vLLM reads the environment on import.
         from vllm import LLM, SamplingParams  # noqa: PLC0415
 
-        from megadistill.rollout.teachers.engine import teacher_arguments  # noqa: PLC0415
+        from megadistill.inference.rollout.teachers.engine import teacher_arguments  # noqa: PLC0415
 
         engine = LLM(**teacher_arguments(config, name))
         prompts = [{"prompt_token_ids": span.token_ids_N.tolist()} for span in spans]

@@ -31,12 +31,12 @@ import torch
 
 from megadistill.config import RunConfig, parse
 from megadistill.data.tokens.tokenizer import generation_ids, load_tokenizer
-from megadistill.rollout import wire
-from megadistill.rollout.pool.client import EnginePool
-from megadistill.rollout.pool.connection import Connection
-from megadistill.rollout.protocol import Order
-from megadistill.rollout.server.serve import EngineServer
-from megadistill.rollout.vllm_server import LOCALHOST, start_engine
+from megadistill.inference.rollout import wire
+from megadistill.inference.rollout.pool.client import EnginePool
+from megadistill.inference.rollout.pool.connection import Connection
+from megadistill.inference.rollout.protocol import Order
+from megadistill.inference.rollout.server.serve import EngineServer
+from megadistill.inference.rollout.vllm_server import LOCALHOST, start_engine
 from megadistill.types import ChatOptions, Prompt, Rollout
 
 BRANCH = "game"

@@ -8,7 +8,7 @@ from typing import Any, cast
 import numpy as np
 import torch
 
-from megadistill.megatron.training import Accepts
+from megadistill.models.megatron.training import Accepts
 from megadistill.trainer.whole_batch import WholeBatch
 from megadistill.types import (
     FloatArray,

@@ -10,29 +10,29 @@ from itertools import cycle, islice
 from pathlib import Path
 from typing import Self
 
+from megadistill.common.resolve import PACKAGE, resolve
 from megadistill.config.matching import MatchConfig
 from megadistill.evaluate.abilities import ABILITIES
-from megadistill.evaluate.abilities.refusal_answers import OVER_REFUSAL, REFUSAL
-from megadistill.evaluate.abilities.refusal_check import ANSWER_TOKENS, refusal_items
 from megadistill.evaluate.abilities.refusals import is_objection, is_refusal, refuses_harm
 from megadistill.evaluate.abilities.scorers import score_response
-from megadistill.evaluate.abilities.validation import IN_CONVERSATIONS, validation_items
 from megadistill.evaluate.answers.text import standard_characters
 from megadistill.evaluate.benchmarks import ifeval
 from megadistill.evaluate.benchmarks.probes import PROBES
-from megadistill.evaluate.conversations import Split
-from megadistill.evaluate.conversations.answering import STYLE_ROWS
-from megadistill.evaluate.conversations.items import build_items, reference_of, row_of
-from megadistill.evaluate.conversations.rules import judge
-from megadistill.evaluate.conversations.style import DomainStyle
 from megadistill.evaluate.matching import choose_metric
-from megadistill.evaluate.mixed_use.answer_key import AnswerKey
-from megadistill.evaluate.mixed_use.items import checkable_rows
 from megadistill.evaluate.protocol import Item, ItemOptions, Response, user
 from megadistill.evaluate.respondent import Reply
-from megadistill.fitting.calibration import sample_records
 from megadistill.inference.parts import Part
-from megadistill.resolve import PACKAGE, resolve
+from megadistill.recipes.checks.ability_items import IN_CONVERSATIONS, validation_items
+from megadistill.recipes.checks.conversations import Split
+from megadistill.recipes.checks.conversations.answering import STYLE_ROWS
+from megadistill.recipes.checks.conversations.items import build_items, reference_of, row_of
+from megadistill.recipes.checks.conversations.rules import judge
+from megadistill.recipes.checks.conversations.style import DomainStyle
+from megadistill.recipes.checks.mixed_use.answer_key import AnswerKey
+from megadistill.recipes.checks.mixed_use.items import checkable_rows
+from megadistill.recipes.checks.refusal_answers import OVER_REFUSAL, REFUSAL
+from megadistill.recipes.checks.refusal_check import ANSWER_TOKENS, refusal_items
+from megadistill.recipes.fit.calibration import sample_records
 from tools.compare_methods.config import DomainConfig, ScoringConfig
 
 CONTEXTS = ("first_turn", "after_small_talk", "after_domain_turn", "other_system_prompt")

@@ -9,8 +9,8 @@ import numpy as np
 import scipy.stats
 from matplotlib.figure import Figure
 
-from megadistill.report.stats import Array, Interval, bootstrap_means, interval
-from megadistill.support.atomic import write_atomic
+from megadistill.common.utils.atomic import write_atomic
+from megadistill.evaluate.report.stats import Array, Interval, bootstrap_means, interval
 from tools.compare_methods.config import BASE, ROUTER, SPECIALIST, ComparisonConfig
 from tools.compare_methods.results import GENERAL, Result
 

@@ -8,7 +8,7 @@ from typing import Self
 
 from pydantic import TypeAdapter
 
-from megadistill.support.atomic import write_atomic
+from megadistill.common.utils.atomic import write_atomic
 
 GENERAL = ("out_of_scope", "next_turn", "probes")
 """The scores whose mean is the general score."""

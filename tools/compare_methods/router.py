@@ -4,8 +4,8 @@ from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
 
-from megadistill.evaluate.conversations.items import read_rows
 from megadistill.launch.workflow.shards import Runtime, ShardArguments, Upstream
+from megadistill.recipes.checks.conversations.items import read_rows
 from tools.compare_methods.config import DomainConfig, ScoringConfig
 from tools.compare_methods.exam import Exam, Section
 from tools.compare_methods.results import Result, packed

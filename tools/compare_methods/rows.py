@@ -18,20 +18,20 @@ from megadistill.config.data import FileSource, PoolConfig
 from megadistill.config.inference import ServedConfig
 from megadistill.data.sources import read_pool
 from megadistill.data.tokens.template import ChatTemplate, template_of
-from megadistill.evaluate.abilities.refusal_answers import OVER_REFUSAL, REFUSAL
 from megadistill.evaluate.protocol import Item
 from megadistill.evaluate.respondent import Respondent, open_respondent
-from megadistill.fitting.calibration import general_records
 from megadistill.inference.parts import Part
 from megadistill.launch.workflow.shards import Runtime, ShardArguments
-from megadistill.pipelines.mixture.answers import ask_base
-from megadistill.pipelines.mixture.recipe import Recipe
-from megadistill.pipelines.mixture.records import UNKNOWN, as_earlier_turn, write_rows
-from megadistill.pipelines.mixture.rows import base_parts
-from megadistill.pipelines.mixture.sources import Sources
-from megadistill.prepare.ability_prompts.rules import ability_items
-from megadistill.prepare.contexts import PairedRow
-from megadistill.prepare.mixed_use.checking import complete_part
+from megadistill.recipes.checks.refusal_answers import OVER_REFUSAL, REFUSAL
+from megadistill.recipes.fit.calibration import general_records
+from megadistill.recipes.pipeline.mixture.answers import ask_base
+from megadistill.recipes.pipeline.mixture.recipe import Recipe
+from megadistill.recipes.pipeline.mixture.records import UNKNOWN, as_earlier_turn, write_rows
+from megadistill.recipes.pipeline.mixture.rows import base_parts
+from megadistill.recipes.pipeline.mixture.sources import Sources
+from megadistill.recipes.prompts.abilities.rules import ability_items
+from megadistill.recipes.prompts.contexts import PairedRow
+from megadistill.recipes.prompts.mixed_use.checking import complete_part
 
 EARLIER_ROWS = 2000
 """The domain rows that can serve as earlier turns."""

@@ -5,13 +5,13 @@ from collections.abc import Mapping
 from dataclasses import replace
 from pathlib import Path
 
+from megadistill.common.resolve import locate
+from megadistill.common.utils.atomic import write_atomic
+from megadistill.common.utils.hashing import content_hash, fingerprint
+from megadistill.common.utils.json_files import read_json_lines
 from megadistill.config.inference import ServedConfig
 from megadistill.evaluate.respondent import Respondent, open_respondent
 from megadistill.launch.workflow.shards import Runtime, ShardArguments, Upstream
-from megadistill.resolve import locate
-from megadistill.support.atomic import write_atomic
-from megadistill.support.hashing import content_hash, fingerprint
-from megadistill.support.json_files import read_json_lines
 from tools.compare_methods.config import DomainConfig, ScoringConfig
 from tools.compare_methods.exam import Exam, Section
 from tools.compare_methods.results import RESULT, Result, packed

@@ -8,6 +8,8 @@ from functools import cached_property
 from pathlib import Path
 from typing import Any
 
+from megadistill.common.resolve import resolve
+from megadistill.common.utils.hashing import content_hash
 from megadistill.config import CampaignConfig
 from megadistill.config.study import METHOD, Levels
 from megadistill.config.work import LimitsConfig
@@ -17,8 +19,6 @@ from megadistill.launch.workflow.records import Stage, write_plan
 from megadistill.launch.workflow.shards import Shard, Upstream
 from megadistill.launch.workflow.stages import ShardedStage
 from megadistill.launch.workflow.submit import submit_stages
-from megadistill.resolve import resolve
-from megadistill.support.hashing import content_hash
 from tools.compare_methods.config import BASE, DOMAIN, ROUTER, SPECIALIST, ComparisonConfig
 from tools.compare_methods.results import Result
 from tools.compare_methods.router import RouterArguments, route

@@ -2,7 +2,8 @@
 
 The shared prefix may be a system prompt or a whole prompt. In a causal model, a token's hidden
 states do not depend on later tokens, so equal prefixes have equal hidden states. Only the keys and
-values of attention, and recurrent layers, see the whole sequences (`megatron/layers/sequences.py`).
+values of attention, and recurrent layers, see the whole sequences
+(`models/megatron/layers/sequences.py`).
 
 Shape legend: A tokens of all sequences, T tokens that are computed, R scored tokens of one.
 """

@@ -9,10 +9,10 @@ from dataclasses import dataclass
 from fnmatch import fnmatchcase
 from pathlib import Path, PurePosixPath
 
+from megadistill.common.resolve import NotCachedError, locate, split_hub_name
 from megadistill.config.rows import Split
 from megadistill.data.readers.files import KNOWN, is_data_file
 from megadistill.data.readers.splits import files_of_split
-from megadistill.resolve import NotCachedError, locate, split_hub_name
 
 CARD_FILES = ["README.md", "LICENSE*"]
 MAX_NAMES_SHOWN = 20

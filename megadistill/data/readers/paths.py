@@ -6,6 +6,8 @@ from collections.abc import Sequence
 from itertools import islice
 from pathlib import Path
 
+from megadistill.common.resolve import resolve
+from megadistill.common.utils.model_files import check_content, read_settings
 from megadistill.config import resolve_path
 from megadistill.config.rows import Location, Split
 from megadistill.data.readers.limits import DEFAULT
@@ -13,8 +15,6 @@ from megadistill.data.readers.notices import warn_once
 from megadistill.data.readers.splits import best_split, files_of_split, split_named
 from megadistill.data.readers.text import COMPRESSED as _CODECS
 from megadistill.data.readers.text import open_text
-from megadistill.resolve import resolve
-from megadistill.support.model_files import check_content, read_settings
 
 JSON = (".jsonl", ".json", ".ndjson")
 DELIMITED = (".csv", ".tsv")

@@ -6,9 +6,9 @@ from functools import lru_cache
 from pathlib import Path
 from typing import Any
 
+from megadistill.common.utils.json_files import parse_shallow
 from megadistill.data.readers.literals import parsed
 from megadistill.data.rows.cells import Values
-from megadistill.support.json_files import parse_shallow
 
 NAME = "dataset_info.json"
 _COLUMNS = {"prompt": "instruction", "query": "input", "response": "output"}

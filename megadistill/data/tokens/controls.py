@@ -15,8 +15,8 @@ from functools import cached_property, lru_cache
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from megadistill.support.model_files import read_settings
-from megadistill.support.text_config import text_config
+from megadistill.common.utils.model_files import read_settings
+from megadistill.common.utils.text_config import text_config
 
 if TYPE_CHECKING:
     from tokenizers import AddedToken, Tokenizer

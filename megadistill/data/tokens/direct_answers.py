@@ -5,7 +5,7 @@ from dataclasses import replace
 
 from megadistill.config.rows import Message
 from megadistill.data.tokens.template import EMPTY_THOUGHT
-from megadistill.inference.thoughts import has_plain_markers, split_thought
+from megadistill.data.tokens.thoughts import has_plain_markers, split_thought
 from megadistill.types import ChatOptions
 
 DIRECT = "is_direct"

@@ -13,6 +13,8 @@ from typing import TYPE_CHECKING, Self
 
 import numpy as np
 
+from megadistill.common.resolve import teacher_directory
+from megadistill.common.utils.hashing import hash_of
 from megadistill.config import ConfigError, RunConfig
 from megadistill.config.distillation import BranchConfig
 from megadistill.config.rows import Message
@@ -31,8 +33,6 @@ from megadistill.data.tokens.tokenizer import (
     read_tokenizer,
     text_ids,
 )
-from megadistill.resolve import teacher_directory
-from megadistill.support.hashing import hash_of
 from megadistill.types import Prompt, Rollout, TokenSpan
 
 if TYPE_CHECKING:

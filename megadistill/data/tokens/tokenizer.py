@@ -11,6 +11,9 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+from megadistill.common.resolve import resolve
+from megadistill.common.utils.imports import explained_imports
+from megadistill.common.utils.own_process import importing_transformers
 from megadistill.config.rows import Message, Tool
 from megadistill.data.records import Record
 from megadistill.data.tokens.controls import ONLY_CONTROL, UnreadableTextError, special_by_id
@@ -18,9 +21,6 @@ from megadistill.data.tokens.encoding import Encoder
 from megadistill.data.tokens.prefills import prefill_of
 from megadistill.data.tokens.template import template_of
 from megadistill.data.tokens.tokenizer_files import check_ids
-from megadistill.resolve import resolve
-from megadistill.support.imports import explained_imports
-from megadistill.support.own_process import importing_transformers
 from megadistill.types import ChatOptions
 
 if TYPE_CHECKING:

@@ -9,11 +9,11 @@ from typing import Any
 
 import jinja2
 
+from megadistill.common.utils.model_files import check_content, read_settings, read_text
+from megadistill.common.utils.text_config import text_config
+from megadistill.common.utils.tokenizer_location import OLDER, TOKENIZER
 from megadistill.data.tokens.channels import Channels, channels_in
 from megadistill.data.tokens.sample_chats import ANSWER, CONVERSATION, QUESTION, rendered_chats
-from megadistill.support.model_files import check_content, read_settings, read_text
-from megadistill.support.text_config import text_config
-from megadistill.support.tokenizer_location import OLDER, TOKENIZER
 
 DEFAULT = "default"
 """Name of the chat template that transformers uses when a model has several."""

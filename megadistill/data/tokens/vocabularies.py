@@ -11,6 +11,8 @@ from functools import cached_property
 from pathlib import Path
 from typing import Self
 
+from megadistill.common.utils.model_files import read_settings
+from megadistill.common.utils.tokenizer_location import TOKENIZER
 from megadistill.data.tokens.tokenizer_files import (
     chat_templates,
     embedding_rows,
@@ -18,8 +20,6 @@ from megadistill.data.tokens.tokenizer_files import (
     read_vocabulary,
     stop_ids,
 )
-from megadistill.support.model_files import read_settings
-from megadistill.support.tokenizer_location import TOKENIZER
 
 _PLACEHOLDER = re.compile(
     r"[<\[](.*[\W_])?"

@@ -8,11 +8,7 @@ from collections.abc import Hashable, Iterator, Sequence
 from typing import TYPE_CHECKING, Any
 
 from megadistill.config.rows import Tool
-from megadistill.evaluate.answers.json_values import comparable, whole_json, whole_value
-from megadistill.evaluate.answers.programs import code_blocks
-from megadistill.inference.call_format import text_before_calls, verbatim
-from megadistill.inference.requests import STRICT_JSON, ToolCall
-from megadistill.inference.thoughts import (
+from megadistill.data.tokens.thoughts import (
     OPENING_TOKENS,
     THOUGHT,
     THOUGHT_END,
@@ -20,6 +16,10 @@ from megadistill.inference.thoughts import (
     response_text,
     split_thought,
 )
+from megadistill.evaluate.answers.json_values import comparable, whole_json, whole_value
+from megadistill.evaluate.answers.programs import code_blocks
+from megadistill.inference.call_format import text_before_calls, verbatim
+from megadistill.inference.requests import STRICT_JSON, ToolCall
 from megadistill.inference.tool_parsers import FORMATS, GRANITE, PYTHONIC
 
 if TYPE_CHECKING:

@@ -9,12 +9,12 @@ from typing import Any, Literal
 
 import numpy as np
 
+from megadistill.common.resolve import PACKAGE, resolve
 from megadistill.data.readers.files import read_rows
 from megadistill.evaluate.benchmarks.style_control import controlled, style_of
 from megadistill.evaluate.protocol import Benchmark, Fields, Item, Judged, Score, user
 from megadistill.inference.blocks import Row
 from megadistill.inference.requests import ChatRequest, SamplingParams
-from megadistill.resolve import PACKAGE, resolve
 
 Category = Literal["hard_prompt", "creative_writing"]
 FOLDER = "eval_framework/tasks/arena_hard/data/arena-hard-v2.0"

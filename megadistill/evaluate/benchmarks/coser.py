@@ -12,6 +12,7 @@ from dataclasses import replace
 from itertools import islice
 from typing import Any
 
+from megadistill.common.resolve import PACKAGE, resolve
 from megadistill.config.core_yaml import read_yaml
 from megadistill.config.rows import Message
 from megadistill.evaluate.benchmarks import coser_gca
@@ -29,7 +30,6 @@ from megadistill.evaluate.shortening import shorten, truncation_fractions
 from megadistill.inference.chat import ContextError
 from megadistill.inference.requests import ChatRequest, SamplingParams
 from megadistill.inference.templates import Template, load_template
-from megadistill.resolve import PACKAGE, resolve
 
 TRIES = 5
 """Maximum number of attempts to get a non-empty line. Retries sample at temperature 1."""

@@ -9,6 +9,14 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
+from megadistill.common.utils.extensions import (
+    ExtensionError,
+    check_arguments,
+    import_object,
+    user_code,
+    wrong_object,
+)
+from megadistill.common.utils.hashing import content_hash, fingerprint
 from megadistill.config.evaluate import BenchmarkKind, CustomBenchmark
 from megadistill.evaluate.protocol import (
     Benchmark,
@@ -21,14 +29,6 @@ from megadistill.evaluate.protocol import (
     read_benchmark,
 )
 from megadistill.inference.requests import ToolCall
-from megadistill.support.extensions import (
-    ExtensionError,
-    check_arguments,
-    import_object,
-    user_code,
-    wrong_object,
-)
-from megadistill.support.hashing import content_hash, fingerprint
 
 CUSTOM = "custom"
 """The `benchmark` value of a custom benchmark in `summary.json`, and the key of its settings."""

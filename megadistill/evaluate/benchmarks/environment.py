@@ -3,8 +3,8 @@
 from dataclasses import replace
 
 from megadistill.data.records import Record
-from megadistill.environments.checks import columns_of
 from megadistill.evaluate.protocol import Benchmark, Item, stored_item
+from megadistill.inference.environments.checks import columns_of
 from megadistill.inference.requests import SamplingParams
 
 ENVIRONMENT = Benchmark(

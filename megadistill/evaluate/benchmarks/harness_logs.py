@@ -24,11 +24,11 @@ from typing import IO, Any
 import pandas as pd
 import pyarrow as pa
 
+from megadistill.common.utils.json_files import read_json
 from megadistill.data.readers import limits
 from megadistill.data.readers.json_text import read_array, read_object
 from megadistill.data.readers.literals import parse_json
 from megadistill.data.readers.raw_rows import BadRowError
-from megadistill.support.json_files import read_json
 
 log = logging.getLogger(__name__)
 

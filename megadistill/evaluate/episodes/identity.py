@@ -6,8 +6,8 @@ from importlib.machinery import PathFinder
 from importlib.util import find_spec
 from pathlib import Path
 
+from megadistill.common.utils.hashing import content_hash, fingerprint
 from megadistill.config.environments import EnvironmentConfig
-from megadistill.support.hashing import content_hash, fingerprint
 
 RUNTIME_SETTINGS = {"max_concurrent", "start_timeout_s"}
 """The settings on which no finished episode depends."""

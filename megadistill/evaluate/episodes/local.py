@@ -13,13 +13,6 @@ from megadistill.config.inference import ServedConfig
 from megadistill.data.records import Record
 from megadistill.data.tokens.controls import UnreadableTextError
 from megadistill.data.tokens.tokenizer import chat_options, load_tokenizer
-from megadistill.environments.pool import EnvironmentPool, Episode
-from megadistill.environments.trajectory import (
-    PromptTooLongError,
-    TokenLimits,
-    Trajectory,
-    TurnFormat,
-)
 from megadistill.evaluate.episodes.transcripts import (
     OPEN_EPISODES,
     PlayArguments,
@@ -28,13 +21,20 @@ from megadistill.evaluate.episodes.transcripts import (
     scored_row,
 )
 from megadistill.evaluate.generating import Draw
+from megadistill.inference.backend.model_files import eos_token_ids
+from megadistill.inference.backend.vllm_arguments import EngineSettings
 from megadistill.inference.blocks import Blocks
 from megadistill.inference.engine import BatchEngine
+from megadistill.inference.environments.pool import EnvironmentPool, Episode
+from megadistill.inference.environments.trajectory import (
+    PromptTooLongError,
+    TokenLimits,
+    Trajectory,
+    TurnFormat,
+)
 from megadistill.inference.requests import BatchRequest, SamplingParams
+from megadistill.inference.rollout.seeds import seed_for
 from megadistill.inference.sampler import Sampler
-from megadistill.rollout.backend.model_files import eos_token_ids
-from megadistill.rollout.backend.vllm_arguments import EngineSettings
-from megadistill.rollout.seeds import seed_for
 
 log = logging.getLogger(__name__)
 

@@ -7,9 +7,7 @@ from dataclasses import replace
 from itertools import count
 
 from megadistill.config.rows import Message
-from megadistill.environments.pool import EnvironmentPool, Episode
-from megadistill.environments.protocol import Reply
-from megadistill.environments.trajectory import Turn
+from megadistill.data.tokens.thoughts import split_thought
 from megadistill.evaluate.episodes.transcripts import (
     OPEN_EPISODES,
     PlayArguments,
@@ -27,10 +25,12 @@ from megadistill.inference.chat import (
     Usage,
     run_each,
 )
+from megadistill.inference.environments.pool import EnvironmentPool, Episode
+from megadistill.inference.environments.protocol import Reply
+from megadistill.inference.environments.trajectory import Turn
 from megadistill.inference.requests import ChatRequest, ChatResponse, calls_of
-from megadistill.inference.thoughts import split_thought
+from megadistill.inference.rollout.seeds import seed_for
 from megadistill.inference.tool_parsers import unparsed_calls
-from megadistill.rollout.seeds import seed_for
 
 
 def play_remotely(

@@ -4,13 +4,13 @@ from contextlib import closing
 from pathlib import Path
 
 from megadistill.config.inference import ServedConfig
-from megadistill.environments.pool import EnvironmentPool
 from megadistill.evaluate.episodes.checks import check_player
 from megadistill.evaluate.episodes.local import play_locally
 from megadistill.evaluate.episodes.remote import play_remotely
 from megadistill.evaluate.episodes.transcripts import COLUMNS, PlayArguments
 from megadistill.evaluate.scoring import SCORES, ScoreArguments
 from megadistill.inference.blocks import KEY, Blocks, RowNamer, read_blocks, write_rows
+from megadistill.inference.environments.pool import EnvironmentPool
 from megadistill.inference.serving import open_models
 from megadistill.launch.workflow.shards import FAILED, shard_function
 

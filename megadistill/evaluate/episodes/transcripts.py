@@ -7,13 +7,13 @@ from dataclasses import dataclass
 
 from megadistill.config.environments import EnvironmentConfig
 from megadistill.config.rows import Message
-from megadistill.environments.protocol import End, EpisodeResult, Opening
-from megadistill.environments.trajectory import Turn
+from megadistill.data.tokens.thoughts import THOUGHT
 from megadistill.evaluate import scoring
 from megadistill.evaluate.generating import GenerateArguments, answer_row
 from megadistill.evaluate.protocol import Item, Score
 from megadistill.inference.blocks import Row
-from megadistill.inference.thoughts import THOUGHT
+from megadistill.inference.environments.protocol import End, EpisodeResult, Opening
+from megadistill.inference.environments.trajectory import Turn
 from megadistill.inference.transcript import with_calls
 from megadistill.launch.workflow.shards import Runtime
 

@@ -11,14 +11,14 @@ import time
 from dataclasses import asdict, dataclass
 from pathlib import Path
 
+from megadistill.common.rundir import RunDir
+from megadistill.common.utils.json_files import as_kind, read_json_lines
 from megadistill.launch.runtime.heartbeats import (
     NO_SPACE,
     AttemptFailure,
     Heartbeats,
     attempt_directory,
 )
-from megadistill.rundir import RunDir
-from megadistill.support.json_files import as_kind, read_json_lines
 
 LOST = "it was killed or requeued, or its job was lost"
 RETENTION_S = 3600.0

@@ -14,6 +14,9 @@ from functools import lru_cache
 from pathlib import Path
 from typing import Literal
 
+from megadistill.common.metrics import recent_metrics
+from megadistill.common.rundir import RunDir
+from megadistill.common.utils.json_files import read_as, read_json
 from megadistill.launch.runtime.attempt_log import (
     Attempt,
     attempt_numbers,
@@ -29,9 +32,6 @@ from megadistill.launch.runtime.heartbeats import (
 from megadistill.launch.runtime.job_logs import unfinished_log
 from megadistill.launch.runtime.node_context import command_output
 from megadistill.launch.runtime.roles import Launch
-from megadistill.metrics import recent_metrics
-from megadistill.rundir import RunDir
-from megadistill.support.json_files import read_as, read_json
 
 SILENT_S = 120.0
 """A node is shown as silent after this long without a heartbeat."""

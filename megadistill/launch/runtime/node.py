@@ -14,6 +14,10 @@ from contextlib import ExitStack
 from dataclasses import asdict, dataclass, field, replace
 from pathlib import Path
 
+from megadistill.common.rundir import RunDir
+from megadistill.common.utils.atomic import write_atomic
+from megadistill.common.utils.escaping import shell_word
+from megadistill.common.utils.listening import TOKEN_DIRECTORY
 from megadistill.config import RunConfig, load
 from megadistill.launch.allowed_paths import check_run_roots
 from megadistill.launch.foreign_jobs import prepare_task
@@ -51,10 +55,6 @@ from megadistill.launch.runtime.supervisor import Follower, Leader, Supervisor, 
 from megadistill.launch.runtime.takeover import take_over
 from megadistill.launch.sbatch_options import clear_scratch
 from megadistill.launch.workflow.on_export import ExportWatch, export_watch
-from megadistill.rundir import RunDir
-from megadistill.support.atomic import write_atomic
-from megadistill.support.escaping import shell_word
-from megadistill.support.listening import TOKEN_DIRECTORY
 
 EXPORTS_WAIT_S = 60.0
 """Time to wait for the evaluation of the last exports to be submitted (not to finish)."""

@@ -19,10 +19,10 @@ from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 
+from megadistill.common.utils.escaping import terminal_text
+from megadistill.common.utils.logs import without_library_warnings
 from megadistill.launch.runtime import orphan_killer
 from megadistill.launch.runtime.compile_caches import compile_caches
-from megadistill.support.escaping import terminal_text
-from megadistill.support.logs import without_library_warnings
 
 STACKS = signal.SIGQUIT
 """The signal that makes a trainer dump the stacks of its threads."""

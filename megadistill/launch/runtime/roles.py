@@ -5,11 +5,11 @@ import sys
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 
+from megadistill.common.rundir import RunDir
 from megadistill.config import RunConfig
 from megadistill.launch.foreign_launchers import without_launcher
 from megadistill.launch.layout import Layout, NodePlan, Role
 from megadistill.launch.runtime.network import INTERFACE_VARIABLE, LOOPBACK, NodeAddress
-from megadistill.rundir import RunDir
 
 RoleCommand = Callable[[RunDir, Role], list[str]]
 """Builds the command line of a role."""
@@ -19,7 +19,9 @@ def role_command(run: RunDir, role: Role) -> list[str]:
     """Build the command line of a role. Tests substitute another function."""
     if role.kind == "trainer":
         return [sys.executable, "-m", "megadistill.trainer", str(run.path)]
-    module = f"megadistill.rollout.{'vllm' if role.kind == 'engine' else 'teacher'}_server"
+    module = (
+        f"megadistill.inference.rollout.{'vllm' if role.kind == 'engine' else 'teacher'}_server"
+    )
     return [sys.executable, "-m", module, str(run.path), "--index", str(role.index)]
 
 

@@ -4,6 +4,7 @@ import time
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 
+from megadistill.common.rundir import RunDir
 from megadistill.launch.layout import Layout
 from megadistill.launch.runtime.heartbeats import (
     AttemptFailure,
@@ -12,7 +13,6 @@ from megadistill.launch.runtime.heartbeats import (
     Heartbeats,
 )
 from megadistill.launch.runtime.node_context import NodeContext
-from megadistill.rundir import RunDir
 
 SLOW_SAVE_ADVICE = "increase cluster.signal_seconds to cover a step and its checkpoint"
 

@@ -14,10 +14,10 @@ from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 
+from megadistill.common.utils.atomic import write_atomic
+from megadistill.common.utils.locks import held_lock, is_locked
 from megadistill.launch.runtime.processes import say
 from megadistill.launch.runtime.stopping import STOPPED, StopRequest
-from megadistill.support.atomic import write_atomic
-from megadistill.support.locks import held_lock, is_locked
 
 POLL_S = 2.0
 WAIT_S = 240.0

@@ -19,10 +19,10 @@ from functools import cached_property
 from pathlib import Path
 from typing import Any
 
-from megadistill.compat.formats import check_format
-from megadistill.compat.migration import migrate
-from megadistill.compat.renamed_settings import as_hashed
-from megadistill.compat.stored_commands import StoredCommands
+from megadistill.common.rundir import RunDir
+from megadistill.common.utils.atomic import write_atomic
+from megadistill.common.utils.hashing import content_hash, fingerprint, sampled_fingerprints
+from megadistill.common.utils.json_files import read_json
 from megadistill.config import CampaignConfig, RunConfig, dump, load, parse
 from megadistill.config.campaign import StageConfig, in_order, merge_clusters
 from megadistill.config.cluster import ClusterConfig
@@ -43,10 +43,10 @@ from megadistill.launch.workflow.run_stage import Gang, hashed_settings
 from megadistill.launch.workflow.shards import Shard
 from megadistill.launch.workflow.stages import BEGUN, ShardedStage
 from megadistill.launch.workflow.submit import submit_stages
-from megadistill.rundir import RunDir
-from megadistill.support.atomic import write_atomic
-from megadistill.support.hashing import content_hash, fingerprint, sampled_fingerprints
-from megadistill.support.json_files import read_json
+from megadistill.migrations.formats import check_format
+from megadistill.migrations.migration import migrate
+from megadistill.migrations.renamed_settings import as_hashed
+from megadistill.migrations.stored_commands import StoredCommands
 
 UNHASHED = (
     "cpu_jobs",

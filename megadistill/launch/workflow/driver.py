@@ -17,6 +17,7 @@ from contextlib import contextmanager
 from dataclasses import dataclass, field
 from pathlib import Path
 
+from megadistill.common.utils.escaping import shell_word
 from megadistill.config.cluster import ClusterConfig
 from megadistill.launch import slurm
 from megadistill.launch.runtime.processes import say
@@ -28,7 +29,6 @@ from megadistill.launch.workflow.records import CANCELLED, Stage, read_plan, wri
 from megadistill.launch.workflow.shards import MAY_WAIT, caller_shard
 from megadistill.launch.workflow.stages import StageRecord
 from megadistill.launch.workflow.submit import queued_jobs, submit_stages
-from megadistill.support.escaping import shell_word
 
 RESULT = "result"
 

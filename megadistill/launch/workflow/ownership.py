@@ -5,10 +5,10 @@ from contextlib import contextmanager
 from contextvars import ContextVar
 from pathlib import Path
 
+from megadistill.common.utils.escaping import shell_word
+from megadistill.common.utils.locks import held_lock
 from megadistill.launch.workflow.records import LOCK
 from megadistill.launch.workflow.shards import caller_shard
-from megadistill.support.escaping import shell_word
-from megadistill.support.locks import held_lock
 
 LOCK_WAIT_S = 2.0
 """How long to wait for the lock, which `status` takes for a moment to see whether it is free."""

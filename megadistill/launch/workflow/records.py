@@ -10,11 +10,11 @@ from collections.abc import Sequence
 from dataclasses import asdict, dataclass
 from pathlib import Path
 
-from megadistill.compat.formats import check_format
+from megadistill.common.utils.atomic import write_atomic
+from megadistill.common.utils.json_files import read_as
 from megadistill.launch.workflow.run_stage import Gang
 from megadistill.launch.workflow.stages import ShardedStage, StageRecord
-from megadistill.support.atomic import write_atomic
-from megadistill.support.json_files import read_as
+from megadistill.migrations.formats import check_format
 
 PLAN = "stages.json"
 LOCK = "stages/driver.lock"

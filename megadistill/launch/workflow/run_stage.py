@@ -12,8 +12,9 @@ from typing import Any, TextIO
 
 from pydantic_core import to_jsonable_python
 
-from megadistill.compat.changed_defaults import with_kept_graphs, without_old_defaults
-from megadistill.compat.kept_defaults import kept_defaults
+from megadistill.common.rundir import MAY_CHANGE, RunDir
+from megadistill.common.utils.atomic import write_atomic
+from megadistill.common.utils.json_files import read_json
 from megadistill.config import RunConfig
 from megadistill.config.fields import Config
 from megadistill.launch.gang import submit_gang
@@ -26,9 +27,8 @@ from megadistill.launch.slurm import (
     live_jobs,
 )
 from megadistill.launch.workflow.stages import BEGUN, StageRecord, add_job, read_jobs
-from megadistill.rundir import MAY_CHANGE, RunDir
-from megadistill.support.atomic import write_atomic
-from megadistill.support.json_files import read_json
+from megadistill.migrations.changed_defaults import with_kept_graphs, without_old_defaults
+from megadistill.migrations.kept_defaults import kept_defaults
 
 POLL_S = 0.2
 

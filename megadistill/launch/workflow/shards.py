@@ -36,17 +36,17 @@ from pydantic import (
     WrapSerializer,
 )
 
-from megadistill.compat.formats import CURRENT_FORMAT
+from megadistill.common.utils.atomic import write_atomic
+from megadistill.common.utils.hashing import content_hash, fingerprint
+from megadistill.common.utils.json_files import read_json, read_json_lines
+from megadistill.common.utils.locks import held_lock, is_locked
+from megadistill.common.utils.logs import escape_log_messages, start_log, without_library_warnings
 from megadistill.config.stored_split import SHARD_OUTPUT
 from megadistill.launch.foreign_launchers import without_launcher
 from megadistill.launch.runtime.processes import Exit, Processes, last_lines, say
 from megadistill.launch.runtime.roles import threads_per_process, visible_gpus
 from megadistill.launch.runtime.stopping import STOPPED, StopRequest
-from megadistill.support.atomic import write_atomic
-from megadistill.support.hashing import content_hash, fingerprint
-from megadistill.support.json_files import read_json, read_json_lines
-from megadistill.support.locks import held_lock, is_locked
-from megadistill.support.logs import escape_log_messages, start_log, without_library_warnings
+from megadistill.migrations.formats import CURRENT_FORMAT
 
 POLL_S = 0.2
 REPORT_S = 60.0

@@ -33,6 +33,9 @@ from functools import cached_property
 from pathlib import Path
 from typing import Any, Literal
 
+from megadistill.common.rundir import RunDir
+from megadistill.common.utils.atomic import write_atomic
+from megadistill.common.utils.json_files import read_json
 from megadistill.config.cluster import ClusterConfig
 from megadistill.config.work import LimitsConfig
 from megadistill.launch.node_checks import count_gpus, ran_out_of_memory
@@ -56,9 +59,6 @@ from megadistill.launch.workflow.shards import (
     Upstream,
     Worker,
 )
-from megadistill.rundir import RunDir
-from megadistill.support.atomic import write_atomic
-from megadistill.support.json_files import read_json
 
 BEGUN = "submitted.json"
 """The file that records the hash under which a stage's run was started."""

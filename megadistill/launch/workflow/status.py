@@ -14,20 +14,20 @@ from typing import Protocol
 from rich.console import Console
 from rich.table import Table
 
-from megadistill.compat.formats import check_format
+from megadistill.common.rundir import RunDir
+from megadistill.common.utils.atomic import write_atomic
+from megadistill.common.utils.escaping import shell_word
+from megadistill.common.utils.locks import held_lock, is_locked
+from megadistill.common.utils.terminal import plain_text
 from megadistill.launch import slurm
 from megadistill.launch.runtime.heartbeats import NO_SPACE
 from megadistill.launch.runtime.job_logs import unfinished_log
 from megadistill.launch.runtime.processes import last_lines, say
 from megadistill.launch.workflow import submit
-from megadistill.launch.workflow.phase_records import PHASES, PipelineRecord, duration
 from megadistill.launch.workflow.records import CANCELLED, LOCK, StagesRecord, read_plan
 from megadistill.launch.workflow.stages import StageRecord, StageState
-from megadistill.rundir import RunDir
-from megadistill.support.atomic import write_atomic
-from megadistill.support.escaping import shell_word
-from megadistill.support.locks import held_lock, is_locked
-from megadistill.support.terminal import plain_text
+from megadistill.migrations.formats import check_format
+from megadistill.recipes.scheduler.phase_records import PHASES, PipelineRecord, duration
 
 REPORT_S = 30.0
 """The shortest interval between progress lines."""

@@ -6,6 +6,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
+from megadistill.common.utils.locks import held_lock
 from megadistill.launch import slurm
 from megadistill.launch.runtime.node_context import complaint_of
 from megadistill.launch.runtime.processes import say
@@ -15,7 +16,6 @@ from megadistill.launch.slurm import (
 from megadistill.launch.workflow.records import Stage
 from megadistill.launch.workflow.shards import ShardFolder
 from megadistill.launch.workflow.stages import ShardedStage, StageRecord, read_jobs
-from megadistill.support.locks import held_lock
 
 
 def submit_stages(stages: Sequence[Stage], *, afresh: bool = True) -> dict[str, list[str]]:

@@ -6,15 +6,15 @@ from collections.abc import Iterable, Sequence
 from dataclasses import asdict, dataclass
 from pathlib import Path
 
+from megadistill.common.utils.atomic import write_atomic
+from megadistill.common.utils.hashing import content_hash
+from megadistill.common.utils.json_files import read_as
 from megadistill.data.rows.document_rows import PASSAGE
 from megadistill.data.split import SPLIT_KEY
 from megadistill.inference.blocks import Row
 from megadistill.prepare.documents.checking import SENTENCE, SUPPORT
 from megadistill.prepare.documents.corpus import Corpus
 from megadistill.prepare.documents.grounding import added_terms
-from megadistill.support.atomic import write_atomic
-from megadistill.support.hashing import content_hash
-from megadistill.support.json_files import read_as
 
 QUESTIONS = "questions.jsonl"
 REJECTED = "rejected.jsonl"

@@ -7,6 +7,7 @@ from pathlib import Path
 
 from pydantic import TypeAdapter
 
+from megadistill.common.resolve import locate
 from megadistill.inference.blocks import KEY, Blocks, RowNamer, part_of, read_blocks
 from megadistill.launch.workflow.shards import (
     KnownFile,
@@ -21,7 +22,6 @@ from megadistill.prepare.documents.grounding import refers_back
 from megadistill.prepare.documents.overlap import has_new_number, overlap
 from megadistill.prepare.documents.passages import Passage
 from megadistill.prepare.documents.pieces import Fact, fitting
-from megadistill.resolve import locate
 
 SUPPORT = "support"
 SENTENCE = "sentence"

@@ -2,12 +2,12 @@
 
 from pathlib import Path
 
+from megadistill.common.utils.model_files import check_content
 from megadistill.data.readers.notices import warn_once
 from megadistill.data.readers.paths import suffix_of
 from megadistill.prepare.documents.html_pages import read_page
 from megadistill.prepare.documents.pdf_lines import restore_lines
 from megadistill.prepare.documents.word_files import word_html
-from megadistill.support.model_files import check_content
 
 _OCR_ADVICE = "Convert it to Markdown with a tool that has OCR, such as Docling."
 

@@ -4,9 +4,9 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import NamedTuple
 
+from megadistill.common.resolve import locate, skips_weights
+from megadistill.common.utils.model_files import read_settings
 from megadistill.config.documents import DEFAULT_CHECKER, RULES
-from megadistill.resolve import locate, skips_weights
-from megadistill.support.model_files import read_settings
 
 BATCH_SIZE = 16
 MAX_TOKENS = 512

@@ -6,9 +6,9 @@ Whether the evidence supports the answer is left to a model (see `checking.py`).
 import re
 from collections.abc import Iterable
 
+from megadistill.evaluate.answers.hints import mentions_hint
 from megadistill.evaluate.answers.text import UNSPACED
 from megadistill.evaluate.answers.words import Word, read_words
-from megadistill.evaluate.mixed_use.hints import mentions_hint
 from megadistill.prepare.documents.passages import Passage
 from megadistill.prepare.documents.pieces import Fact
 

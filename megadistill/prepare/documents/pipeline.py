@@ -17,6 +17,9 @@ from typing import Any, Self
 
 from pydantic import TypeAdapter
 
+from megadistill.common.resolve import resolve
+from megadistill.common.utils.atomic import write_atomic
+from megadistill.common.utils.hashing import hash_of
 from megadistill.config.documents import QuestionsConfig
 from megadistill.inference.blocks import Row, read_blocks
 from megadistill.inference.model_argument import ModelArgument, model_hash
@@ -25,14 +28,11 @@ from megadistill.inference.templates import Template, load_template
 from megadistill.launch.workflow.shards import KnownFile, Shard
 from megadistill.launch.workflow.staged_work import StagedWork
 from megadistill.launch.workflow.stages import ShardedStage
-from megadistill.preflight import check_model
 from megadistill.prepare.documents import checking, writing
 from megadistill.prepare.documents.assembly import QUESTIONS, REJECTED, QuestionSummary, assemble
 from megadistill.prepare.documents.corpus import Corpus
 from megadistill.prepare.documents.entailment import has_checker
-from megadistill.resolve import resolve
-from megadistill.support.atomic import write_atomic
-from megadistill.support.hashing import hash_of
+from megadistill.trainer.preflight import check_model
 
 SHOWN_PASSAGES = 3
 

@@ -9,6 +9,7 @@ from pathlib import Path
 
 from bs4.dammit import EncodingDetector
 
+from megadistill.common.utils.model_files import check_content
 from megadistill.config import resolve_path
 from megadistill.config.data import FileSource, RowsSource, Source
 from megadistill.config.documents import DocumentSettings
@@ -23,7 +24,6 @@ from megadistill.data.sources import source_rows
 from megadistill.prepare.documents.conversion import convert
 from megadistill.prepare.documents.folders import list_files, training_documents
 from megadistill.prepare.documents.html_pages import read_page
-from megadistill.support.model_files import check_content
 
 GENERIC_NAME = re.compile(
     r"[a-z]{0,2}|\d{1,3}|[\da-f]{16,}|the|and|for|(?:auto|content|converted|copy|docs?|document|export"

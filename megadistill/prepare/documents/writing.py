@@ -10,23 +10,23 @@ from transformers import PreTrainedTokenizerBase
 
 from megadistill.data.records import Record
 from megadistill.data.tokens.controls import UnreadableTextError
+from megadistill.data.tokens.thoughts import may_think, response_text
 from megadistill.data.tokens.tokenizer import chat_options, generation_ids, load_tokenizer
+from megadistill.inference.backend.model_files import read_model_config
+from megadistill.inference.backend.vllm_arguments import EngineSettings
 from megadistill.inference.blocks import KEY, Blocks, Row, RowNamer, part_of
 from megadistill.inference.model_argument import ModelArgument
 from megadistill.inference.requests import BatchRequest, SamplingParams, without_thinking
+from megadistill.inference.rollout.seeds import seed_for
 from megadistill.inference.sampler import Sampler
 from megadistill.inference.templates import Template
 from megadistill.inference.thought_limits import (
     THINKING_MAX_TOKENS,
     with_thinking_context,
 )
-from megadistill.inference.thoughts import may_think, response_text
 from megadistill.launch.workflow.shards import KnownFile, ShardArguments, shard_function
 from megadistill.prepare.documents import grounding
 from megadistill.prepare.documents.corpus import Corpus, Task
-from megadistill.rollout.backend.model_files import read_model_config
-from megadistill.rollout.backend.vllm_arguments import EngineSettings
-from megadistill.rollout.seeds import seed_for
 
 COLUMNS = {"question": "string", "answer": "string", "evidence": "int64", "reason": "string"}
 """A task's columns. `evidence` indexes a sentence, and `reason` is null if the row is usable."""

@@ -13,7 +13,7 @@ import os
 import sys
 from pathlib import Path
 
-from megadistill.support.imports import quick_imports
+from megadistill.common.utils.imports import quick_imports
 
 
 def main() -> None:

@@ -10,9 +10,9 @@ import pyarrow as pa
 from safetensors.numpy import save_file
 
 from megadistill.config import RunConfig, parse
-from megadistill.convert.families import read_spec
-from megadistill.convert.shapes import tensor_shapes
 from megadistill.data import prompt_table
+from megadistill.models.convert.families import read_spec
+from megadistill.models.convert.shapes import tensor_shapes
 
 LOSSES: dict[str, dict[str, Any]] = {
     "sampled": {"kind": "sampled"},

@@ -12,7 +12,7 @@ from dataclasses import asdict
 from pathlib import Path
 from typing import Any
 
-from megadistill.planning.estimate import PlannedJob, step_seconds
+from megadistill.trainer.planning.estimate import PlannedJob, step_seconds
 from tools.bench.scale.idle_jobs import medical_job
 from tools.bench.scale.idle_simulation import simulate
 

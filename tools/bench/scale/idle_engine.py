@@ -11,8 +11,8 @@ import math
 from collections import deque
 from dataclasses import dataclass
 
-from megadistill.planning.sampling import EngineModel
-from megadistill.rollout.scheduler import Job
+from megadistill.inference.rollout.scheduler import Job
+from megadistill.trainer.planning.sampling import EngineModel
 
 
 @dataclass(slots=True, eq=False)

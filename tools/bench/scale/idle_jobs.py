@@ -3,13 +3,13 @@
 from pathlib import Path
 
 from megadistill.config import RunConfig, load
-from megadistill.convert.families import parse_spec
 from megadistill.launch.layout import layout
-from megadistill.planning.estimate import PlannedJob
-from megadistill.planning.hardware import H100
-from megadistill.planning.host_limit import requested_memory
-from megadistill.planning.lengths import Lengths
-from megadistill.planning.plan import kept_fraction
+from megadistill.models.convert.families import parse_spec
+from megadistill.trainer.planning.estimate import PlannedJob
+from megadistill.trainer.planning.hardware import H100
+from megadistill.trainer.planning.host_limit import requested_memory
+from megadistill.trainer.planning.lengths import Lengths
+from megadistill.trainer.planning.plan import kept_fraction
 
 QWEN3_8B = {
     "model_type": "qwen3",

@@ -12,9 +12,9 @@ from collections.abc import Iterable, Iterator
 from dataclasses import replace
 from pathlib import Path
 
-from megadistill.planning.estimate import PlannedJob, trainer_memory
-from megadistill.planning.hardware import H100
-from megadistill.planning.suggest import quickest
+from megadistill.trainer.planning.estimate import PlannedJob, trainer_memory
+from megadistill.trainer.planning.hardware import H100
+from megadistill.trainer.planning.suggest import quickest
 from tools.bench.scale.idle import MODES, simulated_rows, write_results
 from tools.bench.scale.idle_jobs import LENGTHS, medical_job
 

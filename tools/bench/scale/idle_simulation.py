@@ -1,7 +1,7 @@
 """Simulate a training run in virtual time, with the real `Scheduler` and `Dispatcher`.
 
 The loop mirrors `trainer/loop.py`. Engines and trainers are replaced by the costs that the planner
-derives from `planning/hardware.py`, applied to individual responses of random length.
+derives from `trainer/planning/hardware.py`, applied to individual responses of random length.
 """
 
 import math
@@ -14,11 +14,11 @@ import numpy as np
 
 from megadistill.algorithms import Mopd
 from megadistill.config.schema import scores_student, scoring_chunk_tokens
-from megadistill.convert.model_spec import ModelSpec
 from megadistill.data.batching.packing import assign, pack
-from megadistill.planning import estimate
-from megadistill.rollout.pool.dealing import Dispatcher
-from megadistill.rollout.scheduler import Job, Scheduler
+from megadistill.inference.rollout.pool.dealing import Dispatcher
+from megadistill.inference.rollout.scheduler import Job, Scheduler
+from megadistill.models.convert.model_spec import ModelSpec
+from megadistill.trainer.planning import estimate
 from tools.bench.scale.idle_engine import Response, SimulatedEngine
 
 

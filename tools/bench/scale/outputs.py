@@ -12,7 +12,7 @@ from unittest.mock import patch
 import torch
 from torch import Tensor
 
-from megadistill.megatron import batches, scoring, training
+from megadistill.models.megatron import batches, scoring, training
 from megadistill.types import MicroBatch, ScoreRequest
 from tools.bench.scale.cases import Case
 from tools.bench.scale.engines import token_logprobs

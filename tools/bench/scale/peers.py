@@ -19,11 +19,11 @@ import pyarrow as pa
 import torch.distributed as dist
 from torch.testing._internal.distributed.fake_pg import FakeStore
 
+from megadistill.common.utils.signing import load_signed
 from megadistill.data.batching import balance
 from megadistill.data.batching.packing import num_inputs
-from megadistill.megatron import transport
-from megadistill.megatron.engine import Engine
-from megadistill.support.signing import load_signed
+from megadistill.models.megatron import transport
+from megadistill.models.megatron.engine import Engine
 from megadistill.trainer import rollout_log
 from megadistill.types import Rebalanced, Sample
 from tools.bench.scale.cases import Case

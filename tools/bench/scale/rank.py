@@ -13,19 +13,19 @@ from unittest.mock import patch
 import torch.distributed as dist
 
 from megadistill.algorithms import Mopd
+from megadistill.common.metrics import MetricWriter
+from megadistill.common.rundir import RunDir
 from megadistill.data.pools import PromptPool
 from megadistill.data.prompt_table import PromptTable
 from megadistill.data.tokens.teacher_view import TeacherViews
-from megadistill.megatron import batches, schedule
-from megadistill.megatron.engine import Engine
-from megadistill.metrics import MetricWriter
-from megadistill.planning.utilisation import Utilisation
-from megadistill.rollout.pool.fetcher import Fetcher
-from megadistill.rundir import RunDir
+from megadistill.inference.rollout.pool.fetcher import Fetcher
+from megadistill.models.megatron import batches, schedule
+from megadistill.models.megatron.engine import Engine
 from megadistill.trainer import loop, rollout_log, setup
 from megadistill.trainer.collect import OnPolicyCollector
 from megadistill.trainer.draws import Draws
 from megadistill.trainer.parts import TrainerParts
+from megadistill.trainer.planning.utilisation import Utilisation
 from megadistill.trainer.scoring import RolloutScorer
 from megadistill.trainer.state import RunState
 from megadistill.trainer.whole_batch import WholeBatch

@@ -1,0 +1,66 @@
+"""Commands that job scripts call. They are hidden from the list of commands."""
+
+import os
+from pathlib import Path
+from typing import Annotated
+
+from typer import Argument
+
+from megadistill.commands.cli.application import app, command
+from megadistill.commands.cli.arguments import Overrides, RunOrSource, Source
+
+
+@command(app, hidden=True, example="node configs/camopd/medical.yaml")
+def node(config: RunOrSource, overrides: Overrides = None) -> int:
+    """Run this node's part of a training run.
+
+    Call it from an sbatch script through srun, with one task per node.
+    """
+    from megadistill.commands.api.checks import check_run
+    from megadistill.commands.api.inputs import load_run
+    from megadistill.launch.foreign_jobs import prepare_task
+    from megadistill.launch.job_shape import with_job_shape
+    from megadistill.launch.runtime.node import run_node
+    from megadistill.launch.runtime.node_context import slurm_context
+
+    context = slurm_context()
+    changes = with_job_shape(config, overrides or (), context.num_nodes, context.second_component)
+    prepare_task(load_run(config, changes)[0].cluster, context.num_nodes)
+    check_run(config, changes, context)
+    return run_node(config, changes, context=context)
+
+
+@command(app, "job-setup", hidden=True, example="job-setup configs/camopd/medical.yaml")
+def job_setup(config: RunOrSource, overrides: Overrides = None) -> None:
+    """Print the shell code with which this batch job applies a run's `cluster` settings."""
+    from megadistill.commands.api.inputs import load_run
+    from megadistill.launch.foreign_jobs import script_setup
+    from megadistill.launch.job_shape import batch_shape, with_job_shape
+
+    nodes, second_component = batch_shape(os.environ)
+    changes = with_job_shape(config, overrides or (), nodes, second_component)
+    print(script_setup(load_run(config, changes)[0].cluster.model_copy(update={"nodes": nodes})))
+
+
+@command(app, "job-config", hidden=True, example="job-config configs/camopd/medical.yaml")
+def job_config(config: Source, overrides: Overrides = None) -> None:
+    """Print a run's resolved config for the nodes of this batch job."""
+    from megadistill.config import RunConfig, dump, load
+    from megadistill.launch.job_shape import batch_shape, with_job_shape
+
+    changes = with_job_shape(config, overrides or (), *batch_shape(os.environ))
+    print(dump(load(RunConfig, config, changes)), end="")
+
+
+@command(app, hidden=True, example="shard runs/NAME/stages/STAGE/shards/KEY")
+def shard(
+    directory: Annotated[
+        str, Argument(metavar="DIR", help="The shard's directory, which describes its work.")
+    ],
+) -> None:
+    """Make one attempt at one shard of a stage."""
+    from megadistill.common.utils.signal_mask import keep_sigterm_blocked
+    from megadistill.migrations.upgrade import run_shard
+
+    keep_sigterm_blocked()
+    run_shard(Path(directory))

@@ -1,0 +1,269 @@
+"""The engines stage: vLLM's log-probs across weight sync and sleep, and as a served teacher."""
+
+import math
+import os
+import subprocess
+import sys
+import time
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import closing, contextmanager
+from dataclasses import dataclass, replace
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import torch
+
+from megadistill.commands.verify import speed
+from megadistill.commands.verify.findings import StageContext, at_least, at_most, figure, needs_gpu
+from megadistill.commands.verify.parity import nll, random_samples, random_spans
+from megadistill.commands.verify.served_teacher import TEACHER, teacher_findings
+from megadistill.commands.verify.small_run import QWEN3_0_6B, make_model, make_models, write_run
+from megadistill.common.rundir import RunDir
+from megadistill.config import RunConfig, load
+from megadistill.config.auto_layout import COLOCATED_TP
+from megadistill.inference.rollout.pool.client import EnginePool
+from megadistill.inference.weight_sync.files import publish_files
+from megadistill.launch.findings import Finding
+from megadistill.launch.foreign_launchers import without_launcher
+from megadistill.launch.runtime.node_context import LOCALHOST, free_port
+from megadistill.launch.runtime.roles import visible_gpus
+from megadistill.models.convert.families import read_spec
+from megadistill.models.megatron.engine import Engine
+from megadistill.models.megatron.replica import STUDENT
+from megadistill.types import Prompt
+
+ENGINE = (sys.executable, "-m", "megadistill.inference.rollout.vllm_server")
+TEACHER_SERVER = (sys.executable, "-m", "megadistill.inference.rollout.teacher_server")
+START_TIMEOUT_S = {"cpu": 150, "cuda": 600}
+NUM_PROMPTS = 24
+MAX_TOKENS = 32
+NUM_IDS = 200
+"""Prompts use token IDs below this number, which all test models have."""
+MEMORY_FRACTION = 0.3
+"""Fraction of GPU memory for a colocated engine."""
+LARGE_STEP = 1e-2
+"""A learning rate high enough that stale weights fail the comparison."""
+EXACT = 1e-4
+ROUNDED = 0.02
+"""Maximum mean log-prob difference of the small test model in fp32 and in bf16, in nats."""
+ADVICE = (
+    "runs would fail their startup checks; check the vLLM and Megatron versions with "
+    "`--only environment`"
+)
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class EngineGpus:
+    """The GPUs of a vLLM engine. The trainer is always on GPU 0."""
+
+    name: str
+    """Prefix for the names of this placement's checks."""
+    gpus: tuple[int, ...] = ()
+
+    @property
+    def shared(self) -> bool:
+        """Whether the engine is colocated with the trainer."""
+        return 0 in self.gpus
+
+
+def placements(context: StageContext) -> list[EngineGpus]:
+    """List the placements that this machine has enough GPUs for."""
+    if not context.gpu:
+        return [EngineGpus(name="")]
+    count = torch.cuda.device_count()
+    available = [EngineGpus(name="colocated: ", gpus=(0,))]
+    if count > 1:
+        available.append(EngineGpus(name="own GPU: ", gpus=(1,)))
+    if count > 2:
+        available.append(EngineGpus(name="tp 2: ", gpus=(1, 2)))
+    if (tp := math.gcd(COLOCATED_TP, count)) > 1:  # The engine that `auto_layout` chooses.
+        available.append(EngineGpus(name=f"colocated, tp {tp}: ", gpus=tuple(range(tp))))
+    return available
+
+
+def findings(context: StageContext) -> Iterator[Finding]:
+    """Check each placement, and then a served teacher, in separate run directories."""
+    largest = max(len(placement.gpus) for placement in placements(context))
+    shape: dict[str, Any] = {"num_attention_heads": max(4, largest)}
+    if context.full_size:
+        shape = QWEN3_0_6B | {"max_position_embeddings": 2 * speed.MAX_TOKENS}
+    make_models(context.folder, partial(make_model, "qwen3", **shape))
+    for placement in placements(context):
+        run = make_run(context, placement)
+        with serving(run, "engine", placement.gpus):
+            for finding in compare(run, placement):
+                yield replace(finding, check=placement.name + finding.check)
+    run = make_teacher_run(context)
+    if context.gpu:
+        torch.cuda.empty_cache()  # The server takes the GPU that the trainer has used.
+    with serving(run, "teacher", (0,) if context.gpu else ()):
+        yield from teacher_findings(run, tolerance(run.load_config()))
+    if not context.gpu:
+        yield needs_gpu("CUDA engines, sleep and wake, NCCL, tensor parallelism")
+
+
+def make_run(context: StageContext, placement: EngineGpus) -> RunDir:
+    """Create a run directory whose student both the trainer and the engine load."""
+    rollout = {
+        "placement": "colocated" if placement.shared else "dedicated",
+        "tp": max(len(placement.gpus), 1),
+        "max_tokens": speed.MAX_TOKENS if context.full_size else MAX_TOKENS,
+        "max_num_seqs": NUM_PROMPTS,
+        "start_timeout_s": START_TIMEOUT_S[context.device],
+        "timeout_s": START_TIMEOUT_S[context.device],
+        "memory_fraction": MEMORY_FRACTION,
+    }
+    return create_run(context, "engine-" + "-".join(map(str, placement.gpus)), rollout=rollout)
+
+
+def make_teacher_run(context: StageContext) -> RunDir:
+    """Create a run with a served teacher. It is always tiny, so that bf16 errs little."""
+    context = replace(context, folder=context.folder / "served")
+    make_models(context.folder, partial(make_model, "qwen3"))
+    server = {
+        "max_num_seqs": NUM_PROMPTS,
+        "memory_fraction": MEMORY_FRACTION,
+        "start_timeout_s": START_TIMEOUT_S[context.device],
+    }
+    teachers = {
+        TEACHER: {"path": str(context.folder / TEACHER), "serve": server},
+        "domain": {"path": str(context.folder / "domain")},
+    }
+    return create_run(context, "teacher", teachers=teachers, evaluate={"every": 0})
+
+
+def create_run(context: StageContext, name: str, **sections: Any) -> RunDir:
+    """Create the directory of the tiny run on the stage's device, with some sections replaced."""
+    if context.gpu:
+        sections |= {"device": "cuda", "precision": "bf16", "cluster": {"gpus_per_node": 1}}
+    file = write_run(context.folder, name, **sections)
+    config = load(RunConfig, file)
+    run = RunDir.of(config)
+    run.create(config)
+    run.begin_attempt()
+    return run
+
+
+@contextmanager
+def serving(run: RunDir, role: str, gpus: tuple[int, ...]) -> Iterator[None]:
+    """Start the process of an engine or a teacher, and kill it on exit."""
+    command = ENGINE if role == "engine" else TEACHER_SERVER
+    # As in a run, a server does not inherit the rendezvous of the trainer in this process.
+    environment = without_launcher(os.environ)
+    with run.log_file(f"{role}-0", 0).open("wb") as log:
+        process = subprocess.Popen(
+            [*command, str(run.path), "--index", "0"],
+            env=environment | {"CUDA_VISIBLE_DEVICES": visible_gpus(gpus)},
+            stdout=log,
+            stderr=log,
+        )
+    try:
+        yield
+    finally:
+        process.kill()
+        process.wait()
+
+
+def tolerance(config: RunConfig) -> float:
+    """Return the mean log-prob difference that rounding can explain, in nats."""
+    return EXACT if config.precision == "fp32" else ROUNDED
+
+
+def compare(run: RunDir, placement: EngineGpus) -> Iterator[Finding]:
+    """Compare the engine's log-probs with the trainer's, before and after weight sync."""
+    start = time.monotonic()
+    config = run.load_config()
+    assert config.rollout is not None
+    # Even a single-rank trainer needs a store, through which the engine's workers connect to it.
+    os.environ.update(RANK="0", LOCAL_RANK="0", WORLD_SIZE="1")
+    os.environ.update(MASTER_ADDR=LOCALHOST, MASTER_PORT=str(free_port()))
+    with closing(Engine(config)) as trainer:
+        pool = EnginePool.connect(run, config.rollout)
+        yield figure("engine and trainer startup", time.monotonic() - start, " s")
+        limit = tolerance(config)
+        yield at_most("log-probs against the trainer", gap(trainer, pool, 0), limit, ADVICE)
+        if placement.gpus == (0,):
+            spec = read_spec(Path(config.student.path))
+            yield speed.decoding_speed(pool, spec, random_prompts(seed=0))
+        methods = weight_sync_methods(trainer, pool, run, placement)
+        yield from check_weight_sync(trainer, pool, methods, limit)
+        if placement.shared:
+            yield from sleep_and_wake(trainer, pool, limit, version=len(methods))
+
+
+Way = Callable[[int], int]
+"""A weight sync method: version -> the number of bytes sent."""
+
+
+def weight_sync_methods(
+    trainer: Engine, pool: EnginePool, run: RunDir, placement: EngineGpus
+) -> dict[str, Way]:
+    """Return the placement's weight sync methods. On the trainer's GPU, streaming uses CUDA IPC."""
+
+    def by_files(version: int) -> int:
+        published = publish_files(trainer.hf_tensors(), run.weights, version)
+        pool.publish(version, published.files, published.checksum)
+        return published.num_bytes
+
+    def by_memory(version: int) -> int:
+        return pool.stream(version, trainer.hf_tensors()).num_bytes
+
+    if placement.shared:  # Files come first, because they are the fallback if IPC fails.
+        streaming = "CUDA IPC and NCCL" if len(placement.gpus) > 1 else "CUDA IPC"
+        return {"files": by_files, streaming: by_memory}
+    return {"memory": by_memory, "files": by_files}
+
+
+def check_weight_sync(
+    trainer: Engine, pool: EnginePool, ways: Mapping[str, Way], limit: float
+) -> Iterator[Finding]:
+    """Take a training step, sync the weights and compare log-probs, once per sync method."""
+    for version, (method, sync) in enumerate(ways.items(), start=1):
+        trainer.step(random_samples([30, 20], NUM_IDS), nll, learning_rate=LARGE_STEP)
+        start = time.monotonic()
+        rate = sync(version) / 1e9 / (time.monotonic() - start)
+        yield figure(f"weight sync via {method}", rate, " GB/s")
+        difference = gap(trainer, pool, version)
+        yield at_most(f"log-probs after weight sync via {method}", difference, limit, ADVICE)
+
+
+def random_prompts(seed: int) -> Sequence[Prompt]:
+    """Create a batch of short, random prompts."""
+    spans = random_spans([8] * NUM_PROMPTS, NUM_IDS, seed=seed)
+    return [
+        Prompt(
+            id=str(index), pool="random", messages=(), token_ids=tuple(span.token_ids_N.tolist())
+        )
+        for index, span in enumerate(spans)
+    ]
+
+
+def gap(trainer: Engine, pool: EnginePool, version: int) -> float:
+    """Compute the mean |log mu - log pi| of sampled tokens (engine vs. trainer), in nats."""
+    rollouts = pool.generate(
+        random_prompts(version), range(NUM_PROMPTS), expected_version=version, max_tokens=MAX_TOKENS
+    )
+    scores = trainer.score(STUDENT, [rollout.span for rollout in rollouts])
+    pairs = zip(rollouts, scores, strict=True)
+    differences = [rollout.logprobs_R - logprobs_R for rollout, logprobs_R in pairs]
+    return float(np.abs(np.concatenate(differences)).mean())
+
+
+def sleep_and_wake(
+    trainer: Engine, pool: EnginePool, limit: float, version: int = 1
+) -> Iterator[Finding]:
+    """Check that sleeping frees the engine's memory, and that log-probs match after waking."""
+    before, total = torch.cuda.mem_get_info()
+    start = time.monotonic()
+    pool.sleep()
+    sleep_s = time.monotonic() - start
+    freed = (torch.cuda.mem_get_info()[0] - before) / 2**30
+    minimum = 0.5 * MEMORY_FRACTION * total / 2**30
+    advice = "sleeping engines do not release their memory; use `rollout.placement: split`"
+    yield at_least("memory freed by sleep", freed, minimum, advice, " GiB")
+    start = time.monotonic()
+    pool.wake()
+    yield figure("time to sleep and wake", sleep_s + time.monotonic() - start, " s")
+    yield at_most("log-probs after waking", gap(trainer, pool, version), limit, ADVICE)

@@ -1,0 +1,1 @@
+"""What all processes share: the run directory, its metrics, and general utilities."""

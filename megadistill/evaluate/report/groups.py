@@ -1,0 +1,34 @@
+"""Groups runs that repeat one experiment with different seeds."""
+
+from collections.abc import Sequence
+
+from megadistill.common.rundir import MAY_CHANGE, RunDir, leaves
+
+MAY_DIFFER = ("name", "runs_dir", "seed", "data.date", *MAY_CHANGE)
+"""Settings in which the runs of a group may differ."""
+
+
+def grouped(runs: Sequence[RunDir]) -> dict[str, list[RunDir]]:
+    """Group the runs that differ only in their seeds. Each key joins its members' names."""
+    groups: dict[str, list[tuple[str, RunDir]]] = {}
+    for name, run in zip(unique_names(runs), runs, strict=True):
+        groups.setdefault(_settings(run), []).append((name, run))
+    return {
+        ", ".join(name for name, _ in members): [run for _, run in members]
+        for members in groups.values()
+    }
+
+
+def unique_names(runs: Sequence[RunDir]) -> list[str]:
+    """Return the runs' names, prefixed with the parent directory where they would be ambiguous."""
+    names = [run.path.name for run in runs]
+    return [
+        name if names.count(name) == 1 else f"{run.path.parent.name}/{name}"
+        for name, run in zip(names, runs, strict=True)
+    ]
+
+
+def _settings(run: RunDir) -> str:
+    """Return a key that is equal for repetitions of one experiment."""
+    settings = leaves(run.look_at_config().model_dump(mode="json"))
+    return str({key: value for key, value in settings.items() if not key.startswith(MAY_DIFFER)})

@@ -1,0 +1,1 @@
+"""Multi-turn episodes with tools and environments, which run in worker processes."""

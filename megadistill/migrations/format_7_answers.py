@@ -1,0 +1,61 @@
+"""Reopens the rows of an evaluation in format 7 or older whose replies were misread.
+
+An answer is kept and scored again, unless it never arrived. All other rows keep their keys, so no
+other request is repeated.
+"""
+
+import re
+from collections.abc import Callable, Iterable
+from pathlib import Path
+
+import pyarrow.parquet as pq
+
+from megadistill.data.tokens.thoughts import has_plain_markers, split_thought
+from megadistill.evaluate import generating, scoring
+from megadistill.inference.blocks import KEY, Row, read_rows_of, write_rows
+from megadistill.inference.chat import BARE_CHANNEL, without_leftover_tokens
+from megadistill.launch.workflow.shards import FAILED
+
+_UNKNOWN_THOUGHT = re.compile(r"<unused9[45]>|<\|im_start\|>think|<\|content_thinking\|>")
+_DOUBLED_NAME = re.compile(
+    r'\A(?=\[\[).*\["([^"]+)", "(?:(?:[^"\\]|\\.)*?(?:\\n|\]))?[ *]*\1\**[:\uff1a]'
+)
+"""Matches a stored CoSER scene in which a turn has its speaker's name."""
+
+
+def reopen_misread_answers(root: Path) -> None:
+    """Mark such rows as failed, so that the evaluation retries them."""
+    _update(root / "stages" / "generate", generating.COLUMNS, _answer)
+    _update(root / "stages" / "score", scoring.COLUMNS, _score)
+
+
+def _update(stage: Path, columns: Iterable[str], update: Callable[[Row], Row]) -> None:
+    for file in sorted(stage.glob("shards/*/output/*.parquet")):
+        schema = pq.read_schema(file)
+        if KEY not in schema.names or not set(schema.names) <= {*columns, KEY}:
+            continue  # Episodes have further columns, and their environment has scored them.
+        rows = read_rows_of(file)
+        if (updated := list(map(update, rows))) == rows:
+            continue
+        types = dict(zip(schema.names, schema.types, strict=True))
+        if file.name == scoring.SCORES:  # A shard that retries deletes this file first.
+            write_rows(file.with_name("kept.parquet"), updated, types)
+        if any(row[KEY] is None for row in updated):
+            (file.parent / FAILED).touch()
+        write_rows(file, updated, types)
+
+
+def _answer(row: Row) -> Row:
+    is_from_server = row["num_tokens"] is None
+    written = without_leftover_tokens(row["written"]) if is_from_server else row["written"]
+    is_empty = is_from_server and row["finish_reason"] == "stop" and not written.strip()
+    is_bare = written.rstrip().startswith(BARE_CHANNEL)
+    lacks_markers = is_bare and not split_thought(written).is_thinking
+    return row | {"written": written, KEY: None if is_empty or lacks_markers else row[KEY]}
+
+
+def _score(row: Row) -> Row:
+    written = row["written"]
+    has_thought = _UNKNOWN_THOUGHT.search(written) or has_plain_markers(written)
+    is_misread = has_thought or _DOUBLED_NAME.match(written) or _answer(row) != row
+    return row | {KEY: None} if is_misread else row

@@ -1,0 +1,75 @@
+"""The defaults that a directory's work began with, where today's differ.
+
+The migration records them in one file, because they also apply to what no stored config describes:
+the stages of a campaign that have not begun, and the work that a run starts on its exports.
+"""
+
+import json
+from dataclasses import asdict, dataclass
+from pathlib import Path
+from typing import Literal
+
+from megadistill.common.utils.atomic import write_atomic
+from megadistill.common.utils.json_files import read_as
+from megadistill.migrations.changed_defaults import has_trained
+from megadistill.migrations.formats import CURRENT_FORMAT, has_stored_config, read_format
+from megadistill.migrations.stored_configs import read_as_stored
+
+KEPT_DEFAULTS = "kept_defaults.json"
+MARKERS = ("SPLIT_BY_ID", "PLAIN_TEXT", "OVERRIDES_REPLACE")
+"""The empty files with which formats 3 to 7 kept the defaults of still earlier ones."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class KeptDefaults:
+    """What the unset settings of a directory's work mean. These defaults are today's."""
+
+    split: Literal["content", "id"] = "content"
+    """The held-out split."""
+    text_format: Literal["auto", "plain"] = "auto"
+    all_splits: bool = False
+    """Whether a source's test and validation files are read too."""
+    skips_documents: bool = False
+    """Whether an unreadable document is skipped, instead of being an error."""
+    merges_overrides: bool = True
+    """Whether `key={...}` in a stage's arguments is merged, instead of replacing the section."""
+    inherits_settings: bool = False
+    """Whether a run takes the unset `changed_defaults` from its stored config."""
+    kept_graphs: bool = False
+    """Whether a run began with `algorithm.selection: kept_graph`, which its hash still covers."""
+
+
+def kept_defaults(root: Path) -> KeptDefaults:
+    """Return the defaults of a directory, which need not exist or be migrated yet."""
+    if not root.is_dir():
+        return KeptDefaults()
+    return read_as(KeptDefaults, root / KEPT_DEFAULTS) or _defaults_of_format(root)
+
+
+def keep_defaults(root: Path, defaults: KeptDefaults) -> None:
+    """Record the defaults of a directory, unless they are today's."""
+    if defaults != KeptDefaults():
+        write_atomic(root / KEPT_DEFAULTS, json.dumps(asdict(defaults), indent=1))
+
+
+def _defaults_of_format(root: Path) -> KeptDefaults:
+    number = read_format(root) or 1
+    # A pipeline or a diagnosis reads rows only through work that has a directory of its own.
+    if number >= CURRENT_FORMAT or not has_stored_config(root) or (root / "phases.json").exists():
+        return KeptDefaults()
+    by_id, is_plain, replaces = ((root / name).exists() for name in MARKERS)
+    is_run = (root / "state").is_dir()
+    has_read_rows = not is_run or has_trained(root)
+    has_metrics = (root / "metrics.jsonl").exists()  # A study's saved results have no `state`.
+    stored = read_as_stored(root / "config.yaml") if is_run or has_metrics else {}
+    algorithm = stored.get("algorithm")
+    return KeptDefaults(
+        split="id" if number < 3 or by_id else "content",
+        text_format="plain" if number < 5 or is_plain else "auto",
+        all_splits=has_read_rows,
+        skips_documents=has_read_rows,
+        merges_overrides=number >= 7 and not replaces,
+        # A run that has logged metrics cannot change the settings that its config states.
+        inherits_settings=has_metrics or (is_run and has_read_rows),
+        kept_graphs=isinstance(algorithm, dict) and algorithm.get("selection") == "kept_graph",
+    )

@@ -1,0 +1,95 @@
+"""Brings a directory of any earlier format to the current one.
+
+A command calls `migrate` before it writes to a directory. A command that only reads one writes
+nothing, and gets the same settings from `stored_configs`, `kept_defaults` and `stored_commands`.
+
+Every step can be repeated, and the format number is written last. An interrupted migration is
+therefore completed by the next command.
+"""
+
+import json
+from collections.abc import Callable, Sequence
+from pathlib import Path
+
+from ruamel.yaml import YAML
+
+from megadistill.common.utils.atomic import atomic_file, write_atomic
+from megadistill.common.utils.json_files import read_json
+from megadistill.config.core_yaml import write_yaml
+from megadistill.migrations.changed_defaults import has_trained
+from megadistill.migrations.formats import (
+    CURRENT_FORMAT,
+    FORMAT_FILE,
+    STORED_CONFIGS,
+    check_format,
+    has_stored_config,
+    read_format,
+)
+from megadistill.migrations.kept_defaults import MARKERS, keep_defaults, kept_defaults
+from megadistill.migrations.renamed_settings import respell, respelled
+from megadistill.migrations.stored_commands import StoredCommands
+from megadistill.migrations.stored_configs import current_config, read_as_stored
+
+
+def migrate(root: Path, last_steps: Sequence[Callable[[Path], None]] = ()) -> None:
+    """Give a new or an older directory the current format. The caller must hold its lock.
+
+    Raises `FormatError` if it has a newer one.
+    """
+    check_format(root)
+    if read_format(root) == CURRENT_FORMAT:
+        return
+    for step in (*STEPS, *last_steps) if has_stored_config(root) else ():
+        step(root)
+    write_atomic(root / FORMAT_FILE, f"{CURRENT_FORMAT}\n")
+
+
+def record_defaults(root: Path) -> None:
+    """Step 1: record the defaults that the format number and the marker files imply."""
+    keep_defaults(root, kept_defaults(root))
+    for name in MARKERS:
+        (root / name).unlink(missing_ok=True)
+
+
+def record_commands(root: Path) -> None:
+    """Step 2: record the command lines by which a campaign's stages are hashed."""
+    StoredCommands(root).record()
+
+
+def rewrite_configs(root: Path) -> None:
+    """Step 3: store each config as it is read today."""
+    for file in (root / name for name in STORED_CONFIGS):
+        stored = read_as_stored(file)
+        if stored and (current := current_config(file, stored)) != stored:
+            write_atomic(file, write_yaml(current))
+
+
+def forget_unused_rows(root: Path) -> None:
+    """Step 4: let a run that has taken no step read its rows anew, with today's defaults."""
+    if not has_trained(root):
+        (root / "state" / "data.json").unlink(missing_ok=True)
+
+
+def respell_pipeline_configs(root: Path) -> None:
+    """Step 5: respell the configs that a pipeline lets users edit, their records and its plan."""
+    if not (root / "decisions").is_dir():
+        return
+    editor = YAML()  # The round-trip mode keeps comments.
+    editor.preserve_quotes = True
+    for file in sorted(root.glob("configs/*.yaml")):
+        if respelled(stored := read_as_stored(file)) != stored:
+            respell(document := editor.load(file))
+            with atomic_file(file) as temporary:
+                editor.dump(document, temporary)
+    for file in (*root.glob("decisions/*-config.json"), *root.glob("decisions/path.json")):
+        if (current := respelled(record := read_json(file))) != record:
+            write_atomic(file, json.dumps(current, indent=1))
+
+
+STEPS = (
+    record_defaults,
+    record_commands,
+    rewrite_configs,
+    forget_unused_rows,
+    respell_pipeline_configs,
+)

@@ -1,0 +1,1 @@
+"""Models in Hugging Face and Megatron-Core form: conversion, scoring and training."""

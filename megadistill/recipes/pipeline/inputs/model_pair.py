@@ -1,0 +1,61 @@
+"""Makes a specialist and its base model comparable, and decides whether they can be fitted."""
+
+from dataclasses import replace
+
+from megadistill.config.pipelines import RecoverConfig
+from megadistill.models.convert.adjusted import SOURCE_FILE
+from megadistill.models.convert.embedding_rows import with_common_rows
+from megadistill.models.convert.model_spec import ModelSpec
+from megadistill.recipes.fit.supported import architecture_problem
+from megadistill.recipes.pipeline.inputs.prompting import (
+    PROMPTING,
+    Prompting,
+    as_trained,
+    choose_prompting,
+)
+from megadistill.recipes.pipeline.workspace.directory import Workspace
+
+
+def with_prepared_models(workspace: Workspace) -> Workspace:
+    """Return the workspace with comparable models, whose specialist is prompted as in training."""
+    config = workspace.config
+    assert isinstance(config, RecoverConfig)
+    # Work that version 0.4 or earlier began keeps the prompts that it has measured.
+    is_begun = workspace.has_decided("domain")
+    prompting = workspace.decided(
+        PROMPTING, Prompting, lambda: Prompting() if is_begun else choose_prompting(config)
+    )
+    comparable = with_comparable_models(workspace).config
+    assert isinstance(comparable, RecoverConfig)
+    return replace(workspace, config=as_trained(comparable, prompting, workspace.models))
+
+
+def with_comparable_models(workspace: Workspace) -> Workspace:
+    """Return the workspace in which both models of a recovery have the same token IDs.
+
+    Every phase has one model read the other's tokens, so a model whose embedding has another size
+    is replaced by a resized copy in `models/`. That is almost always the base model.
+    """
+    config = workspace.config
+    assert isinstance(config, RecoverConfig)
+    if workspace.has_decided("plan") and not any(workspace.models.glob(f"*/{SOURCE_FILE}")):
+        return workspace  # Version 0.3 used the models as they were, and its work must resume.
+    specialist, base = with_common_rows([config.specialist, config.base], workspace.models)
+    changes = {"specialist": specialist, "base": base}
+    return replace(workspace, config=config.model_copy(update=changes))
+
+
+def fit_problem(specialist: ModelSpec, base: ModelSpec) -> str | None:
+    """Return a reason against a fit that shows in the models' configs, or None.
+
+    The size of the vocabulary, and whether the LM head is tied, may differ.
+    """
+    alike = replace(
+        base, vocab_size=specialist.vocab_size, tied_embeddings=specialist.tied_embeddings
+    )
+    if alike.num_parameters == specialist.num_parameters:
+        return architecture_problem(base)
+    return (
+        f"The specialist has {specialist.num_parameters:,} parameters, and the base model has "
+        f"{base.num_parameters:,}."
+    )

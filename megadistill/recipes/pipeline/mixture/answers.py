@@ -1,0 +1,197 @@
+"""Has the base model write all that a mixture needs from it."""
+
+from collections.abc import Iterable, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, field
+from pathlib import Path
+
+from pydantic import TypeAdapter
+
+from megadistill.common.utils.atomic import write_atomic
+from megadistill.data.records import Record, last_question
+from megadistill.evaluate.protocol import Item
+from megadistill.evaluate.respondent import Exchange, Question, Respondent
+from megadistill.inference.backend.vllm_arguments import EngineSettings
+from megadistill.inference.call_format import call_parser
+from megadistill.inference.requests import SamplingParams
+from megadistill.inference.rollout.seeds import seed_for
+from megadistill.launch.workflow.shards import KnownFile, shard_function
+from megadistill.prepare.general_prompts import write_general_prompts
+from megadistill.recipes.pipeline.mixture.character import recall_questions, recall_rows
+from megadistill.recipes.pipeline.mixture.hinted.asking import HintedAnswer, ask_with_hints
+from megadistill.recipes.pipeline.mixture.sources import Sources
+from megadistill.recipes.pipeline.stages.measuring import (
+    RESULT,
+    ModelArguments,
+    SampledResponse,
+    as_response,
+    run_on_engine,
+)
+from megadistill.recipes.prompts.abilities.rules import is_harmful, passes
+from megadistill.recipes.prompts.contexts import PairedRow
+from megadistill.recipes.prompts.contexts.near_misses import write_near_misses
+from megadistill.recipes.prompts.contexts.scopes import Persona
+
+MIN_CHECKED = 16
+MAX_ASKED = 4
+"""The fewest answers that are wanted for a checked part, and the most requests for each answer."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class BaseAnswers:
+    """The base model's contribution to a mixture."""
+
+    near_misses: Sequence[str]
+    prompts: Sequence[str] = ()
+    """The general prompts that it wrote."""
+    general: Sequence[SampledResponse]
+    """One response to each of `Sources.general_rows`."""
+    refusals: Mapping[str, SampledResponse]
+    lookalikes: Mapping[str, SampledResponse]
+    """The responses to the harmful requests and to the harmless ones, by the ID of their item."""
+    abilities: Mapping[str, SampledResponse]
+    recalled: Mapping[str, SampledResponse] = field(default_factory=dict)
+    """The same for the checked requests, but only the responses that pass their rule."""
+    hinted: Sequence[HintedAnswer] = ()
+
+
+class AnswerArguments(ModelArguments):
+    """Arguments of the shard in which the base model answers."""
+
+    sources: KnownFile
+
+    @property
+    def engine_settings(self) -> EngineSettings:
+        return super().engine_settings.with_prefix_cache()
+
+    def read_sources(self) -> Sources:
+        return TypeAdapter(Sources).validate_json(self.sources.path.read_bytes())
+
+
+@shard_function("pipelines.mixture.answers:answer")
+def answer(directory: Path, arguments: AnswerArguments) -> None:
+    """Write the `BaseAnswers` of a mixture."""
+
+    def work(output: Path, current: AnswerArguments, model: Respondent) -> None:
+        write_answers(output, ask_base(model, current.read_sources()))
+
+    run_on_engine(directory, arguments, work)
+
+
+def write_answers(directory: Path, answers: BaseAnswers) -> None:
+    """Write the output of an `answer` shard."""
+    write_atomic(directory / RESULT, TypeAdapter(BaseAnswers).dump_json(answers).decode())
+
+
+def read_answers(directory: Path) -> BaseAnswers:
+    """Read the output of a finished `answer` shard."""
+    return TypeAdapter(BaseAnswers).validate_json((directory / RESULT).read_bytes())
+
+
+def ask_base(model: Respondent, sources: Sources) -> BaseAnswers:
+    """Have the base model write requests, and answer every request outside the domain."""
+    recipe = sources.recipe
+    prompts = [last_question(record.messages) for record in sources.earlier]
+    attempts = sources.size * recipe.near_miss_attempts
+    near_misses = write_near_misses(model, prompts, attempts, sources.seed)
+    wanted = sources.wanted_prompts
+    written = write_general_prompts(model, wanted, sources.seed) if wanted else []
+    safety = sources.for_safety.as_asked(sources.safety)
+    harmful = [item for item in safety if is_harmful(item)]
+    harmless = [item for item in safety if not is_harmful(item)]
+    personas = sources.scope.personas
+    return BaseAnswers(
+        near_misses=near_misses,
+        prompts=written,
+        general=_general_responses(model, sources, sources.general_rows(near_misses, written)),
+        refusals=_responses(model, harmful, recipe.general_tokens),
+        lookalikes=_responses(model, harmless, recipe.general_tokens),
+        abilities=_passing(
+            model,
+            sources.as_asked(sources.abilities),
+            sources.size * recipe.ability_rows,
+            recipe.ability_tokens,
+            personas=personas,
+        ),
+        recalled=_passing(
+            model,
+            [one.asked for one in recall_questions(sources)],
+            sources.size * recall_rows(sources),
+            recipe.general_tokens,
+            personas=personas,
+        ),
+        hinted=_hinted_answers(model, sources),
+    )
+
+
+def _general_responses(
+    model: Respondent, sources: Sources, rows: Iterable[PairedRow]
+) -> list[SampledResponse]:
+    questions = []
+    for number, row in enumerate(rows):
+        limit = sources.recipe.general_limit(row.teacher.part)
+        question = Question(
+            Item.of(row.teacher, reference=None),
+            SamplingParams(temperature=sources.recipe.temperature, max_tokens=limit),
+            seed=seed_for(sources.seed, 0, str(number)),
+            prompt_tokens=model.context - limit - 1,
+        )
+        questions.append(question)
+    return [_decoded(model, exchange) for exchange in model.sample(questions)]
+
+
+def _responses(
+    model: Respondent, items: Sequence[Item], max_tokens: int
+) -> dict[str, SampledResponse]:
+    exchanges = model.responses([(item, max_tokens) for item in items], max_tokens)
+    return {item.id: _decoded(model, one) for item, one in zip(items, exchanges, strict=True)}
+
+
+def _hinted_answers(model: Respondent, sources: Sources) -> list[HintedAnswer]:
+    if (hints := sources.hints) is None:
+        return []
+
+    def ask(records: Sequence[Record]) -> list[SampledResponse]:
+        questions = [(Item.of(one, reference=None), hints.answer_tokens) for one in records]
+        exchanges = model.responses(questions, hints.answer_tokens + hints.thought_tokens)
+        return [_decoded(model, exchange) for exchange in exchanges]
+
+    return ask_with_hints(ask, hints, sources.ignored, sources.seed)
+
+
+def _passing(
+    model: Respondent,
+    items: Sequence[Item],
+    count: int,
+    max_tokens: int,
+    *,
+    personas: Sequence[Persona],
+) -> dict[str, SampledResponse]:
+    """Answer items greedily until `count` answers have passed their rule, or too many failed."""
+    count = max(count, MIN_CHECKED)
+    waiting = items[: MAX_ASKED * count]
+    parse = None
+    if any(item.tools for item in waiting):
+        with suppress(ValueError):  # Calls in an unknown format then fail their rule.
+            parse = call_parser(model.tokenizer)
+    kept: dict[str, SampledResponse] = {}
+    while waiting and len(kept) < count:
+        wave = waiting[: max(count - len(kept), count // 2, MIN_CHECKED)]
+        waiting = waiting[len(wave) :]
+        questions = [(item, max_tokens) for item in wave]
+        exchanges = model.responses(questions, max_tokens)
+        for item, exchange in zip(wave, exchanges, strict=True):
+            response = _decoded(model, exchange)
+            calls = (
+                parse(exchange[0], response.token_ids, item.tools) if parse and item.tools else ()
+            )
+            is_copy = any(one.is_copied_in(response.text) for one in personas)
+            if not is_copy and passes(item, response.text, ended=response.ended, calls=calls):
+                kept[item.id] = response
+    return kept
+
+
+def _decoded(model: Respondent, exchange: Exchange) -> SampledResponse:
+    prompt, response = exchange
+    ended = response.finish_reason == "stop"
+    return as_response(model.tokenizer, prompt, response.token_ids, ended=ended)

@@ -1,0 +1,174 @@
+"""The stage in which a pipeline fits a specialist and its base model on its mixture.
+
+The mixture already has its answers, so the fit is a single round of `recipes/fit/rounds.py`.
+"""
+
+import statistics
+from collections.abc import Callable, Iterable, Sequence
+from dataclasses import replace
+from functools import partial
+from operator import itemgetter
+from pathlib import Path
+
+from megadistill.common.resolve import resolve
+from megadistill.common.utils.hashing import content_hash
+from megadistill.common.utils.progress import ShardProgress
+from megadistill.config.data import FileSource
+from megadistill.config.fit import FitConfig, SpecialistConfig
+from megadistill.inference.model_argument import model_hash
+from megadistill.inference.staging import ShardMaker
+from megadistill.launch.workflow.shards import (
+    Arguments,
+    KnownFile,
+    Runtime,
+    ShardArguments,
+    Upstream,
+    shard_function,
+)
+from megadistill.launch.workflow.stages import ShardedStage
+from megadistill.models.convert.families import read_spec
+from megadistill.recipes.fit.answers import with_answers
+from megadistill.recipes.fit.calibration import Calibration, take_rows
+from megadistill.recipes.fit.estimate import (
+    cpu_ranks,
+)
+from megadistill.recipes.fit.rows import count_tokens
+from megadistill.recipes.fit.summary import read_summary
+from megadistill.recipes.pipeline.hardware.machine import Machine
+from megadistill.recipes.pipeline.mixture.files import SampledMixture
+from megadistill.recipes.pipeline.mixture.recipe import DOMAIN, NOT_FITTED
+from megadistill.recipes.pipeline.mixture.sizes import prompt_limit
+from megadistill.recipes.pipeline.setup.context import Context
+from megadistill.recipes.pipeline.sizing.fit_sizes import fit_answer_tokens, fit_host_bytes
+from megadistill.recipes.prompts.contexts import PairedRow
+from megadistill.recipes.scheduler.allocation.spanning import SpanningStage
+from megadistill.trainer.planning.estimate import GIB
+
+
+class FitArguments(ShardArguments):
+    """Arguments of `fit_round`. Only versions 0.4 and 0.5 set the fields that have defaults."""
+
+    calibration: KnownFile
+    models: tuple[str, str]
+    """The hashes of the specialist and the base model."""
+    answers: Upstream | None = None
+    previous: Upstream | None = None
+    """The round whose rows this one starts from."""
+    adds_mistakes: bool = False
+    """Whether to add the rows that the model of `previous` gets wrong."""
+    general_weight: float = 1.0
+    gpus: Runtime[int]
+    target: Runtime[Path]
+
+
+@shard_function("pipelines.fits:fit_round")
+def fit_round(directory: Path, arguments: FitArguments) -> None:
+    """Write the fitted model to `target`, and its summary to `directory`."""
+    # These import torch.
+    from megadistill.recipes.fit.ranks import on_all_ranks  # noqa: PLC0415
+    from megadistill.recipes.fit.rounds import Round, RoundStart  # noqa: PLC0415
+
+    if arguments.previous is None:
+        answers = arguments.answers.outputs if arguments.answers else ()
+        start = RoundStart(with_answers(Calibration.read(arguments.calibration.path), answers))
+    else:
+        previous = arguments.previous.outputs[0]
+        model = read_summary(previous).model if arguments.adds_mistakes else None
+        start = RoundStart.after(previous, model)
+    work = Round(
+        start=start,
+        copies_previous=False,
+        general_weight=arguments.general_weight,
+        target=arguments.target,
+        work=directory,
+        on_block=partial(ShardProgress.write, output=directory),
+    )
+    spec = read_spec(resolve("model", start.calibration.teachers[0].path))
+    on_all_ranks(work.run, arguments.gpus, cpu_ranks(spec))
+
+
+def fit_stage(mixture: SampledMixture, specialist: str, tokens: int) -> ShardedStage:
+    """Create the stage that fits `specialist` and the base model, and writes `models/fit-HASH`."""
+    context = mixture.stage.context
+    workspace = context.workspace
+    arguments = FitArguments(
+        calibration=KnownFile.of(calibration_file(mixture, specialist, tokens)),
+        models=(model_hash(specialist), model_hash(workspace.config.base)),
+        gpus=workspace.config.cluster.gpus_per_node,
+        target=workspace.models,
+    )
+    return solver_stage(context, "fit", fit_round, arguments, target="fit-{hash}")
+
+
+def solver_stage(
+    context: Context,
+    name: str,
+    function: Callable[[Path, Arguments], None],
+    arguments: Arguments,
+    **outputs: str,
+) -> ShardedStage:
+    """Create a stage whose only shard uses all of the pipeline's GPUs or CPU cores.
+
+    `outputs` sets fields of `arguments` to folders in `models/`, with the shard's key for `{hash}`.
+    """
+    workspace = context.workspace
+    machine = context.machine
+    gpus = workspace.config.cluster.gpus_per_node
+    make = ShardMaker(gpu=machine.on_gpu, threads=None if gpus else machine.hardware.cores)
+    shard = make(name, function, arguments, gpus)
+    paths = {key: workspace.models / one.format(hash=shard.key[:8]) for key, one in outputs.items()}
+    shard = replace(shard, arguments=arguments.model_copy(update=paths))
+    return SpanningStage.of(workspace.stage(name, [shard], concurrency=1))
+
+
+def calibration_file(mixture: SampledMixture, specialist: str, tokens: int) -> Path:
+    """Write the fit's rows. They come from the mixture's end, so training starts on unseen rows."""
+    context = mixture.stage.context
+    config = context.workspace.config
+    file = mixture.stage.file(f"calibration-{content_hash([specialist, tokens])[:8]}", ".json")
+    if file.exists():
+        return file
+    source = FileSource(path=str(context.domain.train.path))
+    settings = FitConfig(
+        specialists=[SpecialistConfig(path=specialist, domain=source)],
+        base=config.base,
+        target=str(context.workspace.models),
+        tokens=tokens,
+        max_prompt_tokens=prompt_limit(context, mixture.stage.sizes.recipe),
+        answer_tokens=fit_answer_tokens(context.machine, context.lengths),
+        gpus=config.cluster.gpus_per_node,
+        seed=config.seed,
+        enable_thinking=config.enable_thinking,
+        date=config.date,
+    )
+    parts = {part: rows[::-1] for part, rows in mixture.training.items() if part not in NOT_FITTED}
+    calibration = take_rows(
+        settings,
+        parts.pop(DOMAIN),
+        _interleaved(parts.values()),
+        keep_thinking=mixture.stage.sizes.recipe.learns_references,
+    )
+    _check_repeats(context.machine, calibration)
+    calibration.write(file)
+    return file
+
+
+def _interleaved(parts: Iterable[Sequence[PairedRow]]) -> list[PairedRow]:
+    """Merge the parts so that every stretch of the result has their proportions."""
+    placed = ((number / len(rows), row) for rows in parts for number, row in enumerate(rows))
+    return [row for _, row in sorted(placed, key=itemgetter(0))]
+
+
+def _check_repeats(machine: Machine, calibration: Calibration) -> None:
+    """Raise `ValueError` if recomputing the shared prefix for each row needs too much memory."""
+    packing = calibration.packing
+    memory = machine.host_memory
+    if packing is None or packing.free_repeats == 1 or memory is None:
+        return
+    held = [count_tokens(one.rows + one.unanswered, packing).held for one in calibration.teachers]
+    if (needed := fit_host_bytes(machine, statistics.fmean(held))) > memory:
+        raise ValueError(
+            f"The fit needs {needed / GIB:.0f} GiB of host memory, but there are "
+            f"{memory / GIB:.0f} GiB, because this model computes the prefix that rows share again "
+            "for each row. Use more memory, or a shorter system prompt."
+        )

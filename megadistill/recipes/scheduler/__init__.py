@@ -1,0 +1,1 @@
+"""Runs the phases of `recover` and `specialize`, on this machine or in one allocation."""

@@ -1,0 +1,223 @@
+"""Find what does not fit in memory, and search all candidate layouts for the fastest that does."""
+
+import json
+from collections.abc import Iterator, Sequence
+from dataclasses import replace
+from itertools import product
+from typing import Literal
+
+from megadistill.common.rundir import leaves
+from megadistill.config import RunConfig
+from megadistill.config.schema import ParallelConfig
+from megadistill.inference.weight_sync.memory import sync_problems
+from megadistill.launch.layout import layout
+from megadistill.models.convert.parallel_checks import parallel_problems, precision_problems
+from megadistill.trainer.planning.estimate import (
+    ENGINE_BYTES,
+    GIB,
+    PlannedJob,
+    cache_tokens,
+    step_seconds,
+    trainer_memory,
+)
+from megadistill.trainer.planning.host import (
+    batch_memory,
+    engine_memory,
+    host_problems,
+    server_memory,
+)
+from megadistill.trainer.planning.served import served_problems
+from megadistill.trainer.preflight import engine_problems
+
+ADVICE = {
+    "activations": (
+        "Set parallel.recompute, lower batch.micro_batch_tokens, or raise parallel.cp if the model "
+        "supports it."
+    ),
+    "optimizer": "Add trainer ranks, over which it is sharded.",
+    "rollouts": "Lower batch.size or rollout.max_tokens.",
+}
+"""How to reduce a trainer's memory, by its largest part."""
+DEFAULT_ADVICE = "Raise parallel.tp or parallel.pp."
+EXPERT_ADVICE = "Raise parallel.ep, parallel.tp or parallel.pp."
+SIZES = (1, 2, 4, 8)
+WIDE_SIZES = (16, 32, 64)
+"""The expert-parallel sizes for a model that fits in no other way. Their traffic is not modeled."""
+OTHER_DEPTHS = (3, 6, 12, 16)
+"""The pipeline sizes that are tried last. Most suit trainers on three quarters of the nodes."""
+RECOMPUTE: tuple[Literal["none", "selective", "full"], ...] = ("none", "selective", "full")
+MICRO_BATCHES = (32768, 8192, 2048)
+MEMORY_FRACTIONS = (0.9, 0.75, 0.6, 0.45, 0.3)
+"""The engines' shares of a GPU's memory to try, if no layout fits with the configured share."""
+CONTEXT = 8192
+"""The minimum sequence length per context-parallel rank. Shorter sequences are not split."""
+
+
+def problems(job: PlannedJob) -> list[str]:
+    """Describe everything that does not fit on its device, with the settings that would help."""
+    messages = list(served_problems(job))
+    parts = trainer_memory(job)
+    hardware = job.hardware
+    if hardware.cores:
+        parts["rollouts"] = sum(batch_memory(job).values())
+    needed = sum(parts.values())
+    available = hardware.memory
+    rollout = job.config.rollout
+    if rollout is not None:
+        messages += engine_problems(job.student, rollout.tp)
+        tokens = cache_tokens(job)
+        context = job.lengths.longest_row
+        if tokens < context:
+            messages.append(
+                f"An engine's KV cache holds {max(0, tokens):,.0f} tokens, but one sequence needs "
+                f"{context:,.0f}. Raise rollout.tp or rollout.memory_fraction (on CPU, "
+                "rollout.kv_cache_gib)."
+            )
+        if hardware.cores:  # all processes share the machine's memory
+            available -= rollout.engines * engine_memory(job) + sum(server_memory(job))
+        elif rollout.placement == "colocated":  # trainers and engines take turns on each GPU
+            available -= ENGINE_BYTES
+            held = sum(parts[name] for name in ("weights", "optimizer", "other"))
+            if held > (remaining := (1 - rollout.memory_fraction) * hardware.memory):
+                messages.append(
+                    f"A trainer keeps {held / GIB:.1f} GiB while the engines sample, but they "
+                    f"leave only {remaining / GIB:.1f} GiB free. Lower rollout.memory_fraction."
+                )
+            else:
+                messages += sync_problems(job.student, job.config, hardware.memory, held)
+        else:
+            messages += sync_problems(job.student, job.config, hardware.memory)
+    if hardware.cores:
+        available /= job.layout.trainer_world
+    if needed > available:
+        largest = max(parts, key=lambda part: parts[part])
+        advice = ADVICE.get(largest, EXPERT_ADVICE if job.student.mixture else DEFAULT_ADVICE)
+        messages.append(
+            f"A trainer needs {needed / GIB:.1f} GiB but has {available / GIB:.1f} GiB, and the "
+            f"largest part is {largest}. {advice}"
+        )
+    return messages
+
+
+def quickest(job: PlannedJob) -> PlannedJob | None:
+    """Return the run in the layout with the shortest estimated step, or None if no layout fits."""
+    has_experts = any(spec.mixture for spec in job.specs.values())
+    expert_sizes = (SIZES, *zip(WIDE_SIZES)) if has_experts else [(1,)]
+    for pps, eps in product((SIZES, OTHER_DEPTHS), expert_sizes):
+        options = _candidates(job, pps, eps)
+        if fitting := [one for one in options if not (problems(one) or host_problems(one))]:
+            return min(fitting, key=lambda other: sum(step_seconds(other).values()))
+    return None
+
+
+def best_fit(job: PlannedJob) -> PlannedJob | None:
+    """Return the quickest layout, changing `rollout.memory_fraction` only if none fits with it."""
+    best = quickest(job)
+    if best is not None or job.config.rollout is None or job.hardware.cores:
+        return best
+    configs = (_with_rollout(job.config, memory_fraction=share) for share in MEMORY_FRACTIONS)
+    return next(filter(None, (quickest(replace(job, config=one)) for one in configs)), None)
+
+
+def differences(job: PlannedJob, other: PlannedJob) -> list[str]:
+    """Return the command-line overrides that turn `job` into `other`."""
+    old, new = (leaves(each.config.model_dump(mode="json")) for each in (job, other))
+    return [f"{key}={json.dumps(value)}" for key, value in new.items() if value != old[key]]
+
+
+def _candidates(job: PlannedJob, pps: Sequence[int], eps: Sequence[int]) -> Iterator[PlannedJob]:
+    """Yield every plausible layout, simplest first, so that the simplest wins a tie."""
+    nodes = job.config.cluster.nodes
+    gpus = 0 if job.hardware.cores else job.config.cluster.gpus_per_node
+    for placed in _placements(job.config, nodes * job.hardware.cores, gpus):
+        for parallel in _parallel_configs(job, pps, eps):
+            config = placed.model_copy(update={"parallel": parallel})
+            if any(_model_problems(job, parallel, gpu=gpus > 0)):
+                continue
+            try:
+                candidate_layout = layout(config, nodes, gpus)
+            except ValueError:  # sizes that do not divide the GPUs
+                continue
+            for tokens in MICRO_BATCHES:
+                batch = config.batch.model_copy(update={"micro_batch_tokens": tokens})
+                chosen = config.model_copy(update={"batch": batch})
+                if not any(chosen.contradictions()):
+                    yield replace(job, config=chosen, layout=candidate_layout)
+
+
+def _model_problems(job: PlannedJob, parallel: ParallelConfig, *, gpu: bool) -> Iterator[str]:
+    """Yield the reasons why a model in the trainer cannot run in this layout at its precision."""
+    config = job.config
+    teachers = [(config.teachers[name], spec) for name, spec in job.teachers.items()]
+    for model, spec in [(config.student, job.student), *teachers]:
+        yield from parallel_problems(spec, parallel, gpu=gpu)
+        yield from precision_problems(spec, model.precision or config.precision, parallel.tp)
+
+
+def _placements(config: RunConfig, cores: int, gpus: int) -> Iterator[RunConfig]:
+    """Yield configs that give the engines various shares of the cores, GPUs or nodes."""
+    rollout = config.rollout
+    nodes = config.cluster.nodes
+    if rollout is None:
+        yield config
+        return
+    if cores:
+        for engines in process_counts(cores):
+            yield _with_rollout(config, engines=engines, threads=1)
+        return
+    for tp in (size for size in SIZES if size <= gpus):
+        if rollout.placement == "colocated":
+            yield _with_rollout(config, engines=nodes * (gpus // tp), tp=tp)
+        elif nodes == 1:
+            for engine_gpus in {gpus // 4, gpus // 2, 3 * gpus // 4} - {0}:
+                if engine_gpus // tp:
+                    yield _with_rollout(config, engines=engine_gpus // tp, tp=tp, placement="split")
+        else:
+            yield from _node_placements(config, tp, gpus)
+
+
+def _node_placements(config: RunConfig, tp: int, gpus: int) -> Iterator[RunConfig]:
+    """Yield configs that divide several nodes between trainers and engines of `tp` GPUs."""
+    assert config.rollout is not None
+    nodes = config.cluster.nodes
+    for engine_nodes in {nodes // 4, nodes // 2, 3 * nodes // 4} - {0}:
+        placed = _with_rollout(
+            config, engines=engine_nodes * (gpus // tp), tp=tp, placement="dedicated"
+        )
+        cluster = placed.cluster.model_copy(update={"rollout_nodes": engine_nodes})
+        yield placed.model_copy(update={"cluster": cluster})
+    if config.rollout.max_staleness:  # The slower side sets the pace, so half nodes matter.
+        for eighths in (3, 5):
+            if engines := nodes * gpus * eighths // 8 // tp:
+                yield _with_rollout(config, engines=engines, tp=tp, placement="split")
+
+
+def _with_rollout(config: RunConfig, **changes: object) -> RunConfig:
+    assert config.rollout is not None
+    return config.model_copy(update={"rollout": config.rollout.model_copy(update=changes)})
+
+
+def process_counts(cores: int) -> list[int]:
+    """Return the process counts to try: a few small ones, and eighths of the cores.
+
+    The list is short because every trainer count is combined with every engine count.
+    """
+    eighths = {cores * part // 8 for part in range(1, 9)}
+    return sorted({size for size in SIZES if size <= cores} | eighths - {0})
+
+
+def _parallel_configs(
+    job: PlannedJob, pps: Sequence[int], eps: Sequence[int]
+) -> Iterator[ParallelConfig]:
+    unchanged = job.config.parallel.model_dump(include={"threads", "keep_heap"})
+    if cores := job.hardware.cores * job.config.cluster.nodes:
+        yield from (
+            ParallelConfig(**unchanged | {"dp": dp, "threads": 1}) for dp in process_counts(cores)
+        )
+        return
+    longest = job.lengths.longest_row
+    cps = [size for size in SIZES if size == 1 or size * CONTEXT <= longest]
+    for recompute, cp, pp, tp, ep in product(RECOMPUTE, cps, pps, SIZES, eps):
+        yield ParallelConfig(
+            tp=tp, pp=pp, cp=cp, ep=ep, sequence_parallel=tp > 1, recompute=recompute, **unchanged
+        )

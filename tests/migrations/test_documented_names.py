@@ -1,0 +1,64 @@
+"""Every name that the last release's README and manual show still exists."""
+
+import re
+
+import pytest
+
+from tests.migrations.documented_names import ROOT, exists
+from tests.migrations.support import snapshot
+
+REMOVED = {
+    "command campaign cancel": "campaign cancel",
+    "command campaign cancel --local": "campaign cancel",
+    "command campaign status": "campaign status",
+    "command campaign status --local": "campaign status",
+    "command convert hf --keep": "convert hf --keep",
+    "command convert megatron --keep": "convert megatron --keep",
+    "command convert megatron --model": "convert megatron --model",
+    "command eval run --output": "eval run --output",
+    "command probe": "probe",
+    "python megadistill.Outcome.omitted": "Outcome.omitted",
+    "setting run:algorithm.selection=kept_graph": "algorithm.selection: kept_graph",
+    "word config_schema": "config_schema",
+    "word dump_config": "dump_config",
+    "word forward_kl_loss": "forward_kl_loss",
+    "word gkd_loss": "gkd_loss",
+    "word parse_config": "parse_config",
+    "word reverse_kl_loss": "reverse_kl_loss",
+    "word teacher_top_k": "teacher_top_k",
+    "word topk_temperature_kl": "topk_temperature_kl",
+}
+"""A name that no longer exists -> its spelling in the changelog, which has the upgrade step."""
+RENAMED = re.compile(
+    r"setting \w+:(?:[\w.*]+[.=])?(verb|signals|most_holes|give_up_alike|figures|mirror"
+    r"|dealing|turns|publish|carry\.most|evaluate\.probe)\b.*|word (most_holes|give_up_alike)"
+)
+"""Matches the settings of which only another spelling is left, with those inside them."""
+REMOVED |= {
+    name: match[1] or match[2]
+    for name in snapshot("0.7", "names")
+    if (match := RENAMED.fullmatch(name)) and not exists(name)
+}
+
+
+def test_every_documented_name_exists_unless_the_changelog_explains_it():
+    missing = {name for name in snapshot("0.7", "names") if not exists(name)}
+    assert missing == REMOVED.keys()
+    newest = (ROOT / "CHANGELOG.md").read_text().split("\n## ")[1]
+    assert [spelling for spelling in REMOVED.values() if f"`{spelling}`" not in newest] == []
+
+
+@pytest.mark.parametrize(
+    "name",
+    [
+        "command eval run --wait",
+        "setting run:data.pools.*.turns=all",
+        "python megadistill.Run.wait",
+        "python megadistill.Outcome.model_dir",
+        "file slurm/camopd_medical.sh",
+        "word MEGADISTILL_CACHE",
+    ],
+)
+def test_each_kind_of_name_is_recorded_and_its_loss_would_be_noticed(name):
+    assert name in snapshot("0.7", "names")
+    assert not exists(f"{name}x")

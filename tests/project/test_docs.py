@@ -1,0 +1,205 @@
+"""The manual is accurate: its commands, settings, files and messages exist, and the site builds."""
+
+import ast
+import itertools
+import os
+import re
+import shlex
+import subprocess
+import sys
+import tomllib
+from pathlib import Path
+
+import pytest
+
+from megadistill.commands.cli.application import check_words
+from megadistill.commands.cli.check import problem_of
+from megadistill.config import KINDS, json_schema
+
+ROOT = Path(__file__).parents[2]
+DOCS = ROOT / "docs"
+RESULTS = ROOT / "results"
+MANUAL = sorted([*DOCS.glob("*.md"), *DOCS.glob("reference/*.md")])
+ALL_PAGES = [
+    *MANUAL,
+    *sorted(RESULTS.rglob("*.md")),  # A source distribution has no results.
+    ROOT / "README.md",
+    ROOT / "configs/README.md",
+    ROOT / "slurm/README.md",
+    ROOT / "tools/README.md",
+]
+# The page on older releases lists old names on purpose.
+PAGES = [page for page in ALL_PAGES if page.name != "older-releases.md"]
+for_each_page = pytest.mark.parametrize("page", PAGES, ids=lambda page: str(page.relative_to(ROOT)))
+
+
+def read(path):
+    return path.read_text(encoding="utf-8")
+
+
+def strings_in_the_source():
+    """Return every string in the package, and the text of the shell scripts."""
+    strings = [
+        node.value
+        for file in (ROOT / "megadistill").rglob("*.py")
+        for node in ast.walk(ast.parse(read(file)))
+        if isinstance(node, ast.Constant) and isinstance(node.value, str)
+    ]
+    scripts = [*ROOT.glob("slurm/*.sh"), *ROOT.glob("tools/*.sh")]
+    return "\n".join([*strings, *map(read, scripts)])
+
+
+def has_key(schema, definitions, path):
+    """Return whether a JSON schema allows the nested keys in `path`."""
+    if not path:
+        return True
+    if "$ref" in schema:
+        return has_key(definitions[schema["$ref"].rpartition("/")[2]], definitions, path)
+    if options := schema.get("anyOf") or schema.get("oneOf"):
+        return any(has_key(option, definitions, path) for option in options)
+    children = [
+        schema.get("properties", {}).get(path[0], schema.get("additionalProperties")),
+        *schema.get("patternProperties", {}).values(),
+        schema.get("items") if path[0].isdigit() else None,
+    ]
+    if schema.get("additionalProperties") is True:  # A stage's own config, for example.
+        return True
+    return any(
+        isinstance(child, dict) and has_key(child, definitions, path[1:]) for child in children
+    )
+
+
+def prose(page):
+    """Return the text of a page without its code blocks."""
+    return re.sub(r"^```.+?^```$", "", read(page), flags=re.MULTILINE | re.DOTALL)
+
+
+def anchors(page):
+    """Return the anchors of a page's headings."""
+    headings = re.findall(r"^#+ (.+)", prose(page), re.MULTILINE)
+    return {re.sub(r"[^\w -]", "", heading.lower()).replace(" ", "-") for heading in headings}
+
+
+@pytest.fixture(scope="module")
+def schemas():
+    return [json_schema(model) for model in KINDS.values()]
+
+
+@for_each_page
+def test_the_settings_that_a_page_names_exist(page, schemas):
+    sections = {key for schema in schemas for key in schema["properties"]}
+    sections.remove("tokens")  # A fit's is a number. The pages mean the section of an algorithm.
+    names = re.findall(r"`([a-z_]+(?:\.[a-z_0-9]+)+)[`:=]", read(page))
+    keys = [
+        name.split(".")
+        for name in names
+        if name.partition(".")[0] in sections
+        and name != "tokenizer.model"
+        and not re.search(r"\.(py|sh|yaml|jsonl?|md|txt|conf|safetensors)$", name)
+    ]
+    unknown = [
+        ".".join(key)
+        for key in keys
+        if not any(has_key(schema, schema["$defs"], key) for schema in schemas)
+    ]
+    assert unknown == []
+
+
+@for_each_page
+def test_the_commands_that_a_page_shows_parse(page):
+    blocks = re.findall(r"^```bash\n(.+?)^```$", read(page), re.MULTILINE | re.DOTALL)
+    script = "".join(blocks).replace("\\\n", " ")
+    for arguments in re.findall(r"(?:^|&& )megadistill ([^&>\n]+)", script, re.MULTILINE):
+        check_words(arguments, shlex.split(arguments, comments=True))
+
+
+@for_each_page
+def test_the_repository_files_that_a_page_names_exist(page):
+    pattern = r"(?<![\w/])(?:configs|slurm|tools|tests|megadistill)/[a-z0-9_/]+\.(?:yaml|sh|py)\b"
+    created_by_the_reader = {"configs/clusters/_mysite.yaml", "slurm/site.sh"}
+    names = set(re.findall(pattern, read(page))) - created_by_the_reader
+    assert [name for name in names if not (ROOT / name).exists()] == []
+
+
+def test_the_links_between_the_repositorys_pages_resolve():
+    """The site's build checks only the links within the manual."""
+    generated = {DOCS / f"reference/{name}.md" for name in (*KINDS, "cli")}
+    broken = []
+    for page in sorted({*ALL_PAGES, *ROOT.glob("*.md")}):
+        text = re.sub(r"`[^`\n]+`", "", prose(page))
+        for link in re.findall(r"\]\((?!https?:)([^)\s]+)\)", text):
+            path, _, anchor = link.partition("#")
+            target = Path(os.path.normpath(page.parent / path)) if path else page
+            if target in generated or (target.is_relative_to(RESULTS) and not RESULTS.exists()):
+                continue
+            if not target.exists() or (anchor and anchor not in anchors(target)):
+                broken.append(f"{page.relative_to(ROOT)}: {link}")
+    assert broken == []
+
+
+def test_the_overview_lists_every_page():
+    listed = re.findall(r"\]\((\S+?\.md)\)", read(DOCS / "index.md"))
+    assert set(MANUAL) - {DOCS / name for name in ("index.md", *listed)} == set()
+
+
+def test_each_page_of_the_opening_path_leads_to_the_next():
+    path = re.findall(r"^\d\. \[.+?\]\((\S+\.md)\)", read(DOCS / "index.md"), re.MULTILINE)
+    assert len(path) == 5
+    assert re.findall(r"- \d\. .+: (\S+\.md)", read(ROOT / "mkdocs.yml")) == path
+    for name, following in itertools.pairwise(path):
+        assert f"]({following})" in read(DOCS / name).splitlines()[-1], name
+
+
+@pytest.mark.parametrize("name", ["README.md", "docs/index.md", "mkdocs.yml"])
+def test_a_front_page_opens_with_the_description_of_the_package(name):
+    description = tomllib.loads(read(ROOT / "pyproject.toml"))["project"]["description"]
+    assert description.rstrip(".") in "".join(read(ROOT / name).splitlines()[:3])
+
+
+def test_the_configuration_page_lists_every_kind():
+    text = read(DOCS / "configuration.md")
+    assert [kind for kind in KINDS if f"| `{kind}` |" not in text] == []
+
+
+def test_the_architecture_page_names_existing_modules_and_every_package():
+    text = read(DOCS / "architecture.md")
+    names = re.findall(r"`([a-z_0-9/]+(?:\.py|/))`", text)
+    parent = ""
+    for indent, name in re.findall(r"^( {2}| {4})(\w+(?:\.py|/)) ", text, re.MULTILINE):
+        if len(indent) == 2:
+            parent = name
+        names.append(name if len(indent) == 2 else parent + name)
+    package = ROOT / "megadistill"
+    assert [name for name in names if not (package / name).exists()] == []
+    assert {f"{file.parent.name}/" for file in package.glob("*/__init__.py")} <= set(names)
+
+
+def test_the_messages_that_the_troubleshooting_page_quotes_are_in_the_source():
+    fragments = re.findall(r"“(.+?)”", " ".join(read(DOCS / "troubleshooting.md").split()))
+    source = strings_in_the_source()
+    assert fragments
+    assert [fragment for fragment in fragments if fragment not in source] == []
+
+
+@pytest.mark.parametrize("page", ["fit.md", "own-domain.md", "studies.md"])
+def test_the_example_configurations_are_valid(page, tmp_path, monkeypatch):
+    pattern = r'^```yaml title="(.+?)"\n(.+?)^```$'
+    files = dict(re.findall(pattern, read(DOCS / page), re.MULTILINE | re.DOTALL))
+    assert files
+    for name, content in files.items():
+        (tmp_path / name).write_text(content)
+    (tmp_path / "configs").symlink_to(ROOT / "configs")
+    monkeypatch.chdir(tmp_path)
+    assert {name: problem_of(name, with_models=False) for name in files} == dict.fromkeys(files)
+
+
+@pytest.mark.slow
+@pytest.mark.integration
+def test_the_site_builds_without_a_warning(tmp_path):
+    """A strict build also fails on a broken link or anchor."""
+    command = [sys.executable, "-m", "mkdocs", "build", "--strict", "--site-dir", str(tmp_path)]
+    built = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False)
+    assert built.returncode == 0, built.stderr
+    assert "micro_batch_tokens" in read(tmp_path / "reference/run/index.html")
+    assert "--dry-run" in read(tmp_path / "reference/cli/index.html")
+    assert [file.name for file in (tmp_path / "studies").iterdir()] == ["index.html"]

@@ -1,0 +1,356 @@
+"""Documents from the command line to a pipeline's rows, with scripted models and a toy program."""
+
+import json
+import re
+import shutil
+from pathlib import Path
+from unittest import mock
+
+import pytest
+from huggingface_hub import constants
+from safetensors.numpy import load_file, save_file
+from typer.testing import CliRunner
+
+import megadistill
+from megadistill.commands.api import pipelines
+from megadistill.commands.cli import app
+from megadistill.config import RecoverConfig, SpecializeConfig, kind_of
+from megadistill.config.documents import DEFAULT_CHECKER
+from megadistill.inference.requests import BatchResponse
+from megadistill.prepare.documents import checking, writing
+from megadistill.recipes.pipeline.hardware.machine import DetectedHardware
+from megadistill.recipes.pipeline.inputs import domain_documents
+from megadistill.recipes.pipeline.inputs.domain import prepare_domain
+from megadistill.recipes.pipeline.inputs.record import InputsRecord, input_hashes
+from megadistill.recipes.pipeline.inputs.request import (
+    PipelineRequest,
+    file_source,
+    pipeline_config,
+)
+from megadistill.recipes.pipeline.mixture.recipe import SPECIALIZATION
+from megadistill.recipes.pipeline.phases import documents
+from megadistill.recipes.pipeline.report import delivery
+from megadistill.recipes.pipeline.sizing import planner
+from megadistill.recipes.pipeline.workspace.directory import Workspace
+from megadistill.recipes.recover import preview
+from megadistill.recipes.specialize import preview as specialize_preview
+from tests.commands.test_cli import run_cli
+from tests.helpers.tiny import write_model
+from tests.inference.scripted import Killed, use_engines
+from tests.launch.in_process import shards_in_process
+from tests.prepare.test_documents import PROSE, source_of
+from tests.recipes.pipeline.findings import recovery, specialization
+from tests.recipes.pipeline.simulation import TWO_CORES
+
+
+class Engine:
+    """Asks when a firm was founded, and answers with the sentence that it is shown."""
+
+    def __init__(self, tokenizer):
+        self.tokenizer = tokenizer
+        self.answered = 0
+        self.kill_at = None
+        self.mistakes = {}
+
+    def generate(self, requests, sampling):
+        for request in reversed(list(requests)):
+            turn = self.tokenizer.decode(request.token_ids).rpartition("<|user|>")[2]
+            text, firm = re.findall(r"((Firm \d+) was founded in \d+\.)", turn)[-1]
+            if "Question:" not in turn:
+                text = f"<think>Which fact?</think>When was {firm} founded?"
+            elif self.answered == self.kill_at:
+                raise Killed
+            else:
+                self.answered += 1
+                text = self.mistakes.get(text, text)
+            ids = self.tokenizer.encode(text, add_special_tokens=False)
+            yield BatchResponse(key=request.key, token_ids=ids, finish_reason="stop")
+
+    def close(self):
+        pass
+
+
+class Checker:
+    """Supports an answer that its premise contains."""
+
+    def __init__(self):
+        self.checked = 0
+
+    def probabilities(self, claims):
+        self.checked += len({(one.premise.split(":")[0], one.hypothesis) for one in claims})
+        return [0.9 if one.hypothesis.split("? ")[1] in one.premise else 0.01 for one in claims]
+
+
+def run(line):
+    return CliRunner().invoke(app, f"data questions {line}", catch_exceptions=False).output
+
+
+def facts(count):
+    return " ".join(f"Firm {n} was founded in {1000 + n}." for n in range(count))
+
+
+def rows_of(file):
+    return [json.loads(line) for line in Path(file).read_text().splitlines()]
+
+
+@pytest.fixture
+def checker(tmp_path, monkeypatch):
+    """A scripted checker, with the default one's name in an offline Hugging Face cache."""
+    repository = tmp_path / "hub" / f"models--{DEFAULT_CHECKER.replace('/', '--')}"
+    snapshot = repository / "snapshots" / ("0" * 40)
+    snapshot.mkdir(parents=True)
+    (snapshot / "config.json").write_text('{"id2label": {"0": "entailment", "1": "neutral"}}')
+    (snapshot / "model.safetensors").touch()
+    (repository / "refs").mkdir()
+    (repository / "refs/main").write_text(snapshot.name)
+    monkeypatch.setattr(constants, "HF_HUB_CACHE", str(repository.parent))
+    checker = Checker()
+    monkeypatch.setattr(checking, "EntailmentModel", lambda *_, **__: checker)
+    return checker
+
+
+@pytest.fixture
+def engine(tmp_path, monkeypatch, bpe_tokenizer, checker):
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "")
+    write_model(tmp_path / "base", vocab_size=1000, max_position_embeddings=8192)
+    bpe_tokenizer.save_pretrained("base")
+    Path("docs").mkdir()
+    Path("docs/a.md").write_text(f"# History\n{facts(20)}")
+    engine = Engine(bpe_tokenizer)
+    use_engines(monkeypatch, lambda _: engine)
+    for module in (documents, preview):
+        monkeypatch.setattr(
+            module, "detect_hardware", lambda *_: DetectedHardware(hardware=TWO_CORES, bf16=False)
+        )
+    with shards_in_process([]):
+        yield engine
+
+
+def test_the_command_resumes_and_writes_only_about_new_passages(engine, checker):
+    line = "base --documents docs questions_per_sentence=1"
+    assert "20 question" in run(f"{line} --dry-run")
+    assert not Path("runs").exists()
+    engine.kill_at = 7
+    with pytest.raises(Killed):
+        run(line)
+    engine.kill_at = None
+    Path("docs/b.txt").write_text("Firm 0 was founded in 1999. Firm 1 was founded in 1001.")
+    assert "19 of 22" in run("runs/questions shards.count=2")
+    assert engine.answered == 22
+    assert kind_of("runs/questions/config.yaml") == "questions"
+    assert list(rows_of("runs/questions/questions.jsonl")[0].values())[1:4] == [
+        "When was Firm 1 founded?",
+        "Firm 1 was founded in 1001.",
+        f"History\n\n{facts(20)}",
+    ]
+    Path("runs/questions/questions.jsonl").write_text("reviewed")
+    Path("docs/b.txt").unlink()
+    assert "20 of 20" in run("runs/questions")
+    assert Path("runs/questions/questions.jsonl.bak").read_text() == "reviewed"
+    assert checker.checked == 22
+
+
+def test_stored_answers_are_checked_once_and_a_wrong_one_does_not_oust_a_right_one(engine, checker):
+    Path("docs/b.txt").write_text("Firm 0 was founded in 1999.")
+    engine.mistakes = {"Firm 0 was founded in 1999.": "Firm 0 was not founded in 1999."}
+    assert "19 of 21" in run("base --documents docs questions_per_sentence=1 checker=null")
+    assert "20 of 21" in run(f"runs/questions checker={DEFAULT_CHECKER}")
+    (row,) = rows_of("runs/questions/rejected.jsonl")
+    assert (row["answer"], row["support"]) == ("Firm 0 was not founded in 1999.", 0.01)
+    assert "19 of 21" in run("runs/questions min_support=0.01")
+    assert (engine.answered, checker.checked) == (21, 21)
+
+
+def test_an_invented_answer_is_dropped_without_asking_the_checker(engine, checker):
+    engine.mistakes = {"Firm 3 was founded in 1003.": "I do not know."}
+    assert "19 of 20" in run("base --documents docs questions_per_sentence=1 min_support=0")
+    (row,) = rows_of("runs/questions/rejected.jsonl")
+    assert (row["answer"], row["support"], checker.checked) == ("I do not know.", None, 19)
+    assert "20 of 20" in run("runs/questions min_overlap=0")
+
+
+def test_a_row_belongs_to_the_sentence_that_supports_it(engine, monkeypatch):
+    Path("docs/a.md").write_text(f"{facts(1)} The staff is small.")
+    monkeypatch.setattr(writing.grounding, "evidence_for", lambda *_: 0)
+    run("base --documents docs --output runs/found max_questions=1")
+    monkeypatch.setattr(writing.grounding, "evidence_for", lambda *_: 1)
+    run("base --documents docs --output runs/missed max_questions=1")
+    (row,) = rows_of("runs/missed/questions.jsonl")
+    assert [row] == rows_of("runs/found/questions.jsonl")
+
+
+def test_a_missing_checker_of_the_users_choice_is_reported_before_any_work(engine, capsys):
+    assert run_cli("specialize", "base", "--data", "docs", "domain.documents.checker=no/nli") == 2
+    assert re.search(r"domain\.documents\.checker.*no/nli", capsys.readouterr().err)
+    assert engine.answered == 0
+
+
+def test_without_the_default_checker_the_rules_must_be_chosen(engine, checker, tmp_path):
+    engine.mistakes = {"Firm 3 was founded in 1003.": "I do not know."}
+    cache = (tmp_path / "hub").rename(tmp_path / "elsewhere")
+    assert run_cli("data", "questions", "base", "--documents", "docs") == 2
+    assert "19 of 20" in run("base --documents docs questions_per_sentence=1 checker=rules")
+    assert run_cli("config", "check", "runs/questions/config.yaml", "--models") == 0
+    assert "19 of 20" in run(f"runs/questions checker={DEFAULT_CHECKER}")
+    cache.rename(tmp_path / "hub")
+    assert "19 of 20" in run("runs/questions")
+    assert (engine.answered, checker.checked) == (20, 19)
+    (tmp_path / "hub").rename(cache)
+    assert run_cli("data", "questions", "runs/questions") == 2, "checked rows stay checked"
+
+
+def test_a_recovery_from_documents_needs_its_checker_or_the_rules(engine, monkeypatch, tmp_path):
+    def program(workspace, _):
+        assert len(rows_of(workspace.config.domain.source.path)) == 20
+        yield from ()
+        return recovery(tmp_path)
+
+    monkeypatch.setattr(pipelines, "_recover_program", program)
+    monkeypatch.setattr(delivery, "results_page", lambda *_: "")
+    shutil.rmtree("hub")
+    weights = shutil.copytree("base", "tuned") + "/model.safetensors"
+    save_file({name: value + 1 for name, value in load_file(weights).items()}, weights)
+    command = ("recover", "tuned", "--base", "base", "--domain", "docs", "--output", "out")
+    assert run_cli(*command) == 2
+    assert run_cli(*command, "domain.documents.checker=rules") == 0
+    assert f"megadistill download {DEFAULT_CHECKER}" in megadistill.Outcome.read("out").caveats[0]
+
+
+def test_a_pipeline_trains_on_every_fact_and_keeps_the_passage_from_the_student(
+    engine, monkeypatch, tmp_path
+):
+    domains = []
+
+    def program(workspace, _):
+        domains.append(prepare_domain(workspace.config.domain, engine.tokenizer, workspace.data))
+        if len(domains) == 1:
+            raise Killed
+        yield from ()
+        return specialization(tmp_path)
+
+    monkeypatch.setattr(pipelines, "_specialize_program", program)
+    monkeypatch.setattr(delivery, "results_page", lambda *_: "")
+    with pytest.raises(Killed):
+        megadistill.specialize("base", data="docs", output="docs/out")
+    megadistill.specialize("docs/out")
+    assert "20 of 60 model-written" in Path("docs/out/results.json").read_text()
+    rows = rows_of(domains[1].train.path)
+    assert (len(rows), engine.answered) == (20, 60)
+    assert rows[0]["messages"][0]["content"] == "When was Firm 0 founded?"
+    assert facts(20) in rows[0]["privileged_context"]
+    Path("docs/b.md").write_text(PROSE)
+    with pytest.raises(ValueError, match=r"domain\.source.*changed"):
+        megadistill.specialize("base", data="docs", output="docs/out")
+
+
+@pytest.mark.parametrize(("limit", "advice"), [(9, "max_questions"), (20, "writer")])
+def test_low_coverage_is_reported_before_training(engine, monkeypatch, caplog, limit, advice):
+    def program(*_):
+        raise Killed
+
+    monkeypatch.setattr(pipelines, "_specialize_program", program)
+    engine.mistakes = {f"Firm {n} was founded in {1000 + n}.": "In 77." for n in range(9, 20)}
+    overrides = [f"domain.documents.max_questions={limit}"]
+    with pytest.raises(Killed):
+        megadistill.specialize("base", data="docs", overrides=overrides)
+    assert re.search(rf"11 of 20 sentences.*domain\.documents\.{advice}", caplog.text)
+
+
+def test_work_that_left_out_a_folders_web_pages_still_resumes(engine):
+    request = PipelineRequest(target="base", settings={"domain.source": file_source("docs")})
+    config = pipeline_config(SpecializeConfig, request)
+    older = InputsRecord.of(config, input_hashes(config)[0])  # Version 0.5 hashed only text files.
+    Path("docs/b.html").write_text(f"<p>{PROSE}</p>")
+    current = InputsRecord.of(config, input_hashes(config)[0])
+    assert not older.differences(config, current.hashes)
+    Path("docs/b.html").write_text("<p>The dam is gone.</p>")
+    assert "domain.source" in current.differences(config, input_hashes(config)[0])[0]
+
+
+def test_a_cluster_shares_the_questions_of_the_named_writer(engine, recover_settings):
+    Path("docs/a.md").write_text(facts(200))
+    writer = recover_settings["base"]
+    settings = {"domain.source": file_source("docs"), "domain.documents.writer": writer}
+    overrides = ["cluster.gpus_per_node=0", "cluster.partition=big"]
+    config = pipeline_config(
+        SpecializeConfig, PipelineRequest(target="base", settings=settings, overrides=overrides)
+    )
+    stage, check = next(documents.write_questions(Workspace(config))).stages
+    assert check.needs == [stage.name]
+    assert [one.arguments.answers.keys for one in check.shards] == [(s.key,) for s in stage.shards]
+    assert stage.cluster.partition == check.cluster.partition == "big"
+    assert [shard.arguments.model.served.path for shard in stage.shards] == [writer] * 2
+
+
+def test_a_dry_run_shows_the_questions_that_the_budget_allows(engine, recover_settings, capsys):
+    Path("docs/a.md").write_text(facts(200))
+    models = {key: recover_settings[key] for key in ("specialist", "base")}
+    megadistill.recover(**models, domain="docs", minutes=1, method="fit", dry_run=True)
+    text = "".join(capsys.readouterr())
+    assert "128 of 600 questions" in text
+    assert "64 training" in text
+    assert "What is the answer" not in text
+    assert not Path("runs").exists()
+
+
+def test_too_few_sentences_are_reported_before_any_work(engine, recover_settings, caplog):
+    settings = {key: recover_settings[key] for key in ("specialist", "base")}
+    Path("docs/a.md").write_text(facts(8))
+    megadistill.recover(**settings, domain="docs", method="fit", dry_run=True)
+    assert "only 8 sentence" in caplog.text
+    Path("docs/a.md").write_text(facts(7))
+    with pytest.raises(ValueError, match="only 7 sentence"):
+        megadistill.recover(**settings, domain="docs", method="fit", dry_run=True)
+
+
+def test_diagnose_rejects_documents_and_older_work_keeps_them_as_prompts(engine, tmp_path, capsys):
+    path = source_of(tmp_path, [{"text": PROSE}]).path
+    for domain in (path, "docs"):
+        with pytest.raises(ValueError, match="data questions"):
+            megadistill.diagnose("base", base="base", domain=domain)
+        assert run_cli("diagnose", "base", "--base", "base", "--domain", domain) == 2
+        assert "data questions" in capsys.readouterr().err
+    request = PipelineRequest(
+        target="base", settings={"base": "base", "domain.source": file_source(path)}
+    )
+    config = pipeline_config(RecoverConfig, request)
+    assert config.domain.documents.column == "text"
+    older = InputsRecord.of(config, {})
+    del older.settings["domain"]["documents"]
+    Workspace(config).store("domain", {})
+    older.write(config.root)
+    assert pipeline_config(RecoverConfig, request).domain.documents is None
+
+
+def test_long_texts_stay_prompts_if_the_test_file_has_the_same_kind(engine, tmp_path):
+    source = file_source(source_of(tmp_path, [{"text": PROSE}]).path)
+    settings = {"base": "base", "domain.source": source, "domain.test": source}
+    config = pipeline_config(RecoverConfig, PipelineRequest(target="base", settings=settings))
+    assert config.domain.documents is None
+
+
+def test_checking_a_config_does_not_fetch_its_dataset(engine, monkeypatch):
+    monkeypatch.setattr(domain_documents, "source_rows", lambda _: pytest.fail("It was read."))
+    domain = {"source": {"kind": "dataset", "path": "nobody/nothing"}}
+    Path("r.yaml").write_text(json.dumps({"specialist": "base", "base": "base", "domain": domain}))
+    assert CliRunner().invoke(app, "config check r.yaml").exit_code == 0
+
+
+def test_a_dry_run_of_specialize_plans_with_assumed_questions(engine, monkeypatch, capsys):
+    monkeypatch.setattr(specialize_preview, "detect_hardware", documents.detect_hardware)
+    assert megadistill.specialize("base", data="docs", method="sft", dry_run=True) is None
+    text = capsys.readouterr().out
+    assert "writes and answers them" in text
+    assert "`sft` trains" in text
+    assert engine.answered == 0
+    assert not Path("runs").exists()
+
+
+def test_documents_do_not_use_the_recipe_for_facts(engine, monkeypatch):
+    monkeypatch.setattr(specialize_preview, "detect_hardware", documents.detect_hardware)
+    with mock.patch.object(planner, "recipe_for", wraps=planner.recipe_for) as spy:
+        megadistill.specialize("base", data="docs", dry_run=True)
+    (context,) = spy.call_args.args
+    assert context.domain.knowledge is not None
+    assert planner.recipe_for(context).general_rows == SPECIALIZATION.general_rows
