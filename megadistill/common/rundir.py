@@ -51,10 +51,10 @@ from megadistill.config import RunConfig, dump, first_day, load, parse, read_tre
 from megadistill.config.algorithm import DistillationConfig
 from megadistill.config.credentials import hide_secrets
 from megadistill.config.stored_split import stored_split, with_split
-from megadistill.migrations.changed_defaults import with_begun_defaults
-from megadistill.migrations.formats import CURRENT_FORMAT, check_format, check_number
-from megadistill.migrations.kept_defaults import kept_defaults
-from megadistill.migrations.migration import migrate
+from megadistill.migrations.directories.migration import migrate
+from megadistill.migrations.settings.changed_defaults import with_begun_defaults
+from megadistill.migrations.settings.formats import CURRENT_FORMAT, check_format, check_number
+from megadistill.migrations.settings.kept_defaults import kept_defaults
 
 WHOLE = "WHOLE"
 """The file that marks a checkpoint as complete. It is written last, and holds the format number and

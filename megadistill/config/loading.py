@@ -25,13 +25,13 @@ from megadistill.config.merging import (
     merge,
     without_markers,
 )
-from megadistill.migrations.formats import (
+from megadistill.migrations.settings.formats import (
     check_stored_config,
     is_config_of_run,
     is_stored,
 )
-from megadistill.migrations.renamed_settings import renamed_key
-from megadistill.migrations.stored_configs import TOLERATED_CONFLICTS, current_config
+from megadistill.migrations.settings.renamed_settings import renamed_key
+from megadistill.migrations.settings.stored_configs import TOLERATED_CONFLICTS, current_config
 
 Kind = TypeVar("Kind", bound=Config)
 FILES = (".yaml", ".yml")

@@ -11,8 +11,8 @@ from megadistill.config.data import DataConfig
 from megadistill.config.fields import Config
 from megadistill.config.rows import SidecarConfig
 from megadistill.config.stored_split import shard_owners
-from megadistill.migrations.formats import has_stored_config
-from megadistill.migrations.kept_defaults import KeptDefaults, kept_defaults
+from megadistill.migrations.settings.formats import has_stored_config
+from megadistill.migrations.settings.kept_defaults import KeptDefaults, kept_defaults
 
 Rows = TypeVar("Rows", bound=Config)
 

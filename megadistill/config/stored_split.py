@@ -7,8 +7,8 @@ from typing import Literal
 
 from megadistill.config.data import DataConfig
 from megadistill.config.loading import read_tree
-from megadistill.migrations.formats import is_config_of_run
-from megadistill.migrations.kept_defaults import keep_defaults, kept_defaults
+from megadistill.migrations.settings.formats import is_config_of_run
+from megadistill.migrations.settings.kept_defaults import keep_defaults, kept_defaults
 
 Split = Literal["content", "id"]
 

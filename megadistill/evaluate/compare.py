@@ -22,7 +22,7 @@ from megadistill.evaluate.report import stats
 from megadistill.evaluate.results import Rules
 from megadistill.evaluate.tables import COVERAGE, RENDERERS, Table, draw, mark
 from megadistill.inference.blocks import read_rows_of
-from megadistill.migrations.formats import check_format
+from megadistill.migrations.settings.formats import check_format
 
 NO_INTERVAL = stats.Interval(value=math.nan, low=math.nan, high=math.nan)
 """Placeholder for a missing score in a data frame."""

@@ -34,7 +34,7 @@ from megadistill.evaluate.protocol import (
     published_in,
 )
 from megadistill.launch.workflow.shards import KnownFile
-from megadistill.migrations.format_2_pools import released_pool
+from megadistill.migrations.directories.format_2_pools import released_pool
 
 
 def known_items(benchmark: Benchmark, path: Path) -> KnownFile:

@@ -11,7 +11,7 @@ from megadistill.config.data import DataConfig
 from megadistill.config.inference import ServedConfig
 from megadistill.config.loading import read_tree
 from megadistill.config.stored_split import Split, stored_split, with_split
-from megadistill.migrations.formats import is_config_of_run
+from megadistill.migrations.settings.formats import is_config_of_run
 
 _SPLIT_BY_ID = ("packaged", "reasoning_gym")
 """The kinds of sources whose records have the same side with either `data.split`."""

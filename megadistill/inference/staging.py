@@ -14,8 +14,8 @@ from megadistill.launch.allowed_paths import check_root
 from megadistill.launch.workflow.ownership import sole_writer
 from megadistill.launch.workflow.shards import Arguments, Shard
 from megadistill.launch.workflow.staged_work import StagedWork
-from megadistill.migrations.formats import check_format
-from megadistill.migrations.staged_migration import migrate_staged
+from megadistill.migrations.directories.staged_migration import migrate_staged
+from megadistill.migrations.settings.formats import check_format
 
 FORMAT = 2
 """The shard version, which is part of every shard key. Raise it when results change."""

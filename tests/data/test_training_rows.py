@@ -19,7 +19,7 @@ from megadistill.data.readers import columnar
 from megadistill.data.readers.files import BadRowError, read_rows
 from megadistill.data.rows.conversion import to_record
 from megadistill.data.sources import for_split, read_pool
-from megadistill.migrations.migration import migrate
+from megadistill.migrations.directories.migration import migrate
 from megadistill.trainer.pools import read_pools
 from tests.data.test_layouts import ASK, HELLO, HI, HIGH, turn, write
 from tests.helpers.chat_templates import chat_tokenizer

@@ -11,7 +11,7 @@ from megadistill.evaluate.answers.options import chosen_option
 from megadistill.evaluate.benchmarks import arena_hard, coser_gca
 from megadistill.evaluate.benchmarks.coser_gca import Line
 from megadistill.inference import chat
-from megadistill.migrations.formats import FORMAT_FILE
+from megadistill.migrations.settings.formats import FORMAT_FILE
 from tests.evaluate import test_coser
 from tests.evaluate.test_evaluation import World
 from tests.inference.scripted import Endpoint, endpoint_tree

@@ -153,7 +153,7 @@ os.kill(os.getpid(), signal.SIGTERM)
 ENTRY_POINTS = {
     "engine": "from megadistill.inference.rollout import vllm_server as m; m.serve = work; m.main(['.'])",
     "teacher": "from megadistill.inference.rollout import teacher_server as m; m.serve = work; m.main(['.'])",
-    "shard": "from megadistill.migrations import upgrade; upgrade.run_shard = work\n"
+    "shard": "from megadistill.migrations.directories import upgrade; upgrade.run_shard = work\n"
     "from megadistill.commands.cli.internal import shard; shard('.')",
 }
 

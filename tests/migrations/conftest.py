@@ -6,7 +6,7 @@ import pytest
 
 from megadistill.launch.workflow.run_stage import Gang
 from megadistill.launch.workflow.shards import Worker
-from megadistill.migrations.upgrade import run_shard
+from megadistill.migrations.directories.upgrade import run_shard
 from tests.migrations.support import RELEASES, unpack, upgrade_config
 
 

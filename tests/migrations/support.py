@@ -70,7 +70,7 @@ def unpack(name, directory, prefix=""):
 def upgrade_config(file):
     """Give the settings of a user's config today's names."""
     from megadistill.config.core_yaml import read_yaml, write_yaml
-    from megadistill.migrations.renamed_settings import respelled
+    from megadistill.migrations.settings.renamed_settings import respelled
 
     tree = read_yaml(file.read_text())
     if respelled(tree) != tree:

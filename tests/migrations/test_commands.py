@@ -8,7 +8,7 @@ import pytest
 import torch
 from safetensors.torch import load_file
 
-from megadistill.migrations.formats import CURRENT_FORMAT, read_format
+from megadistill.migrations.settings.formats import CURRENT_FORMAT, read_format
 from tests.migrations.scripted_commands import INPUTS, OUTPUT, STOPS, run
 from tests.migrations.support import assert_includes, contents, run_cli, unpack
 from tests.tiers import in_tiers

@@ -16,8 +16,8 @@ from megadistill.config import KINDS, ConfigError, RunConfig, kind_of, load, rea
 from megadistill.config.core_yaml import write_yaml
 from megadistill.inference.blocks import read_rows_of
 from megadistill.launch.workflow.status import WorkflowState
-from megadistill.migrations.changed_defaults import with_begun_defaults
-from megadistill.migrations.upgrade import read_plan
+from megadistill.migrations.directories.upgrade import read_plan
+from megadistill.migrations.settings.changed_defaults import with_begun_defaults
 from tests.migrations import examples
 from tests.migrations.support import (
     HERE,

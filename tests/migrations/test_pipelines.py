@@ -15,9 +15,9 @@ import pytest
 import megadistill
 from megadistill.common.rundir import RunDir
 from megadistill.config import RecoverConfig, SpecializeConfig, load
-from megadistill.migrations.format_5_pipelines import EarlierWork
-from megadistill.migrations.format_7_results import without_blank_models
-from megadistill.migrations.formats import CURRENT_FORMAT, read_format
+from megadistill.migrations.directories.format_5_pipelines import EarlierWork
+from megadistill.migrations.directories.format_7_results import without_blank_models
+from megadistill.migrations.settings.formats import CURRENT_FORMAT, read_format
 from megadistill.recipes.pipeline.choosing import comparison
 from megadistill.recipes.pipeline.inputs.record import RECORD_FILE
 from megadistill.recipes.pipeline.presets import Preset, specialization_preset

@@ -8,9 +8,9 @@ import pytest
 from megadistill.config import KINDS, ConfigError, RunConfig, kind_of, load, read_tree
 from megadistill.config.core_yaml import read_yaml
 from megadistill.launch.workflow.campaign import Campaign
-from megadistill.migrations.formats import CURRENT_FORMAT
-from megadistill.migrations.migration import migrate
-from megadistill.migrations.renamed_settings import (
+from megadistill.migrations.directories.migration import migrate
+from megadistill.migrations.settings.formats import CURRENT_FORMAT
+from megadistill.migrations.settings.renamed_settings import (
     RENAMES,
     as_hashed,
     respelled,

@@ -17,7 +17,12 @@ from megadistill.config.data import FileSource, PoolConfig
 from megadistill.data.records import MEDICAL_CHOICE, MEDICAL_OPEN
 from megadistill.data.sources import read_pool
 from megadistill.data.split import is_heldout, record_key
-from megadistill.migrations.formats import CURRENT_FORMAT, FORMAT_FILE, FormatError, read_format
+from megadistill.migrations.settings.formats import (
+    CURRENT_FORMAT,
+    FORMAT_FILE,
+    FormatError,
+    read_format,
+)
 from megadistill.prepare.pipeline import run_preparation
 from tests.helpers.tiny import write_model
 

@@ -58,7 +58,7 @@ def submit(config: Source, overrides: Overrides = None, local: Local = False) ->
     end, and by `megadistill report DIR`.
     """
     from megadistill.launch.workflow.campaign import Campaign
-    from megadistill.migrations.upgrade import upgrade_campaign
+    from megadistill.migrations.directories.upgrade import upgrade_campaign
 
     loaded = Campaign.load(config, overrides or ())
     check_stages(loaded)

@@ -60,7 +60,7 @@ def shard(
 ) -> None:
     """Make one attempt at one shard of a stage."""
     from megadistill.common.utils.signal_mask import keep_sigterm_blocked
-    from megadistill.migrations.upgrade import run_shard
+    from megadistill.migrations.directories.upgrade import run_shard
 
     keep_sigterm_blocked()
     run_shard(Path(directory))

@@ -12,7 +12,7 @@ from typer import Argument
 from megadistill.commands.cli.application import app, command, echo
 from megadistill.config.core_yaml import YamlError, read_yaml
 from megadistill.config.credentials import secret_problems
-from megadistill.migrations.formats import STORED_CONFIGS
+from megadistill.migrations.settings.formats import STORED_CONFIGS
 
 
 @command(app, example="share runs/camopd_medical my-team")

@@ -15,7 +15,7 @@ def show(root: Path, *, watch: bool) -> None:
     from megadistill.common.utils.terminal import plain_console
     from megadistill.evaluate.report.alarms import read_recipe_alarms
     from megadistill.launch.workflow import status
-    from megadistill.migrations.upgrade import read_plan
+    from megadistill.migrations.directories.upgrade import read_plan
 
     if watch:
         status.watch(root, plain_console(), read_recipe_alarms, read_plan)
@@ -27,7 +27,7 @@ def results(root: Path) -> str:
     """Return a workflow's results as text. Raises `ValueError` if it has none."""
     from megadistill.evaluate.study import work as study
     from megadistill.launch.workflow.status import WorkflowState
-    from megadistill.migrations.upgrade import read_plan
+    from megadistill.migrations.directories.upgrade import read_plan
     from megadistill.prepare.refine.summary import describe
     from megadistill.recipes.pipeline.report.outcome import Outcome
 
@@ -64,7 +64,7 @@ def campaign_results(root: Path) -> str:
     from megadistill.commands.api.checks import work_overrides
     from megadistill.config.campaign import in_order
     from megadistill.config.staged import StagedConfig
-    from megadistill.migrations.upgrade import read_plan
+    from megadistill.migrations.directories.upgrade import read_plan
 
     stages = load(CampaignConfig, root / "campaign.yaml").stages
     texts = []
@@ -82,7 +82,7 @@ def campaign_results(root: Path) -> str:
 def cancel(directory: str) -> int:
     """Cancel a workflow's jobs, or stop its process. Return 1 if a stage is out of reach."""
     from megadistill.launch.workflow import status
-    from megadistill.migrations.upgrade import read_plan
+    from megadistill.migrations.directories.upgrade import read_plan
 
     root = Path(directory).absolute()
     jobs, was_running = status.cancel(root, read_plan)

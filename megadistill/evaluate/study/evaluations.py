@@ -22,7 +22,7 @@ from megadistill.config.study import Levels, Subject
 from megadistill.evaluate.study.scores import ModelScores, extract_scores, read_scores, scores_file
 from megadistill.launch.workflow.campaign import Campaign
 from megadistill.launch.workflow.stages import ShardedStage, StageRecord
-from megadistill.migrations.renamed_settings import as_hashed
+from megadistill.migrations.settings.renamed_settings import as_hashed
 
 SYSTEM = "model"
 """The name of the only system in each evaluation."""

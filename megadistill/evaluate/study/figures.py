@@ -19,8 +19,8 @@ from megadistill.config.core_yaml import read_yaml, write_yaml
 from megadistill.config.credentials import shareable
 from megadistill.evaluate.study.results import read_heldout
 from megadistill.launch.workflow.stages import BEGUN, StageRecord
-from megadistill.migrations.formats import FORMAT_FILE
-from megadistill.migrations.kept_defaults import KEPT_DEFAULTS
+from megadistill.migrations.settings.formats import FORMAT_FILE
+from megadistill.migrations.settings.kept_defaults import KEPT_DEFAULTS
 
 HEAVY = ("best", "weights", "export", "exports", "rollouts", "checkpoints")
 """Large directories of a finished run that can be recreated, and are therefore deleted."""

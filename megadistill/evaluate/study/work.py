@@ -29,7 +29,7 @@ from megadistill.launch.workflow.records import Stage, read_plan
 from megadistill.launch.workflow.run_stage import Gang
 from megadistill.launch.workflow.stages import ShardedStage, StageRecord
 from megadistill.launch.workflow.submit import cancel, submit_stages
-from megadistill.migrations.saved_results import plan_study
+from megadistill.migrations.directories.saved_results import plan_study
 
 FILE = "study.yaml"
 ONE_CORE = ResourcesConfig(nodes=1, gpus_per_node=0, cpus_per_node=1, exclusive=False)

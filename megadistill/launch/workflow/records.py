@@ -14,7 +14,7 @@ from megadistill.common.utils.atomic import write_atomic
 from megadistill.common.utils.json_files import read_as
 from megadistill.launch.workflow.run_stage import Gang
 from megadistill.launch.workflow.stages import ShardedStage, StageRecord
-from megadistill.migrations.formats import check_format
+from megadistill.migrations.settings.formats import check_format
 
 PLAN = "stages.json"
 LOCK = "stages/driver.lock"

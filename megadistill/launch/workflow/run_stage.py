@@ -27,8 +27,8 @@ from megadistill.launch.slurm import (
     live_jobs,
 )
 from megadistill.launch.workflow.stages import BEGUN, StageRecord, add_job, read_jobs
-from megadistill.migrations.changed_defaults import with_kept_graphs, without_old_defaults
-from megadistill.migrations.kept_defaults import kept_defaults
+from megadistill.migrations.settings.changed_defaults import with_kept_graphs, without_old_defaults
+from megadistill.migrations.settings.kept_defaults import kept_defaults
 
 POLL_S = 0.2
 

@@ -46,7 +46,7 @@ from megadistill.launch.foreign_launchers import without_launcher
 from megadistill.launch.runtime.processes import Exit, Processes, last_lines, say
 from megadistill.launch.runtime.roles import threads_per_process, visible_gpus
 from megadistill.launch.runtime.stopping import STOPPED, StopRequest
-from megadistill.migrations.formats import CURRENT_FORMAT
+from megadistill.migrations.settings.formats import CURRENT_FORMAT
 
 POLL_S = 0.2
 REPORT_S = 60.0

@@ -26,7 +26,7 @@ from megadistill.launch.runtime.processes import last_lines, say
 from megadistill.launch.workflow import submit
 from megadistill.launch.workflow.records import CANCELLED, LOCK, StagesRecord, read_plan
 from megadistill.launch.workflow.stages import StageRecord, StageState
-from megadistill.migrations.formats import check_format
+from megadistill.migrations.settings.formats import check_format
 from megadistill.recipes.scheduler.phase_records import PHASES, PipelineRecord, duration
 
 REPORT_S = 30.0

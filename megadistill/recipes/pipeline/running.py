@@ -15,8 +15,8 @@ from megadistill.launch.allowed_paths import check_root
 from megadistill.launch.slurm import PERSON_PATIENCE_S, SlurmSilentError, live_jobs
 from megadistill.launch.workflow.ownership import sole_writer
 from megadistill.launch.workflow.records import LOCK
-from megadistill.migrations.formats import CURRENT_FORMAT, check_format, read_format
-from megadistill.migrations.migration import migrate
+from megadistill.migrations.directories.migration import migrate
+from megadistill.migrations.settings.formats import CURRENT_FORMAT, check_format, read_format
 from megadistill.recipes.fit.adapter_checks import adapter_problem
 from megadistill.recipes.pipeline.inputs.checks import input_problems, machine_problems
 from megadistill.recipes.pipeline.inputs.domain_documents import documents_domain

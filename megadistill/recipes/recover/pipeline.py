@@ -4,7 +4,7 @@ from collections.abc import Generator
 from dataclasses import replace
 
 from megadistill.config.pipelines import RecoverConfig
-from megadistill.migrations.format_5_pipelines import EarlierWork
+from megadistill.migrations.directories.format_5_pipelines import EarlierWork
 from megadistill.recipes.pipeline.hardware.machine import Machine, detect_hardware
 from megadistill.recipes.pipeline.hardware.sites import current_machine, needs_plan
 from megadistill.recipes.pipeline.inputs.general_prompts import general_rows

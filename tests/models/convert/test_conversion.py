@@ -9,7 +9,7 @@ import torch
 from safetensors.torch import save_file
 
 from megadistill.common.rundir import WHOLE
-from megadistill.migrations.formats import FormatError
+from megadistill.migrations.settings.formats import FormatError
 from megadistill.models.convert.checkpoint import CheckpointReader
 from megadistill.models.convert.conversion import hf_to_megatron, megatron_to_hf
 from tests.models.convert.conftest import assert_same, read_all

@@ -13,7 +13,7 @@ from megadistill.common.utils.json_files import read_json
 from megadistill.config.pipelines import PipelineConfig
 from megadistill.launch.node_checks import count_gpus
 from megadistill.launch.runtime.processes import say
-from megadistill.migrations.formats import CURRENT_FORMAT
+from megadistill.migrations.settings.formats import CURRENT_FORMAT
 from megadistill.recipes.pipeline.hardware.machine import DetectedHardware, Machine, gpu_of
 from megadistill.recipes.pipeline.workspace.directory import Workspace
 from megadistill.trainer.planning.host_limit import requested_memory

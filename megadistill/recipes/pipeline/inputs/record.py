@@ -24,7 +24,7 @@ from megadistill.config import parse
 from megadistill.config.data import PoolConfig, Source
 from megadistill.config.pipelines import PipelineConfig, RecoverConfig, SpecializeConfig
 from megadistill.data.sources import pool_fingerprints
-from megadistill.migrations.renamed_settings import respelled
+from megadistill.migrations.settings.renamed_settings import respelled
 from megadistill.recipes.pipeline.inputs.domain_documents import (
     KEY,
     document_files,

@@ -34,7 +34,7 @@ from megadistill.config.work import LimitsConfig
 from megadistill.launch.workflow.run_stage import Gang, hashed_settings
 from megadistill.launch.workflow.shards import Shard
 from megadistill.launch.workflow.stages import BEGUN, ShardedStage
-from megadistill.migrations.renamed_settings import as_hashed
+from megadistill.migrations.settings.renamed_settings import as_hashed
 
 Kind = TypeVar("Kind", bound=Config)
 Decision = TypeVar("Decision")

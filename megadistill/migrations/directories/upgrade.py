@@ -7,8 +7,8 @@ from megadistill.common.utils.atomic import write_atomic
 from megadistill.launch.allowed_paths import check_root
 from megadistill.launch.workflow import records, shards
 from megadistill.launch.workflow.campaign import Campaign
-from megadistill.migrations import format_1_campaign, format_1_shards
-from megadistill.migrations.formats import CURRENT_FORMAT, FormatError
+from megadistill.migrations.directories import format_1_campaign, format_1_shards
+from megadistill.migrations.settings.formats import CURRENT_FORMAT, FormatError
 
 
 def read_plan(root: Path) -> records.StagesRecord:

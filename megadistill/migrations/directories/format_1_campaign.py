@@ -13,9 +13,9 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from megadistill.config.core_yaml import read_yaml
-from megadistill.migrations import format_1_shards
-from megadistill.migrations.formats import FORMAT_FILE
-from megadistill.migrations.renamed_settings import respelled
+from megadistill.migrations.directories import format_1_shards
+from megadistill.migrations.settings.formats import FORMAT_FILE
+from megadistill.migrations.settings.renamed_settings import respelled
 
 if TYPE_CHECKING:
     from megadistill.launch.workflow.campaign import Campaign, StagePlan

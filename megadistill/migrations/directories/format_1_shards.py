@@ -19,7 +19,7 @@ from typing import Any
 
 from pydantic import BaseModel, ValidationError
 
-from megadistill.migrations.renamed_settings import respelled
+from megadistill.migrations.settings.renamed_settings import respelled
 
 Row = dict[str, Any]
 Rows = Iterator[tuple[int, Row]]

@@ -14,11 +14,11 @@ from megadistill.common.utils.atomic import write_atomic
 from megadistill.common.utils.json_files import read_json
 from megadistill.config.merging import REPLACE
 from megadistill.config.work import WorkConfig
-from megadistill.migrations.formats import CURRENT_FORMAT, read_format
-from megadistill.migrations.kept_defaults import kept_defaults
-from megadistill.migrations.renamed_commands import respelled_command
-from megadistill.migrations.renamed_settings import respelled_override
-from megadistill.migrations.stored_configs import read_as_stored
+from megadistill.migrations.settings.formats import CURRENT_FORMAT, read_format
+from megadistill.migrations.settings.kept_defaults import kept_defaults
+from megadistill.migrations.settings.renamed_commands import respelled_command
+from megadistill.migrations.settings.renamed_settings import respelled_override
+from megadistill.migrations.settings.stored_configs import read_as_stored
 
 Work = TypeVar("Work", bound=WorkConfig)
 

@@ -11,9 +11,9 @@ from typing import Literal
 
 from megadistill.common.utils.atomic import write_atomic
 from megadistill.common.utils.json_files import read_as
-from megadistill.migrations.changed_defaults import has_trained
-from megadistill.migrations.formats import CURRENT_FORMAT, has_stored_config, read_format
-from megadistill.migrations.stored_configs import read_as_stored
+from megadistill.migrations.settings.changed_defaults import has_trained
+from megadistill.migrations.settings.formats import CURRENT_FORMAT, has_stored_config, read_format
+from megadistill.migrations.settings.stored_configs import read_as_stored
 
 KEPT_DEFAULTS = "kept_defaults.json"
 MARKERS = ("SPLIT_BY_ID", "PLAIN_TEXT", "OVERRIDES_REPLACE")

@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from functools import reduce
 from typing import Any, TypeVar
 
-from megadistill.migrations.renamed_commands import respelled_command
+from megadistill.migrations.settings.renamed_commands import respelled_command
 
 Tree = TypeVar("Tree")
 

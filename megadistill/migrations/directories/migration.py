@@ -16,8 +16,8 @@ from ruamel.yaml import YAML
 from megadistill.common.utils.atomic import atomic_file, write_atomic
 from megadistill.common.utils.json_files import read_json
 from megadistill.config.core_yaml import write_yaml
-from megadistill.migrations.changed_defaults import has_trained
-from megadistill.migrations.formats import (
+from megadistill.migrations.settings.changed_defaults import has_trained
+from megadistill.migrations.settings.formats import (
     CURRENT_FORMAT,
     FORMAT_FILE,
     STORED_CONFIGS,
@@ -25,10 +25,10 @@ from megadistill.migrations.formats import (
     has_stored_config,
     read_format,
 )
-from megadistill.migrations.kept_defaults import MARKERS, keep_defaults, kept_defaults
-from megadistill.migrations.renamed_settings import respell, respelled
-from megadistill.migrations.stored_commands import StoredCommands
-from megadistill.migrations.stored_configs import current_config, read_as_stored
+from megadistill.migrations.settings.kept_defaults import MARKERS, keep_defaults, kept_defaults
+from megadistill.migrations.settings.renamed_settings import respell, respelled
+from megadistill.migrations.settings.stored_commands import StoredCommands
+from megadistill.migrations.settings.stored_configs import current_config, read_as_stored
 
 
 def migrate(root: Path, last_steps: Sequence[Callable[[Path], None]] = ()) -> None:

@@ -7,9 +7,14 @@ written to. The migration stores the same result.
 from pathlib import Path
 from typing import Any
 
-from megadistill.migrations.changed_defaults import has_trained, with_old_defaults
-from megadistill.migrations.formats import CURRENT_FORMAT, is_config_of_run, is_stored, read_format
-from megadistill.migrations.renamed_settings import respelled
+from megadistill.migrations.settings.changed_defaults import has_trained, with_old_defaults
+from megadistill.migrations.settings.formats import (
+    CURRENT_FORMAT,
+    is_config_of_run,
+    is_stored,
+    read_format,
+)
+from megadistill.migrations.settings.renamed_settings import respelled
 
 TOLERATED_CONFLICTS = ("signal_seconds:", "optimizer.warmup_steps:", "checkpoint.export_every:")
 """The conflicts between settings that 0.1 did not reject, so that its runs may have them."""

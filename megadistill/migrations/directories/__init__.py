@@ -1,0 +1,1 @@
+"""Migrates a stored directory as a command opens it. Only `commands` imports it."""

@@ -1,0 +1,1 @@
+"""Translates stored settings into today's, in memory. It imports nothing else of the library."""
