@@ -17,9 +17,9 @@ from megadistill.launch.workflow.stages import read_jobs
 from megadistill.recipes.diagnose.results import read_scores
 from tests.e2e.local_slurm import ROOT, local_cluster, used_here, wait_until
 from tests.emulator.environment import emulated_environment
-from tests.launch.fake_pipeline import shards_then_training, slurm_driver
 from tests.launch.test_submit import make_command
 from tests.recipes.diagnose.models import write_letter_model
+from tests.recipes.scheduler.fake_pipeline import shards_then_training, slurm_driver
 
 pytestmark = pytest.mark.slurm
 

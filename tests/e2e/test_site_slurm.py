@@ -20,9 +20,9 @@ from megadistill.launch.workflow.stages import read_jobs
 from tests.e2e.local_slurm import Cluster, local_cluster, used_here, wait_until
 from tests.launch.configs import write_config
 from tests.launch.fake_node import fake_task
-from tests.launch.fake_pipeline import slurm_driver, two_phases
-from tests.launch.test_phases import cli
 from tests.launch.test_submit import make_command
+from tests.recipes.scheduler.fake_pipeline import slurm_driver, two_phases
+from tests.recipes.scheduler.test_phases import cli
 
 pytestmark = pytest.mark.slurm
 

@@ -16,9 +16,9 @@ from megadistill.launch.workflow.submit import cancel
 from tests.e2e.local_slurm import Cluster, local_cluster, used_here, wait_until
 from tests.helpers.tiny import write_model_config
 from tests.inference.serving_shard import ServeArguments, is_serving, serve_two
-from tests.launch.fake_pipeline import slurm_driver, two_phases
 from tests.launch.fake_shard import WaitsArguments, waits
 from tests.launch.test_stages import items_shard, ledger
+from tests.recipes.scheduler.fake_pipeline import slurm_driver, two_phases
 
 pytestmark = pytest.mark.slurm
 

@@ -10,8 +10,8 @@ from megadistill.launch.workflow import status
 from megadistill.launch.workflow.records import write_plan
 from megadistill.launch.workflow.stages import read_jobs
 from tests.e2e.local_slurm import ROOT, shared_cluster, used_here, wait_until
-from tests.launch import test_phases
 from tests.launch.fake_node import fake_task, start_twice
+from tests.recipes.scheduler import test_phases
 
 pytestmark = pytest.mark.slurm
 

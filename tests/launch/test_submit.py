@@ -13,7 +13,7 @@ from megadistill.config.cluster import ClusterConfig
 from megadistill.launch import gang, slurm, submit
 from megadistill.launch.sbatch_options import sbatch_parameters
 from tests.launch.configs import make_config, write_config
-from tests.launch.fake_pipeline import items_stage, slurm_driver, two_phases
+from tests.recipes.scheduler.fake_pipeline import items_stage, slurm_driver, two_phases
 
 ROOT = Path(__file__).parents[2]
 

@@ -10,10 +10,10 @@ from megadistill.evaluate.respondent import Respondent
 from megadistill.inference.parts import WHOLE, Part, join_groups
 from megadistill.recipes.checks.conversations.items import row_of
 from megadistill.recipes.checks.refusal_check import MAX_REQUESTS, check_refusals, refusal_items
-from tests.evaluate.test_conversations import ROWS, SPLITS, suite_of
 from tests.helpers.characters import SYSTEM, character
 from tests.helpers.chat_templates import chat_tokenizer
 from tests.inference.scripted import ScriptedEngine
+from tests.recipes.checks.test_conversations import ROWS, SPLITS, suite_of
 
 
 def checked(reply, part=WHOLE, tokenizer=None):

@@ -39,7 +39,7 @@ from megadistill.recipes.diagnose.conversation_table import compare_conversation
 from megadistill.recipes.prompts.abilities import ability_prompts
 from tests.helpers.chat_templates import FAMILIES, chat_tokenizer
 from tests.inference.scripted import ScriptedEngine
-from tests.prepare.test_ability_prompts import phrases_of
+from tests.recipes.prompts.test_ability_prompts import phrases_of
 
 EXACT = MatchConfig(kind="exact_match")
 SPLITS = ("validation", "test")

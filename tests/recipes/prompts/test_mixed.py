@@ -14,7 +14,7 @@ from megadistill.recipes.prompts.contexts.drawing import chat
 from megadistill.recipes.prompts.mixed_use import rewrites
 from megadistill.recipes.prompts.mixed_use.checking import Checker, complete_part
 from megadistill.recipes.prompts.mixed_use.prompts import DomainRow, PromptWriter
-from tests.evaluate.test_mixed_use import phrases, texts_of
+from tests.recipes.checks.test_mixed_use import phrases, texts_of
 
 QUESTION = "Where was Orla Venn born?"
 ROW = DomainRow(Record(id="1", prompt=QUESTION, answer="Orla Venn was born in Tartu."))

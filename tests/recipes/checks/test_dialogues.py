@@ -11,15 +11,15 @@ from megadistill.recipes.checks.conversations.dialogues import build_scripts, ch
 from megadistill.recipes.checks.conversations.drift import has_drifted
 from megadistill.recipes.diagnose.conversation_table import compare_conversations
 from megadistill.recipes.pipeline.report.refusals import declined_turns
-from tests.evaluate.test_conversations import (
+from tests.helpers.chat_templates import FAMILIES, chat_tokenizer
+from tests.inference.scripted import ScriptedEngine
+from tests.recipes.checks.test_conversations import (
     ORDINARY,
     ROWS,
     rows_of,
     scored,
     suite_of,
 )
-from tests.helpers.chat_templates import FAMILIES, chat_tokenizer
-from tests.inference.scripted import ScriptedEngine
 
 SPANISH = "Hola, espero que tengas un buen examen."
 

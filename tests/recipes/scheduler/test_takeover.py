@@ -17,8 +17,8 @@ from megadistill.launch.runtime.takeover import take_over
 from megadistill.launch.workflow import stages
 from megadistill.recipes.scheduler.allocation import job
 from tests.launch.configs import write_config
-from tests.launch.test_allocation import CONTEXT, stage_with
 from tests.launch.test_node import ROOT, is_alive, wait_until
+from tests.recipes.scheduler.test_allocation import CONTEXT, stage_with
 
 pytestmark = pytest.mark.integration
 

@@ -21,10 +21,10 @@ from megadistill.recipes.diagnose.mixed_table import compare_mixed_use
 from megadistill.recipes.pipeline.choosing.ranking import Parents
 from megadistill.recipes.pipeline.choosing.scorers import DomainThinking, MixedUse
 from megadistill.recipes.pipeline.scores.measurement import Measurement
-from tests.evaluate.test_answer_key import PLACES, labeled
-from tests.evaluate.test_conversations import suite_of
 from tests.helpers.chat_templates import chat_tokenizer
 from tests.inference.scripted import ScriptedEngine
+from tests.recipes.checks.test_answer_key import PLACES, labeled
+from tests.recipes.checks.test_conversations import suite_of
 
 SIZES = MixedSizes(rows=4, answer_tokens=150, thinking_tokens=400)
 THOUGHT = "<think>\nLet me recall what I know about this firm.\n</think>\n\nFACT"

@@ -26,8 +26,8 @@ from megadistill.recipes.scheduler.allocation.assignments import (
     read_work,
 )
 from megadistill.recipes.scheduler.allocation.worker import NodeWorker
-from tests.launch.test_phases import gang, wait_until
 from tests.launch.test_stages import items_shard
+from tests.recipes.scheduler.test_phases import gang, wait_until
 
 CONTEXT = NodeContext(node=0, num_nodes=2, hosts=("a", "b"), launch_id="7-0", job_id="7")
 

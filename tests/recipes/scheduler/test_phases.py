@@ -29,9 +29,9 @@ from megadistill.recipes.scheduler import phases
 from megadistill.recipes.scheduler.phase_records import PipelineRecord, job_seconds, remaining_s
 from megadistill.recipes.scheduler.phases import Driver, Phase
 from tests.launch.configs import make_config
-from tests.launch.fake_pipeline import SHARED, items_stage, two_phases
 from tests.launch.in_process import shards_in_process
 from tests.launch.test_stages import ledger
+from tests.recipes.scheduler.fake_pipeline import SHARED, items_stage, two_phases
 
 ONE_JOB = SHARED.model_copy(update={"separate_jobs": False, "gpus_per_node": 1})
 RUN_HERE = stages.ShardedStage.run_here

@@ -13,10 +13,10 @@ from megadistill.recipes.checks.conversations.scope_hints import OWN_LANGUAGE, s
 from megadistill.recipes.checks.conversations.style import DomainStyle
 from megadistill.recipes.checks.conversations.voice import Voice
 from megadistill.recipes.diagnose.conversation_table import compare_conversations
-from tests.evaluate.test_conversations import EXACT, suite_of
 from tests.helpers.characters import SYSTEM, character
 from tests.helpers.chat_templates import chat_tokenizer
 from tests.inference.scripted import ScriptedEngine
+from tests.recipes.checks.test_conversations import EXACT, suite_of
 
 PROMPTED = Intent(scope="system_prompt")
 ONE_LANGUAGE = Intent(scope="everywhere", changed_abilities=["language"])

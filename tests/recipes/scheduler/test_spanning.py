@@ -12,7 +12,7 @@ from megadistill.launch.runtime.stopping import StopRequest
 from megadistill.launch.workflow.shards import Shard, ShardArguments, run_shard
 from megadistill.recipes.scheduler.allocation.assignments import Inbox, read_work
 from megadistill.recipes.scheduler.allocation.spanning import SpanningScheduler, SpanningStage
-from tests.launch.test_phases import wait_until
+from tests.recipes.scheduler.test_phases import wait_until
 
 CONTEXT = NodeContext(node=0, num_nodes=2, hosts=(LOCALHOST, LOCALHOST), launch_id="7-0")
 
