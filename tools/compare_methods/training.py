@@ -13,8 +13,8 @@ from megadistill.common.utils.atomic import write_atomic
 from megadistill.config.core_yaml import write_yaml
 from megadistill.config.loading import apply_overrides
 from megadistill.launch.workflow.commands import CommandArguments, fill, run_command
+from megadistill.launch.workflow.phase_records import PipelineRecord
 from megadistill.launch.workflow.shards import Runtime, ShardArguments, Upstream
-from megadistill.recipes.scheduler.phase_records import PipelineRecord
 from tools.compare_methods.config import is_pipeline
 from tools.compare_methods.results import RESULT, Result
 

@@ -28,9 +28,9 @@ from megadistill.launch.slurm import (
     SlurmSilentError,
     live_jobs,
 )
+from megadistill.launch.workflow.phase_records import PHASES
 from megadistill.launch.workflow.records import PLAN
 from megadistill.launch.workflow.stages import read_jobs
-from megadistill.recipes.scheduler.phase_records import PHASES
 
 if TYPE_CHECKING:
     import pandas as pd

@@ -24,10 +24,10 @@ from megadistill.launch.runtime.heartbeats import NO_SPACE
 from megadistill.launch.runtime.job_logs import unfinished_log
 from megadistill.launch.runtime.processes import last_lines, say
 from megadistill.launch.workflow import submit
+from megadistill.launch.workflow.phase_records import PHASES, PipelineRecord, duration
 from megadistill.launch.workflow.records import CANCELLED, LOCK, StagesRecord, read_plan
 from megadistill.launch.workflow.stages import StageRecord, StageState
 from megadistill.migrations.settings.formats import check_format
-from megadistill.recipes.scheduler.phase_records import PHASES, PipelineRecord, duration
 
 REPORT_S = 30.0
 """The shortest interval between progress lines."""

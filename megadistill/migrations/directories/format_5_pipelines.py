@@ -16,6 +16,7 @@ from megadistill.common.utils.user_files import move, unused_path
 from megadistill.config import RunConfig, load
 from megadistill.config.pipelines import RecoverConfig, SpecializeConfig
 from megadistill.launch.runtime.processes import say
+from megadistill.launch.workflow.phase_records import PipelineRecord
 from megadistill.launch.workflow.run_stage import Gang
 from megadistill.launch.workflow.shards import ShardFolder, Upstream
 from megadistill.launch.workflow.stages import BEGUN, ShardedStage, StageRecord
@@ -27,7 +28,6 @@ from megadistill.recipes.pipeline.presets import RUN, START_SHARE, Preset, speci
 from megadistill.recipes.pipeline.scores.findings import CandidateKind
 from megadistill.recipes.pipeline.stages.run_configs import drop_checkpoints
 from megadistill.recipes.pipeline.workspace.directory import Workspace
-from megadistill.recipes.scheduler.phase_records import PipelineRecord
 from megadistill.recipes.scheduler.phases import Phase
 
 DECISION = "earlier-work"

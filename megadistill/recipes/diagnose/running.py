@@ -17,6 +17,7 @@ from megadistill.data.tokens.tokenizer_files import DEFAULT, MissingTemplateErro
 from megadistill.evaluate.abilities import ABILITIES
 from megadistill.launch.allowed_paths import check_root
 from megadistill.launch.node_checks import count_gpus
+from megadistill.launch.workflow.phase_records import PipelineRecord
 from megadistill.launch.workflow.records import LOCK
 from megadistill.migrations.directories.migration import migrate
 from megadistill.migrations.settings.formats import check_format
@@ -31,7 +32,6 @@ from megadistill.recipes.diagnose.conversing import DomainRows, conversation_pha
 from megadistill.recipes.diagnose.models import DEFAULT_POSITIONS, max_positions, plan_engines
 from megadistill.recipes.diagnose.results import Diagnosis, ModelScores, read_scores
 from megadistill.recipes.diagnose.suite import ProbeSuite
-from megadistill.recipes.scheduler.phase_records import PipelineRecord
 from megadistill.recipes.scheduler.phases import Driver, Phase
 from megadistill.trainer.preflight import check_model
 

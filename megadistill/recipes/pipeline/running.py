@@ -14,6 +14,7 @@ from megadistill.evaluate.report.alarms import read_recipe_alarms
 from megadistill.launch.allowed_paths import check_root
 from megadistill.launch.slurm import PERSON_PATIENCE_S, SlurmSilentError, live_jobs
 from megadistill.launch.workflow.ownership import sole_writer
+from megadistill.launch.workflow.phase_records import PipelineRecord
 from megadistill.launch.workflow.records import LOCK
 from megadistill.migrations.directories.migration import migrate
 from megadistill.migrations.settings.formats import CURRENT_FORMAT, check_format, read_format
@@ -36,7 +37,6 @@ from megadistill.recipes.pipeline.report.outcome import RESULTS_FILE, Outcome
 from megadistill.recipes.pipeline.scores.findings import Findings
 from megadistill.recipes.pipeline.workspace.directory import Workspace
 from megadistill.recipes.scheduler.allocation.job import queued_allocation
-from megadistill.recipes.scheduler.phase_records import PipelineRecord
 from megadistill.recipes.scheduler.phases import Driver, Phase
 
 Program = Callable[[Workspace, Driver], Generator[Phase, None, Findings]]

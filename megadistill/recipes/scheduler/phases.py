@@ -30,6 +30,7 @@ from megadistill.launch.runtime.stopping import StopRequest
 from megadistill.launch.workflow.continuation import Continuation
 from megadistill.launch.workflow.driver import WorkflowDriver
 from megadistill.launch.workflow.local import LocalStages, stage_log, uses_gpus
+from megadistill.launch.workflow.phase_records import NEXT_PHASE, PhaseRecord, PipelineRecord
 from megadistill.launch.workflow.records import Stage, write_records
 from megadistill.launch.workflow.run_stage import Gang
 from megadistill.launch.workflow.shards import caller_shard
@@ -48,7 +49,6 @@ from megadistill.recipes.scheduler.allocation.job import (
     submit_allocation,
 )
 from megadistill.recipes.scheduler.allocation.spanning import SpanningScheduler
-from megadistill.recipes.scheduler.phase_records import NEXT_PHASE, PhaseRecord, PipelineRecord
 
 T = TypeVar("T")
 

@@ -24,10 +24,10 @@ from megadistill.config.diagnose import ProbesConfig
 from megadistill.data.tokens.tokenizer import load_tokenizer
 from megadistill.evaluate.abilities import ABILITIES
 from megadistill.evaluate.local_models import prompt_ids
+from megadistill.launch.workflow.phase_records import PipelineRecord
 from megadistill.recipes.diagnose import models, running
 from megadistill.recipes.diagnose.suite import ProbeSuite
 from megadistill.recipes.pipeline.inputs.request import PipelineRequest
-from megadistill.recipes.scheduler.phase_records import PipelineRecord
 from tests.helpers.characters import write_character
 from tests.helpers.chat_templates import chat_tokenizer
 from tests.inference.scripted import ScriptedEngine, use_engines

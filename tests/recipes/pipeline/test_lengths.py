@@ -4,6 +4,7 @@ import json
 
 import pytest
 
+from megadistill.launch.workflow.phase_records import PhaseRecord, PipelineRecord
 from megadistill.recipes.fit.calibration import Calibration
 from megadistill.recipes.pipeline.choosing import comparison
 from megadistill.recipes.pipeline.hardware.defaults import CPU_DEFAULTS, GPU_DEFAULTS
@@ -14,7 +15,6 @@ from megadistill.recipes.pipeline.running import _has_results
 from megadistill.recipes.pipeline.sizing.plan import Plan
 from megadistill.recipes.pipeline.stages import measuring
 from megadistill.recipes.pipeline.stages.measuring import SampledResponse, as_response, is_full
-from megadistill.recipes.scheduler.phase_records import PhaseRecord, PipelineRecord
 from tests.helpers.tiny import CHAT_TEMPLATE, make_bpe_tokenizer
 from tests.recipes.pipeline.simulation import LARGE, StoppedError, make_inputs
 

@@ -21,12 +21,12 @@ from megadistill.launch import slurm
 from megadistill.launch.runtime.stopping import STOPPED
 from megadistill.launch.workflow import local, stages, status, submit
 from megadistill.launch.workflow.driver import WorkflowDriver
+from megadistill.launch.workflow.phase_records import PipelineRecord, job_seconds, remaining_s
 from megadistill.launch.workflow.records import write_plan
 from megadistill.launch.workflow.run_stage import Gang
 from megadistill.launch.workflow.shards import MAY_WAIT, OUTPUT, ShardFolder, run_shard
 from megadistill.launch.workflow.stages import add_job
 from megadistill.recipes.scheduler import phases
-from megadistill.recipes.scheduler.phase_records import PipelineRecord, job_seconds, remaining_s
 from megadistill.recipes.scheduler.phases import Driver, Phase
 from tests.launch.configs import make_config
 from tests.launch.in_process import shards_in_process

@@ -15,6 +15,7 @@ from megadistill.config import ConfigError
 from megadistill.config.pipelines import PipelineConfig, RecoverConfig
 from megadistill.data.readers.files import files_of
 from megadistill.launch.runtime.processes import say
+from megadistill.launch.workflow.phase_records import PHASES
 from megadistill.launch.workflow.records import LOCK, PLAN
 from megadistill.recipes.pipeline.inputs.checks import RECOVER_FLAGS, SPECIALIZE_FLAGS
 from megadistill.recipes.pipeline.inputs.domain_documents import (
@@ -26,7 +27,6 @@ from megadistill.recipes.pipeline.inputs.record import (
     models_of,
     sources_of,
 )
-from megadistill.recipes.scheduler.phase_records import PHASES
 
 WORK_FOLDERS = ("configs", "data", "decisions", "models", "runs", "stages")
 """The folders whose contents follow from the settings."""

@@ -7,6 +7,7 @@ from dataclasses import dataclass, field, replace
 from functools import cached_property
 from typing import Self
 
+from megadistill.launch.workflow.phase_records import duration
 from megadistill.recipes.pipeline.choosing.candidates import Model
 from megadistill.recipes.pipeline.hardware.sites import site_caveats
 from megadistill.recipes.pipeline.mixture.files import SampledMixture
@@ -28,7 +29,6 @@ from megadistill.recipes.pipeline.sizing.planner import current_plan
 from megadistill.recipes.pipeline.sizing.resources import check_resources, needs_of
 from megadistill.recipes.pipeline.sizing.timeline import Timeline
 from megadistill.recipes.pipeline.workspace.directory import Workspace
-from megadistill.recipes.scheduler.phase_records import duration
 from megadistill.recipes.scheduler.phases import Driver, StageFailedError
 
 log = logging.getLogger(__name__)
