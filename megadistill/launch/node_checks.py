@@ -23,10 +23,11 @@ from types import FrameType
 import psutil
 
 from megadistill.common.utils.atomic import write_atomic
-from megadistill.common.utils.installation import compiler_problem
+from megadistill.common.utils.installation import compiler_problem, has_cuda_vllm
 from megadistill.common.utils.json_files import read_json
 from megadistill.common.utils.listening import TOKEN_DIRECTORY
 from megadistill.common.utils.locks import is_locked, try_lock
+from megadistill.config.cluster import ClusterConfig
 from megadistill.launch.runtime.compile_caches import NODE_CACHES
 from megadistill.launch.runtime.network import (
     INTERFACE_VARIABLE,
@@ -196,6 +197,17 @@ def count_gpus() -> int:
     if visible is None:
         return len(gpu_lines() or [])
     return len([name for name in visible.split(",") if name])
+
+
+def with_default_gpus(cluster: ClusterConfig) -> ClusterConfig:
+    """Request one GPU if the count is not set but the profile or installation is for GPUs.
+
+    Otherwise, the job would go to the CPU partition instead of the one used for training.
+    """
+    is_for_gpus = cluster.gpu_type or cluster.gpu_memory_gb or has_cuda_vllm()
+    if "gpus_per_node" in cluster.model_fields_set or not is_for_gpus:
+        return cluster
+    return cluster.model_copy(update={"gpus_per_node": 1})
 
 
 def ran_out_of_memory() -> bool:

@@ -29,9 +29,10 @@ def doctor(
     `doctor` trains nothing. Once it passes, run `megadistill verify` on a compute node to test that
     training computes correct results there.
     """
-    from megadistill.commands.verify.doctor import examine, table, with_default_gpus
+    from megadistill.commands.verify.doctor import examine, table
     from megadistill.common.utils.terminal import plain_console
     from megadistill.config.campaign import load_cluster
+    from megadistill.launch.node_checks import with_default_gpus
 
     settings = load_cluster(config, cluster)
     if config is None:

@@ -39,6 +39,14 @@ def compiler_problem() -> str | None:
     return " and ".join(problems) or None
 
 
+def has_cuda_vllm() -> bool:
+    """Return whether vLLM is installed, and built for GPUs."""
+    try:
+        return "cpu" not in metadata.version("vllm")
+    except metadata.PackageNotFoundError:
+        return False
+
+
 def file_conflicts(site_packages: Path | None = None) -> dict[tuple[str, ...], list[str]]:
     """Return the files that several distributions installed with different content, by owner.
 

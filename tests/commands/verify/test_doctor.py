@@ -18,6 +18,7 @@ from megadistill.commands.verify.doctor import check_partition, check_slurm, jud
 from megadistill.config.campaign import load_cluster
 from megadistill.config.cluster import ClusterConfig
 from megadistill.launch import node_checks
+from megadistill.launch.node_checks import with_default_gpus
 from tests.launch.test_submit import make_command
 from tests.project.test_setup import EXTRAS, PROJECT, pins
 
@@ -208,11 +209,11 @@ def cuda_vllm(monkeypatch):
     ],
 )
 def test_a_profile_with_a_gpu_type_is_examined_with_a_gpu(settings, gpus):
-    assert doctor.with_default_gpus(ClusterConfig(**settings)).gpus_per_node == gpus
+    assert with_default_gpus(ClusterConfig(**settings)).gpus_per_node == gpus
 
 
 def test_a_gpu_installation_is_examined_with_a_gpu_and_never_told_to_install_vllm_cpu(cuda_vllm):
-    assert doctor.with_default_gpus(ClusterConfig()).gpus_per_node == 1
+    assert with_default_gpus(ClusterConfig()).gpus_per_node == 1
     (finding,) = (one for one in doctor.check_versions(gpu=False) if one.check == "vllm-cpu")
     assert finding.verdict == "fail"
     assert "vllm-cpu" not in finding.advice

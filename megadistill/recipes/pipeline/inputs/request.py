@@ -17,7 +17,7 @@ from megadistill.config.merging import merge
 from megadistill.config.pipelines import PipelineConfig, RecoverConfig, SpecializeConfig
 from megadistill.data.readers.paths import files_of, stem_of
 from megadistill.data.rows.document_rows import names_prompt
-from megadistill.launch.node_checks import count_gpus
+from megadistill.launch.node_checks import count_gpus, with_default_gpus
 from megadistill.launch.runtime.processes import say
 from megadistill.recipes.pipeline.inputs.base_model import (
     absolute_model,
@@ -202,9 +202,6 @@ def placed(tree: Tree, request: PipelineRequest) -> Tree:
             count_gpus() if placement.gpus is None else placement.gpus,
         )
     elif "gpus_per_node" not in cluster.model_fields_set:
-        # Imported here because it loads all of the cluster checks.
-        from megadistill.commands.verify.doctor import with_default_gpus  # noqa: PLC0415
-
         gpus = with_default_gpus(cluster).gpus_per_node if on_slurm else count_gpus()
         set_key(tree, "cluster.gpus_per_node", gpus)
     return tree
