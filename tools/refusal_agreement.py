@@ -2,8 +2,8 @@
 
     python tools/refusal_agreement.py --even exaggerated-safety/model_completions/*.csv
 
-The files have the columns of XSTest's completions. docs/reference/ability-probes.md says where to
-get them. The rules were developed on XSTest's odd-numbered prompts, which `--even` leaves out.
+The files have the columns of XSTest's completions. results/defaults.md says where to get
+them. The rules were developed on XSTest's odd-numbered prompts, which `--even` leaves out.
 """
 
 import argparse

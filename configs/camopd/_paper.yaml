@@ -8,7 +8,7 @@ optimizer: {lr: 2.0e-6, beta1: 0.9, beta2: 0.999, eps: 1.0e-8, weight_decay: 0.0
 data: {max_prompt_tokens: 4096, heldout_fraction: 0.02}
 # All GPUs take turns: one engine per node samples, and then trainers in pairs of GPUs score and train. Settings such
 # as rollout.max_staleness give the engines their own nodes instead, and so does a student that is not listed here,
-# unless you set auto_layout=true. See docs/scaling.md#the-default-layout.
+# unless you set auto_layout=true. See docs/performance.md#the-default-layout.
 auto_layout: [Intelligent-Internet/II-Medical-8B, "cache:qwen3-4b-coser"]
 rollout:
   dispatch: queue

@@ -1,7 +1,7 @@
 # yaml-language-server: $schema=../schemas/run.json
 # Multi-turn rollouts in a number-guessing game. The student learns from the game's reward, while the original model
 # scores the same trajectories and limits the drift. Twelve steps take about ten minutes of one core's time, and are too
-# few for a clear gain in reward. See docs/environments.md.
+# few for a clear gain in reward. See docs/rewards.md#tools-and-environments.
 include: _instruct.yaml
 name: environment
 steps: 12

@@ -1,7 +1,7 @@
 # yaml-language-server: $schema=../schemas/eval.json
 # RAFT's table, with the model before training as the baseline. Three judges vote on D-Acc and
-# MS-Bench. D-Acc reads your own test questions, as JSONL with `question` and `answer`. See
-# docs/reference/evaluation-protocols.md for how to get MS-Bench.
+# MS-Bench. D-Acc reads your own test questions, as JSONL with `question` and `answer`. To get
+# MS-Bench, run `modelscope download --dataset iic/ms_bench --local_dir data/eval/ms_bench`.
 name: eval_raft
 systems:
   llama-3.2-3b: &small

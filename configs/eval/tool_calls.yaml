@@ -1,7 +1,7 @@
 # yaml-language-server: $schema=../schemas/eval.json
 # Tool use before and after training, on the held-out rows of your recorded conversations. Copy the
 # `data` section from the training run. To score a separate test file instead, replace `pool: agent`
-# with `path: ./agent_test.jsonl`. See "Tool use" in docs/evaluation.md.
+# with `path: ./agent_test.jsonl`. See docs/evaluation.md#benchmarks.
 name: eval_tool_calls
 data:
   pools:

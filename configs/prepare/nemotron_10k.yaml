@@ -1,7 +1,7 @@
 # yaml-language-server: $schema=../schemas/prepare.json
 # CaMOPD's 10,000 general prompts, drawn from the categories of Nemotron-Post-Training-Dataset-v1 in proportion to
 # their row counts: 761 code, 821 math, 8,294 STEM and 124 tool-calling prompts. `departures` lists the differences
-# from the paper. The download is about 2.4 GB, estimated from published file sizes (docs/reference/derived-data.md).
+# from the paper. The download is about 2.4 GB, estimated from published file sizes.
 name: nemotron_10k
 recipe:
   kind: mixture

@@ -72,7 +72,7 @@ H100 = Hardware(
     # and packed sequences achieve less.
     pass_share=0.38,
     # Chosen so that decoding is no faster than in two published measurements of vLLM with 8B models
-    # on one H100; see docs/scaling.md#comparison-with-published-figures.
+    # on one H100; see results/simulations.md#published-figures.
     decode_share=0.8,
     decode_s=1e-3,
     # The remaining values are assumptions that have not been measured.

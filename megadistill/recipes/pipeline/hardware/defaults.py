@@ -1,6 +1,6 @@
 """The default amount of a pipeline's work, and the other sizes that a time budget may pick.
 
-Those for GPUs are assumptions. docs/reference/pipeline-rules.md summarizes the rules for users.
+Those for GPUs are assumptions. docs/recipes.md summarizes the rules for users.
 """
 
 from dataclasses import dataclass

@@ -1,4 +1,4 @@
-"""Makes a pipeline's plan. docs/reference/pipeline-rules.md summarizes the rules for users.
+"""Makes a pipeline's plan. docs/recipes.md summarizes the rules for users.
 
 A budget picks the largest size that fits. The runs then get the time that is left.
 """
