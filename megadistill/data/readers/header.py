@@ -1,4 +1,8 @@
-"""Finds the header of a table, which may lie below a title, and names the cells of its rows."""
+"""Finds the header of a table, which may lie below a title, and names the cells of its rows.
+
+A title fills at most half of the columns, or stands above a row of common names such as
+`question,answer`. Row numbers start below the header, and cells are never trimmed.
+"""
 
 import re
 from collections import Counter

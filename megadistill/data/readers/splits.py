@@ -1,4 +1,8 @@
-"""Keeps training, validation and test data apart, going by file names and by a `split` column."""
+"""Keeps training, validation and test data apart, going by file names and by a `split` column.
+
+A file or a row is marked by a word such as `train`, `dev`, `eval`, `test` or `holdout`. Everyday
+words such as `tests` and `development` are topics, unless a training split is marked beside them.
+"""
 
 import re
 from collections import Counter

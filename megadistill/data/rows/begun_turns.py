@@ -1,4 +1,9 @@
-"""Tells an answer from a prefill, the begun assistant turn that ends a prompt."""
+"""Tells an answer from a prefill, the begun assistant turn that ends a prompt.
+
+The last assistant turn of `prompt` is a prefill if it ends with `<think>`, if the row has verl's
+ground truth, or if the row has another reference and the turn breaks off without giving it. In a
+NeMo Gym request, it always is one. The answer follows a prefill directly, without a space.
+"""
 
 import re
 from collections.abc import Mapping

@@ -2,6 +2,9 @@
 
 Whole turns are trained on, with the student's tokens. A mask for another tool's tokens can
 therefore only be followed if it is the same for a whole turn.
+
+A list with any 0 masks its turn. A row's mask that is all 0, or that has a 0 inside a `response`,
+leaves the row without an answer.
 """
 
 import math

@@ -1,4 +1,8 @@
-"""Splits a text that is already in a prompt format into its turns and the gaps between them."""
+"""Splits a text that is already in a prompt format into its turns and the gaps between them.
+
+It recognizes the tokens of ChatML, Llama, Mistral, Gemma, Phi, Zephyr, Granite, Command R and
+DeepSeek, and headings or labels such as `### Instruction` and `User:`.
+"""
 
 import re
 from collections.abc import Iterable, Iterator, Sequence

@@ -1,4 +1,8 @@
-"""Reads the items and requests of OpenAI's Responses API, in which NeMo Gym stores its rows."""
+"""Reads the items and requests of OpenAI's Responses API, in which NeMo Gym stores its rows.
+
+Adjacent reasoning, assistant and `function_call` items are one turn, and `instructions` is the
+system prompt. Sampling settings are not used, and hosted tools such as `web_search` are rejected.
+"""
 
 import re
 from typing import Any

@@ -1,4 +1,8 @@
-"""Finds the final number in an answer, and compares numbers in exact arithmetic."""
+"""Finds the final number in an answer, and compares numbers in exact arithmetic.
+
+A comma is a decimal mark only where it cannot separate thousands, and a single point always is one.
+Units are ignored, and numbers in words are not read. Without a tolerance, 0.33 does not equal 1/3.
+"""
 
 import math
 import re

@@ -1,4 +1,8 @@
-"""Finds the options in a multiple-choice prompt, and the one that an answer chooses."""
+"""Finds the options in a multiple-choice prompt, and the one that an answer chooses.
+
+The choice follows the last `Final answer:` or box, or else the last `answer is`. Failing that, it
+is on the first or the last line, or in a phrase such as `B is correct`.
+"""
 
 import re
 from collections.abc import Mapping

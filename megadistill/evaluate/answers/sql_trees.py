@@ -1,4 +1,8 @@
-"""Normalizes sqlglot's syntax trees, so that two spellings of one query are equal."""
+"""Normalizes sqlglot's syntax trees, so that two spellings of one query are equal.
+
+Layout, the case and quoting of names, aliases, and the order of conditions, inner joins and result
+columns are ignored. Operators, values and the sort order count.
+"""
 
 import logging
 import re

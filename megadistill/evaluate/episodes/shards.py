@@ -1,4 +1,8 @@
-"""The shards that play a benchmark's episodes and gather their scores."""
+"""The shards that play a benchmark's episodes and gather their scores.
+
+Each row and sample has the same seed for all systems. An episode that reaches a length limit keeps
+the reward that it has earned, and one without a reward is missing.
+"""
 
 from contextlib import closing
 from pathlib import Path

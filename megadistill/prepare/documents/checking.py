@@ -1,4 +1,8 @@
-"""The shard in which an entailment model scores each written answer against its passage."""
+"""The shard in which an entailment model scores each written answer against its passage.
+
+The checker reads a sentence with its headings, and prose also with the previous sentence. It errs
+in both directions, and tends to drop an answer that needs distant sentences.
+"""
 
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace

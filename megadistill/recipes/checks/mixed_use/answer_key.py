@@ -1,4 +1,8 @@
-"""Finds the fact in each of a domain's references, to judge answers that have another form."""
+"""Finds the fact in each of a domain's references, to judge answers that have another form.
+
+A fact is a label, an option, a short value, or what a sentence adds to its question. Longer prose,
+code and translations have none, so such rows are not asked.
+"""
 
 import re
 from collections import Counter, defaultdict

@@ -1,6 +1,11 @@
 """The conditions by which `recover` and `specialize` assess a validated model.
 
 These are pure functions of measurements. `choice.choose` compares their results.
+
+A recovered model must keep the domain score within `max_domain_drop`, a quarter of the specialist's
+gain, and half of its score in conversations. It must also end its answers, give full answers to
+general prompts, and lower the general KL. A specialized model must beat the base model and end its
+answers.
 """
 
 import math

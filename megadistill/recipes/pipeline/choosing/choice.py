@@ -2,6 +2,9 @@
 
 A model is rejected only if it misses a limit significantly. Of the others, the first one wins,
 unless a later one has fewer flaws. `assessment.py` lists the conditions.
+
+The flaws, from the most serious, are lost refusals, a gain that misses its limit within the noise,
+and each other ability or conversation check that is clearly lost.
 """
 
 import math

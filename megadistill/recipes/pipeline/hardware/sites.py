@@ -1,6 +1,9 @@
 """Detects that a pipeline is resumed on other hardware, so that its runs get new layouts.
 
 Finished work is kept, as are the settings that make later measurements comparable with it.
+
+A run resumes from its checkpoint unless its device, batch size, response length or use of LoRA must
+change. A new run then starts from its best step.
 """
 
 import os

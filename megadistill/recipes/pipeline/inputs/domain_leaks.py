@@ -1,4 +1,8 @@
-"""Finds held-out rows that are duplicated in the training rows, and removes one of the copies."""
+"""Finds held-out rows that are duplicated in the training rows, and removes one of the copies.
+
+The held-out copy is dropped, unless that would leave too few and there is no test file. Paraphrases
+are not detected.
+"""
 
 import json
 from collections.abc import Iterator, Mapping, Sequence

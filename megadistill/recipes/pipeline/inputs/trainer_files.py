@@ -1,4 +1,8 @@
-"""Reads how a model was prompted in training from the text files that its trainer left with it."""
+"""Reads how a model was prompted in training from the text files that its trainer left with it.
+
+These are ms-swift's `args.json`, the YAML configs of LLaMA-Factory and Axolotl, and megadistill's
+`system_prompt.txt`. Pickles such as `training_args.bin` are never opened.
+"""
 
 import json
 import logging

@@ -1,4 +1,9 @@
-"""The proportions of a mixture. results/recipe/README.md has the trials behind them."""
+"""The proportions of a mixture. results/recipe/README.md has the trials behind them.
+
+A context is a system prompt, tools and earlier turns. Each has rows of every part, and a step takes
+one context on CPUs, or several on GPUs. Only the start of a general answer is trained, because
+there the model decides what kind of answer to give.
+"""
 
 from dataclasses import dataclass
 from typing import Literal

@@ -1,4 +1,9 @@
-"""Checks that the domain metric really measures the specialist's skill."""
+"""Checks that the domain metric really measures the specialist's skill.
+
+It must give low scores to wrong answers, and the specialist must beat the base model. Otherwise,
+`recover` measures the skill by text agreement with the specialist, and `max_domain_drop` still
+applies to the metric.
+"""
 
 import logging
 from collections.abc import Sequence

@@ -3,6 +3,9 @@
 Which tasks a model can do, and where it heeds a hint, depends on the model. So the first round
 tries them all, and the second asks for more of what worked. A hint goes in the system prompt,
 before the request, or after a packaged example of the task.
+
+The checks miss invented names and poor writing. `DIR/data/mixed-rejected.jsonl` has the answers
+that fail them.
 """
 
 from collections.abc import Callable, Collection, Sequence
