@@ -1,7 +1,7 @@
 """Write the reference in `docs/reference/` from the code: python tools/docs_reference.py
 
 The pages list every setting, every command and the Python API, with their docstrings. A test fails
-if they are out of date. This file is also a hook of `mkdocs serve`.
+if they are out of date.
 """
 
 import inspect
@@ -44,7 +44,6 @@ MIN_COMMON_KEYS = 6
 """A section refers to another one for the keys that they share, if there are this many."""
 ANY_VALUE = "JsonValue"
 SECTION_LINK = re.compile(r"\[(\w+)\]\(#\w+\)")
-LINK_OUT_OF_DOCS = re.compile(r"\[([^\]]+)\]\(\.\./([^)#]+)[^)]*\)")
 
 
 def main() -> None:
@@ -57,11 +56,6 @@ def reference_pages() -> dict[str, str]:
     """Return the text of each page by its file name."""
     pages = settings_pages() | {"cli": "\n".join(cli_page()), "api": "\n".join(api_page())}
     return {f"{name}.md": f"{NOTICE}\n{text.strip()}\n" for name, text in pages.items()}
-
-
-def on_page_markdown(markdown: str, **_: object) -> str:
-    """For MkDocs, replace each link that leaves `docs/` with its text and the file's path."""
-    return LINK_OUT_OF_DOCS.sub(r"\1 (`\2` in the repository)", markdown)
 
 
 def settings_pages() -> dict[str, str]:

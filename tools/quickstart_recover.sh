@@ -46,5 +46,5 @@ echo
 echo "A 135M model makes mistakes even before fine-tuning, and this recovery was a short one."
 echo "The recovered model is in $root/$recovery/model"
 echo "Its report is $root/$recovery/report.html"
-echo "To talk to it yourself, see docs/serving.md."
+echo "To talk to it yourself, see docs/python.md#on-a-cpu."
 say "Done"

@@ -1,6 +1,6 @@
 # yaml-language-server: $schema=../schemas/run.json
 # Granite 4.0 350M, which has 100,352 tokens and its own chat template, teaches SmolLM2-135M-Instruct, which has
-# 49,152. See docs/teachers.md. First run
+# 49,152. See docs/methods.md#teachers. First run
 #
 #   megadistill download ibm-granite/granite-4.0-350m@bd8a1497065c0d6ba1ef19af6b0d2b14bacf71c2
 include: _instruct.yaml

@@ -1,5 +1,5 @@
 # yaml-language-server: $schema=../schemas/run.json
-# SmolLM2-360M-Instruct teaches the 135M model from a vLLM server of the job. See docs/teachers.md. First run
+# SmolLM2-360M-Instruct teaches the 135M model from a vLLM server of the job. See docs/methods.md#teachers. First run
 #
 #   megadistill download HuggingFaceTB/SmolLM2-360M-Instruct@a10cc1512eabd3dde888204e902eca88bddb4951
 #

@@ -333,7 +333,7 @@ def check_data(run: RunDir, config: RunConfig, marks: Mapping[str, str], *, writ
     if writes and reread:
         log.warning(
             "%s: the files are unchanged, but version 0.2, which began this run, read them "
-            "differently (see docs/reference/older-releases.md). The run continues with the "
+            "differently. The run continues with the "
             "corrected prompts and holds out the same records.",
             ", ".join(reread),
         )

@@ -87,7 +87,7 @@ def begin_attempt(run, launch_id):
 
 
 def test_every_public_name_resolves_and_is_documented():
-    page = (Path(__file__).parents[2] / "docs" / "api.md").read_text()
+    page = (Path(__file__).parents[2] / "docs" / "python.md").read_text()
     for name in megadistill.__all__:
         assert getattr(megadistill, name).__name__ == name
         assert name in dir(megadistill)

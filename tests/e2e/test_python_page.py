@@ -165,8 +165,8 @@ def test_vllm_serves_the_converted_model(converted):
     serve, ask = (
         code.replace("8000", str(port)) for code in examples("python.md", "Serve the model")
     )
-    # vLLM's CPU build needs the wrapper and the settings that the page on serving gives.
-    (on_cpu,) = examples("serving.md", "On a CPU")
+    # vLLM's CPU build needs the wrapper and the settings of the section on CPUs.
+    (on_cpu,) = examples("python.md", "On a CPU")
     exports, _, options = re.split(r"(python -m .+\\\n)", on_cpu)
     wrapper = f"exec {shlex.quote(sys.executable)} -m megadistill.inference.vllm_serve"
     command = f"{exports}{serve.strip().replace('vllm serve', wrapper)} {options}"

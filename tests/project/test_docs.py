@@ -1,13 +1,16 @@
-"""The manual is accurate: its commands, settings, files and messages exist, and the site builds."""
+"""The manual is accurate: its commands, settings, files, messages and links exist."""
 
 import ast
 import itertools
 import os
 import re
+import runpy
 import shlex
 import subprocess
 import sys
 import tomllib
+from collections import Counter
+from functools import cache
 from pathlib import Path
 
 import pytest
@@ -19,8 +22,8 @@ from megadistill.config import KINDS, json_schema
 ROOT = Path(__file__).parents[2]
 DOCS = ROOT / "docs"
 RESULTS = ROOT / "results"
-MANUAL = sorted([*DOCS.glob("*.md"), *DOCS.glob("reference/*.md")])
-ALL_PAGES = [
+MANUAL = sorted(DOCS.glob("*.md"))
+PAGES = [
     *MANUAL,
     *sorted(RESULTS.rglob("*.md")),  # A source distribution has no results.
     ROOT / "README.md",
@@ -28,8 +31,7 @@ ALL_PAGES = [
     ROOT / "slurm/README.md",
     ROOT / "tools/README.md",
 ]
-# The page on older releases lists old names on purpose.
-PAGES = [page for page in ALL_PAGES if page.name != "older-releases.md"]
+FOLDERS = ("configs", "containers", "docs", "megadistill", "results", "slurm", "tests", "tools")
 for_each_page = pytest.mark.parametrize("page", PAGES, ids=lambda page: str(page.relative_to(ROOT)))
 
 
@@ -74,10 +76,33 @@ def prose(page):
     return re.sub(r"^```.+?^```$", "", read(page), flags=re.MULTILINE | re.DOTALL)
 
 
+@cache
 def anchors(page):
-    """Return the anchors of a page's headings."""
-    headings = re.findall(r"^#+ (.+)", prose(page), re.MULTILINE)
-    return {re.sub(r"[^\w -]", "", heading.lower()).replace(" ", "-") for heading in headings}
+    """Return the anchors that GitHub gives a page's headings. It numbers repeated ones."""
+    counts = Counter()
+    for heading in re.findall(r"^#+ (.+)", prose(page), re.MULTILINE):
+        text = re.sub(r"\]\([^)]*\)", "", heading.lower())
+        counts[re.sub(r"[^\w -]", "", text).replace(" ", "-")] += 1
+    return {*counts, *(f"{name}-{i}" for name, count in counts.items() for i in range(1, count))}
+
+
+def resolves(link, page):
+    """Return whether a relative link on a page leads to a file, and to a heading if it names one."""
+    path, _, anchor = link.partition("#")
+    target = Path(os.path.normpath(page.parent / path)) if path else page
+    if target.is_relative_to(RESULTS) and not RESULTS.exists():
+        return True
+    return target.exists() and (not anchor or anchor in anchors(target))
+
+
+def repository_files(*patterns):
+    """Return the matching files at the root and in `FOLDERS`."""
+    return sorted(
+        file
+        for pattern in patterns
+        for files in (ROOT.glob(pattern), *((ROOT / name).rglob(pattern) for name in FOLDERS))
+        for file in files
+    )
 
 
 @pytest.fixture(scope="module")
@@ -121,36 +146,55 @@ def test_the_repository_files_that_a_page_names_exist(page):
     assert [name for name in names if not (ROOT / name).exists()] == []
 
 
-def test_the_links_between_the_repositorys_pages_resolve():
-    """The site's build checks only the links within the manual."""
-    generated = {DOCS / f"reference/{name}.md" for name in (*KINDS, "cli")}
-    broken = []
-    for page in sorted({*ALL_PAGES, *ROOT.glob("*.md")}):
-        text = re.sub(r"`[^`\n]+`", "", prose(page))
-        for link in re.findall(r"\]\((?!https?:)([^)\s]+)\)", text):
-            path, _, anchor = link.partition("#")
-            target = Path(os.path.normpath(page.parent / path)) if path else page
-            if target in generated or (target.is_relative_to(RESULTS) and not RESULTS.exists()):
-                continue
-            if not target.exists() or (anchor and anchor not in anchors(target)):
-                broken.append(f"{page.relative_to(ROOT)}: {link}")
-    assert broken == []
+def test_every_relative_link_resolves_in_a_checkout():
+    broken = [
+        f"{page.relative_to(ROOT)}: {link}"
+        for page in repository_files("*.md")
+        for link in re.findall(r"\]\((?!https?:)([^)\s]+)\)", re.sub(r"`[^`\n]+`", "", prose(page)))
+        if not resolves(link, page)
+    ]
+    assert not broken, "\n".join(broken)
 
 
-def test_the_overview_lists_every_page():
-    listed = re.findall(r"\]\((\S+?\.md)\)", read(DOCS / "index.md"))
-    assert set(MANUAL) - {DOCS / name for name in ("index.md", *listed)} == set()
+def test_the_pages_that_source_configs_and_scripts_name_exist():
+    pattern = r"(?<![\w/.])(?:docs|results)/[\w/-]+\.md(?:#[\w-]+)?"
+    broken = [
+        f"{file.relative_to(ROOT)}: {link}"
+        for file in repository_files("*.py", "*.yaml", "*.sh", "*.toml", "*.html")
+        if not file.is_relative_to(ROOT / "tests")  # Tests make up documents with such names.
+        for link in re.findall(pattern, read(file))
+        if not resolves(link, ROOT / "README.md")
+    ]
+    assert not broken, "\n".join(broken)
+
+
+def test_the_committed_reference_is_up_to_date():
+    expected = runpy.run_path(str(ROOT / "tools/docs_reference.py"))["reference_pages"]()
+    committed = {file.name: read(file) for file in (DOCS / "reference").iterdir()}
+    stale = sorted({name for name, _ in expected.items() ^ committed.items()})
+    assert stale == [], "Run `python tools/docs_reference.py`, and commit docs/reference."
+
+
+def test_no_page_needs_a_site_generator_to_be_read():
+    directive = re.compile(r"^ *(:::|--8<--|!!!) ", re.MULTILINE)
+    assert [page.name for page in MANUAL if directive.search(read(page))] == []
+
+
+def test_the_readme_lists_every_page():
+    listed = re.findall(
+        r"\]\(docs/(\S+?\.md)\)", read(ROOT / "README.md").split("## Documentation")[1]
+    )
+    assert sorted(listed) == [page.name for page in MANUAL]
 
 
 def test_each_page_of_the_opening_path_leads_to_the_next():
-    path = re.findall(r"^\d\. \[.+?\]\((\S+\.md)\)", read(DOCS / "index.md"), re.MULTILINE)
-    assert len(path) == 5
-    assert re.findall(r"- \d\. .+: (\S+\.md)", read(ROOT / "mkdocs.yml")) == path
+    path = re.findall(r"^\| \d\. \[.+?\]\(docs/(\S+)\)", read(ROOT / "README.md"), re.MULTILINE)
+    assert path
     for name, following in itertools.pairwise(path):
         assert f"]({following})" in read(DOCS / name).splitlines()[-1], name
 
 
-@pytest.mark.parametrize("name", ["README.md", "docs/index.md", "mkdocs.yml"])
+@pytest.mark.parametrize("name", ["README.md", "mkdocs.yml"])
 def test_a_front_page_opens_with_the_description_of_the_package(name):
     description = tomllib.loads(read(ROOT / "pyproject.toml"))["project"]["description"]
     assert description.rstrip(".") in "".join(read(ROOT / name).splitlines()[:3])
@@ -161,8 +205,8 @@ def test_the_configuration_page_lists_every_kind():
     assert [kind for kind in KINDS if f"| `{kind}` |" not in text] == []
 
 
-def test_the_architecture_page_names_existing_modules_and_every_package():
-    text = read(DOCS / "architecture.md")
+def test_the_source_tree_names_existing_modules_and_every_package():
+    text = read(DOCS / "extending.md")
     names = re.findall(r"`([a-z_0-9/]+(?:\.py|/))`", text)
     parent = ""
     for indent, name in re.findall(r"^( {2}| {4})(\w+(?:\.py|/)) ", text, re.MULTILINE):
@@ -174,17 +218,18 @@ def test_the_architecture_page_names_existing_modules_and_every_package():
     assert {f"{file.parent.name}/" for file in package.glob("*/__init__.py")} <= set(names)
 
 
-def test_the_messages_that_the_troubleshooting_page_quotes_are_in_the_source():
-    fragments = re.findall(r"“(.+?)”", " ".join(read(DOCS / "troubleshooting.md").split()))
+def test_the_messages_that_the_page_on_running_quotes_are_in_the_source():
+    fragments = re.findall(r"“(.+?)”", " ".join(read(DOCS / "running.md").split()))
     source = strings_in_the_source()
     assert fragments
     assert [fragment for fragment in fragments if fragment not in source] == []
 
 
-@pytest.mark.parametrize("page", ["fit.md", "own-domain.md", "studies.md"])
-def test_the_example_configurations_are_valid(page, tmp_path, monkeypatch):
+@pytest.mark.parametrize("pages", ["camopd.md slurm.md", "evaluation.md", "recipes.md"])
+def test_the_example_configurations_are_valid(pages, tmp_path, monkeypatch):
+    text = "".join(read(DOCS / page) for page in pages.split())
     pattern = r'^```yaml title="(.+?)"\n(.+?)^```$'
-    files = dict(re.findall(pattern, read(DOCS / page), re.MULTILINE | re.DOTALL))
+    files = dict(re.findall(pattern, text, re.MULTILINE | re.DOTALL))
     assert files
     for name, content in files.items():
         (tmp_path / name).write_text(content)
@@ -196,10 +241,9 @@ def test_the_example_configurations_are_valid(page, tmp_path, monkeypatch):
 @pytest.mark.slow
 @pytest.mark.integration
 def test_the_site_builds_without_a_warning(tmp_path):
-    """A strict build also fails on a broken link or anchor."""
     command = [sys.executable, "-m", "mkdocs", "build", "--strict", "--site-dir", str(tmp_path)]
     built = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False)
     assert built.returncode == 0, built.stderr
     assert "micro_batch_tokens" in read(tmp_path / "reference/run/index.html")
     assert "--dry-run" in read(tmp_path / "reference/cli/index.html")
-    assert [file.name for file in (tmp_path / "studies").iterdir()] == ["index.html"]
+    assert "tools/quickstart.sh" in read(tmp_path / "index.html")

@@ -1,7 +1,7 @@
 """Warnings that a run is not working, derived from its config and its metrics alone.
 
 Nothing is stored, so the warnings survive resuming and show for any run that has metrics.
-docs/reference/metrics.md lists the thresholds, and results/defaults.md their calibration.
+results/defaults.md describes how the thresholds were calibrated.
 
 A signal's baseline is the branch's first step, or the teacher's held-out responses if the student
 starts as that teacher. A held-out metric counts for a branch unless it uses another branch's pool

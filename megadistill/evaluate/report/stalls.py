@@ -1,6 +1,6 @@
 """Decides whether a recovering branch's gap has failed to close.
 
-docs/reference/metrics.md lists the thresholds, and results/defaults.md their calibration.
+results/defaults.md describes how the thresholds were calibrated.
 """
 
 from megadistill.common.metrics import Row, branches_of
