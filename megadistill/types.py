@@ -326,11 +326,11 @@ class TeacherRows:
     """Indices into the W rows."""
     hidden_SD: torch.Tensor
     weight_VD: torch.Tensor | None = None
-    """This rank's shard of the teacher's LM head weight, filled in by the engine. With
+    """This rank's shard of the teacher's LM head weight, filled in by the replica. With
     `student.offload`, it may be in host memory.
     """
     soft_cap: float | None = None
-    """The soft cap of the teacher's logits, filled in by the engine."""
+    """The soft cap of the teacher's logits, filled in by the replica."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -459,7 +459,7 @@ class Rebalanced(Protocol):
 
 
 class Replica(Scorer, Protocol):
-    """The engine as seen by one data-parallel replica: the TP x CP x PP ranks of one DP index.
+    """One data-parallel replica, which scores and trains: the TP x CP x PP ranks of one DP index.
 
     Every method but `assign` must be called on all trainer ranks, with the same models and requests
     and in the same order. The ranks of a replica pass the same items, possibly none, and get
@@ -511,7 +511,11 @@ class Replica(Scorer, Protocol):
     def token_divergences(
         self, student: str, teacher: str, spans: Sequence[TokenSpan]
     ) -> list[FloatArray]:
-        """Return `[R, 3]` per span, as `TrainingEngine.token_divergences` does."""
+        """Compare the two models' full distributions at each scored token.
+
+        Returns `[R, 3]` per span: KL(teacher || student), KL(student || teacher) and sum_v
+        min(student, teacher).
+        """
 
     def measure(self, samples: Sequence[Sample], loss: Callable[..., Any]) -> dict[str, float]:
         """Compute the named sums that `step` would report for `loss`, without training."""
@@ -532,8 +536,8 @@ class Replica(Scorer, Protocol):
         """Take one optimizer step. Only the result's `logprobs` are local to the replica."""
 
 
-class TrainingEngine(Scorer, Protocol):
-    """The engine's interface apart from optimizer steps. `megatron.Engine` implements it."""
+class Trainer(Protocol):
+    """One trainer rank's models, checkpoints and collectives. Only its replicas score and step."""
 
     scores_fp8: bool
     """Whether any model has FP8 precision and also scores in FP8 rather than bf16."""
@@ -541,6 +545,10 @@ class TrainingEngine(Scorer, Protocol):
     @property
     def replica(self) -> Replica:
         """This rank's data-parallel replica, which works on its own share of a batch."""
+
+    @property
+    def whole_batch(self) -> Replica:
+        """All ranks as one replica, which takes a whole batch and returns the whole result."""
 
     @property
     def is_writer(self) -> bool:
@@ -553,24 +561,6 @@ class TrainingEngine(Scorer, Protocol):
     @property
     def size(self) -> int:
         """The number of trainer processes."""
-
-    def read(
-        self,
-        model: str,
-        spans: Sequence[TokenSpan],
-        request: ScoreRequest,
-        ids: Sequence[Int32Array] | None = None,
-    ) -> list[TokenScores]:
-        """Return on every rank each span's `request` results and log-probs at `ids` `[R, K]`."""
-
-    def token_divergences(
-        self, student: str, teacher: str, spans: Sequence[TokenSpan]
-    ) -> list[FloatArray]:
-        """Compare the two models' full distributions at each scored token.
-
-        Returns `[R, 3]` per span: KL(teacher || student), KL(student || teacher) and sum_v
-        min(student, teacher).
-        """
 
     def prefetch(self, model: str) -> None:
         """Start copying an offloaded teacher to the device. Does nothing without offloading."""

@@ -76,14 +76,14 @@ def megatron_logprobs(
     from megadistill.commands.verify.parity import run_config
     from megadistill.config.lora import LoraConfig
     from megadistill.config.schema import BatchConfig, StudentConfig
-    from megadistill.models.megatron.engine import Engine
+    from megadistill.models.megatron.trainer import MegatronTrainer
 
     batch = BatchConfig(micro_batch_tokens=1024)
     # With an adapter, the weights get no gradient buffers. The teacher shares them, without it.
     student = StudentConfig(path=str(model), lora=LoraConfig(rank=2, alpha=2, targets=("o_proj",)))
     config = run_config(model, layout, precision=precision, student=student, batch=batch)
-    with closing(Engine(config, trains=False)) as engine:
-        return np.concatenate(engine.score("same", spans))
+    with closing(MegatronTrainer(config, trains=False)) as trainer:
+        return np.concatenate(trainer.whole_batch.score("same", spans))
 
 
 def vllm_logprobs(model: Path, spans: Sequence[TokenSpan], precision: Precision) -> FloatArray:

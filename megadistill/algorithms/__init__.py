@@ -1,4 +1,4 @@
-"""Training algorithms. They choose prompts and compute token weights; the engine does the rest."""
+"""Training algorithms. They choose prompts and compute token weights; the trainer does the rest."""
 
 import importlib
 from collections.abc import Mapping

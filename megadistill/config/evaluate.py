@@ -139,7 +139,7 @@ class BenchmarkConfig(MatchOptions):
 class SignalConfig(Config):
     """A held-out metric: a KL divergence or a negative log-likelihood, in nats per token.
 
-    The training engine computes it, so it applies only to systems of kind `serve`, whose weights
+    The trainer computes it, so it applies only to systems of kind `serve`, whose weights
     are local.
     """
 

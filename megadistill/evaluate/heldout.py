@@ -32,7 +32,7 @@ from megadistill.types import (
     Rollout,
     Scorer,
     TokenSpan,
-    TrainingEngine,
+    Trainer,
 )
 
 if TYPE_CHECKING:
@@ -65,7 +65,7 @@ def load_scorer(models: Mapping[str, ServedConfig], *, context: int, gpu: bool) 
 
 
 def measure_texts(
-    engine: Scorer,
+    scorer: Scorer,
     student: str,
     teacher: str | None,
     spans: Sequence[TokenSpan],
@@ -76,18 +76,18 @@ def measure_texts(
     `mean` is the dtype in which a text's log-probs are averaged.
     """
     if teacher is None:
-        return {"nll": np.asarray(_nll(engine, student, spans, mean))}
-    forward, reverse = engine.divergences(student, teacher, spans)
+        return {"nll": np.asarray(_nll(scorer, student, spans, mean))}
+    forward, reverse = scorer.divergences(student, teacher, spans)
     return {"forward_kl": forward, "reverse_kl": reverse}
 
 
 def _nll(
-    engine: Scorer, student: str, spans: Sequence[TokenSpan], mean: type[np.floating]
+    scorer: Scorer, student: str, spans: Sequence[TokenSpan], mean: type[np.floating]
 ) -> list[float]:
-    """Compute each text's NLL. An engine's replicas exchange only these means."""
-    replica: Replica | None = getattr(engine, "replica", None)
+    """Compute each text's NLL. A trainer's replicas exchange only these means."""
+    replica: Replica | None = getattr(scorer, "replica", None)
     if replica is None:
-        return [-float(values.mean(dtype=mean)) for values in engine.score(student, spans)]
+        return [-float(values.mean(dtype=mean)) for values in scorer.score(student, spans)]
     shares = replica.assign([len(span.token_ids_N) - 1 for span in spans])
     logprobs = replica.score(student, [spans[index] for index in shares[replica.index]])
     means = replica.gather([-float(values.mean(dtype=mean)) for values in logprobs])
@@ -116,16 +116,16 @@ class Heldout:
     """Metric name -> its teacher's hidden states. Other teachers run at every measurement."""
 
     def measure(
-        self, engine: TrainingEngine, file: Path | None = None, *, at_start: bool = False
+        self, trainer: Trainer, file: Path | None = None, *, at_start: bool = False
     ) -> dict[str, float]:
         """Return each mean as `heldout/NAME/QUANTITY`, and its standard error as `..._stderr`.
 
         If `file` is given, write the per-text values to it as JSON, keyed by `NAME/QUANTITY`. This
         is a collective operation.
         """
-        cache_file = self.start_file if at_start and engine.is_writer else None
-        cached = engine.broadcast(None if cache_file is None else read_as(Measured, cache_file))
-        measured = cached or self._measured(engine)
+        cache_file = self.start_file if at_start and trainer.is_writer else None
+        cached = trainer.broadcast(None if cache_file is None else read_as(Measured, cache_file))
+        measured = cached or self._measured(trainer.whole_batch)
         if cache_file is not None and cached is None:
             cache_file.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
             write_atomic(cache_file, json.dumps(asdict(measured)))
@@ -133,7 +133,7 @@ class Heldout:
             write_atomic(file, json.dumps(measured.of_texts))
         return measured.metrics
 
-    def _measured(self, engine: Scorer) -> Measured:
+    def _measured(self, scorer: Scorer) -> Measured:
         metrics: dict[str, float] = {}
         of_texts: dict[str, list[float]] = {}
         for name, spans in self.texts.items():
@@ -141,7 +141,7 @@ class Heldout:
             if name in self.states:
                 quantities = self.states[name].measure()
             else:
-                quantities = measure_texts(engine, "student", self.teachers.get(name), spans)
+                quantities = measure_texts(scorer, "student", self.teachers.get(name), spans)
             for quantity, values in quantities.items():
                 key = f"heldout/{name}/{quantity}"
                 error = values.std(ddof=1) / np.sqrt(len(values)) if len(values) > 1 else 0.0
@@ -155,7 +155,7 @@ def teacher_texts(
     pools: Mapping[str, PromptPool],
     file: Path,
     sample: SampleFrom,
-    engine: TrainingEngine,
+    trainer: Trainer,
     views: TeacherViews | None = None,
 ) -> Texts:
     """Load the teachers' answers from `file`, or sample and save them if it does not exist.
@@ -163,7 +163,7 @@ def teacher_texts(
     Must be called on all ranks. Only rank 0 checks the file, because a shared file system may not
     show it to all ranks at the same time.
     """
-    saved = engine.broadcast(_read(file) if engine.is_writer and file.exists() else None)
+    saved = trainer.broadcast(_read(file) if trainer.is_writer and file.exists() else None)
     if saved is not None:
         return {name: saved[name] for name in configs}
     views = views or TeacherViews()
@@ -177,7 +177,7 @@ def teacher_texts(
             views.heldout_span(teacher, prompt, rollout)
             for prompt, rollout in zip(prompts, rollouts, strict=True)
         ]
-    if engine.is_writer:
+    if trainer.is_writer:
         write_atomic(file, json.dumps(as_rows(texts)))
     return texts
 

@@ -1,7 +1,7 @@
 """Shards and table columns for an evaluation's held-out metrics.
 
 The texts are a teacher's samples or the pool's reference answers. They are written once and shared
-by all systems, and the training engine scores them just as it does during training.
+by all systems, and the trainer scores them just as it does during training.
 """
 
 from __future__ import annotations
@@ -203,14 +203,14 @@ def measure(directory: Path, arguments: HeldoutArguments) -> None:
         for rows in texts.values()
         for text in rows
     )
-    engine = load_scorer(models, context=max(lengths), gpu=arguments.gpu)
+    scorer = load_scorer(models, context=max(lengths), gpu=arguments.gpu)
     for name, signal in arguments.signals.items():
         spans = [text["token_ids"][-text["num_scored"] :] for text in texts[name]]
         written = [str(tokenizer.decode(span)) for span in spans]
-        pairs = zip(rows_of(engine, system, signal, texts[name]), written, strict=True)
+        pairs = zip(rows_of(scorer, system, signal, texts[name]), written, strict=True)
         rows = [{**row, "written": text} for row, text in pairs]
         write_rows(directory / f"{name}.parquet", rows, COLUMNS)
-    engine.close()
+    scorer.close()
 
 
 def _in_own_template(
@@ -248,7 +248,7 @@ def _templates_differ(
 
 
 def rows_of(
-    engine: FrozenModels, system: str, signal: SignalConfig, texts: Sequence[Row]
+    scorer: FrozenModels, system: str, signal: SignalConfig, texts: Sequence[Row]
 ) -> Iterator[Row]:
     """Yield a result row per text, without its `written` column.
 
@@ -262,7 +262,7 @@ def rows_of(
         for text in texts
     ]
     teacher = None if signal.kind == "nll" else signal.teacher
-    measured = measure_texts(engine, system, teacher, spans, mean=np.float64)
+    measured = measure_texts(scorer, system, teacher, spans, mean=np.float64)
     quantities = sorted(measured, key=lambda quantity: quantity != signal.kind)
     for number, text in enumerate(texts):
         values = {

@@ -15,7 +15,7 @@ from torch import Tensor
 
 from megadistill.algorithms.losses.head import VocabularyHead, divergences
 from megadistill.data.batching.packing import num_inputs, unweighted
-from megadistill.models.megatron.replica import EngineReplica
+from megadistill.models.megatron.replica import MegatronReplica
 from megadistill.types import FloatArray, MicroBatch, ScoreRequest, TokenSpan
 
 MAX_CACHED_TOKENS = 2**18
@@ -26,7 +26,7 @@ QUANTITIES = ("forward_kl", "reverse_kl")
 class TeacherStates:
     """One replica's share of a teacher's states. Every method must be called on all ranks."""
 
-    def __init__(self, replica: EngineReplica, teacher: str, spans: Sequence[TokenSpan]) -> None:
+    def __init__(self, replica: MegatronReplica, teacher: str, spans: Sequence[TokenSpan]) -> None:
         """Run the teacher on `spans`, or on their `for_teacher` where they have one."""
         self._replica = replica
         self._lengths = [span.num_scored for span in spans]

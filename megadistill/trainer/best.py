@@ -30,9 +30,9 @@ def keep_best(parts: TrainerParts, state: RunState) -> None:
     def is_missing() -> bool:
         return state.step in _best_until(parts, state, state.step) and not target.exists()
 
-    if from_first_rank(parts.engine, is_missing):
+    if from_first_rank(parts.trainer, is_missing):
         export(parts, target)
-    from_first_rank(parts.engine, lambda: _update_files(parts, state))
+    from_first_rank(parts.trainer, lambda: _update_files(parts, state))
 
 
 def _best_until(parts: TrainerParts, state: RunState, step: int) -> set[int]:

@@ -153,7 +153,7 @@ class OnPolicyCollector:
         self.teachers = scorer.teachers
         self._draws = draws
         self._scorer = scorer
-        self._engine = scorer.engine
+        self._trainer = scorer.trainer
         self._sampler = sampler
         self._fetcher = fetcher
         self._responses = responses
@@ -172,7 +172,7 @@ class OnPolicyCollector:
                 shard |= self._score_fixed(fixed, first, self._by_teacher(fixed, sampled), times)
         rewards = {}
         if self._scorer.rewarder is not None:
-            rewards = self._scorer.rewarder.report(self.replica, logs=self._engine.is_writer)
+            rewards = self._scorer.rewarder.report(self.replica, logs=self._trainer.is_writer)
         selection = select(self._algorithm, shard, self.replica)
         return Batch(
             branch="+".join(draws),
@@ -189,7 +189,7 @@ class OnPolicyCollector:
         teachers += map(self._fixed_teacher, self._algorithm.draws(step))
         for teacher in teachers:
             if teacher is not None and teacher not in self.teachers.served:
-                self._engine.prefetch(teacher)
+                self._trainer.prefetch(teacher)
                 return
 
     def shard_aside(self, step: int, count: int) -> dict[int, Scored]:
@@ -211,7 +211,7 @@ class OnPolicyCollector:
         }
 
     def score_again(self, batch: Batch) -> Batch:
-        """Score a collected batch in the engine's current precision, and repeat its selection.
+        """Score a collected batch in the trainer's current precision, and repeat its selection.
 
         The responses keep their replicas and their rewards.
         """
@@ -231,9 +231,9 @@ class OnPolicyCollector:
         """
         rollouts = self._rollouts_aside(step, count)
         fp8 = self._scorer.score_shared(rollouts)
-        self._engine.scores_fp8 = False
+        self._trainer.scores_fp8 = False
         bf16 = list(self._scorer.score_shared(rollouts).values())
-        self._engine.scores_fp8 = True
+        self._trainer.scores_fp8 = True
 
         def select_among(scored: Sequence[Scored]) -> Selection:
             return select(self._algorithm, dict(zip(fp8, scored, strict=True)), self.replica)
@@ -280,7 +280,7 @@ class OnPolicyCollector:
         speed = {"rollout/tokens": tokens, "rollout/tokens_per_s": tokens / sampling_s}
         if any(self._branches[name].resolved_environment for name in positions):
             measured |= self._episodes.report(
-                step, shard, self.replica, logs=self._engine.is_writer
+                step, shard, self.replica, logs=self._trainer.is_writer
             )
         return shard, measured | speed
 
@@ -381,7 +381,7 @@ class OnPolicyCollector:
         """Return rank 0's next tickets and whether they are the last, or raise its error."""
         sampler = self._sampler
         return from_first_rank(
-            self._engine, lambda: sampler.take_tickets(step) if sampler else ({}, False)
+            self._trainer, lambda: sampler.take_tickets(step) if sampler else ({}, False)
         )
 
     def _fetch(self, tickets: Mapping[int, Ticket]) -> dict[int, Rollout]:
@@ -401,7 +401,7 @@ class OnPolicyCollector:
                 return []
             return self._sampler.aside(step, self._draws.prompts(positions, 1))
 
-        rest = iter(from_first_rank(self._engine, sample))
+        rest = iter(from_first_rank(self._trainer, sample))
         rollouts = {name: [*islice(rest, len(positions.get(name, ())))] for name in self._branches}
         for name, drawn in fixed.items():
             pool = self._draws.pool_of(name)
@@ -411,7 +411,7 @@ class OnPolicyCollector:
     def _switch_metrics(self) -> dict[str, float]:
         """Return the cost of copying teachers to the GPU since the last step (empty on CPUs)."""
         metrics: dict[str, float] = {}
-        for switch in self._engine.switches():
+        for switch in self._trainer.switches():
             for key, value in (
                 (f"time/switch/{switch.model}", switch.seconds),
                 (f"time/switch_waited/{switch.model}", switch.waited_s),

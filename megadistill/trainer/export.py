@@ -39,16 +39,16 @@ def export_final(parts: TrainerParts) -> None:
     checkpoint = parts.config.checkpoint
     if not checkpoint.export:
         return
-    result = from_first_rank(parts.engine, parts.run.read_result)
+    result = from_first_rank(parts.trainer, parts.run.read_result)
     best = parts.run.best_export(result.kept[0].step) if result and result.kept else None
     target = parts.run.export
     if checkpoint.export_dir:
         target = Path(resolve_path(checkpoint.export_dir))
-        if parts.engine.is_writer and target.exists():
+        if parts.trainer.is_writer and target.exists():
             check_own_export(parts, target, best)
     if best is None:
         export(parts, target)
-    elif parts.engine.is_writer and not target.exists():
+    elif parts.trainer.is_writer and not target.exists():
         remove_incomplete(target.parent, target.name)
         with atomic_directory(target) as directory:
             shutil.copytree(best, directory, copy_function=_link, dirs_exist_ok=True)
@@ -96,8 +96,8 @@ def write_student(
     """
     student = parts.config.student
     adapter_only = student.lora is not None and student.lora.export == "adapter"
-    tensors = parts.engine.adapter_tensors() if adapter_only else parts.engine.hf_tensors()
-    if not parts.engine.is_writer or target.exists():
+    tensors = parts.trainer.adapter_tensors() if adapter_only else parts.trainer.hf_tensors()
+    if not parts.trainer.is_writer or target.exists():
         for _ in tensors:
             pass  # Every rank must take part in all the gathers.
         return False

@@ -4,10 +4,10 @@ from collections.abc import Callable
 from typing import cast
 
 from megadistill.algorithms.peers import portable
-from megadistill.types import TrainingEngine, Value
+from megadistill.types import Trainer, Value
 
 
-def from_first_rank(engine: TrainingEngine, work: Callable[[], Value]) -> Value:
+def from_first_rank(trainer: Trainer, work: Callable[[], Value]) -> Value:
     """Call `work` on rank 0, and return its result or raise its error on every rank.
 
     The other ranks wait on the host. With `shared_errors` they would wait in NCCL, whose kernels
@@ -15,14 +15,14 @@ def from_first_rank(engine: TrainingEngine, work: Callable[[], Value]) -> Value:
 
     Must be called on all ranks.
     """
-    if engine.is_writer:
+    if trainer.is_writer:
         try:
             result = work()
         except Exception as error:
-            engine.broadcast(portable(error))
+            trainer.broadcast(portable(error))
             raise
-        return engine.broadcast(result)
-    received = cast("Value | Exception", engine.broadcast(None))
+        return trainer.broadcast(result)
+    received = cast("Value | Exception", trainer.broadcast(None))
     if isinstance(received, Exception):
         received.add_note("raised on rank 0")
         raise received

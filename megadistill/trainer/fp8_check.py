@@ -13,20 +13,20 @@ from megadistill.trainer.parts import TrainerParts, make_room
 from megadistill.trainer.startup import check_first_batch, first_batch_problem
 from megadistill.trainer.state import RunState
 from megadistill.trainer.timing import timed
-from megadistill.types import TrainingEngine
+from megadistill.types import Trainer
 
 log = logging.getLogger(__name__)
 
 
 @contextmanager
-def bf16_scores(engine: TrainingEngine) -> Iterator[None]:
+def bf16_scores(trainer: Trainer) -> Iterator[None]:
     """Make FP8 models score in bf16 within this block. Other models are not affected."""
-    scores_fp8 = engine.scores_fp8
-    engine.scores_fp8 = False
+    scores_fp8 = trainer.scores_fp8
+    trainer.scores_fp8 = False
     try:
         yield
     finally:
-        engine.scores_fp8 = scores_fp8
+        trainer.scores_fp8 = scores_fp8
 
 
 def check_fp8_scores(parts: TrainerParts, state: RunState) -> tuple[RunState, dict[str, float]]:
@@ -43,7 +43,7 @@ def check_fp8_scores(parts: TrainerParts, state: RunState) -> tuple[RunState, di
     """
     checks = parts.config.checks
     metrics: dict[str, float] = {}
-    if not (parts.engine.scores_fp8 and checks.fp8_every):
+    if not (parts.trainer.scores_fp8 and checks.fp8_every):
         return state, metrics
     if state.is_fp8_tested and state.step % checks.fp8_every:
         return state, metrics
@@ -75,14 +75,14 @@ def check_first_scores(
         return state, batch
     config = parts.config
     problem = first_batch_problem(batch.selection.metrics, config)
-    is_fp8 = parts.engine.scores_fp8 and precision_of(config, config.student).startswith("fp8")
+    is_fp8 = parts.trainer.scores_fp8 and precision_of(config, config.student).startswith("fp8")
     if problem is None or not is_fp8:
         check_first_batch(batch.selection.metrics, config)
         return state, batch
     message = f"FP8 scores differ too much from the rollout engines'. {problem}"
     if not isinstance(parts.collector, OnPolicyCollector):
         raise CheckError(f"{message}. Raise that limit, or set checks.fp8_scores=false.")
-    parts.engine.scores_fp8 = False
+    parts.trainer.scores_fp8 = False
     batch = parts.collector.score_again(batch)
     check_first_batch(batch.selection.metrics, config)
     return _fall_back(parts, state, message), batch
@@ -93,5 +93,5 @@ def _fall_back(parts: TrainerParts, state: RunState, message: str) -> RunState:
     if parts.config.checks.fp8_over_budget == "refuse":
         raise CheckError(f"{message}. Set checks.fp8_over_budget=bf16 to score in bf16 instead.")
     log.warning("%s. All models now score in bf16; training stays in FP8.", message)
-    parts.engine.scores_fp8 = False
+    parts.trainer.scores_fp8 = False
     return replace(state, scores_fp8=False)

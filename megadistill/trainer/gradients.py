@@ -27,7 +27,7 @@ from megadistill.common.utils.own_process import run_alone
 from megadistill.config import RunConfig
 from megadistill.data.tokens.teacher_view import TeacherViews
 from megadistill.inference.rollout.store import read_rollouts
-from megadistill.models.megatron.engine import Engine
+from megadistill.models.megatron.trainer import MegatronTrainer
 from megadistill.trainer.collect import OnPolicyCollector
 from megadistill.trainer.parts import TrainerParts, make_room
 from megadistill.trainer.scoring import RolloutScorer
@@ -35,7 +35,6 @@ from megadistill.trainer.startup import common_tokenizer
 from megadistill.trainer.teacher_setup import open_teachers
 from megadistill.trainer.teachers import Teachers
 from megadistill.trainer.timing import timed
-from megadistill.trainer.whole_batch import WholeBatch
 from megadistill.types import FloatArray, Replica, Rollout, Sample, Scored
 
 if TYPE_CHECKING:
@@ -78,7 +77,7 @@ def compare_gradients(parts: TrainerParts, steps_taken: int) -> dict[str, float]
 
 
 def measure(
-    engine: Engine,
+    trainer: MegatronTrainer,
     algorithm: Mopd,
     scored: Sequence[Scored],
     *,
@@ -89,7 +88,7 @@ def measure(
     """Run `measure_shard` on responses that every rank holds."""
     shard = dict(enumerate(scored))
     return measure_shard(
-        WholeBatch(engine), algorithm, shard, exact=exact, views=views, teachers=teachers
+        trainer.whole_batch, algorithm, shard, exact=exact, views=views, teachers=teachers
     )
 
 
@@ -181,8 +180,8 @@ def measure_checkpoint(
     Must be called on all ranks.
     """
     tokenizer = common_tokenizer(config)
-    engine = Engine(config, trains=False)
-    state = engine.load(run.checkpoint(arguments.step))
+    trainer = MegatronTrainer(config, trains=False)
+    state = trainer.load(run.checkpoint(arguments.step))
     algorithm = make_algorithm(config, tokenizer, state["algorithm"])
     assert isinstance(algorithm, Mopd)
     rollouts = {
@@ -190,16 +189,16 @@ def measure_checkpoint(
         for name in algorithm.branches
     }
     views = TeacherViews.of(config, tokenizer)
-    replica = WholeBatch(engine)
+    replica = trainer.whole_batch
     teachers = open_teachers(config, tokenizer, views, run, replica)
     scorer = RolloutScorer(
-        algorithm=algorithm, engine=engine, replica=replica, views=views, teachers=teachers
+        algorithm=algorithm, trainer=trainer, replica=replica, views=views, teachers=teachers
     )
     scored = list(scorer.score_shared(rollouts).values())
     metrics = measure(
-        engine, algorithm, scored, exact=arguments.exact, views=views, teachers=teachers
+        trainer, algorithm, scored, exact=arguments.exact, views=views, teachers=teachers
     )
-    engine.close()
+    trainer.close()
     return {"step": arguments.step} | metrics
 
 

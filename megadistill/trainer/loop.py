@@ -57,12 +57,12 @@ def train(parts: TrainerParts, state: RunState) -> None:
     Must be called on all ranks.
     """
     config = parts.config
-    engine = parts.engine
+    trainer = parts.trainer
 
-    history = History(config, read_metrics(parts.run.metrics_file) if engine.is_writer else ())
+    history = History(config, read_metrics(parts.run.metrics_file) if trainer.is_writer else ())
     state, pace = begin(parts, state, history)
     guard = Guard(config.checks, state.guard)
-    profiler = Recorder(parts.run.profile, config.log.profile if engine.is_writer else 0)
+    profiler = Recorder(parts.run.profile, config.log.profile if trainer.is_writer else 0)
     extra_checkpoints = ExtraCheckpoints(parts, state, pace)
 
     while state.ending is None:
@@ -97,7 +97,7 @@ def train(parts: TrainerParts, state: RunState) -> None:
         metrics |= algorithm_metrics if result.taken else {"skipped": 1.0}
         metrics |= compare_gradients(parts, steps_taken)
         state = state.after(step, parts.collector.cursors, parts.algorithm.state(), guard.state())
-        metrics["memory/trainer_gib"] = engine.memory_gib()
+        metrics["memory/trainer_gib"] = trainer.memory_gib()
         plan = pace.after_step(steps_taken)
         state, heldout_metrics = validate(parts, state, plan)
         metrics |= heldout_metrics
@@ -111,7 +111,7 @@ def train(parts: TrainerParts, state: RunState) -> None:
         # 6. Save. Checkpoints are written in the background while training continues. All ranks
         # follow rank 0's view of the stop file, so that they stop at the same step. One extra
         # checkpoint comes early in the run, and another before the engines begin to work.
-        stopping = engine.broadcast(parts.run.stop_file.exists())
+        stopping = trainer.broadcast(parts.run.stop_file.exists())
         save_step(parts, state, extra_checkpoints.added_to(plan), stopping=stopping)
         if stopping:
             pace.close()
@@ -205,10 +205,10 @@ def take_step(
         result = replica.step(balanced.samples, loss, learning_rate=rate, accepts=accepts)
     except FloatingPointError:  # Raised on every rank, so collectives are safe here.
         flush_rollouts(parts)
-        parts.engine.await_save(wait=True)
-        if state.step and not parts.engine.broadcast(is_whole(parts.run.checkpoint(state.step))):
-            save(parts.run, parts.engine, state, parts.config.checkpoint.keep, config=parts.config)
-            parts.engine.await_save(wait=True)
+        parts.trainer.await_save(wait=True)
+        if state.step and not parts.trainer.broadcast(is_whole(parts.run.checkpoint(state.step))):
+            save(parts.run, parts.trainer, state, parts.config.checkpoint.keep, config=parts.config)
+            parts.trainer.await_save(wait=True)
         raise
     return replace(result, logprobs=balanced.send_back(result.logprobs))
 
@@ -296,15 +296,15 @@ def evaluate(parts: TrainerParts, steps_taken: int) -> dict[str, float]:
     if not parts.heldout.texts:
         return {}
     metrics: dict[str, float] = {}
-    with timed(metrics, "time/evaluate"), parts.clock.pause("evaluate"), bf16_scores(parts.engine):
-        file = parts.run.heldout_file(steps_taken) if parts.engine.is_writer else None
-        metrics |= parts.heldout.measure(parts.engine, file, at_start=steps_taken == 0)
+    with timed(metrics, "time/evaluate"), parts.clock.pause("evaluate"), bf16_scores(parts.trainer):
+        file = parts.run.heldout_file(steps_taken) if parts.trainer.is_writer else None
+        metrics |= parts.heldout.measure(parts.trainer, file, at_start=steps_taken == 0)
     return metrics
 
 
 def weight_memory(parts: TrainerParts) -> dict[str, float]:
     """Return the size of this rank's weights, with and without sharing between models."""
-    shared_gib, unshared_gib = parts.engine.weights_gib()
+    shared_gib, unshared_gib = parts.trainer.weights_gib()
     return {"memory/weights_gib": shared_gib, "memory/weights_apart_gib": unshared_gib}
 
 
@@ -326,7 +326,7 @@ def teacher_lengths(parts: TrainerParts) -> dict[str, float]:
 
 def log_start(parts: TrainerParts, measured: Mapping[str, float], history: History) -> None:
     """Log the measurements of the untrained student as step 0."""
-    if parts.engine.is_writer:
+    if parts.trainer.is_writer:
         write_metrics(parts, 0, {"branch": "start", **parts.start_metrics, **measured}, history)
         report_progress(parts, 0, parts.config.steps, "start")
         for line in history.gaps.lines():
@@ -359,7 +359,7 @@ def log_step(
     with shared_errors(parts.replica):
         if parts.rollout_log is not None:
             parts.rollout_log.write(steps_taken, batch)
-    if not parts.engine.is_writer:
+    if not parts.trainer.is_writer:
         return
     max_norm = parts.config.optimizer.clip_grad
     values = {
@@ -415,7 +415,7 @@ def save_step(parts: TrainerParts, state: RunState, plan: Plan, *, stopping: boo
         save_checkpoint(parts, state)
     if plan.saves and not stopping:
         export_step(parts, state)
-    parts.engine.await_save(wait=stopping)
+    parts.trainer.await_save(wait=stopping)
 
 
 def save_checkpoint(parts: TrainerParts, state: RunState) -> None:
@@ -427,11 +427,13 @@ def save_checkpoint(parts: TrainerParts, state: RunState) -> None:
     with parts.clock.pause("save"):
         flush_rollouts(parts)
         pending = pending_share(parts)
-        save(parts.run, parts.engine, state, config.checkpoint.keep, pending=pending, config=config)
+        save(
+            parts.run, parts.trainer, state, config.checkpoint.keep, pending=pending, config=config
+        )
         if config.minutes is not None and "save" not in parts.clock.longest:
-            parts.engine.await_save(wait=True)  # This measures how long the last one will take.
+            parts.trainer.await_save(wait=True)  # This measures how long the last one will take.
         elif is_last_idle_step(parts, state.step):
-            parts.engine.await_save(wait=True)  # An engine's failure would also kill the writers.
+            parts.trainer.await_save(wait=True)  # An engine's failure would also kill the writers.
 
 
 def flush_rollouts(parts: TrainerParts) -> None:
@@ -452,12 +454,12 @@ def finish(parts: TrainerParts, state: RunState, pace: Pace, history: History) -
     Must be called on all ranks.
     """
     assert state.ending is not None
-    parts.engine.await_save(wait=True)
+    parts.trainer.await_save(wait=True)
     export_final(parts)
     pace.close()
     keep_best(parts, state)  # No earlier checkpoint needs its models any more.
-    parts.engine.barrier()
-    if parts.engine.is_writer:
+    parts.trainer.barrier()
+    if parts.trainer.is_writer:
         assert parts.metrics is not None
         shutil.rmtree(parts.run.pools, ignore_errors=True)
         report_progress(parts, state.step, state.step, "done", done=True)

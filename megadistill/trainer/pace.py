@@ -87,7 +87,7 @@ class TimedPace(Pace):
         self._assumed = assumed_seconds(self._config)
         self._recorded: dict[int, Tick] = {}
         """Rank 0's ticks of earlier attempts, by step."""
-        self._ticks = list(from_first_rank(parts.engine, partial(self._restore, state)))
+        self._ticks = list(from_first_rank(parts.trainer, partial(self._restore, state)))
         """The tick of every step so far, starting with step 0."""
         self._clock.longest = dict(self._ticks[-1].longest)
         self._step_began = self._clock.working_s
@@ -99,7 +99,7 @@ class TimedPace(Pace):
         return self._ticks[-1].plan.progress
 
     def after_step(self, steps_taken: int) -> Plan:
-        tick = from_first_rank(self._parts.engine, lambda: self._record(self._decide(steps_taken)))
+        tick = from_first_rank(self._parts.trainer, lambda: self._record(self._decide(steps_taken)))
         self._ticks.append(tick)
         return tick.plan
 
@@ -107,10 +107,10 @@ class TimedPace(Pace):
         tick = self._ticks[-1]
         step_s = tick.trained_s / tick.plan.step
         needed_s = step_s + (self._assumed | self._clock.longest)["save"]
-        return self._parts.engine.broadcast(self._left_s() >= needed_s)
+        return self._parts.trainer.broadcast(self._left_s() >= needed_s)
 
     def close(self) -> None:
-        from_first_rank(self._parts.engine, lambda: self._record(self._ticks[-1]))
+        from_first_rank(self._parts.trainer, lambda: self._record(self._ticks[-1]))
 
     def _reached_at(self, step: int) -> float:
         """Return the progress that decides the algorithm's phase at `step`.

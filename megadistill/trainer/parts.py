@@ -10,7 +10,7 @@ from megadistill.config import RunConfig
 from megadistill.evaluate.heldout import Heldout
 from megadistill.inference.rollout.pool.fetcher import Fetcher
 from megadistill.inference.rollout.sampler import Sampler
-from megadistill.models.megatron.engine import Engine
+from megadistill.models.megatron.trainer import MegatronTrainer
 from megadistill.trainer.collect import Collector
 from megadistill.trainer.planning.utilisation import Utilisation
 from megadistill.trainer.rewards.rewarder import Rewarder
@@ -22,12 +22,12 @@ from megadistill.types import Replica
 
 @dataclass(frozen=True, kw_only=True)
 class TrainerParts:
-    """The components of a run on this rank. `engine.is_writer` tells whether it is rank 0."""
+    """The components of a run on this rank. `trainer.is_writer` tells whether it is rank 0."""
 
     run: RunDir
     config: RunConfig
-    engine: Engine
-    """The training engine. The rollout engines are reached through `sampler`."""
+    trainer: MegatronTrainer
+    """The student, the teachers and the link to the other ranks."""
     algorithm: OnPolicy | Supervised
     collector: Collector
     sampler: Sampler | None
@@ -59,7 +59,7 @@ class TrainerParts:
         self.teachers.close()
         if self.rewarder is not None:
             self.rewarder.close()
-        self.engine.close()
+        self.trainer.close()
         if self.metrics is not None:
             self.metrics.close()
 
@@ -76,4 +76,4 @@ def make_room(parts: TrainerParts) -> None:
     Must be called on all ranks.
     """
     if shares_gpus(parts.config):
-        parts.engine.make_room()
+        parts.trainer.make_room()

@@ -36,8 +36,8 @@ def pending_share(parts: TrainerParts) -> WriteShare | None:
         return None
     pending = parts.sampler.pending() if parts.sampler else []
     prompts = [item for item in pending if isinstance(item.source, Prompt)]
-    begun = parts.engine.broadcast([item for item in pending if isinstance(item.source, Ticket)])
-    replica = parts.engine.replica
+    begun = parts.trainer.broadcast([item for item in pending if isinstance(item.source, Ticket)])
+    replica = parts.trainer.replica
     share = begun[replica.index :: replica.count] if replica.is_leader else []
 
     def write(directory: Path) -> None:
@@ -59,10 +59,10 @@ def restore_pending(parts: TrainerParts, state: RunState) -> None:
     if fetcher is None or state.step == 0:
         return
     directory = parts.run.checkpoint(state.step)
-    session, files = parts.engine.broadcast(
+    session, files = parts.trainer.broadcast(
         (sampler.session if sampler else "", sorted(directory.glob(f"{ROLLOUTS}-*.parquet")))
     )
-    replica = parts.engine.replica
+    replica = parts.trainer.replica
     share: list[Pending] = []
     for file in files[replica.index :: replica.count] if replica.is_leader else ():
         items, rollouts = _read(file)

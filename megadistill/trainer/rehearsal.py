@@ -66,7 +66,7 @@ class ExtraCheckpoints:
         if self._has_saved:
             return False
         is_late = self._parts.clock.seconds - self._began_s >= FIRST_CHECKPOINT_S
-        return steps_taken >= FIRST_CHECKPOINT_STEPS or self._parts.engine.broadcast(is_late)
+        return steps_taken >= FIRST_CHECKPOINT_STEPS or self._parts.trainer.broadcast(is_late)
 
 
 def start_engines(parts: TrainerParts, state: RunState, pools: Mapping[str, PromptPool]) -> None:
@@ -83,7 +83,7 @@ def start_engines(parts: TrainerParts, state: RunState, pools: Mapping[str, Prom
     # A CPU engine may hold fp32 weights. The trainer's bf16 ones would change its first samples.
     is_exact = config.on_gpu or (config.student.precision or config.precision) == "fp32"
     syncs_late = is_idle or (is_exact and not is_sync_due(parts, state.step + 1))
-    if parts.engine.broadcast(is_outdated) or syncs_late:
+    if parts.trainer.broadcast(is_outdated) or syncs_late:
         advice = "Setting rollout.weight_sync=files avoids CUDA IPC and NCCL."
         if config.publishes_files:
             advice = f"The trainer writes to {parts.run.weights}, where the engines must read it."
@@ -106,11 +106,11 @@ def _try_sampling(parts: TrainerParts, pools: Mapping[str, PromptPool]) -> None:
     make_room(parts)
     seeds = range(len(prompts))
     rollouts = from_first_rank(
-        parts.engine,
+        parts.trainer,
         lambda: sampler.generate(prompts, seeds, limit, settings=UNTEMPERED) if sampler else [],
     )
-    with bf16_scores(parts.engine):
-        scores = parts.engine.score("student", [rollout.span for rollout in rollouts])
+    with bf16_scores(parts.trainer):
+        scores = parts.trainer.whole_batch.score("student", [rollout.span for rollout in rollouts])
     sampled = [rollout.sampled_logprobs_R for rollout in rollouts]
     errors = np.abs(np.concatenate(scores) - np.concatenate(sampled))
     margin = STANDARD_ERRORS * errors.std() / np.sqrt(len(errors))
@@ -153,7 +153,7 @@ def try_outputs(parts: TrainerParts, state: RunState) -> None:
         key = "checkpoint.export_dir" if config.checkpoint.export_dir else "runs_dir"
         final = Path(resolve_path(config.checkpoint.export_dir or str(run.export)))
         targets[key] = final
-        from_first_rank(parts.engine, lambda: _check_final_export(parts, key, final))
+        from_first_rank(parts.trainer, lambda: _check_final_export(parts, key, final))
     if config.evaluate.best:
         targets["evaluate.best"] = run.best_export(0)
     if config.checkpoint.export_every:
@@ -163,7 +163,7 @@ def try_outputs(parts: TrainerParts, state: RunState) -> None:
         with _trial_beside(parts, key, target) as trial:
             write_student(parts, trial, keeps=lambda name: not LATER_LAYER.search(name))
     for key, target in [*exports[1:], ("checkpoint", run.checkpoint(0))]:
-        if parts.engine.is_writer:
+        if parts.trainer.is_writer:
             with _trial_beside(parts, key, target) as trial, atomic_directory(trial) as directory:
                 (directory / "trial").write_bytes(b"trial")
 
@@ -195,7 +195,7 @@ def _trial_beside(parts: TrainerParts, key: str, target: Path) -> Iterator[Path]
     trial = target.with_name(f".{target.name}.{parts.config.name}.trial")
 
     def delete() -> None:
-        if parts.engine.is_writer:
+        if parts.trainer.is_writer:
             shutil.rmtree(trial, ignore_errors=True)
 
     delete()  # A killed attempt may have left it.

@@ -20,7 +20,7 @@ from megadistill.types import (
     ScoreRequest,
     TokenScores,
     TokenSpan,
-    TrainingEngine,
+    Trainer,
 )
 
 Groups = Mapping[str | None, Sequence[int]]
@@ -39,7 +39,7 @@ class RolloutScorer:
     """
 
     algorithm: OnPolicy
-    engine: TrainingEngine
+    trainer: Trainer
     replica: Replica
     views: TeacherViews
     teachers: Teachers = field(default_factory=Teachers)
@@ -219,7 +219,7 @@ class RolloutScorer:
             # Use the rollout engine's log-probs until the training forward pass replaces them.
             return {i: TokenScores(logprobs_R=r.sampled_logprobs_R) for i, r in rollouts.items()}
         scores: dict[int, TokenScores] = {}
-        for members in groups.values() if self.engine.scores_fp8 else [list(rollouts)]:
+        for members in groups.values() if self.trainer.scores_fp8 else [list(rollouts)]:
             spans = [rollouts[index].span for index in members]
             scores |= zip(members, self.replica.read("student", spans, request), strict=True)
         return scores

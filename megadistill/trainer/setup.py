@@ -13,6 +13,7 @@ from transformers import PreTrainedTokenizerBase
 from megadistill import __version__
 from megadistill.algorithms import OnPolicy, Supervised, make_algorithm
 from megadistill.algorithms.peers import shared_errors
+from megadistill.algorithms.sharding import whole_batch_reason
 from megadistill.common.metrics import MetricWriter
 from megadistill.common.rundir import RunDir
 from megadistill.common.utils.hashing import content_hash
@@ -27,8 +28,8 @@ from megadistill.evaluate.teacher_states import MAX_CACHED_TOKENS, TeacherStates
 from megadistill.inference.rollout.pool.client import EnginePool, pool_config
 from megadistill.inference.rollout.pool.fetcher import Fetcher
 from megadistill.inference.rollout.sampler import Sampler
-from megadistill.models.megatron.engine import Engine
 from megadistill.models.megatron.timeouts import TEXTS_WAIT_S
+from megadistill.models.megatron.trainer import MegatronTrainer
 from megadistill.trainer import startup
 from megadistill.trainer.collect import AnswerCollector, Collector, OnPolicyCollector
 from megadistill.trainer.draws import Draws
@@ -50,8 +51,9 @@ from megadistill.trainer.teacher_setup import open_teachers
 from megadistill.trainer.teachers import Teachers
 from megadistill.trainer.template_check import check_templates
 from megadistill.trainer.timing import Clock
-from megadistill.trainer.whole_batch import replica_for
-from megadistill.types import Prompt, Rollout
+from megadistill.types import Prompt, Replica, Rollout, Trainer
+
+log = logging.getLogger(__name__)
 
 
 def assemble(run: RunDir, started: float | None = None) -> tuple[TrainerParts, RunState]:
@@ -66,13 +68,13 @@ def assemble(run: RunDir, started: float | None = None) -> tuple[TrainerParts, R
     tokenizer = startup.common_tokenizer(config)
     startup.check_models(config)
     views = TeacherViews.of(config, tokenizer)
-    pools, engines, engine = _start(run, config, tokenizer, views)
-    state = restore(run, engine, config)
-    _check_engine(engine, pools, state)
+    pools, engines, trainer = _start(run, config, tokenizer, views)
+    state = restore(run, trainer, config)
+    _check_trainer(trainer, pools, state)
     generating = config.algorithm.generating_branches
     generated = {name: GeneratedAnswers.of(run, config, name, state.models) for name in generating}
-    parts = _build(run, engine, engines, pools, tokenizer, views, state, generated)
-    if engine.is_writer:
+    parts = _build(run, trainer, engines, pools, tokenizer, views, state, generated)
+    if trainer.is_writer:
         run.record_inputs(config)
     try_outputs(parts, state)
     restore_pending(parts, state)
@@ -83,13 +85,13 @@ def assemble(run: RunDir, started: float | None = None) -> tuple[TrainerParts, R
     if parts.rewarder is not None:
         with shared_errors(parts.replica):
             parts.rewarder.wait_until_ready()
-    engine.barrier()
+    trainer.barrier()
     return replace(parts, heldout=heldout, start_metrics=start_metrics, clock=clock), state
 
 
 def _build(  # noqa: PLR0913 - everything that `assemble` has loaded
     run: RunDir,
-    engine: Engine,
+    trainer: MegatronTrainer,
     engines: EnginePool | None,
     pools: Mapping[str, PromptPool],
     tokenizer: PreTrainedTokenizerBase,
@@ -98,14 +100,14 @@ def _build(  # noqa: PLR0913 - everything that `assemble` has loaded
     generated: Mapping[str, GeneratedAnswers],
 ) -> TrainerParts:
     """Build the components that need no sampling. Only colocated `engines` are connected yet."""
-    config = engine.config
+    config = trainer.config
     metrics = None
-    if engine.is_writer:
+    if trainer.is_writer:
         metrics = MetricWriter(run.metrics_file, config.log, config.name, state.step, config)
         for line in startup.describe_run(run, pools):
             logging.info(line)
     algorithm = make_algorithm(config, tokenizer, state.algorithm)
-    replica = replica_for(engine, algorithm)
+    replica = replica_for(trainer, algorithm)
     rewarder = None
     if config.algorithm.rewarded_pools:
         rewarder = Rewarder(config, tokenizer, is_leader=replica.is_leader)
@@ -115,8 +117,8 @@ def _build(  # noqa: PLR0913 - everything that `assemble` has loaded
     fetcher = None
     if config.rollout is not None:
         fetcher = Fetcher.connect(run, config.rollout)
-        if engine.is_writer:
-            sampler = _sampler(engines or _connect(run, config), config, draws, engine.size)
+        if trainer.is_writer:
+            sampler = _sampler(engines or _connect(run, config), config, draws, trainer.size)
 
     collector: Collector
     if isinstance(algorithm, Supervised):
@@ -126,10 +128,10 @@ def _build(  # noqa: PLR0913 - everything that `assemble` has loaded
     else:
         teachers = open_teachers(config, tokenizer, views, run, replica)
         if state.step == 0:
-            _check_equal_starts(engine, algorithm, pools)
+            _check_equal_starts(trainer, algorithm, pools)
         scorer = RolloutScorer(
             algorithm=algorithm,
-            engine=engine,
+            trainer=trainer,
             replica=replica,
             views=views,
             teachers=teachers,
@@ -151,12 +153,12 @@ def _build(  # noqa: PLR0913 - everything that `assemble` has loaded
     return TrainerParts(
         run=run,
         config=config,
-        engine=engine,
+        trainer=trainer,
         algorithm=algorithm,
         collector=collector,
         sampler=sampler,
         metrics=metrics,
-        utilisation=Utilisation(config, engine.size, gpu=engine.world.device.type == "cuda"),
+        utilisation=Utilisation(config, trainer.size, gpu=trainer.world.device.type == "cuda"),
         fetcher=fetcher,
         rollout_log=open_rollout_log(run, replica),
         teachers=teachers,
@@ -164,29 +166,45 @@ def _build(  # noqa: PLR0913 - everything that `assemble` has loaded
     )
 
 
+def replica_for(trainer: Trainer, algorithm: OnPolicy | Supervised) -> Replica:
+    """Return the replica that `algorithm` can work on, and log why if batches are not sharded."""
+    reason = whole_batch_reason(algorithm)
+    if reason is None:
+        return trainer.replica
+    if trainer.replica.count > 1 and trainer.is_writer:
+        log.warning(
+            "Every trainer rank holds the whole batch, because %s. Host memory therefore grows "
+            "with batch.size; see docs/extending.md.",
+            reason,
+        )
+    return trainer.whole_batch
+
+
 def _start(
     run: RunDir, config: RunConfig, tokenizer: PreTrainedTokenizerBase, views: TeacherViews
-) -> tuple[dict[str, PromptPool], EnginePool | None, Engine]:
-    """Return the pools, rank 0's connection to any colocated engines, and the training engine."""
+) -> tuple[dict[str, PromptPool], EnginePool | None, MegatronTrainer]:
+    """Return the pools, rank 0's connection to any colocated engines, and the trainer."""
     if os.environ.get("RANK", "0") != "0":
         wait_for_pools(run)
-        engine = Engine(config)
-        return open_pools(run), None, engine
+        trainer = MegatronTrainer(config)
+        return open_pools(run), None, trainer
     pools = _load_pools(run, config, tokenizer, views)
     engines = None
     if shares_gpus(config):
         # Wait for colocated engines before loading any model. vLLM sizes its KV cache from the
         # free memory at startup, and would count a trainer's allocations as its own.
         engines = _connect(run, config)
-    return pools, engines, Engine(config)
+    return pools, engines, MegatronTrainer(config)
 
 
-def _check_engine(engine: Engine, pools: Mapping[str, PromptPool], state: RunState) -> None:
+def _check_trainer(
+    trainer: MegatronTrainer, pools: Mapping[str, PromptPool], state: RunState
+) -> None:
     """Check the models' scores, and restore whether they are computed in FP8."""
-    engine.scores_fp8 = engine.scores_fp8 and state.scores_fp8
-    with bf16_scores(engine):  # FP8 scales depend on all the sequences of a micro-batch.
-        startup.check_packing(engine.config, engine.replica.score)
-    startup.check_vocabularies(engine.config, pools, engine.read)
+    trainer.scores_fp8 = trainer.scores_fp8 and state.scores_fp8
+    with bf16_scores(trainer):  # FP8 scales depend on all the sequences of a micro-batch.
+        startup.check_packing(trainer.config, trainer.replica.score)
+    startup.check_vocabularies(trainer.config, pools, trainer.whole_batch.read)
 
 
 def _load_pools(
@@ -231,12 +249,12 @@ def _sampler(
 
 
 def _check_equal_starts(
-    engine: Engine, algorithm: OnPolicy, pools: Mapping[str, PromptPool]
+    trainer: MegatronTrainer, algorithm: OnPolicy, pools: Mapping[str, PromptPool]
 ) -> None:
     """Check each of a new run's teachers against the student."""
     branch_by_teacher = {branch.teacher: branch for branch in algorithm.branches.values()}
     for branch in branch_by_teacher.values():
-        startup.check_equal_start(engine.config, branch, pools, engine.score)
+        startup.check_equal_start(trainer.config, branch, pools, trainer.whole_batch.score)
 
 
 def _heldout(
@@ -255,20 +273,20 @@ def _heldout(
         texts=texts,
         teachers=evaluate.teachers,
         start_file=start_file(parts.config, texts),
-        states=_teacher_states(parts.engine, texts),
+        states=_teacher_states(parts.trainer, texts),
     )
 
 
-def _teacher_states(engine: Engine, texts: Texts) -> dict[str, TeacherStates]:
+def _teacher_states(trainer: MegatronTrainer, texts: Texts) -> dict[str, TeacherStates]:
     """Run the teachers on the held-out answers whose hidden states can be kept."""
-    config = engine.config
+    config = trainer.config
     states = {}
-    room = MAX_CACHED_TOKENS * engine.replica.count
+    room = MAX_CACHED_TOKENS * trainer.replica.count
     for name, metric in config.evaluate.answers.items():
         num_tokens = sum(span.num_scored for span in texts[name])
         if metric.teacher is not None and num_tokens <= room:
-            with bf16_scores(engine):
-                states[name] = TeacherStates(engine.replica, metric.teacher, texts[name])
+            with bf16_scores(trainer):
+                states[name] = TeacherStates(trainer.replica, metric.teacher, texts[name])
             room -= num_tokens
     return states
 
@@ -307,21 +325,21 @@ def _teacher_texts(
     def sample(teacher: str, prompts: Sequence[Prompt], max_tokens: int) -> list[Rollout]:
         make_room(parts)
         work = partial(sample_teacher, parts, teacher, prompts, max_tokens, seed=seed)
-        return from_first_rank(parts.engine, work)
+        return from_first_rank(parts.trainer, work)
 
     heldout = config.evaluate.heldout
     if shared is None:
-        return teacher_texts(heldout, pools, parts.run.texts_file, sample, parts.engine, views)
+        return teacher_texts(heldout, pools, parts.run.texts_file, sample, parts.trainer, views)
     file = Path(resolve_path(shared)).absolute() / f"{texts_key(config, pools, views)}.json"
     with ExitStack() as stack:
-        if parts.engine.is_writer:
+        if parts.trainer.is_writer:
             file.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
             busy = (
                 f"evaluate.texts: another run has been sampling {file} for an hour. "
                 "Stop that run, or wait for it to finish."
             )
             stack.enter_context(held_lock(file.with_suffix(".lock"), TEXTS_WAIT_S, lambda: busy))
-        return teacher_texts(heldout, pools, file, sample, parts.engine, views)
+        return teacher_texts(heldout, pools, file, sample, parts.trainer, views)
 
 
 def texts_key(

@@ -260,7 +260,7 @@ def first_batch_limits(config: RunConfig) -> dict[str, float]:
 
 
 def first_batch_problem(metrics: Mapping[str, float], config: RunConfig) -> str | None:
-    """Describe how the rollout and training engines disagree on the student, or return None."""
+    """Describe how the engines and the trainer disagree on the student, or return None."""
     limits = first_batch_limits(config)
     keys = {"log_ratio_absolute": "max_mean_log_ratio", "masked_fraction": "max_masked_fraction"}
     if config.rollout is not None and config.rollout.off_policy_settings:
@@ -276,7 +276,7 @@ def first_batch_problem(metrics: Mapping[str, float], config: RunConfig) -> str 
 
 
 def check_first_batch(metrics: Mapping[str, float], config: RunConfig) -> None:
-    """Raise `CheckError` if the rollout and training engines disagree on the student's policy."""
+    """Raise `CheckError` if the engines and the trainer disagree on the student's policy."""
     if problem := first_batch_problem(metrics, config):
         advice = disagreement_advice(config.rollout)
         if config.rollout is not None and (settings := config.rollout.off_policy_settings):

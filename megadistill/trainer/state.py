@@ -13,7 +13,7 @@ from megadistill.common.utils.hashing import weights_fingerprint
 from megadistill.config import RunConfig
 from megadistill.models.convert.student_record import StudentRecord
 from megadistill.trainer.preflight import model_paths
-from megadistill.types import TrainingEngine
+from megadistill.types import Trainer
 
 log = logging.getLogger(__name__)
 
@@ -72,7 +72,7 @@ WriteShare = Callable[[Path], None]
 
 def save(
     run: RunDir,
-    engine: TrainingEngine,
+    trainer: Trainer,
     state: RunState,
     keep: int,
     *,
@@ -88,36 +88,36 @@ def save(
 
     Must be called on all ranks.
     """
-    engine.await_save(wait=True)
-    if engine.is_writer:
+    trainer.await_save(wait=True)
+    if trainer.is_writer:
         directory = run.new_checkpoint(state.step)
         if config is not None:
             StudentRecord.of(config, Path.cwd()).write(directory)
-    engine.barrier()
+    trainer.barrier()
     if pending is not None:
         pending(run.checkpoint(state.step))
-        engine.barrier()
+        trainer.barrier()
 
     def complete(crc32: Mapping[str, str]) -> None:
         run.complete_checkpoint(state.step, crc32)
         run.drop_later_checkpoints(state.step)
         run.drop_old_checkpoints(keep)
 
-    engine.save(run.checkpoint(state.step), asdict(state), complete)
+    trainer.save(run.checkpoint(state.step), asdict(state), complete)
 
 
-def restore(run: RunDir, engine: TrainingEngine, config: RunConfig) -> RunState:
+def restore(run: RunDir, trainer: Trainer, config: RunConfig) -> RunState:
     """Load the latest intact checkpoint, or return the initial state.
 
     Raises `ValueError` if a teacher or the initial student has changed since the run began.
 
     Must be called on all ranks.
     """
-    directory = _latest_intact_checkpoint(run, engine)
+    directory = _latest_intact_checkpoint(run, trainer)
     models = model_fingerprints(config)
     if directory is None:
         return RunState(models=models)
-    state = RunState.from_json(engine.load(directory))
+    state = RunState.from_json(trainer.load(directory))
     changed = [key for key, digest in models.items() if state.models.get(key) != digest]
     if changed:
         raise ValueError(
@@ -150,7 +150,7 @@ def fingerprint(path: str) -> str:
     return weights_fingerprint(directory)
 
 
-def _latest_intact_checkpoint(run: RunDir, engine: TrainingEngine) -> Path | None:
+def _latest_intact_checkpoint(run: RunDir, trainer: Trainer) -> Path | None:
     """Return the latest intact checkpoint, with a warning for each newer one that is skipped.
 
     File sizes are checked first, then contents, of which each rank reads a share. Raises
@@ -160,12 +160,12 @@ def _latest_intact_checkpoint(run: RunDir, engine: TrainingEngine) -> Path | Non
     problems: list[str] = []
     was_lost = False
     every = run.load_config().checkpoint.every
-    for directory, is_complete in engine.broadcast(
+    for directory, is_complete in trainer.broadcast(
         [(path, is_whole(path)) for path in run.checkpoints()]
     ):
         damaged = ["not finished"]
         if is_complete:
-            damaged = engine.join(damaged_files(directory, engine.rank, engine.size))
+            damaged = trainer.join(damaged_files(directory, trainer.rank, trainer.size))
         if not damaged:
             return directory
         problem = f"{directory} is incomplete or damaged"

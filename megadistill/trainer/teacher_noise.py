@@ -14,7 +14,6 @@ from megadistill.launch.runtime.final_errors import CheckError
 from megadistill.trainer.first_rank import from_first_rank
 from megadistill.trainer.parts import TrainerParts, make_room
 from megadistill.trainer.teachers import Question, Teachers
-from megadistill.trainer.whole_batch import WholeBatch
 from megadistill.types import FloatArray, Rollout, ScoreRequest
 
 log = logging.getLogger(__name__)
@@ -46,7 +45,7 @@ def measure_noise(
         branch = next((branch for branch in branches if branch.teacher == name), None)
         context = branch.teacher_context if branch else None
         rollouts = _sample(parts, pools[(branch or branches[0]).pool])
-        student = parts.engine.score("student", [rollout.span for rollout in rollouts])
+        student = parts.trainer.whole_batch.score("student", [rollout.span for rollout in rollouts])
         viewed = zip(rollouts, views.rollouts(name, rollouts, context), strict=True)
         questions = [Question(rollout=rollout, span=view.span) for rollout, view in viewed]
         together = _logprobs(parts, name, questions)
@@ -60,7 +59,7 @@ def measure_noise(
         is_noise = noise["gap"] <= MIN_SIGNAL * max(noise["engines"], noise["batching"], MIN_NOISE)
         if is_noise and is_new and (problems := list(equal_teacher_problems(config, name))):
             raise CheckError("\n".join([*problems, describe_noise(name, noise)]))
-        if parts.engine.is_writer:
+        if parts.trainer.is_writer:
             warning = " The gap is at the level of the noise." if is_noise else ""
             log.info("%s%s", describe_noise(name, noise), warning)
     return metrics
@@ -76,15 +75,15 @@ def _sample(parts: TrainerParts, pool: PromptPool) -> list[Rollout]:
     sampler = parts.sampler
     make_room(parts)
     return from_first_rank(
-        parts.engine, lambda: sampler.generate(prompts, seeds, limit) if sampler else []
+        parts.trainer, lambda: sampler.generate(prompts, seeds, limit) if sampler else []
     )
 
 
 def _logprobs(parts: TrainerParts, teacher: str, questions: Sequence[Question]) -> list[FloatArray]:
     """Score the same responses on every rank. Unaligned tokens get NaN."""
-    whole = WholeBatch(parts.engine)
+    whole = parts.trainer.whole_batch
     asked = parts.teachers
-    if not parts.engine.is_writer:  # The other leaders would only repeat rank 0's requests.
+    if not parts.trainer.is_writer:  # The other leaders would only repeat rank 0's requests.
         asked = Teachers(served={teacher: None}, aligners=asked.aligners, contexts=asked.contexts)
     answers = asked.ask(whole, teacher, questions, ScoreRequest())()
     return [

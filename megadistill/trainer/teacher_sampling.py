@@ -65,7 +65,7 @@ def generate_answers(
         pool = pools[parts.config.algorithm.generating_branches[name].pool]
         count = min(len(pool.train), _num_drawn(parts, state, pool.name))
         missing: list[int] = []
-        if parts.engine.is_writer:
+        if parts.trainer.is_writer:
             answers.open(answers.file_names())
             rows = pool.rows(0, count)
             missing = [row for row in rows if not answers.has(pool.train[row])]
@@ -73,18 +73,20 @@ def generate_answers(
         rollout = parts.config.rollout
         assert rollout is not None
         size = max(parts.config.batch.size, rollout.engines * rollout.max_num_seqs)
-        num_missing = parts.engine.broadcast(len(missing))
+        num_missing = parts.trainer.broadcast(len(missing))
         for first in range(0, num_missing, size):
-            if parts.engine.broadcast(parts.run.stop_file.exists()):
+            if parts.trainer.broadcast(parts.run.stop_file.exists()):
                 parts.close()
                 raise StoppedAtStartup("The answers that were generated so far are saved.")
             done = count - num_missing + first
             make_room(parts)
             prompts = [pool.train[row] for row in missing[first : first + size]]
             progress = f"{done} of {count}"
-            from_first_rank(parts.engine, partial(_answer, parts, name, answers, prompts, progress))
-        answers.open(from_first_rank(parts.engine, answers.file_names))
-        if parts.engine.is_writer:
+            from_first_rank(
+                parts.trainer, partial(_answer, parts, name, answers, prompts, progress)
+            )
+        answers.open(from_first_rank(parts.trainer, answers.file_names))
+        if parts.trainer.is_writer:
             log.info("branch %s: %s", name, answers.describe())
 
 

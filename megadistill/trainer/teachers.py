@@ -46,7 +46,7 @@ class TeacherScores:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Teachers:
-    """The teachers that need more than a pass in the training engine over the student's tokens."""
+    """The teachers that need more than a pass in the trainer over the student's tokens."""
 
     served: Mapping[str, ServedTeacher | None] = field(default_factory=dict)
     """The client of each served teacher. Only a replica's leader has one."""

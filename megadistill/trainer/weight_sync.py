@@ -67,7 +67,7 @@ def send_student(parts: TrainerParts, version: int) -> dict[str, float]:
     make_room(parts)
     student = config.student
     adapter_only = student.lora is not None and student.lora.weight_sync == "adapter"
-    tensors = parts.engine.adapter_tensors() if adapter_only else parts.engine.hf_tensors()
+    tensors = parts.trainer.adapter_tensors() if adapter_only else parts.trainer.hf_tensors()
     if parts.sampler is None:
         # Iterating runs this rank's side of the gathers.
         for _ in tensors:
@@ -89,5 +89,5 @@ def send_student(parts: TrainerParts, version: int) -> dict[str, float]:
             num_bytes = parts.sampler.stream(version, tensors).num_bytes
         seconds = time.perf_counter() - start
         metrics = {"publish/gb": num_bytes / 1e9, "publish/gb_per_s": num_bytes / 1e9 / seconds}
-    parts.engine.barrier()
+    parts.trainer.barrier()
     return metrics

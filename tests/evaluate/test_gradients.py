@@ -12,7 +12,7 @@ from megadistill.common.rundir import RunDir
 from megadistill.config import RunConfig, load
 from megadistill.config.algorithm import CamopdConfig
 from megadistill.evaluate.probe_runs import gradient_curves, measure_run
-from megadistill.models.megatron.engine import Engine
+from megadistill.models.megatron.trainer import MegatronTrainer
 from megadistill.trainer import gradients
 from megadistill.trainer.collect import Batch
 from megadistill.trainer.state import RunState, save
@@ -34,19 +34,21 @@ def run(tmp_path_factory: pytest.TempPathFactory) -> RunDir:
     config = load(RunConfig, write_run(folder, "probed"))
     run = RunDir.of(config)
     run.create(config)
-    engine = Engine(config)
-    save(run, engine, RunState(step=2), keep=2)
+    trainer = MegatronTrainer(config)
+    save(run, trainer, RunState(step=2), keep=2)
     assert isinstance(config.algorithm, CamopdConfig)
     algorithm = camopd_of(config.algorithm)
     ids = np.random.default_rng(0).integers(5, 200, (6, 20), dtype=np.int32)
     spans = [TokenSpan(token_ids_N=row, num_scored=8) for row in ids]
     for step, branch in ((1, "general"), (2, "domain")):
-        scored = scored_by(engine, branch, branch, spans)
+        scored = scored_by(trainer, branch, branch, spans)
         batch = Batch(branch=branch, selection=algorithm.select(scored), scored=scored)
         store_rollouts(run, step, batch)
-    engine.step([Sample(span=spans[0], weights_R=np.ones(8, np.float32))], nll, learning_rate=1e-2)
-    save(run, engine, RunState(step=3), keep=2)
-    engine.close()
+    trainer.whole_batch.step(
+        [Sample(span=spans[0], weights_R=np.ones(8, np.float32))], nll, learning_rate=1e-2
+    )
+    save(run, trainer, RunState(step=3), keep=2)
+    trainer.close()
     return run
 
 
@@ -101,13 +103,16 @@ def test_the_results_match_across_parallel_layouts(
 def test_a_branch_gradient_norm_matches_a_training_step_on_all_its_samples(run: RunDir) -> None:
     config = run.load_config()
     assert isinstance(config.algorithm, CamopdConfig)
-    engine, algorithm = Engine(config), replace(camopd_of(config.algorithm), selects=False)
+    trainer, algorithm = (
+        MegatronTrainer(config),
+        replace(camopd_of(config.algorithm), selects=False),
+    )
     spans = [rollout.span for rollout in gradients.latest_rollouts(run, "general", 1)]
-    general, domain = (scored_by(engine, name, name, spans) for name in ("general", "domain"))
-    found = gradients.measure(engine, algorithm, [*general, *domain], exact=True)
+    general, domain = (scored_by(trainer, name, name, spans) for name in ("general", "domain"))
+    found = gradients.measure(trainer, algorithm, [*general, *domain], exact=True)
     samples, loss = algorithm.select(general).samples, algorithm.loss(lambda _: {})
-    result = engine.step(samples, loss, learning_rate=0.0)
-    engine.close()
+    result = trainer.whole_batch.step(samples, loss, learning_rate=0.0)
+    trainer.close()
     assert found["probe/general/norm"] == pytest.approx(result.grad_norm, rel=1e-4)
 
 

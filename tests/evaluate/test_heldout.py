@@ -11,7 +11,7 @@ from megadistill.config.schema import AnswersConfig, HeldoutConfig
 from megadistill.data.pools import PromptPool
 from megadistill.evaluate.heldout import Heldout, answer_texts, teacher_texts
 from megadistill.types import FloatArray, Prompt, Rollout, TokenSpan
-from tests.helpers.fake_engines import FakeTrainingEngine
+from tests.helpers.fake_engines import FakeTrainerRank
 from tests.helpers.tiny import float32, make_prompt, make_rollout, make_tokenizer
 
 CONFIGS = {
@@ -20,7 +20,7 @@ CONFIGS = {
 }
 
 
-class FakeTrainer(FakeTrainingEngine):
+class FakeTrainer(FakeTrainerRank):
     """Measures what it is told to, and keeps what it was asked."""
 
     def __init__(self, values: Mapping[str, tuple[Sequence[float], Sequence[float]]]) -> None:
@@ -70,8 +70,8 @@ def prepare(
     rank: int = 0,
     configs: Mapping[str, HeldoutConfig] = CONFIGS,
 ) -> Heldout:
-    engine = FakeTrainingEngine(rank=rank)
-    texts = teacher_texts(configs, make_pools(), file, teachers.sample, engine)
+    trainer = FakeTrainerRank(rank=rank)
+    texts = teacher_texts(configs, make_pools(), file, teachers.sample, trainer)
     return Heldout(texts=texts, teachers={name: one.teacher for name, one in configs.items()})
 
 
@@ -136,7 +136,7 @@ def test_only_the_writer_rank_saves_the_texts(tmp_path: Path) -> None:
     assert file.exists()
 
 
-class LengthScorer(FakeTrainingEngine):
+class LengthScorer(FakeTrainerRank):
     """Gives token number n of an answer the log-probability -n, and keeps what it was asked."""
 
     def score(self, model: str, spans: Sequence[TokenSpan]) -> list[FloatArray]:

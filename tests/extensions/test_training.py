@@ -154,31 +154,33 @@ def reference(tmp_path_factory):
     return directory, batch, loss.item(), gradients
 
 
-def engine_results(directory, batch, layout, sections):
+def trainer_results(directory, batch, layout, sections):
     """Return the gradient and the metrics of each algorithm, and the step result of the last."""
-    from megadistill.models.megatron.engine import Engine
+    from megadistill.models.megatron.trainer import MegatronTrainer
     from tests.models.megatron.ranks import run_config
     from tests.models.megatron.worlds import renew_world
 
-    engine = Engine(run_config(directory, layout))
+    trainer = MegatronTrainer(run_config(directory, layout))
     gradients = []
     for section in sections:
         algorithm = algorithm_of(section)
         samples = algorithm.select(batch).samples
         loss = algorithm.loss(None)
         # Arrays, because a tensor cannot be read from another process once that one has exited.
-        gradients.append({n: grad.numpy().copy() for n, grad in engine.gradients(samples, loss)})
-    measured = engine.measure(samples, loss)
-    result = engine.step(samples, loss, learning_rate=1e-3)
+        gradients.append(
+            {n: grad.numpy().copy() for n, grad in trainer.whole_batch.gradients(samples, loss)}
+        )
+    measured = trainer.whole_batch.measure(samples, loss)
+    result = trainer.whole_batch.step(samples, loss, learning_rate=1e-3)
     assert measured == pytest.approx(result.metrics, abs=1e-4)
-    engine.close()
+    trainer.close()
     renew_world()
     return gradients, result
 
 
 def run_layouts(cwd, directory, batch, layouts):
     os.chdir(cwd)
-    return [engine_results(directory, batch, layout, [CURVED]) for layout in layouts]
+    return [trainer_results(directory, batch, layout, [CURVED]) for layout in layouts]
 
 
 def assert_matches_reference(results, reference):
@@ -196,7 +198,7 @@ def assert_matches_reference(results, reference):
 @pytest.mark.megatron
 def test_a_custom_loss_has_the_value_and_gradient_of_dense_autograd(reference):
     directory, batch, *_ = reference
-    assert_matches_reference(engine_results(directory, batch, {}, [CURVED]), reference)
+    assert_matches_reference(trainer_results(directory, batch, {}, [CURVED]), reference)
 
 
 @pytest.mark.megatron
@@ -226,7 +228,7 @@ def test_restating_the_built_in_loss_or_algorithm_gives_the_same_gradient(refere
         (doubled, MOPD | custom("mine:Restated", factor=2.0) | loss),
     ]
     sections = [section for pair in pairs for section in pair]
-    gradients, _ = engine_results(directory, batch, {}, sections)
+    gradients, _ = trainer_results(directory, batch, {}, sections)
     for built_in, restated in zip(gradients[::2], gradients[1::2], strict=True):
         torch.testing.assert_close(restated, built_in, atol=1e-5, rtol=1e-4)
     for plain, other in ((0, 2), (0, 4)):

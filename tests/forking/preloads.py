@@ -86,7 +86,7 @@ def gpu_trainer():
 
 
 def megatron():
-    import_module("megadistill.models.megatron.engine")
+    import_module("megadistill.models.megatron.trainer")
     import_module("megadistill.evaluate.probe_runs")
     import_module("megadistill.recipes.pipeline.stages.general_kl")
     import_module("transformers.models.auto.tokenization_auto")

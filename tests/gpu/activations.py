@@ -8,7 +8,7 @@ import torch
 from megadistill.config.lora import LoraConfig
 from megadistill.config.schema import StudentConfig
 from megadistill.models.convert.families import read_spec
-from megadistill.models.megatron.engine import Engine
+from megadistill.models.megatron.trainer import MegatronTrainer
 from megadistill.trainer.planning.estimate import _activation_bytes
 from tests.models.megatron.ranks import nll, run_config
 from tests.models.megatron.reference import random_samples
@@ -33,11 +33,11 @@ def bytes_per_token(model, recompute, has_adapters):
     batch = config.batch.model_copy(update={"micro_batch_tokens": 4096, "share_prefixes": False})
     config = config.model_copy(update={"batch": batch})
     peaks = []
-    with closing(Engine(config)) as engine:
+    with closing(MegatronTrainer(config)) as trainer:
         for rows in (1, 4, 8):  # The first step also allocates workspaces.
             torch.cuda.reset_peak_memory_stats()
             held = torch.cuda.memory_allocated()
-            engine.replica.step(random_samples(rows * (ROW_TOKENS + 1,)), nll, learning_rate=0.0)
+            trainer.replica.step(random_samples(rows * (ROW_TOKENS + 1,)), nll, learning_rate=0.0)
             peaks.append(torch.cuda.max_memory_allocated() - held)
     renew_world()
     job = SimpleNamespace(config=config, student=read_spec(model), weight_bytes=2)

@@ -18,17 +18,17 @@ from tests.trainer.test_collect import POOLS
 SAMPLING_S = 1.0
 
 
-def broadcast_to_late_rank(engine):
+def broadcast_to_late_rank(trainer):
     """Let rank 0 finish three broadcasts before rank 1 starts; return the values and leftover keys."""
     store = dist.distributed_c10d._get_default_store()
-    if not engine.is_writer:
+    if not trainer.is_writer:
         store.wait(["sent"])
-    values = [engine.broadcast((engine.rank, number)) for number in range(3)]
+    values = [trainer.broadcast((trainer.rank, number)) for number in range(3)]
     store.set("sent", "")
-    return engine.join([values]), [n for n in range(3) if store.check([f"meeting/{n}"])]
+    return trainer.join([values]), [n for n in range(3) if store.check([f"meeting/{n}"])]
 
 
-def waits_while_sampling(engine):
+def waits_while_sampling(trainer):
     """Return what the emulator says about rank 1's GPU while rank 0 works, or its work's error."""
 
     def sample(*_arguments, seconds=SAMPLING_S):
@@ -39,19 +39,19 @@ def waits_while_sampling(engine):
         raise RuntimeError("undisturbed")
 
     def in_shared_errors():
-        with shared_errors(engine.replica):
-            if engine.is_writer:
+        with shared_errors(trainer.replica):
+            if trainer.is_writer:
                 sample(seconds=30)
 
     def before_barrier():
         try:
-            if engine.is_writer:
+            if trainer.is_writer:
                 sample()
         finally:
-            engine.barrier()
+            trainer.barrier()
 
-    sampler = SimpleNamespace(aside=sample, generate=sample) if engine.is_writer else None
-    own = {"engine": engine, "replica": engine.replica}
+    sampler = SimpleNamespace(aside=sample, generate=sample) if trainer.is_writer else None
+    own = {"trainer": trainer, "replica": trainer.replica}
     algorithm = decisions()
     scorer = RolloutScorer(algorithm=algorithm, views=TeacherViews(), **own)
     draws = Draws(algorithm, POOLS)
@@ -70,5 +70,5 @@ def waits_while_sampling(engine):
             way()
         except RuntimeError as error:
             errors.append(str(error))
-        found[name] = engine.join(errors)
+        found[name] = trainer.join(errors)
     return found

@@ -15,9 +15,9 @@ def _die_once(train):
     take_step = train.take_step
 
     def take_step_or_die(parts, samples, rate, accepts, state):
-        engine, saved = parts.engine, parts.config.checkpoint.every
+        trainer, saved = parts.trainer, parts.config.checkpoint.every
         attempt = int(os.environ["MEGADISTILL_ATTEMPT"])
-        is_last_rank = engine.rank == engine.size - 1
+        is_last_rank = trainer.rank == trainer.size - 1
         if is_last_rank and (attempt, state.step) == (1, saved):
             (parts.run.path / "waiting-for-preemption").touch()
             while not parts.run.stop_file.exists():

@@ -12,16 +12,16 @@ import torch
 import torch.distributed as dist
 from torch.nn import functional
 
-from megadistill.commands.verify.parity import measure_engine
+from megadistill.commands.verify.parity import measure_trainer
 from megadistill.config.lora import LoraConfig
 from megadistill.config.schema import ModelConfig, ParallelConfig, StudentConfig
 from megadistill.inference.rollout.wire import Meeting
 from megadistill.inference.weight_sync import broadcast
 from megadistill.inference.weight_sync.checksum import checksum
 from megadistill.models.megatron.compat import adam, cpu
-from megadistill.models.megatron.engine import Engine
 from megadistill.models.megatron.layers import attention, model, spec
 from megadistill.models.megatron.replica import STUDENT
+from megadistill.models.megatron.trainer import MegatronTrainer
 from tests.emulator.extension import gemm
 from tests.gpu import activations, checkpoints, collectives, merges, offloading, offsets
 from tests.gpu.mistakes import error_of, plant_all
@@ -85,9 +85,9 @@ CONVERTED = ("qwen3_untied", "qwen2_moe")
 
 @contextlib.contextmanager
 def opened(model_dir, layout, **settings):
-    engine = Engine(run_config(model_dir, layout, **settings))
-    yield engine
-    engine.close()
+    trainer = MegatronTrainer(run_config(model_dir, layout, **settings))
+    yield trainer
+    trainer.close()
     renew_world()
 
 
@@ -109,7 +109,7 @@ def measure(directory, name, layout, settings, samples):
     config = run_config(directory / name, layout, **(defaults | settings))
     with warnings.catch_warnings():
         warnings.filterwarnings("error", "Cannot quantize input tensor")  # it would gather in bf16
-        measured = measure_engine(config, samples)
+        measured = measure_trainer(config, samples)
     renew_world()
     return measured
 
@@ -124,8 +124,8 @@ def train_on_trajectories(directory):
     ):
         model = directory / "shallow"
         checks = {"fp8_scores": True}
-        with opened(model, layout, teachers=teachers, checks=checks, **settings) as engine:
-            errors[name] = masked_gradient_error(engine, "wide", random_samples(lengths))
+        with opened(model, layout, teachers=teachers, checks=checks, **settings) as trainer:
+            errors[name] = masked_gradient_error(trainer, "wide", random_samples(lengths))
     return errors
 
 
@@ -137,9 +137,9 @@ def torch_attention_heads(directory):
         with (
             patch.object(torch.cuda, "get_device_capability", return_value=capability),
             patch.object(functional, "scaled_dot_product_attention", attend),
-            opened(directory / "shallow", {}, precision=precision) as engine,
+            opened(directory / "shallow", {}, precision=precision) as trainer,
         ):
-            engine.score(STUDENT, random_spans((9, 9)))
+            trainer.whole_batch.score(STUDENT, random_spans((9, 9)))
         heads = {(call.args[0].size(1), call.args[1].size(1)) for call in attend.call_args_list}
         found[precision, capability] = heads
     return found
@@ -160,32 +160,32 @@ def wide_heads_on_blackwell(directory):
         ):
             found = {"measured": train()}
         for name, mistake in mistakes.items():
-            with mistake, opened(directory / "wide_heads", {}, precision="bf16") as engine:
-                found[name] = error_of(engine.sketch, WIDE_SAMPLES, nll)
+            with mistake, opened(directory / "wide_heads", {}, precision="bf16") as trainer:
+                found[name] = error_of(trainer.whole_batch.sketch, WIDE_SAMPLES, nll)
     masks = [call.kwargs["attn_mask"] for call in attend.call_args_list]
     return found | {"mask": max(tuple(mask.shape) for mask in masks if mask is not None)}
 
 
 def waiting(directory):
-    with opened(directory / "shallow", {"dp": 2}) as engine:
-        late = collectives.broadcast_to_late_rank(engine)
-        return {"late rank": late, **collectives.waits_while_sampling(engine)}
+    with opened(directory / "shallow", {"dp": 2}) as trainer:
+        late = collectives.broadcast_to_late_rank(trainer)
+        return {"late rank": late, **collectives.waits_while_sampling(trainer)}
 
 
 def rope_tables_kept(directory):
     """Return whether the RoPE angles of each of two passes are still in memory afterward."""
     tables = []
-    with opened(directory / "shallow", {"dp": 2}) as engine:
-        rope = engine._student.model.rotary_pos_emb
+    with opened(directory / "shallow", {"dp": 2}) as trainer:
+        rope = trainer._student.model.rotary_pos_emb
         rope.register_forward_hook(lambda _rope, _inputs, table: tables.append(weakref.ref(table)))
         for length in (9, 20):
-            engine.replica.score(STUDENT, random_spans((length,)))
+            trainer.replica.score(STUDENT, random_spans((length,)))
         return [table() is not None for table in tables]
 
 
 def cross_rope_limit(directory):
-    with opened(directory / "shallow", {"tp": 2}) as engine:
-        return offsets.rope_at_its_limit(engine)
+    with opened(directory / "shallow", {"tp": 2}) as trainer:
+        return offsets.rope_at_its_limit(trainer)
 
 
 def fp8_matmuls(directory):
@@ -200,28 +200,28 @@ def fp8_matmuls(directory):
     found = {}
     for precision in ("fp8_current", "fp8_blockwise"):
         with (
-            opened(directory / "qwen2_moe", SP | {"ep": 2}, precision=precision) as engine,
+            opened(directory / "qwen2_moe", SP | {"ep": 2}, precision=precision) as trainer,
             patch.object(gemm, "_operands", counting),
         ):
             for name in ("score", "step", "bf16 score"):
                 counts.clear()
-                engine.scores_fp8 = name != "bf16 score"
+                trainer.scores_fp8 = name != "bf16 score"
                 if name == "step":
-                    engine.step(random_samples((9, 20)), nll, learning_rate=1e-3)
+                    trainer.whole_batch.step(random_samples((9, 20)), nll, learning_rate=1e-3)
                 else:
-                    engine.score(STUDENT, random_spans((9, 20)))
+                    trainer.whole_batch.score(STUDENT, random_spans((9, 20)))
                 found[precision, name] = dict(counts)
     return found
 
 
 def score_on_idle_rank(directory):
     """Score with one KV head per rank: first nothing, then one token, alone and beside others."""
-    with opened(directory / "shallow", {"tp": 2}, precision="bf16") as engine:
+    with opened(directory / "shallow", {"tp": 2}, precision="bf16") as trainer:
         short, long = random_spans((2, 9))
         return {
-            "nothing": engine.score(STUDENT, []),
-            "alone": engine.score(STUDENT, [short])[0],
-            "packed": engine.score(STUDENT, [short, long])[0],
+            "nothing": trainer.whole_batch.score(STUDENT, []),
+            "alone": trainer.whole_batch.score(STUDENT, [short])[0],
+            "packed": trainer.whole_batch.score(STUDENT, [short, long])[0],
         }
 
 
@@ -232,31 +232,33 @@ def resume_with_dropout(directory):
     checkpoint = directory / "dropout.checkpoint"
     losses = []
     for resumed in (False, True):
-        with opened(directory / "shallow", SP, precision="bf16", student=student) as engine:
-            step = partial(engine.step, random_samples((9, 20)), nll, learning_rate=1e-2)
+        with opened(directory / "shallow", SP, precision="bf16", student=student) as trainer:
+            step = partial(
+                trainer.whole_batch.step, random_samples((9, 20)), nll, learning_rate=1e-2
+            )
             if resumed:
-                engine.load(checkpoint)
+                trainer.load(checkpoint)
             else:
                 step()
-                engine.save(checkpoint, {})
+                trainer.save(checkpoint, {})
             losses.append([step().loss, step().loss])
     return losses
 
 
 def continue_cpu_checkpoint(directory):
     """Take the second step from the CPU's checkpoint, and save one for the CPU to take the third."""
-    with opened(directory / "qwen3_untied", {"pp": 2}) as engine:
-        engine.load(directory / "cpu.checkpoint")
-        (loss,) = resuming.train(engine, directory, "qwen3_untied", 1)
-        engine.save(directory / "gpu.checkpoint", {})
-        return loss, resuming.train(engine, directory, "qwen3_untied", 1)[0]
+    with opened(directory / "qwen3_untied", {"pp": 2}) as trainer:
+        trainer.load(directory / "cpu.checkpoint")
+        (loss,) = resuming.train(trainer, directory, "qwen3_untied", 1)
+        trainer.save(directory / "gpu.checkpoint", {})
+        return loss, resuming.train(trainer, directory, "qwen3_untied", 1)[0]
 
 
 def continue_on_cpu(directory):
     """Take the third step from the GPUs' checkpoint. Runs in a process without emulated GPUs."""
-    with contextlib.closing(Engine(run_config(directory / "qwen3_untied", {}))) as engine:
-        engine.load(directory / "gpu.checkpoint")
-        return resuming.train(engine, directory, "qwen3_untied", 1)[0]
+    with contextlib.closing(MegatronTrainer(run_config(directory / "qwen3_untied", {}))) as trainer:
+        trainer.load(directory / "gpu.checkpoint")
+        return resuming.train(trainer, directory, "qwen3_untied", 1)[0]
 
 
 def load_converted(directory):
@@ -273,16 +275,16 @@ def memory_around_make_room(directory):
     samples = random_samples((9, 20))
     found = {}
     for makes_room in (False, True):
-        with opened(directory / "shallow", {}, precision="bf16", teachers=teachers) as engine:
-            engine.step(samples, nll, learning_rate=1e-3)
-            engine.score("wide", [sample.span for sample in samples])
+        with opened(directory / "shallow", {}, precision="bf16", teachers=teachers) as trainer:
+            trainer.whole_batch.step(samples, nll, learning_rate=1e-3)
+            trainer.whole_batch.score("wide", [sample.span for sample in samples])
             if makes_room:
                 held = torch.cuda.memory_allocated()
-                engine.make_room()
+                trainer.make_room()
                 found["released"] = held - torch.cuda.memory_reserved()
-            engine.prefetch("wide")
-            loss = engine.step(samples, nll, learning_rate=1e-3).loss
-            scores = engine.score("wide", [sample.span for sample in samples])
+            trainer.prefetch("wide")
+            loss = trainer.whole_batch.step(samples, nll, learning_rate=1e-3).loss
+            scores = trainer.whole_batch.score("wide", [sample.span for sample in samples])
             found[makes_room] = loss, np.concatenate(scores).tolist()
     return found
 
@@ -290,28 +292,28 @@ def memory_around_make_room(directory):
 def sync_weights(directory, way):
     """Send the weights twice from rank 0's GPU to rank 1's, which stands for an engine's worker."""
     store = dist.TCPStore("127.0.0.1", 0, is_master=True, wait_for_workers=False)
-    with opened(directory / "shallow", {"tp": 2}, precision="bf16") as engine:
+    with opened(directory / "shallow", {"tp": 2}, precision="bf16") as trainer:
         meeting = Meeting(
             host="127.0.0.1",
-            port=engine.broadcast(store.port),
+            port=trainer.broadcast(store.port),
             key=way,
             num_workers=1,
             timeout_s=120,
             mapped=way == "ipc",
             own_host="127.0.0.1",
         )
-        link = broadcast.Link(meeting, engine.rank, engine.world.device)
-        weights = [(name, tensor.clone()) for name, tensor in engine.hf_tensors()]
+        link = broadcast.Link(meeting, trainer.rank, trainer.world.device)
+        weights = [(name, tensor.clone()) for name, tensor in trainer.hf_tensors()]
         received = []
         with patch.object(broadcast, "PIECE_BYTES", 1 << 14), expandable_segments():
             for _ in range(2):
-                if engine.is_writer:
+                if trainer.is_writer:
                     broadcast.send(link, weights, look=lambda: None)
                 else:
                     tensors = list(broadcast.receive(link))
                     received.append(({str(one.device) for _, one in tensors}, checksum(tensors)))
-                engine.barrier()
-        return engine.join(received)
+                trainer.barrier()
+        return trainer.join(received)
 
 
 @contextlib.contextmanager

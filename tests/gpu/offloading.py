@@ -15,8 +15,8 @@ from megadistill.config.lora import LoraConfig
 from megadistill.config.schema import ModelConfig, StudentConfig
 from megadistill.evaluate.teacher_states import TeacherStates
 from megadistill.inference.weight_sync.checksum import checksum
-from megadistill.models.megatron.engine import Engine
 from megadistill.models.megatron.replica import STUDENT
+from megadistill.models.megatron.trainer import MegatronTrainer
 from megadistill.types import ScoreRequest
 from tests.models.megatron.ranks import run_config
 from tests.models.megatron.reference import random_samples
@@ -53,50 +53,54 @@ def _measure(paths, lora, offload):
     gc.collect()
     torch.cuda.reset_peak_memory_stats()
     held = torch.cuda.memory_allocated()
-    with closing(Engine(config)) as engine:
+    with closing(MegatronTrainer(config)) as trainer:
         found = {"loading peak": torch.cuda.max_memory_allocated() - held}
         # Each use of the student follows a pass of a teacher.
-        evict = partial(engine.score, "second", SPANS[:1])
-        losses = [_step(engine)]
+        evict = partial(trainer.whole_batch.score, "second", SPANS[:1])
+        losses = [_step(trainer)]
         evict()
-        engine.save(checkpoint, {})
-        losses.append(_step(engine))
-        engine.switches()
-        _step(engine)
-        found["copies"] = [switch.model for switch in engine.switches()]
+        trainer.save(checkpoint, {})
+        losses.append(_step(trainer))
+        trainer.switches()
+        _step(trainer)
+        found["copies"] = [switch.model for switch in trainer.switches()]
         found["after a step"] = torch.cuda.memory_allocated() - held
         held = torch.cuda.memory_allocated()
         evict()
         found["added by a teacher"] = torch.cuda.memory_allocated() - held
-        engine.load(checkpoint)
-        losses.append(_step(engine))
-        heldout = TeacherStates(engine.replica, "first", SPANS).measure()
+        trainer.load(checkpoint)
+        losses.append(_step(trainer))
+        heldout = TeacherStates(trainer.replica, "first", SPANS).measure()
         results = {
             "losses": losses,
             "heldout": heldout["forward_kl"].tolist(),
-            "kl": engine.divergences(STUDENT, "second", SPANS)[0].tolist(),
+            "kl": trainer.whole_batch.divergences(STUDENT, "second", SPANS)[0].tolist(),
         }
-        found["model bytes"] = sum(p.nbytes for p in engine._scorables["first"].parameters())
-        results["gradient"] = engine.sketch(_scored(engine), LOSS, exact=True).tolist()
+        found["model bytes"] = sum(p.nbytes for p in trainer._scorables["first"].parameters())
+        results["gradient"] = trainer.whole_batch.sketch(
+            _scored(trainer), LOSS, exact=True
+        ).tolist()
         evict()
-        results["export"] = checksum((name, one.cpu()) for name, one in engine.hf_tensors())
+        results["export"] = checksum((name, one.cpu()) for name, one in trainer.hf_tensors())
     renew_world()
     return found | {"results": results}
 
 
-def _step(engine):
-    samples = _scored(engine)
-    engine.prefetch("first")
-    return engine.step(samples, LOSS, learning_rate=1e-2).loss
+def _step(trainer):
+    samples = _scored(trainer)
+    trainer.prefetch("first")
+    return trainer.whole_batch.step(samples, LOSS, learning_rate=1e-2).loss
 
 
-def _scored(engine):
+def _scored(trainer):
     return [
         replace(
             sample,
             divergence_weights_R=abs(sample.weights_R),
             teacher=name,
-            hidden_RD=engine.read(name, [sample.span], ScoreRequest(hidden=True))[0].hidden_RD,
+            hidden_RD=trainer.whole_batch.read(name, [sample.span], ScoreRequest(hidden=True))[
+                0
+            ].hidden_RD,
         )
-        for name, sample in zip(engine.config.teachers, SAMPLES, strict=True)
+        for name, sample in zip(trainer.config.teachers, SAMPLES, strict=True)
     ]

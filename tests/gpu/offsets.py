@@ -83,13 +83,13 @@ def _permutation(tokens):
     return {"permute": (permuted, by_expert), "unpermute": (restored, tokens)}
 
 
-def rope_at_its_limit(engine):
+def rope_at_its_limit(trainer):
     """Return the fused RoPE's calls and the gradient, with the real limit and just too low a one."""
 
     def train():
         fused = Mock(wraps=rope_utils.fused_apply_rotary_pos_emb)
         with patch.object(rope_utils, "fused_apply_rotary_pos_emb", fused):
-            gradient = engine.sketch(random_samples((9, 20)), nll, exact=True)
+            gradient = trainer.whole_batch.sketch(random_samples((9, 20)), nll, exact=True)
         inputs = [call.args[0] for call in fused.call_args_list]
         return [len(one) * one.stride(0) for one in inputs], gradient
 

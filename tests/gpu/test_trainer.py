@@ -11,13 +11,13 @@ from safetensors.torch import load_file
 
 from megadistill.commands.verify.hugging_face import measure_oracle
 from megadistill.commands.verify.layers import BF16_SHARE, gaps
-from megadistill.commands.verify.parity import measure_engine
+from megadistill.commands.verify.parity import measure_trainer
 from megadistill.commands.verify.small_run import make_model, save_model
 from megadistill.config.schema import BatchConfig
 from megadistill.inference.weight_sync.checksum import checksum
 from megadistill.models.convert.conversion import hf_to_megatron
 from megadistill.models.convert.families import read_spec
-from megadistill.models.megatron.engine import Engine
+from megadistill.models.megatron.trainer import MegatronTrainer
 from tests.gpu import activations, jobs
 from tests.gpu.conftest import emulated_gpus
 from tests.gpu.jobs import SP
@@ -108,15 +108,15 @@ def measured(models, tmp_path_factory, request):
     peft_oracle.write_reference(single_stage, "qwen2_tied", LENGTHS)
     for name in jobs.CONVERTED:
         hf_to_megatron(models / name, models / f"{name}.converted")
-    engine = Engine(run_config(models / "qwen3_untied", {}))
-    resuming.train(engine, models, "qwen3_untied", 1)
-    engine.save(models / "cpu.checkpoint", {})
-    engine.close()
+    trainer = MegatronTrainer(run_config(models / "qwen3_untied", {}))
+    resuming.train(trainer, models, "qwen3_untied", 1)
+    trainer.save(models / "cpu.checkpoint", {})
+    trainer.close()
     with emulated_gpus(tmp_path_factory.mktemp("gpus"), 2):
         return run_world(jobs.run_needed, 2, models, set(needed), *cases, timeout_s=2000)
 
 
-@pytest.mark.needs("cpu workarounds", "idle rank")  # The second one builds an engine first.
+@pytest.mark.needs("cpu workarounds", "idle rank")  # The second one builds a trainer first.
 def test_no_workaround_for_cpus_is_active(measured):
     assert measured["cpu workarounds"] == []
 
@@ -182,7 +182,7 @@ def test_fp8_is_about_as_far_from_fp32_as_rounding_in_plain_torch(name, measured
     exact = measure_oracle(model_dir, samples, torch.float32, "cpu")
     precision = ON_CPU[settings["precision"]]
     config = run_config(model_dir, {}, precision=precision, checks={"fp8_scores": True})
-    expected = gaps(measure_engine(config, samples), exact, samples)
+    expected = gaps(measure_trainer(config, samples), exact, samples)
     ours = gaps(measured["fp8"][name], exact, samples)
     for what in ("log-probs", "gradient"):
         assert 0.5 < ours[what] / expected[what] < 2, what

@@ -12,6 +12,7 @@ import numpy as np
 import torch
 
 from megadistill.config.rollout import RolloutConfig
+from megadistill.data.batching.balance import Unmoved
 from megadistill.inference.rollout import wire
 from megadistill.inference.rollout.pool.client import EnginePool
 from megadistill.inference.rollout.pool.connection import Connection
@@ -20,7 +21,6 @@ from megadistill.inference.rollout.protocol import Order, Ticket, loaded
 from megadistill.inference.rollout.server.held import HeldSequences
 from megadistill.inference.weight_sync.broadcast import Sent
 from megadistill.inference.weight_sync.checksum import checksum
-from megadistill.trainer.whole_batch import WholeBatch
 from megadistill.types import (
     FloatArray,
     Int32Array,
@@ -133,9 +133,35 @@ class FakeRolloutEngine(EnginePool):
         self.asleep = False
 
 
+class FakeWholeBatch:
+    """The only replica of a fake trainer, to which it leaves all scoring and training."""
+
+    index = 0
+    count = 1
+
+    def __init__(self, trainer: "FakeTrainerRank") -> None:
+        self.trainer = trainer
+        self.is_leader = trainer.is_writer
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self.trainer, name)
+
+    def assign(self, lengths, loads=(), prompts=()):
+        return [list(range(len(lengths)))]
+
+    def share(self, value):
+        return self.trainer.broadcast(value)
+
+    def gather(self, value):
+        return [self.share(value)]
+
+    def rebalance(self, samples):
+        return Unmoved(samples)
+
+
 @dataclass
-class FakeTrainingEngine:
-    """One rank of an engine whose log-probs are the negated ids, less what `offsets` says.
+class FakeTrainerRank:
+    """One rank of a trainer whose log-probs are the negated ids, less what `offsets` says.
 
     Its weights are one number, which it saves and loads.
     """
@@ -155,8 +181,12 @@ class FakeTrainingEngine:
     board: list[Any] = field(default_factory=lambda: [None])
 
     @cached_property
-    def replica(self) -> WholeBatch:
-        return WholeBatch(self)
+    def replica(self) -> FakeWholeBatch:
+        return self.whole_batch
+
+    @property
+    def whole_batch(self) -> FakeWholeBatch:
+        return FakeWholeBatch(self)
 
     @property
     def is_writer(self) -> bool:

@@ -7,16 +7,16 @@ from megadistill.trainer.draws import Draws
 from megadistill.trainer.scoring import RolloutScorer
 
 
-def connected(draws: Draws, engine, replica, engines, config, cursors):
+def connected(draws: Draws, trainer, replica, engines, config, cursors):
     """Return the collector, the sampler and the fetcher of one rank, by their names in the parts."""
     sampler = None
-    if engine.is_writer:
+    if trainer.is_writer:
         if config.rollout.placement == "colocated":
             engines.sleep()
         settings = {"seed": config.seed, "num_steps": config.steps}
         sampler = Sampler(engines, config.rollout, draws.sampled_branches, **settings)
     views = TeacherViews()
-    scorer = RolloutScorer(algorithm=draws.algorithm, engine=engine, replica=replica, views=views)
+    scorer = RolloutScorer(algorithm=draws.algorithm, trainer=trainer, replica=replica, views=views)
     links = {"sampler": sampler, "fetcher": engines.fetcher}
     collector = OnPolicyCollector(draws, scorer, cursors, config.batch.responses, **links)
     return {"collector": collector, **links}

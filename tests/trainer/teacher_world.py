@@ -188,15 +188,17 @@ def train_here(monkeypatch, student, tree):
     pool = ScriptedEngine(student)
     monkeypatch.setattr(setup.EnginePool, "connect", lambda *_: pool)
     monkeypatch.setattr(Fetcher, "connect", lambda *_: pool.fetcher)
-    engines = []
-    build = setup.Engine
+    trainers = []
+    build = setup.MegatronTrainer
     with monkeypatch.context() as patch, _served(config, run):
-        patch.setattr(setup, "Engine", lambda config: engines.append(build(config)) or engines[0])
+        patch.setattr(
+            setup, "MegatronTrainer", lambda config: trainers.append(build(config)) or trainers[0]
+        )
         try:
             parts, state = setup.assemble(run)
         except Exception:
-            for engine in engines:
-                engine.close()
+            for trainer in trainers:
+                trainer.close()
             raise
         with closing(parts):
             train(parts, state)

@@ -20,7 +20,7 @@ from megadistill.trainer.draws import Draws
 from megadistill.trainer.scoring import RolloutScorer
 from megadistill.trainer.timing import timed
 from megadistill.types import Prompt
-from tests.helpers.fake_engines import FakeRolloutEngine, FakeTrainingEngine
+from tests.helpers.fake_engines import FakeRolloutEngine, FakeTrainerRank
 from tests.helpers.tiny import (
     Tree,
     camopd_tree,
@@ -56,7 +56,7 @@ def make_sampler(
 
 def make_collector(
     engines: FakeRolloutEngine | None = None,
-    scorer: FakeTrainingEngine | None = None,
+    scorer: FakeTrainerRank | None = None,
     *,
     tree: Tree | None = None,
     cursors: Mapping[str, int] | None = None,
@@ -66,14 +66,14 @@ def make_collector(
     algorithm = decisions(tree)
     assert isinstance(algorithm, Mopd)
     sampler = sampler or make_sampler(engines or FakeRolloutEngine())
-    scoring = scoring_with(algorithm, scorer or FakeTrainingEngine())
+    scoring = scoring_with(algorithm, scorer or FakeTrainerRank())
     links = {"sampler": sampler, "fetcher": sampler._engines.fetcher}
     return OnPolicyCollector(Draws(algorithm, POOLS), scoring, cursors or {}, responses, **links)
 
 
-def scoring_with(algorithm: Mopd, engine: FakeTrainingEngine) -> RolloutScorer:
+def scoring_with(algorithm: Mopd, trainer: FakeTrainerRank) -> RolloutScorer:
     views = TeacherViews()
-    return RolloutScorer(algorithm=algorithm, engine=engine, replica=engine.replica, views=views)
+    return RolloutScorer(algorithm=algorithm, trainer=trainer, replica=trainer.replica, views=views)
 
 
 def prompt_ids(batch: Batch) -> list[str]:
@@ -110,7 +110,7 @@ def test_a_collector_continues_from_its_cursors() -> None:
 
 
 def test_each_branch_is_scored_by_its_own_teacher() -> None:
-    scorer = FakeTrainingEngine()
+    scorer = FakeTrainerRank()
     collector = make_collector(scorer=scorer)
     for step in (2, 3):
         collector.collect(step)
@@ -118,7 +118,7 @@ def test_each_branch_is_scored_by_its_own_teacher() -> None:
 
 
 def test_student_and_teacher_score_the_same_ids() -> None:
-    scorer = FakeTrainingEngine()
+    scorer = FakeTrainerRank()
     batch = make_collector(scorer=scorer).collect(0)
     (_, student_ids), (_, teacher_ids) = scorer.asked
     assert student_ids == teacher_ids
@@ -129,7 +129,7 @@ def test_student_and_teacher_score_the_same_ids() -> None:
 
 
 def test_gaps_come_from_the_scorer_and_mu_from_the_rollout_engine() -> None:
-    batch = make_collector(scorer=FakeTrainingEngine({"general": 0.25})).collect(0)
+    batch = make_collector(scorer=FakeTrainerRank({"general": 0.25})).collect(0)
     for item in batch.scored:
         assert item.gap_R.tolist() == [0.25] * 3
         assert item.student.logprobs_R.tolist() == (-item.rollout.response_ids_R).tolist()
@@ -141,7 +141,7 @@ def test_a_mixed_batch_gives_each_rollout_the_score_of_its_teacher() -> None:
         **vanilla_mopd(),
         "importance": {"kind": "mis"},  # looks at whole responses, so that the student is asked
     }
-    scorer = FakeTrainingEngine({"general": 0.5, "domain": -0.25})
+    scorer = FakeTrainerRank({"general": 0.5, "domain": -0.25})
     batch = make_collector(scorer=scorer, tree=camopd_tree(algorithm=algorithm)).collect(0)
     assert batch.branch == "general+domain"
     found = {item.branch: float(item.gap_R[0]) for item in batch.scored}
@@ -296,7 +296,7 @@ def test_weight_sync_waits_for_in_flight_rollouts() -> None:
 class LateEngine(FakeRolloutEngine):
     """Finishes its prompts from the last to the first, which waits until the others are scored."""
 
-    def __init__(self, scorer: FakeTrainingEngine) -> None:
+    def __init__(self, scorer: FakeTrainerRank) -> None:
         super().__init__()
         self.scorer = scorer
 
@@ -312,12 +312,12 @@ class LateEngine(FakeRolloutEngine):
 
 
 def test_finished_rollouts_are_scored_while_the_rest_are_sampled() -> None:
-    scorer = FakeTrainingEngine({"general": 0.25})
+    scorer = FakeTrainerRank({"general": 0.25})
     tokens = sum(len(prompt.token_ids) + 3 for prompt in POOLS["general"].draw(0, 4)[1:])
     sampler = make_sampler(LateEngine(scorer), part_tokens=tokens)
     batch = make_collector(sampler=sampler, scorer=scorer).collect(0)
     assert [len(spans) for _, spans in scorer.asked] == [3, 3, 1, 1]
-    expected = make_collector(scorer=FakeTrainingEngine({"general": 0.25})).collect(0)
+    expected = make_collector(scorer=FakeTrainerRank({"general": 0.25})).collect(0)
     assert prompt_ids(batch) == prompt_ids(expected)
     for one, other in zip(batch.scored, expected.scored, strict=True):
         assert one.gap_R.tolist() == other.gap_R.tolist()
@@ -383,7 +383,7 @@ def test_every_rank_ends_with_the_same_batch() -> None:
     assert isinstance(algorithm, Mopd)
 
     def collect(rank: int) -> list[Batch]:
-        scorer = FakeTrainingEngine({"general": 1.0}, rank=rank, meeting=meeting, board=board)
+        scorer = FakeTrainerRank({"general": 1.0}, rank=rank, meeting=meeting, board=board)
         links = {"sampler": None if rank else make_sampler(engines), "fetcher": engines.fetcher}
         scoring = scoring_with(algorithm, scorer)
         collector = OnPolicyCollector(Draws(algorithm, POOLS), scoring, {}, 1, **links)
@@ -421,7 +421,7 @@ def family(**settings: Any) -> Tree:
 
 
 def test_a_teacher_shared_by_two_branches_runs_once() -> None:
-    scorer = FakeTrainingEngine({"domain": 0.25})
+    scorer = FakeTrainerRank({"domain": 0.25})
     batch = make_collector(scorer=scorer, tree=family()).collect(0)
     assert batch.branch == "general+medical+nursing"
     assert [(model, len(spans)) for model, spans in scorer.asked] == [
@@ -437,7 +437,7 @@ def test_student_scoring_is_skipped_when_the_training_pass_suffices() -> None:
     tree = family()
     for branch in tree["algorithm"]["branches"].values():
         del branch["mass"]
-    scorer = FakeTrainingEngine()
+    scorer = FakeTrainerRank()
     batch = make_collector(scorer=scorer, tree=tree).collect(0)
     assert [model for model, _ in scorer.asked] == ["general", "domain"]
     for item, sample in zip(batch.scored, batch.selection.samples, strict=True):
@@ -448,7 +448,7 @@ def test_student_scoring_is_skipped_when_the_training_pass_suffices() -> None:
 
 
 def test_a_batch_reports_the_cost_of_loading_its_teacher() -> None:
-    collector = make_collector(scorer=FakeTrainingEngine())
+    collector = make_collector(scorer=FakeTrainerRank())
     collector.prefetch(0)
     first = collector.collect(0).metrics  # general, as the two steps after it
     assert {key for key in first if "general" in key and key.startswith(("time/", "switch/"))} == {
@@ -462,7 +462,7 @@ def test_a_batch_reports_the_cost_of_loading_its_teacher() -> None:
 
 
 def test_a_branch_without_prompts_at_a_step_costs_nothing() -> None:
-    scorer = FakeTrainingEngine()
+    scorer = FakeTrainerRank()
     cycle = {"kind": "cycle", "order": ["general", "medical", "nursing"]}
     collector = make_collector(scorer=scorer, tree=family(schedule=cycle))
     for step in range(3):
@@ -484,7 +484,7 @@ def test_responses_to_one_prompt_are_adjacent_and_have_distinct_seeds() -> None:
 
 def test_a_reference_is_scored_and_enters_the_advantage() -> None:
     """G-OPD: lambda times what the teacher has over the reference, less what the student has."""
-    scorer = FakeTrainingEngine({"general": 0.5, "domain": 0.25})
+    scorer = FakeTrainerRank({"general": 0.5, "domain": 0.25})
     settings = {"advantage": {"reference": "domain", "scale": 2.0}}
     batch = make_collector(scorer=scorer, tree=family(**settings)).collect(0)
     assert [model for model, _ in scorer.asked][-1] == "domain"
@@ -495,7 +495,7 @@ def test_a_reference_is_scored_and_enters_the_advantage() -> None:
 
 
 def test_a_baseline_asks_for_the_expected_gap() -> None:
-    scorer = FakeTrainingEngine({"general": 0.5}, weights=0.125)
+    scorer = FakeTrainerRank({"general": 0.5}, weights=0.125)
     batch = make_collector(scorer=scorer, tree=family(advantage={"baseline": True})).collect(0)
     assert batch.scored[0].expected_gap_R is not None
     assert batch.scored[0].expected_gap_R.tolist() == [-0.25] * 3
@@ -523,7 +523,7 @@ def test_teachers_score_the_student_top_k_ids_when_the_loss_uses_them() -> None:
 
 
 def test_full_vocabulary_losses_request_hidden_states() -> None:
-    scorer = FakeTrainingEngine({"general": 0.5})
+    scorer = FakeTrainerRank({"general": 0.5})
     batch = make_collector(scorer=scorer, tree=family(loss={"kind": "jsd"})).collect(0)
     sample = batch.selection.samples[0]
     assert sample.teacher == "general"
@@ -532,9 +532,7 @@ def test_full_vocabulary_losses_request_hidden_states() -> None:
 
 
 def answer_collector(cursors: Mapping[str, int]) -> AnswerCollector:
-    return AnswerCollector(
-        Sft(3), POOLS["medical"], TOKENIZER, cursors, FakeTrainingEngine().replica
-    )
+    return AnswerCollector(Sft(3), POOLS["medical"], TOKENIZER, cursors, FakeTrainerRank().replica)
 
 
 TOKENIZER = make_tokenizer(["a b"])

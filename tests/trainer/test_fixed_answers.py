@@ -268,8 +268,10 @@ def test_loss_gradient_and_logs_match_transformers(name, files, start, tmp_path)
     assert (parts.sampler is None) == (config.rollout is None)
     with closing(parts):
         train(parts, state)
-        engine = parts.engine
-        gradients = export.hf_tensors(engine._student.whole_gradients(), engine._spec, engine.world)
+        trainer = parts.trainer
+        gradients = export.hf_tensors(
+            trainer._student.whole_gradients(), trainer._spec, trainer.world
+        )
         gradients = {key: value.double() for key, value in gradients}
 
     student, teacher = (
@@ -568,7 +570,7 @@ def test_the_kl_on_a_validation_file_matches_transformers(
         monkeypatch.setattr(setup, "MAX_CACHED_TOKENS", 1)
     parts, state = start(config)
     passes = []
-    parts.engine._scorable("base").model.decoder.register_forward_hook(lambda *_: passes.append(1))
+    parts.trainer._scorable("base").model.decoder.register_forward_hook(lambda *_: passes.append(1))
     with closing(parts):
         train(parts, state)
     assert bool(passes) != is_cached

@@ -11,7 +11,7 @@ import torch.distributed as dist
 from megadistill.config import ConfigError
 from megadistill.inference.rollout.pool.connection import EngineError
 from megadistill.launch.runtime.final_errors import CheckError
-from megadistill.models.megatron.engine import Engine
+from megadistill.models.megatron.trainer import MegatronTrainer
 from megadistill.trainer import loop, rehearsal, setup, weight_sync
 from megadistill.trainer import parts as parts_module
 from megadistill.trainer.planning.estimate import teacher_copies
@@ -32,18 +32,18 @@ ANY_LOGPROBS = {"max_mean_log_ratio": 9, "max_masked_fraction": 1}
 
 
 @pytest.fixture(autouse=True)
-def close_engines(monkeypatch):
-    """Disconnect the engine of a setup that has failed."""
-    engines = []
+def close_trainers(monkeypatch):
+    """Disconnect the trainer of a setup that has failed."""
+    trainers = []
 
     def build(config):
-        engines.append(Engine(config))
-        return engines[-1]
+        trainers.append(MegatronTrainer(config))
+        return trainers[-1]
 
-    monkeypatch.setattr(setup, "Engine", build)
+    monkeypatch.setattr(setup, "MegatronTrainer", build)
     yield
-    if engines and dist.is_initialized():
-        engines[-1].close()
+    if trainers and dist.is_initialized():
+        trainers[-1].close()
 
 
 def train(start, config, *, stop=False):
@@ -184,7 +184,7 @@ def test_an_fp8_run_validates_like_a_bf16_run(is_cached, files, start, tmp_path,
         parts, _ = start(config)
         with closing(parts):
             metrics.append(numbers(loop.evaluate(parts, 0)))
-            assert parts.engine.scores_fp8 == (name != "bf16")
+            assert parts.trainer.scores_fp8 == (name != "bf16")
         assert bool(parts.heldout.states) == is_cached
     assert metrics[0] == pytest.approx(metrics[1], rel=1e-3)
 
@@ -207,8 +207,8 @@ def test_colocated_teachers_are_copied_as_often_as_planned(files, start, tmp_pat
         return read(model, *args, **kwargs)
 
     monkeypatch.setattr(parts.replica, "read", recorded_read)
-    monkeypatch.setattr(parts.engine, "prefetch", lambda model: calls.append(("prefetch", model)))
-    monkeypatch.setattr(parts.engine, "make_room", lambda: calls.append(("evict", None)))
+    monkeypatch.setattr(parts.trainer, "prefetch", lambda model: calls.append(("prefetch", model)))
+    monkeypatch.setattr(parts.trainer, "make_room", lambda: calls.append(("evict", None)))
     for module in (parts_module, weight_sync):
         monkeypatch.setattr(module, "shares_gpus", lambda _: True)
     with closing(parts):

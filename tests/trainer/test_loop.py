@@ -23,7 +23,7 @@ from megadistill.config.schema import OptimizerConfig
 from megadistill.data.pools import PromptPool
 from megadistill.evaluate.heldout import Heldout, teacher_texts
 from megadistill.inference.weight_sync.checksum import checksum
-from megadistill.models.megatron.engine import Engine
+from megadistill.models.megatron.trainer import MegatronTrainer
 from megadistill.models.megatron.training import Accepts
 from megadistill.trainer.draws import Draws
 from megadistill.trainer.loop import learning_rate, train
@@ -31,11 +31,11 @@ from megadistill.trainer.parts import TrainerParts
 from megadistill.trainer.pending import restore_pending
 from megadistill.trainer.planning.utilisation import Utilisation
 from megadistill.trainer.rollout_log import open_rollout_log
+from megadistill.trainer.setup import replica_for
 from megadistill.trainer.state import RunState, restore
 from megadistill.trainer.weight_sync import send_student
-from megadistill.trainer.whole_batch import replica_for
 from megadistill.types import FloatArray, Prompt, Rollout, Sample, StepResult, TokenSpan
-from tests.helpers.fake_engines import FakeRolloutEngine, FakeTrainingEngine
+from tests.helpers.fake_engines import FakeRolloutEngine, FakeTrainerRank
 from tests.helpers.tiny import (
     Tree,
     camopd_tree,
@@ -49,12 +49,12 @@ from tests.helpers.tiny import (
 from tests.tiers import in_tiers
 from tests.trainer.collecting import connected
 
-pytestmark = pytest.mark.megatron  # the loop names the real engine's type
+pytestmark = pytest.mark.megatron  # the loop names the real trainer's type
 
 
 @dataclass
-class FakeTrainer(FakeTrainingEngine):
-    """An engine whose single weight follows the token weights that it is trained on."""
+class FakeTrainer(FakeTrainerRank):
+    """A trainer whose single weight follows the token weights that it is trained on."""
 
     rates: list[float] = field(default_factory=list)
     norms: dict[int, float] = field(default_factory=dict)
@@ -195,7 +195,7 @@ def assemble(run: RunDir, trainer: FakeTrainer) -> Stage:
     parts = TrainerParts(
         run=run,
         config=config,
-        engine=cast(Engine, trainer),
+        trainer=cast(MegatronTrainer, trainer),
         algorithm=algorithm,
         **connected(Draws(algorithm, POOLS), trainer, replica, engines, config, state.cursors),
         metrics=metrics,

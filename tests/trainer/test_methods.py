@@ -13,13 +13,12 @@ from megadistill.common.metrics import MetricWriter, read_metrics
 from megadistill.common.rundir import RunDir
 from megadistill.config import RunConfig, load
 from megadistill.config.algorithm import DistillationConfig
-from megadistill.models.megatron.engine import Engine
+from megadistill.models.megatron.trainer import MegatronTrainer
 from megadistill.trainer.draws import Draws
 from megadistill.trainer.loop import train
 from megadistill.trainer.parts import TrainerParts
 from megadistill.trainer.rollout_log import open_rollout_log
 from megadistill.trainer.state import RunState
-from megadistill.trainer.whole_batch import WholeBatch
 from megadistill.types import Rollout
 from tests.helpers.fake_engines import FakeRolloutEngine
 from tests.helpers.tiny import make_tokenizer
@@ -106,25 +105,25 @@ def test_a_shipped_method_trains(method: str, models: Path, tmp_path: Path) -> N
     run = RunDir.of(config)
     run.create(config)
     assert config.rollout is not None
-    engine = Engine(config)
+    trainer = MegatronTrainer(config)
     algorithm = make_algorithm(config, make_tokenizer([]), {})
     assert isinstance(algorithm, Mopd)
     engines = HonestEngine(models / "domain")
     pools = {name: make_pool(name) for name in config.algorithm.pools.values()}
-    replica = WholeBatch(engine)
+    replica = trainer.whole_batch
     parts = TrainerParts(
         run=run,
         config=config,
-        engine=engine,
+        trainer=trainer,
         algorithm=algorithm,
-        **connected(Draws(algorithm, pools), engine, replica, engines, config, {}),
+        **connected(Draws(algorithm, pools), trainer, replica, engines, config, {}),
         metrics=MetricWriter(run.metrics_file, config.log, config.name, 0),
         rollout_log=open_rollout_log(run, replica),
     )
-    before = {name: tensor.clone() for name, tensor in engine.hf_tensors()}
+    before = {name: tensor.clone() for name, tensor in trainer.hf_tensors()}
     with closing(parts):
         train(parts, RunState(models={}))
-        changed = {name for name, tensor in engine.hf_tensors() if not tensor.equal(before[name])}
+        changed = {name for name, tensor in trainer.hf_tensors() if not tensor.equal(before[name])}
     assert "model.layers.0.mlp.down_proj.weight" in changed
     rows = read_metrics(run.metrics_file)
     assert [row["step"] for row in rows] == [0, 1, 2]

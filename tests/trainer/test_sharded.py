@@ -16,8 +16,8 @@ from megadistill.data.pools import PromptPool
 from megadistill.data.tokens.teacher_view import TeacherViews
 from megadistill.inference.rollout.pool.fetcher import Fetcher
 from megadistill.trainer.collect import AnswerCollector
-from megadistill.trainer.whole_batch import WholeBatch
 from megadistill.types import StepResult
+from tests.helpers.fake_engines import FakeWholeBatch
 from tests.helpers.replicas import on_replicas, start_replicas
 from tests.helpers.tiny import float32, make_prompt, make_tokenizer
 from tests.trainer.test_loop import (
@@ -32,15 +32,14 @@ from tests.trainer.test_loop import (
     numbers,
 )
 
-pytestmark = pytest.mark.megatron  # The loop imports the real engine's type.
+pytestmark = pytest.mark.megatron  # The loop imports the real trainer's type.
 
 
-class FakeReplica(WholeBatch):
+class FakeReplica(FakeWholeBatch):
     """Works on its own samples, with the real assignment and rebalancing."""
 
     def __init__(self, trainer, peers):
         super().__init__(trainer)
-        self.trainer = trainer
         self.peers = peers
         self.index = peers.index
         self.count = peers.count

@@ -1,4 +1,4 @@
-"""Saving and restoring a run with a fake engine, on one rank and on two."""
+"""Saving and restoring a run with a fake trainer, on one rank and on two."""
 
 import json
 import logging
@@ -12,7 +12,7 @@ import pytest
 from megadistill.common.rundir import WHOLE, RunDir, is_whole
 from megadistill.config import RunConfig
 from megadistill.trainer.state import RunState, fingerprint, restore, save
-from tests.helpers.fake_engines import FakeTrainingEngine
+from tests.helpers.fake_engines import FakeTrainerRank
 from tests.helpers.tiny import camopd_tree, make_config
 
 
@@ -37,19 +37,19 @@ def run(tmp_path: Path, config: RunConfig) -> RunDir:
 
 def train_to(run: RunDir, config: RunConfig, steps: int, keep: int = 9) -> RunState:
     """Pretend to train: weights equal the step; a checkpoint after each."""
-    engine = FakeTrainingEngine()
-    state = restore(run, engine, config)
+    trainer = FakeTrainerRank()
+    state = restore(run, trainer, config)
     for step in range(state.step, steps):
-        engine.weights = step + 1
+        trainer.weights = step + 1
         state = state.after(step, {"general": 4 * (step + 1)}, {})
-        save(run, engine, state, keep)
+        save(run, trainer, state, keep)
     return state
 
 
 def test_a_new_run_starts_at_step_zero_and_fingerprints_its_models(
     run: RunDir, config: RunConfig
 ) -> None:
-    state = restore(run, FakeTrainingEngine(), config)
+    state = restore(run, FakeTrainerRank(), config)
     assert (state.step, dict(state.cursors)) == (0, {})
     assert set(state.models) == {"student", "teachers.general", "teachers.domain"}
     assert state.models["student"] == state.models["teachers.domain"]
@@ -58,9 +58,9 @@ def test_a_new_run_starts_at_step_zero_and_fingerprints_its_models(
 
 def test_a_saved_state_is_restored_with_the_weights(run: RunDir, config: RunConfig) -> None:
     saved = train_to(run, config, steps=3)
-    engine = FakeTrainingEngine()
-    assert restore(run, engine, config) == saved
-    assert engine.weights == 3
+    trainer = FakeTrainerRank()
+    assert restore(run, trainer, config) == saved
+    assert trainer.weights == 3
     assert saved.cursors == {"general": 12}
 
 
@@ -69,10 +69,10 @@ def test_an_incomplete_checkpoint_falls_back_to_the_previous_one(
 ) -> None:
     train_to(run, config, steps=3)
     (run.checkpoint(3) / "rank-0.txt").unlink()
-    engine = FakeTrainingEngine()
+    trainer = FakeTrainerRank()
     with caplog.at_level(logging.WARNING):
-        state = restore(run, engine, config)
-    assert (state.step, engine.weights) == (2, 2)
+        state = restore(run, trainer, config)
+    assert (state.step, trainer.weights) == (2, 2)
     assert re.search(r"step-000003 .*damaged", caplog.text)
 
 
@@ -81,7 +81,7 @@ def test_several_incomplete_checkpoints_are_skipped(run: RunDir, config: RunConf
     for step in (2, 3, 4):
         (run.checkpoint(step) / "extra.json").write_text("{")
     (run.checkpoint(3) / WHOLE).write_bytes(b"\xff")
-    assert restore(run, FakeTrainingEngine(), config).step == 1
+    assert restore(run, FakeTrainerRank(), config).step == 1
 
 
 def test_a_corrupt_checkpoint_with_the_right_file_sizes_is_skipped(
@@ -91,7 +91,7 @@ def test_a_corrupt_checkpoint_with_the_right_file_sizes_is_skipped(
     train_to(run, config, steps=3)
     (run.checkpoint(3) / "rank-0.txt").write_text("\0")
     assert is_whole(run.checkpoint(3))
-    assert restore(run, FakeTrainingEngine(), config).step == 2
+    assert restore(run, FakeTrainerRank(), config).step == 2
     assert re.search(r"step-000003 .*: rank-0\.txt", caplog.text)
 
 
@@ -101,7 +101,7 @@ def test_a_new_checkpoint_replaces_corrupt_ones(run: RunDir, config: RunConfig) 
     for step in (2, 3):
         (run.checkpoint(step) / "rank-0.txt").write_text("\0")
     train_to(run, config, steps=2, keep=1)
-    assert restore(run, FakeTrainingEngine(), config).step == 2
+    assert restore(run, FakeTrainerRank(), config).step == 2
     assert run.checkpoints() == [run.checkpoint(2)]
 
 
@@ -111,7 +111,7 @@ def test_a_run_killed_during_its_first_save_restarts_from_step_zero(
     train_to(run, config, steps=1)
     run.write_progress({"step": 1})  # logged before the checkpoint that a kill left unfinished
     (run.checkpoint(1) / WHOLE).unlink()
-    assert restore(run, FakeTrainingEngine(), config).step == 0
+    assert restore(run, FakeTrainerRank(), config).step == 0
 
 
 @pytest.mark.parametrize("damage", ["content", "mark"])
@@ -123,23 +123,23 @@ def test_a_run_with_only_corrupt_checkpoints_requires_start_over(
     for directory in run.checkpoints():
         (directory / (WHOLE if damage == "mark" else "rank-0.txt")).unlink()
     with pytest.raises(ValueError, match=r"checkpoint\.start_over=true") as caught:
-        restore(run, FakeTrainingEngine(), config)
+        restore(run, FakeTrainerRank(), config)
     assert re.search(r"step-000002 .*: not finished", str(caught.value))
     assert re.search(r"step-000003 .*: not finished", str(caught.value))
     text = run.config_file.read_text()
     run.config_file.write_text(text.replace("start_over: false", "start_over: true"))
-    assert restore(run, FakeTrainingEngine(), config).step == 0
+    assert restore(run, FakeTrainerRank(), config).step == 0
 
 
 def test_a_save_that_fails_leaves_the_last_checkpoint(run: RunDir, config: RunConfig) -> None:
-    class FullDisk(FakeTrainingEngine):
+    class FullDisk(FakeTrainerRank):
         def save(self, *_: Any) -> None:
             raise OSError("no space left")
 
     state = train_to(run, config, steps=2)
     with pytest.raises(OSError, match="no space left"):
         save(run, FullDisk(), state.after(2, {}, {}), keep=1)
-    assert restore(run, FakeTrainingEngine(), config).step == 2
+    assert restore(run, FakeTrainerRank(), config).step == 2
 
 
 def test_only_the_newest_checkpoints_are_kept(run: RunDir, config: RunConfig) -> None:
@@ -157,7 +157,7 @@ def test_a_changed_model_is_rejected_with_its_config_keys(
     train_to(run, config, steps=2)
     (tmp_path / model / "model.safetensors").write_bytes(b"other weights")
     with pytest.raises(ValueError, match=f"^{keys}: .*changed"):
-        restore(run, FakeTrainingEngine(), config)
+        restore(run, FakeTrainerRank(), config)
 
 
 def test_fingerprints_notice_content_size_and_name(tmp_path: Path) -> None:
@@ -210,7 +210,7 @@ def test_a_checkpoint_is_complete_only_after_both_ranks_have_written(
     """Rank 1 holds its part back until it has seen what rank 0 calls whole meanwhile."""
     seen: list[bool] = []
 
-    class Slow(FakeTrainingEngine):
+    class Slow(FakeTrainerRank):
         def save(self, directory: Path, *rest: Any) -> None:
             assert directory.is_dir()
             seen.append(is_whole(directory))
@@ -220,14 +220,14 @@ def test_a_checkpoint_is_complete_only_after_both_ranks_have_written(
     slow = Slow(**vars(second))
     ranks = [first, slow]
     state = RunState(step=5, models={})
-    on_both(ranks, lambda engine: save(run, engine, state, 2))
+    on_both(ranks, lambda trainer: save(run, trainer, state, 2))
     assert seen == [False]
     assert is_whole(run.checkpoint(5))
     loaded = two_ranks(0, 0)
     with pytest.raises(ValueError, match=r"files.*changed"):
-        restore(run, FakeTrainingEngine(), config)  # this state names no models
-    on_both(loaded, lambda engine: engine.load(run.checkpoint(5)))
-    assert [engine.weights for engine in loaded] == [7, 8]
+        restore(run, FakeTrainerRank(), config)  # this state names no models
+    on_both(loaded, lambda trainer: trainer.load(run.checkpoint(5)))
+    assert [trainer.weights for trainer in loaded] == [7, 8]
 
 
 def test_two_ranks_restore_the_checkpoint_that_rank_zero_names(
@@ -236,37 +236,37 @@ def test_two_ranks_restore_the_checkpoint_that_rank_zero_names(
     ranks = two_ranks(1, 2)
     states: dict[int, RunState] = {}
 
-    def save_and_restore(engine: FakeTrainingEngine) -> None:
-        state = restore(run, engine, config)
-        save(run, engine, state.after(0, {}, {}), 2)
-        states[engine.rank] = restore(run, engine, config)
+    def save_and_restore(trainer: FakeTrainerRank) -> None:
+        state = restore(run, trainer, config)
+        save(run, trainer, state.after(0, {}, {}), 2)
+        states[trainer.rank] = restore(run, trainer, config)
 
     on_both(ranks, save_and_restore)
     assert states[0] == states[1]
     assert states[0].step == 1
 
 
-def two_ranks(*weights: int) -> list[FakeTrainingEngine]:
+def two_ranks(*weights: int) -> list[FakeTrainerRank]:
     """Two ranks that meet."""
     meeting, board = threading.Barrier(2), [None]
     return [
-        FakeTrainingEngine(weights=value, rank=rank, meeting=meeting, board=board)
+        FakeTrainerRank(weights=value, rank=rank, meeting=meeting, board=board)
         for rank, value in enumerate(weights)
     ]
 
 
-def on_both(ranks: list[FakeTrainingEngine], work: Any) -> None:
+def on_both(ranks: list[FakeTrainerRank], work: Any) -> None:
     """Run `work` on both ranks at once; what goes wrong on either is raised."""
     errors: list[BaseException] = []
 
-    def guarded(engine: FakeTrainingEngine) -> None:
+    def guarded(trainer: FakeTrainerRank) -> None:
         try:
-            work(engine)
+            work(trainer)
         except BaseException as error:  # noqa: BLE001 - handed to the main thread
             errors.append(error)
-            engine.meeting.abort()
+            trainer.meeting.abort()
 
-    threads = [threading.Thread(target=guarded, args=(engine,)) for engine in ranks]
+    threads = [threading.Thread(target=guarded, args=(trainer,)) for trainer in ranks]
     for thread in threads:
         thread.start()
     for thread in threads:

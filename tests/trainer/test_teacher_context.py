@@ -28,7 +28,7 @@ from megadistill.trainer.pools import read_pools
 from megadistill.trainer.setup import texts_key
 from megadistill.trainer.template_check import check_templates
 from tests.helpers.chat_templates import chat_tokenizer
-from tests.helpers.fake_engines import FakeTrainingEngine
+from tests.helpers.fake_engines import FakeTrainerRank
 from tests.helpers.tiny import camopd_tree, make_config
 from tests.trainer import teacher_world
 from tests.trainer.teacher_world import run_tree, save, train_here
@@ -501,7 +501,7 @@ def test_heldout_texts_use_the_context_of_the_matching_branch(tree_with, tmp_pat
         return [respond(prompt, [70]) for prompt in prompts]
 
     file = tmp_path / "texts.json"
-    texts = teacher_texts(config.evaluate.heldout, pools, file, sample, FakeTrainingEngine(), views)
+    texts = teacher_texts(config.evaluate.heldout, pools, file, sample, FakeTrainerRank(), views)
     for span, (_, messages) in zip(texts["kl"], COLUMNS.values(), strict=True):
         assert span.token_ids_N.tolist() == [*rendered(CHAT[:-1]), 70]
         assert (span.for_teacher or span).token_ids_N.tolist() == [*rendered(messages), 70]

@@ -14,15 +14,14 @@ from megadistill.data.pools import PromptPool
 from megadistill.data.tokens.teacher_view import TeacherViews
 from megadistill.evaluate.heldout import Heldout, teacher_texts
 from megadistill.inference.rollout.store import read_rollouts, write_rollouts
-from megadistill.models.megatron.engine import Engine
+from megadistill.models.megatron.trainer import MegatronTrainer
 from megadistill.trainer import gradients
 from megadistill.trainer.scoring import RolloutScorer
 from megadistill.trainer.setup import texts_key
 from megadistill.trainer.template_check import check_templates
-from megadistill.trainer.whole_batch import WholeBatch
 from megadistill.types import ChatOptions, Prompt
 from tests.helpers.chat_templates import chat_tokenizer, make_chat_tokenizer
-from tests.helpers.fake_engines import FakeTrainingEngine
+from tests.helpers.fake_engines import FakeTrainerRank
 from tests.helpers.tiny import camopd_tree, make_config, make_rollout
 
 STUDENT = chat_tokenizer("qwen3")
@@ -261,20 +260,20 @@ def test_a_teacher_scores_as_transformers_does_in_its_own_template(models, tmp_p
         ]
         return [replace(r, prompt=p) for r, p in zip(sampled, prompts, strict=False)]
 
-    engine = Engine(config, trains=False)
+    trainer = MegatronTrainer(config, trains=False)
     try:
         mopd = make_algorithm(config, STUDENT, {})
         scorer = RolloutScorer(
-            algorithm=mopd, engine=engine, replica=WholeBatch(engine), views=views
+            algorithm=mopd, trainer=trainer, replica=trainer.whole_batch, views=views
         )
         scored = list(scorer.score_shared({"first": rollouts, "second": rollouts}).values())
         conflicts = gradients._conflicts(scorer.replica, mopd, scored, views, scorer.teachers)
         for sampler in (sample, None):  # The second time, the texts come from the file.
             arguments = config.evaluate.heldout, make_pools(), tmp_path / "texts.json", sampler
-            texts = teacher_texts(*arguments, engine, views)
-        heldout = Heldout(texts=texts, teachers={"kl": "general"}).measure(engine)
+            texts = teacher_texts(*arguments, trainer, views)
+        heldout = Heldout(texts=texts, teachers={"kl": "general"}).measure(trainer)
     finally:
-        engine.close()
+        trainer.close()
 
     student, teacher = (LlamaForCausalLM.from_pretrained(models / n) for n in ("student", "system"))
     forward_kls, gaps = [], []
@@ -294,13 +293,15 @@ def test_a_teacher_scores_as_transformers_does_in_its_own_template(models, tmp_p
 
 
 def read_by(config, rollout):
-    """Score a rollout with a fake engine, and return the tokens that each model was given."""
-    engine = FakeTrainingEngine()
+    """Score a rollout with a fake trainer, and return the tokens that each model was given."""
+    trainer = FakeTrainerRank()
     algorithm = make_algorithm(config, STUDENT, {})
     views = TeacherViews.of(config)
-    scorer = RolloutScorer(algorithm=algorithm, engine=engine, replica=engine.replica, views=views)
+    scorer = RolloutScorer(
+        algorithm=algorithm, trainer=trainer, replica=trainer.replica, views=views
+    )
     scorer.score_shared({branch: [rollout] for branch in algorithm.branches})
-    return {model: ids for model, (ids,) in engine.asked}
+    return {model: ids for model, (ids,) in trainer.asked}
 
 
 def test_a_reference_model_reads_its_own_template(models):

@@ -25,7 +25,7 @@ from transformers.utils import logging
 from megadistill.commands.verify.hugging_face import read_model, scored, token_logprobs
 from megadistill.commands.verify.parity import nll, random_samples, run_config
 from megadistill.config.schema import BatchConfig
-from megadistill.models.megatron.engine import Engine
+from megadistill.models.megatron.trainer import MegatronTrainer
 
 LENGTHS = (380, 70, 200, 150, 230)
 SHAPE: dict[str, Any] = {
@@ -69,7 +69,7 @@ def make_pass(system: str, directory: Path, precision: str) -> Callable[[], obje
         config = run_config(
             directory, {"threads": 1}, precision=precision, teachers={}, batch=batch
         )
-        replica = Engine(config, trains=False).replica
+        replica = MegatronTrainer(config, trains=False).replica
         return lambda: replica.compute_gradient(samples, nll)
     model = read_model(directory, torch.float32 if precision == "fp32" else torch.bfloat16)
     model.config.use_cache = False  # type: ignore[union-attr]

@@ -42,7 +42,7 @@ from megadistill.inference.rollout.protocol import Order, Ticket, loaded
 from megadistill.inference.rollout.sampler import Sampler
 from megadistill.inference.weight_sync.broadcast import Sent
 from megadistill.inference.weight_sync.checksum import checksum
-from megadistill.models.megatron.engine import Engine
+from megadistill.models.megatron.trainer import MegatronTrainer
 from megadistill.trainer import loop
 from megadistill.trainer.collect import OnPolicyCollector
 from megadistill.trainer.deadline import Plan
@@ -56,7 +56,7 @@ from megadistill.types import Prompt, Rollout
 from tools.bench.scale import cases
 from tools.bench.scale.cases import MODEL_VOCABULARY, POOL, Case
 from tools.bench.scale.meters import resident_mib
-from tools.bench.unigram import UnigramEngine
+from tools.bench.unigram import UnigramTrainer
 
 CASE = Case(loss="sampled", mean_tokens=4, prompt_tokens=4, hidden_size=16, model="tiny")
 BASELINE_STEP = 100
@@ -216,8 +216,12 @@ def _parts(folder: Path, num_steps: int, *, on_megatron: bool) -> TrainerParts:
     assert config.rollout is not None
     run = RunDir.of(config)
     run.create(config)
-    engine = Engine(config) if on_megatron else cast(Engine, UnigramEngine(MODEL_VOCABULARY))
-    replica = engine.replica
+    trainer = (
+        MegatronTrainer(config)
+        if on_megatron
+        else cast(MegatronTrainer, UnigramTrainer(MODEL_VOCABULARY))
+    )
+    replica = trainer.replica
     algorithm = Mopd.of(config, {})
     prompts = PromptTable.open(POOL, folder / "prompts.arrow")
     pools = {POOL: PromptPool(name=POOL, train=prompts, heldout=[], num_dropped=0, seed=0)}
@@ -226,20 +230,20 @@ def _parts(folder: Path, num_steps: int, *, on_megatron: bool) -> TrainerParts:
     draws = Draws(algorithm, pools)
     sampler = Sampler(engines, config.rollout, draws.sampled_branches, seed=0, num_steps=num_steps)
     scorer = RolloutScorer(
-        algorithm=algorithm, engine=engine, replica=replica, views=TeacherViews()
+        algorithm=algorithm, trainer=trainer, replica=replica, views=TeacherViews()
     )
     texts = [_respond(prompts[index], index, 0).span for index in range(2)]
     return TrainerParts(
         run=run,
         config=config,
-        engine=engine,
+        trainer=trainer,
         algorithm=algorithm,
         collector=OnPolicyCollector(draws, scorer, {}, 1, sampler=sampler, fetcher=fetcher),
         sampler=sampler,
         fetcher=fetcher,
         heldout=Heldout(texts={POOL: texts}, teachers={POOL: "teacher"}),
         metrics=MetricWriter(run.metrics_file, config.log, config.name, 0),
-        utilisation=Utilisation(config, engine.size, gpu=False),
+        utilisation=Utilisation(config, trainer.size, gpu=False),
         rollout_log=open_rollout_log(run, replica),
     )
 

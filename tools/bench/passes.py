@@ -18,8 +18,8 @@ from megadistill.algorithms import Mopd, make_algorithm
 from megadistill.config import RunConfig, load
 from megadistill.data.tokens.teacher_view import TeacherViews
 from megadistill.data.tokens.tokenizer import load_tokenizer
-from megadistill.models.megatron.engine import Engine
 from megadistill.models.megatron.replica import STUDENT
+from megadistill.models.megatron.trainer import MegatronTrainer
 from megadistill.trainer.scoring import RolloutScorer
 from megadistill.types import Prompt, Rollout
 
@@ -44,7 +44,9 @@ LONG_PREFIX = 512
 """The length of a long system prompt, which is put before the first eight prompts."""
 
 
-def responses(engine: Engine, tokenizer: PreTrainedTokenizerBase, count: int) -> list[Rollout]:
+def responses(
+    trainer: MegatronTrainer, tokenizer: PreTrainedTokenizerBase, count: int
+) -> list[Rollout]:
     """Make rollouts from excerpts of the sample texts."""
     made = []
     for index in range(count):
@@ -59,17 +61,20 @@ def responses(engine: Engine, tokenizer: PreTrainedTokenizerBase, count: int) ->
                 finish_reason="length",
             )
         )
-    return as_sampled(engine, made)
+    return as_sampled(trainer, made)
 
 
-def as_sampled(engine: Engine, made: Sequence[Rollout]) -> list[Rollout]:
+def as_sampled(trainer: MegatronTrainer, made: Sequence[Rollout]) -> list[Rollout]:
     """Give the rollouts the log-probabilities that an engine with the student's weights would."""
-    scores = engine.score(STUDENT, [one.span for one in made])
+    scores = trainer.whole_batch.score(STUDENT, [one.span for one in made])
     return [replace(one, logprobs_R=own_R) for one, own_R in zip(made, scores, strict=True)]
 
 
 def measure(
-    engine: Engine, tokenizer: PreTrainedTokenizerBase, rollouts: Sequence[Rollout], mode: str
+    trainer: MegatronTrainer,
+    tokenizer: PreTrainedTokenizerBase,
+    rollouts: Sequence[Rollout],
+    mode: str,
 ) -> tuple[float, float, float]:
     """Return the CPU time of scoring and of training, and the loss, which no mode may change."""
     name, selection, scores = MODES[mode]
@@ -78,7 +83,7 @@ def measure(
     assert isinstance(algorithm, Mopd)
     algorithm.scores_student = scores
     scorer = RolloutScorer(
-        algorithm=algorithm, engine=engine, replica=engine.replica, views=TeacherViews()
+        algorithm=algorithm, trainer=trainer, replica=trainer.replica, views=TeacherViews()
     )
     parts = {"general": rollouts}
     if name == "mopd/medical":
@@ -88,7 +93,7 @@ def measure(
     scored = list(scorer.score_shared(parts).values())
     middle = time.process_time()
     samples = algorithm.select(scored).samples
-    result = engine.step(samples, algorithm.loss(lambda loss: {}), learning_rate=1e-9)
+    result = trainer.whole_batch.step(samples, algorithm.loss(lambda loss: {}), learning_rate=1e-9)
     return middle - begun, time.process_time() - middle, result.loss
 
 
@@ -103,7 +108,7 @@ def begin_alike(rollouts: Sequence[Rollout], count: int, num_tokens: int) -> lis
 
 
 def compare_prefixes(
-    engine: Engine, tokenizer: PreTrainedTokenizerBase, rollouts: Sequence[Rollout]
+    trainer: MegatronTrainer, tokenizer: PreTrainedTokenizerBase, rollouts: Sequence[Rollout]
 ) -> Iterator[tuple[str, tuple[float, float, float]]]:
     """Time vanilla MOPD without and with shared prefixes."""
     batches = {name: begin_alike(rollouts, *alike) for name, alike in SHARING.items()}
@@ -113,11 +118,11 @@ def compare_prefixes(
         for own in rollouts[:8]
     ]
     for name, made in batches.items():
-        own = as_sampled(engine, made)
+        own = as_sampled(trainer, made)
         for shares in (False, True):
-            batch = engine.config.batch.model_copy(update={"share_prefixes": shares})
-            engine.config = engine.config.model_copy(update={"batch": batch})
-            yield f"{name}, shared: {shares}", measure(engine, tokenizer, own, "MOPD, one pass")
+            batch = trainer.config.batch.model_copy(update={"share_prefixes": shares})
+            trainer.config = trainer.config.model_copy(update={"batch": batch})
+            yield f"{name}, shared: {shares}", measure(trainer, tokenizer, own, "MOPD, one pass")
 
 
 def main() -> None:
@@ -127,19 +132,19 @@ def main() -> None:
     parser.add_argument("overrides", nargs="*", help="such as batch.micro_batch_tokens=1024")
     options = parser.parse_args()
     config = load(RunConfig, CONFIGS / "mopd" / "medical.yaml", (*SMALL, *options.overrides))
-    engine = Engine(config)
+    trainer = MegatronTrainer(config)
     tokenizer = load_tokenizer(config.student.path)
-    rollouts = responses(engine, tokenizer, config.batch.size)
+    rollouts = responses(trainer, tokenizer, config.batch.size)
     print(
         "| round | step | score s | train s | both s | loss |\n| --- | --- | --- | --- | --- | --- |"
     )
     for number in range(STEPS + 1):
-        modes = ((mode, measure(engine, tokenizer, rollouts, mode)) for mode in MODES)
-        prefixes = compare_prefixes(engine, tokenizer, rollouts)
+        modes = ((mode, measure(trainer, tokenizer, rollouts, mode)) for mode in MODES)
+        prefixes = compare_prefixes(trainer, tokenizer, rollouts)
         for mode, (score, train, loss) in prefixes if options.comparison == "prefixes" else modes:
             numbers = f"{score:.2f} | {train:.2f} | {score + train:.2f} | {loss:.6f}"
             print(f"| {number} | {mode} | {numbers} |", flush=True)
-    engine.close()
+    trainer.close()
 
 
 if __name__ == "__main__":

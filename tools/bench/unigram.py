@@ -1,15 +1,15 @@
-"""A training engine for the smallest language model, which has one logit per token."""
+"""A trainer for the smallest language model, which has one logit per token."""
 
 import json
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
-from typing import Any, cast
+from typing import Any
 
 import numpy as np
 import torch
 
+from megadistill.data.batching.balance import Unmoved
 from megadistill.models.megatron.training import Accepts
-from megadistill.trainer.whole_batch import WholeBatch
 from megadistill.types import (
     FloatArray,
     Sample,
@@ -17,20 +17,20 @@ from megadistill.types import (
     Switch,
     TokenScores,
     TokenSpan,
-    TrainingEngine,
     Value,
 )
 
 
-class UnigramEngine:
+class UnigramTrainer:
     """One rank that trains a unigram student by policy gradient, with almost no computation."""
 
-    size = 1
-    is_writer = True
+    index = 0
+    size = count = 1
+    is_writer = is_leader = True
     scores_fp8 = False
 
     def __init__(self, vocabulary: int) -> None:
-        self.replica = WholeBatch(cast(TrainingEngine, self))
+        self.replica = self.whole_batch = self
         random = np.random.default_rng(0)
         self._logits = {name: random.normal(0, 0.1, vocabulary) for name in ("student", "teacher")}
 
@@ -93,6 +93,20 @@ class UnigramEngine:
 
     def broadcast(self, value: Value) -> Value:
         return value
+
+    share = broadcast
+
+    def gather(self, value: Value) -> list[Value]:
+        return [value]
+
+    def assign(self, lengths: Sequence[int], *_: Any) -> list[list[int]]:
+        return [list(range(len(lengths)))]
+
+    def rebalance(self, samples: Sequence[Sample]) -> Unmoved:
+        return Unmoved(samples)
+
+    def measure(self, *_: Any) -> dict[str, float]:
+        return {}
 
     def switches(self) -> list[Switch]:
         return []

@@ -30,8 +30,8 @@ from megadistill.launch.foreign_launchers import without_launcher
 from megadistill.launch.runtime.node_context import LOCALHOST, free_port
 from megadistill.launch.runtime.roles import visible_gpus
 from megadistill.models.convert.families import read_spec
-from megadistill.models.megatron.engine import Engine
 from megadistill.models.megatron.replica import STUDENT
+from megadistill.models.megatron.trainer import MegatronTrainer
 from megadistill.types import Prompt
 
 ENGINE = (sys.executable, "-m", "megadistill.inference.rollout.vllm_server")
@@ -179,7 +179,7 @@ def compare(run: RunDir, placement: EngineGpus) -> Iterator[Finding]:
     # Even a single-rank trainer needs a store, through which the engine's workers connect to it.
     os.environ.update(RANK="0", LOCAL_RANK="0", WORLD_SIZE="1")
     os.environ.update(MASTER_ADDR=LOCALHOST, MASTER_PORT=str(free_port()))
-    with closing(Engine(config)) as trainer:
+    with closing(MegatronTrainer(config)) as trainer:
         pool = EnginePool.connect(run, config.rollout)
         yield figure("engine and trainer startup", time.monotonic() - start, " s")
         limit = tolerance(config)
@@ -198,7 +198,7 @@ Way = Callable[[int], int]
 
 
 def weight_sync_methods(
-    trainer: Engine, pool: EnginePool, run: RunDir, placement: EngineGpus
+    trainer: MegatronTrainer, pool: EnginePool, run: RunDir, placement: EngineGpus
 ) -> dict[str, Way]:
     """Return the placement's weight sync methods. On the trainer's GPU, streaming uses CUDA IPC."""
 
@@ -217,11 +217,11 @@ def weight_sync_methods(
 
 
 def check_weight_sync(
-    trainer: Engine, pool: EnginePool, ways: Mapping[str, Way], limit: float
+    trainer: MegatronTrainer, pool: EnginePool, ways: Mapping[str, Way], limit: float
 ) -> Iterator[Finding]:
     """Take a training step, sync the weights and compare log-probs, once per sync method."""
     for version, (method, sync) in enumerate(ways.items(), start=1):
-        trainer.step(random_samples([30, 20], NUM_IDS), nll, learning_rate=LARGE_STEP)
+        trainer.whole_batch.step(random_samples([30, 20], NUM_IDS), nll, learning_rate=LARGE_STEP)
         start = time.monotonic()
         rate = sync(version) / 1e9 / (time.monotonic() - start)
         yield figure(f"weight sync via {method}", rate, " GB/s")
@@ -240,19 +240,19 @@ def random_prompts(seed: int) -> Sequence[Prompt]:
     ]
 
 
-def gap(trainer: Engine, pool: EnginePool, version: int) -> float:
+def gap(trainer: MegatronTrainer, pool: EnginePool, version: int) -> float:
     """Compute the mean |log mu - log pi| of sampled tokens (engine vs. trainer), in nats."""
     rollouts = pool.generate(
         random_prompts(version), range(NUM_PROMPTS), expected_version=version, max_tokens=MAX_TOKENS
     )
-    scores = trainer.score(STUDENT, [rollout.span for rollout in rollouts])
+    scores = trainer.whole_batch.score(STUDENT, [rollout.span for rollout in rollouts])
     pairs = zip(rollouts, scores, strict=True)
     differences = [rollout.logprobs_R - logprobs_R for rollout, logprobs_R in pairs]
     return float(np.abs(np.concatenate(differences)).mean())
 
 
 def sleep_and_wake(
-    trainer: Engine, pool: EnginePool, limit: float, version: int = 1
+    trainer: MegatronTrainer, pool: EnginePool, limit: float, version: int = 1
 ) -> Iterator[Finding]:
     """Check that sleeping frees the engine's memory, and that log-probs match after waking."""
     before, total = torch.cuda.mem_get_info()

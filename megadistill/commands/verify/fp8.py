@@ -26,8 +26,8 @@ from megadistill.commands.verify.small_run import QWEN3_0_6B, make_model, make_m
 from megadistill.config import RunConfig
 from megadistill.config.schema import ChecksConfig, ModelConfig, Precision
 from megadistill.launch.findings import Finding
-from megadistill.models.megatron.engine import Engine
 from megadistill.models.megatron.replica import STUDENT
+from megadistill.models.megatron.trainer import MegatronTrainer
 from megadistill.types import FloatArray, Sample
 
 PRECISIONS: Mapping[Device, tuple[Precision, ...]] = {
@@ -103,14 +103,18 @@ def gpu_supports(precision: Precision) -> bool:
 def run_passes(config: RunConfig, samples: Sequence[Sample]) -> Passes:
     """Compute scores and gradients in one precision, without updating the weights."""
     spans = [sample.span for sample in samples]
-    with closing(Engine(config)) as engine:
-        engine.score(STUDENT, spans)  # Warm up, so that compilation and autotuning are not timed.
+    with closing(MegatronTrainer(config)) as trainer:
+        trainer.whole_batch.score(
+            STUDENT, spans
+        )  # Warm up, so that compilation and autotuning are not timed.
         start = time.monotonic()
         student, same, general = (
-            engine.score(name, spans) for name in (STUDENT, "same", "general")
+            trainer.whole_batch.score(name, spans) for name in (STUDENT, "same", "general")
         )
         seconds = time.monotonic() - start
-        gradient = {n: t.float().cpu().numpy() for n, t in engine.gradients(samples, nll)}
+        gradient = {
+            n: t.float().cpu().numpy() for n, t in trainer.whole_batch.gradients(samples, nll)
+        }
     return Passes(
         gaps=[teacher_R - student_R for teacher_R, student_R in zip(general, student, strict=True)],
         equal=float(max(np.abs(a - b).max() for a, b in zip(student, same, strict=True))),

@@ -1,4 +1,4 @@
-"""Reference log-probs and gradients from transformers, to compare our training engine with."""
+"""Reference log-probs and gradients from transformers, to compare our trainer with."""
 
 from collections.abc import Mapping, Sequence
 from pathlib import Path

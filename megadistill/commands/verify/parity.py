@@ -24,8 +24,8 @@ from megadistill.config.schema import (
     RunConfig,
     StudentConfig,
 )
-from megadistill.models.megatron.engine import Engine
 from megadistill.models.megatron.replica import STUDENT
+from megadistill.models.megatron.trainer import MegatronTrainer
 from megadistill.types import FloatArray, MicroBatch, Sample, TokenSpan
 
 Layout = dict[str, Any]
@@ -101,13 +101,13 @@ def nll(
     }
 
 
-def measure_engine(config: RunConfig, samples: Sequence[Sample]) -> ParityValues:
+def measure_trainer(config: RunConfig, samples: Sequence[Sample]) -> ParityValues:
     """Measure a run's student. This is a collective operation; rank 0 gets the gradients."""
-    engine = Engine(config)
-    logprobs = engine.score(STUDENT, [sample.span for sample in samples])
-    loss = engine.measure(samples, nll)["loss"]
-    gradients = {n: t.float().cpu().numpy() for n, t in engine.gradients(samples, nll)}
-    engine.close()
+    trainer = MegatronTrainer(config)
+    logprobs = trainer.whole_batch.score(STUDENT, [sample.span for sample in samples])
+    loss = trainer.whole_batch.measure(samples, nll)["loss"]
+    gradients = {n: t.float().cpu().numpy() for n, t in trainer.whole_batch.gradients(samples, nll)}
+    trainer.close()
     return ParityValues(logprobs=np.concatenate(logprobs), loss=loss, gradients=gradients)
 
 
@@ -118,5 +118,5 @@ def measure_all(
     results = []
     for config, port in configs:
         os.environ["MASTER_PORT"] = str(port)
-        results.append(measure_engine(config, samples))
+        results.append(measure_trainer(config, samples))
     return results

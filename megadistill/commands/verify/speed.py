@@ -14,7 +14,7 @@ from megadistill.inference.rollout.pool.client import EnginePool
 from megadistill.launch.findings import Finding
 from megadistill.models.convert.families import read_spec
 from megadistill.models.convert.model_spec import ModelSpec
-from megadistill.models.megatron.engine import Engine
+from megadistill.models.megatron.trainer import MegatronTrainer
 from megadistill.trainer.planning.estimate import forward_flops
 from megadistill.trainer.planning.hardware import H100
 from megadistill.types import Prompt
@@ -46,11 +46,11 @@ def training_speed(context: StageContext) -> Finding:
     spec = read_spec(directory)
     samples = random_samples(lengths, spec.vocab_size)
     config = run_config(directory, {}, device="cuda", precision="bf16", teachers={})
-    with closing(Engine(config)) as engine:
-        engine.step(samples, nll, learning_rate=0.0)
+    with closing(MegatronTrainer(config)) as trainer:
+        trainer.whole_batch.step(samples, nll, learning_rate=0.0)
         torch.cuda.synchronize()
         start = time.perf_counter()
-        engine.step(samples, nll, learning_rate=0.0)
+        trainer.whole_batch.step(samples, nll, learning_rate=0.0)
         torch.cuda.synchronize()
         seconds = time.perf_counter() - start
     spans = [sample.span for sample in samples]

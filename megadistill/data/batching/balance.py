@@ -123,3 +123,13 @@ def _best_trade(heavy: dict[Place, int], light: dict[Place, int], limit: int) ->
         if 0 < shifted < heavy_load - light_load
     ]
     return min(helpful)[2] if helpful else ()
+
+
+@dataclass(frozen=True, slots=True)
+class Unmoved:
+    """The `Rebalanced` samples of the only replica."""
+
+    samples: Sequence[Sample]
+
+    def send_back(self, values: Sequence[Value]) -> list[Value]:
+        return list(values)

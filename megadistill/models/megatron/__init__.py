@@ -1,4 +1,4 @@
-"""The training engine, built on Megatron-Core. No other package imports Megatron.
+"""The trainer's models, built on Megatron-Core. No other package imports Megatron.
 
 Importing this package also imports Megatron-Core, because the settings below must come first.
 """

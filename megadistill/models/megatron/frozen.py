@@ -24,7 +24,7 @@ TIMEOUT = timedelta(minutes=30)
 
 
 class FrozenModels:
-    """Models that score as in the training engine. On a GPU, idle ones are offloaded."""
+    """Models that score as in the trainer. On a GPU, idle ones are offloaded."""
 
     def __init__(
         self,

@@ -66,7 +66,7 @@ def notes_rank_on_error(method: Callable[Concatenate[E, P], R]) -> Callable[Conc
             return method(self, *args, **kwargs)
         except Exception as error:
             if not any(self.place in note for note in getattr(error, "__notes__", ())):
-                error.add_note(f"in Engine.{method.__name__} on trainer {self.place}")
+                error.add_note(f"in {method.__qualname__} on trainer {self.place}")
             raise
 
     return wrapper
@@ -74,7 +74,7 @@ def notes_rank_on_error(method: Callable[Concatenate[E, P], R]) -> Callable[Conc
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Models:
-    """An engine's models, as its replica uses them."""
+    """A trainer's models, as its replica uses them."""
 
     student: Student
     spec: ModelSpec
@@ -84,12 +84,12 @@ class Models:
     rules: Callable[[], PackingRules]
 
 
-class EngineReplica:
-    """The engine as seen by one data-parallel replica. `types.Replica` has the calling rules."""
+class MegatronReplica:
+    """One data-parallel replica, which scores and trains. `types.Replica` has the calling rules."""
 
     def __init__(self, models: Models, peers: Peers) -> None:
         self.peers = peers
-        self._models = models
+        self.models = models
         self._student = models.student
         self._world = models.student.world
 
@@ -124,7 +124,7 @@ class EngineReplica:
         `loads` are the tokens that the replicas already hold. If prefixes are shared, sequences
         with equal `prompts` stay together.
         """
-        rules = self._models.rules()
+        rules = self.models.rules()
         if prompts and rules.share_prefixes and rules.cp == 1:
             return assign_together(lengths, prompts, self.count, rules.max_copied, loads)
         return assign(lengths, self.count, loads)
@@ -164,9 +164,9 @@ class EngineReplica:
         The result is equal on the replica's ranks, except that each gets only its own columns of
         the hidden states unless `whole_hidden`.
         """
-        scorable = self._models.scorable(model)
-        rules = self._models.rules()
-        with self._models.offloader.on_device(scorable.model):
+        scorable = self.models.scorable(model)
+        rules = self.models.rules()
+        with self.models.offloader.on_device(scorable.model):
             return read_spans(scorable, spans, rules, request, ids, whole_hidden=whole_hidden)
 
     @notes_rank_on_error
@@ -181,9 +181,9 @@ class EngineReplica:
         self, student: str, teacher: str, spans: Sequence[TokenSpan]
     ) -> list[FloatArray]:
         """Compute both KLs and sum_v min(student, teacher) per token: fp32 `[R, 3]` per span."""
-        first = self._models.scorable(student)
-        second = self._models.scorable(teacher)
-        return token_divergences(first, second, spans, self._models.rules(), self._models.offloader)
+        first = self.models.scorable(student)
+        second = self.models.scorable(teacher)
+        return token_divergences(first, second, spans, self.models.rules(), self.models.offloader)
 
     @notes_rank_on_error
     def step(
@@ -211,7 +211,7 @@ class EngineReplica:
                 reported.append((tables.rows(batch), metrics[LOGPROBS].detach()))
             return total, metrics
 
-        with self._models.offloader.on_device(self._student.model):
+        with self.models.offloader.on_device(self._student.model):
             total, grad_norm, metrics, taken = self._student.step(
                 batches, recording, learning_rate, accepts
             )
@@ -237,20 +237,20 @@ class EngineReplica:
         self._checked_tokens(samples)
         loss_of_rows = self._with_heads(loss, samples, training=False)
         model = self._student.model
-        with self._models.offloader.on_device(model), nullcontext() if fp8 else without_fp8(model):
+        with self.models.offloader.on_device(model), nullcontext() if fp8 else without_fp8(model):
             return self._student.measure(self._batches(samples), loss_of_rows)
 
     @notes_rank_on_error
     def sketch(self, samples: Sequence[Sample], loss: Loss, *, exact: bool = False) -> FloatArray:
         """Return a CountSketch of the gradient over all replicas, or the gradient if `exact`."""
         self.compute_gradient(samples, loss)
-        return gradient_sketch(self._student, self._models.spec, exact=exact)
+        return gradient_sketch(self._student, self.models.spec, exact=exact)
 
     def compute_gradient(self, samples: Sequence[Sample], loss: Loss) -> None:
         """Compute the gradient over all replicas' samples into the student's gradient buffers."""
         self._checked_tokens(samples)
         loss_of_rows = self._with_heads(loss, samples, training=True)
-        with self._models.offloader.on_device(self._student.model):
+        with self.models.offloader.on_device(self._student.model):
             self._student.gradient(self._batches(samples), loss_of_rows)
 
     def check_samples(self, samples: Sequence[Sample]) -> None:
@@ -272,7 +272,7 @@ class EngineReplica:
         return num_tokens
 
     def _hidden_size(self, model: str) -> int:
-        return int(self._models.scorable(model).model.config.hidden_size)
+        return int(self.models.scorable(model).model.config.hidden_size)
 
     def _batches(self, samples: Sequence[Sample]) -> MicroBatches:
         """Return micro-batches that take only this rank's columns of hidden states off the host."""
@@ -284,7 +284,7 @@ class EngineReplica:
                 return sample
             return replace(sample, hidden_RD=own_columns(hidden_RD, self._world))
 
-        batches = replica_batches([*map(narrowed, samples)], self._models.rules(), self._world)
+        batches = replica_batches([*map(narrowed, samples)], self.models.rules(), self._world)
         return replace(batches, hidden_sizes=sizes)
 
     def _with_heads(
@@ -295,7 +295,7 @@ class EngineReplica:
         Only those weights are brought to the device; the rest of a teacher may stay offloaded. If
         memory is so short that the student is offloaded too, the loss fetches them one at a time.
         """
-        models = self._models
+        models = self.models
         heads = {
             name: output_weight(models.scorable(name).model)
             for name in (_teachers(samples) if self._world.is_last_stage else ())

@@ -14,9 +14,9 @@ from torch import Tensor
 from megadistill.config.lora import LoraConfig
 from megadistill.config.schema import StudentConfig
 from megadistill.models.megatron.compat.megatron_call import calls_megatron
-from megadistill.models.megatron.engine import Engine
 from megadistill.models.megatron.layers.adapters import Adapters
 from megadistill.models.megatron.replica import STUDENT
+from megadistill.models.megatron.trainer import MegatronTrainer
 from megadistill.types import FloatArray, Sample, TokenSpan
 from tests.models.megatron.depths import models_for
 from tests.models.megatron.ranks import (
@@ -77,15 +77,15 @@ def resume_adapted(directory: Path, layouts: Sequence[Layout]) -> list[dict[str,
     kept: dict[str, Any] = {}
     gaps = []
     for layout in (layouts[0], *layouts):
-        engine = adapted_engine(directory / reference.model, layout)
+        trainer = adapted_trainer(directory / reference.model, layout)
         if kept:
-            engine.load(place)
+            trainer.load(place)
         else:
-            take_steps(engine, reference)
-            engine.save(place, {})
-        weights = weights_of(engine)
-        losses = take_steps(engine, reference)
-        final = weights_of(engine)
+            take_steps(trainer, reference)
+            trainer.save(place, {})
+        weights = weights_of(trainer)
+        losses = take_steps(trainer, reference)
+        final = weights_of(trainer)
         kept = kept or {"weights": weights, "losses": losses, "final": final}
         found = {
             "weights": largest_gap(weights, kept["weights"]),
@@ -93,60 +93,66 @@ def resume_adapted(directory: Path, layouts: Sequence[Layout]) -> list[dict[str,
             "final": largest_gap(final, kept["final"]),
         }
         gaps.append(worst(found))
-        engine.close()
+        trainer.close()
         renew_world()
     return gaps[1:]
 
 
-def take_steps(engine: Engine, reference: Adapted) -> list[float]:
+def take_steps(trainer: MegatronTrainer, reference: Adapted) -> list[float]:
     """Losses of two steps."""
-    return [engine.step(reference.samples, nll, learning_rate=1e-3).loss for _ in range(2)]
+    return [
+        trainer.whole_batch.step(reference.samples, nll, learning_rate=1e-3).loss for _ in range(2)
+    ]
 
 
-def adapted_engine(model_dir: Path, layout: Layout, lora: LoraConfig = LORA) -> Engine:
-    """An engine whose student trains adapters, and is its own teacher."""
+def adapted_trainer(model_dir: Path, layout: Layout, lora: LoraConfig = LORA) -> MegatronTrainer:
+    """A trainer whose student trains adapters, and is its own teacher."""
     student = StudentConfig(path=str(model_dir), lora=lora)
-    return Engine(run_config(model_dir, layout, student=student))
+    return MegatronTrainer(run_config(model_dir, layout, student=student))
 
 
 @torch.no_grad()
-def put(engine: Engine, adapters: Mapping[str, Tensor]) -> None:
+def put(trainer: MegatronTrainer, adapters: Mapping[str, Tensor]) -> None:
     """Give the student these adapters, by peft's names, as a checkpoint would."""
-    group = engine.world.groups.tp
-    for module in engine._student.model.modules():
+    group = trainer.world.groups.tp
+    for module in trainer._student.model.modules():
         if isinstance(module, Adapters):
             for name, row in module.rows.items():
-                full = row.merge(engine._spec, [adapters[row.hf[0]]])
+                full = row.merge(trainer._spec, [adapters[row.hf[0]]])
                 value = row.layout.shard(full, group.size(), group.rank())
                 module.get_parameter(name).copy_(value)
-    assert engine._student.optimizer is not None
-    calls_megatron(engine._student.optimizer.reload_model_params)()
+    assert trainer._student.optimizer is not None
+    calls_megatron(trainer._student.optimizer.reload_model_params)()
 
 
 def _gaps(directory: Path, reference: Adapted, layout: Layout) -> dict[str, float]:
-    engine = adapted_engine(directory / reference.model, layout)
-    before = engine.score(STUDENT, reference.spans)
-    frozen = engine.score("same", reference.spans)
-    put(engine, reference.start)
+    trainer = adapted_trainer(directory / reference.model, layout)
+    before = trainer.whole_batch.score(STUDENT, reference.spans)
+    frozen = trainer.whole_batch.score("same", reference.spans)
+    put(trainer, reference.start)
     gaps = {
         "start": _largest_of(zip(before, frozen, strict=True)),
-        "teacher": _largest_of(zip(engine.score("same", reference.spans), frozen, strict=True)),
+        "teacher": _largest_of(
+            zip(trainer.whole_batch.score("same", reference.spans), frozen, strict=True)
+        ),
         "logprob": _largest_of(
-            zip(engine.score(STUDENT, reference.spans), reference.logprobs, strict=True)
+            zip(
+                trainer.whole_batch.score(STUDENT, reference.spans), reference.logprobs, strict=True
+            )
         ),
     }
     results = []
     for step in range(len(reference.losses)):
-        results.append(engine.step(reference.samples, nll, learning_rate=1e-3))
+        results.append(trainer.whole_batch.step(reference.samples, nll, learning_rate=1e-3))
         if not step:
-            gaps["gradient"] = _relative(dict(gradients_of(engine)), reference.gradients)
+            gaps["gradient"] = _relative(dict(gradients_of(trainer)), reference.gradients)
     gaps["loss"] = max(abs(r.loss - x) for r, x in zip(results, reference.losses, strict=True))
     gaps["grad norm"] = max(
         abs(r.grad_norm / x - 1) for r, x in zip(results, reference.grad_norms, strict=True)
     )
-    adapters = {name: tensor.clone() for name, tensor in engine.adapter_tensors()}
+    adapters = {name: tensor.clone() for name, tensor in trainer.adapter_tensors()}
     gaps["adapters"] = largest_gap(adapters, reference.adapters)
-    merged = {name: tensor.clone() for name, tensor in engine.hf_tensors()}
+    merged = {name: tensor.clone() for name, tensor in trainer.hf_tensors()}
     gaps["merged"] = largest_gap(merged, reference.merged)
-    engine.close()
+    trainer.close()
     return gaps

@@ -13,8 +13,8 @@ import numpy as np
 from megadistill.config.algorithm import MopdConfig
 from megadistill.config.distillation import BranchConfig
 from megadistill.config.schema import ModelConfig
-from megadistill.models.megatron.engine import Engine
 from megadistill.models.megatron.replica import STUDENT
+from megadistill.models.megatron.trainer import MegatronTrainer
 from megadistill.types import FloatArray, TokenScores
 from tests.models.megatron.depths import models_for
 from tests.models.megatron.ranks import Layout, read_reference, run_config, scored_by, worst
@@ -68,29 +68,29 @@ def _steps(directory: Path, layout: Layout, algorithm: "Mopd") -> list[Step]:
     """Two steps on the same responses; the rollout engine is a little off."""
     models = {"same": STUDENT_MODEL, "other": OTHER_MODEL}
     teachers = {name: ModelConfig(path=str(directory / model)) for name, model in models.items()}
-    engine = Engine(run_config(directory / STUDENT_MODEL, layout, teachers=teachers))
+    trainer = MegatronTrainer(run_config(directory / STUDENT_MODEL, layout, teachers=teachers))
     spans = read_reference(directory, STUDENT_MODEL).spans
     noise = np.random.default_rng(0)
     sampled = [
         (own_R + noise.normal(0, 0.4, len(own_R))).astype(np.float32)
-        for own_R in engine.score(STUDENT, spans)
+        for own_R in trainer.whole_batch.score(STUDENT, spans)
     ]
     recovering = spans[:4]
     steps = []
     for _ in range(2):
-        scored = scored_by(engine, "same", "preserving", spans)
-        for index, logprobs_R in enumerate(engine.score("other", recovering)):
+        scored = scored_by(trainer, "same", "preserving", spans)
+        for index, logprobs_R in enumerate(trainer.whole_batch.score("other", recovering)):
             teacher = TokenScores(logprobs_R=logprobs_R)
             scored[index] = replace(scored[index], branch="recovering", teacher=teacher)
         student = [TokenScores(logprobs_R=own_R) for own_R in sampled]
         if algorithm.scoring.student:
-            student = engine.read(STUDENT, spans, algorithm.scoring.student)
+            student = trainer.whole_batch.read(STUDENT, spans, algorithm.scoring.student)
         for index, item in enumerate(scored):
             rollout = replace(item.rollout, logprobs_R=sampled[index])
             scored[index] = replace(item, rollout=rollout, student=student[index])
         selection = algorithm.select(scored)
         loss = algorithm.loss(lambda loss: {})
-        result = engine.step(selection.samples, loss, learning_rate=1e-3)
+        result = trainer.whole_batch.step(selection.samples, loss, learning_rate=1e-3)
         told = result.logprobs or [item.logprobs_R for item in student]
         steps.append(
             Step(
@@ -100,6 +100,6 @@ def _steps(directory: Path, layout: Layout, algorithm: "Mopd") -> list[Step]:
                 selected=list(selection.selected),
             )
         )
-    engine.close()
+    trainer.close()
     renew_world()
     return steps

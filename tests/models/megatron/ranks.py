@@ -41,8 +41,8 @@ from megadistill.models.convert.model_spec import ModelSpec
 from megadistill.models.convert.text_model import TextModelReader
 from megadistill.models.megatron import export, scoring, training
 from megadistill.models.megatron.batches import replica_batches
-from megadistill.models.megatron.engine import Engine
 from megadistill.models.megatron.replica import STUDENT
+from megadistill.models.megatron.trainer import MegatronTrainer
 from megadistill.types import (
     FloatArray,
     Prompt,
@@ -98,22 +98,22 @@ def compare(
         reference = read_reference(models, model_name)
         names = {"same": model_name, "shallow": "shallow", "wide": "wide"}
         teachers = {key: ModelConfig(path=str(models / name)) for key, name in names.items()}
-        engine = Engine(run_config(model_dir, layout, teachers=teachers, **settings))
+        trainer = MegatronTrainer(run_config(model_dir, layout, teachers=teachers, **settings))
         gaps = {
-            **_scoring(engine, reference),
-            **_distilling(engine, reference),
-            **_replaying(engine, reference),
-            **_sharing(engine),
-            **_masking(engine, reference),
-            **_training(engine, reference, model_dir),
+            **_scoring(trainer, reference),
+            **_distilling(trainer, reference),
+            **_replaying(trainer, reference),
+            **_sharing(trainer),
+            **_masking(trainer, reference),
+            **_training(trainer, reference, model_dir),
         }
         found[layout_name, model_name] = worst(gaps)
-        engine.close()
+        trainer.close()
         renew_world()
     return found
 
 
-def _sharing(engine: Engine) -> dict[str, float]:
+def _sharing(trainer: MegatronTrainer) -> dict[str, float]:
     """Two responses each to two prompts that begin alike: with shared prefixes against without.
 
     The responses are shorter and longer than their prompt, and one exceeds the sliding windows.
@@ -126,48 +126,54 @@ def _sharing(engine: Engine) -> dict[str, float]:
         samples.append(Sample(span=span, weights_R=np.full(span.num_scored, 0.1, np.float32)))
 
     def computed() -> tuple[FloatArray, FloatArray]:
-        scores = engine.score(STUDENT, [sample.span for sample in samples])
-        return np.concatenate(scores), engine.sketch(samples, nll, exact=True)
+        scores = trainer.whole_batch.score(STUDENT, [sample.span for sample in samples])
+        return np.concatenate(scores), trainer.whole_batch.sketch(samples, nll, exact=True)
 
-    batch = engine.config.batch.model_copy(update={"share_prefixes": True})
-    with patch.object(engine, "config", engine.config.model_copy(update={"batch": batch})):
+    batch = trainer.config.batch.model_copy(update={"share_prefixes": True})
+    with patch.object(trainer, "config", trainer.config.model_copy(update={"batch": batch})):
         shared = computed()
-        batches = replica_batches(samples, engine._rules, engine.world)
+        batches = replica_batches(samples, trainer._rules, trainer.world)
         shares = any(one.copies_A is not None for one in batches)
-        assert any(engine.join([shares])) == (engine.config.parallel.cp == 1)
+        assert any(trainer.join([shares])) == (trainer.config.parallel.cp == 1)
     pairs = zip(("shared", "shared gradient"), shared, computed(), strict=True)
     return {name: float(np.abs(a - b).max() / np.abs(b).max()) for name, a, b in pairs}
 
 
-def _masking(engine: Engine, reference: Reference) -> dict[str, float]:
+def _masking(trainer: MegatronTrainer, reference: Reference) -> dict[str, float]:
     """A trajectory has the scores of the whole response, at the tokens of its mask."""
     whole = reference.spans[:2]
     masks = [np.arange(span.num_scored) % 5 < 2 for span in whole]
     spans = list(map(TokenSpan.with_mask, whole, masks))
     expected = [values[mask] for values, mask in zip(reference.logprobs, masks, strict=False)]
-    tables = engine.token_divergences(STUDENT, "same", spans)
+    tables = trainer.whole_batch.token_divergences(STUDENT, "same", spans)
     return {
-        "masked": _largest_of(zip(engine.score(STUDENT, spans), expected, strict=True)),
+        "masked": _largest_of(
+            zip(trainer.whole_batch.score(STUDENT, spans), expected, strict=True)
+        ),
         "masked kl to itself": max(float(np.abs(table[:, :2]).max()) for table in tables),
-        "masked gradient": masked_gradient_error(engine, "wide", reference.samples[:2]),
+        "masked gradient": masked_gradient_error(trainer, "wide", reference.samples[:2]),
     }
 
 
-def masked_gradient_error(engine: Engine, teacher: str, samples: Sequence[Sample]) -> float:
+def masked_gradient_error(
+    trainer: MegatronTrainer, teacher: str, samples: Sequence[Sample]
+) -> float:
     """Compare the gradient of trajectories with that of whole responses with zero weights."""
     loss = partial(
         policy_gradient_and, divergence=partial(full_vocabulary, divergence="reverse_kl")
     )
 
     def gradient(batch: Sequence[Sample]) -> FloatArray:
-        states = engine.read(teacher, [one.span for one in batch], ScoreRequest(hidden=True))
+        states = trainer.whole_batch.read(
+            teacher, [one.span for one in batch], ScoreRequest(hidden=True)
+        )
         taught = [
             replace(
                 one, divergence_weights_R=abs(one.weights_R), teacher=teacher, hidden_RD=s.hidden_RD
             )
             for one, s in zip(batch, states, strict=True)
         ]
-        return engine.sketch(taught, loss, exact=True)
+        return trainer.whole_batch.sketch(taught, loss, exact=True)
 
     masked = []
     whole = []
@@ -185,13 +191,13 @@ def select(directory: Path, student: str, teacher: str) -> tuple[list[int], list
 
     size = dist.get_world_size()
     models = {name: ModelConfig(path=str(directory / name)) for name in (student, teacher)}
-    engine = Engine(
+    trainer = MegatronTrainer(
         run_config(directory / student, {"dp": size}, teachers={"general": models[teacher]})
     )
-    scored = scored_by(engine, "general", "general", read_reference(directory, student).spans)
+    scored = scored_by(trainer, "general", "general", read_reference(directory, student).spans)
     branch = SelectiveBranchConfig(pool="p", teacher="general", mass=0.6)
     selection = camopd_of(CamopdConfig(general=branch, domain=branch)).select(scored)
-    engine.close()
+    trainer.close()
     weights = [sample.weights_R for sample in selection.samples]
     everywhere: list[bytes] = [b""] * size
     dist.all_gather_object(everywhere, b"".join(one.tobytes() for one in weights))
@@ -206,16 +212,18 @@ def overlapped(directory: Path, student: str) -> dict[bool, list[tuple[float, fl
     for overlap in (False, True):
         found[overlap] = []
         with reducing(overlap):
-            engine = Engine(run_config(directory / student, {"dp": dist.get_world_size()}))
+            trainer = MegatronTrainer(
+                run_config(directory / student, {"dp": dist.get_world_size()})
+            )
         if overlap:
-            engine._student.model.config.no_sync_func = engine._student.parallel_model.no_sync
-        assert engine._student.parallel_model.ddp_config.overlap_grad_reduce == overlap
+            trainer._student.model.config.no_sync_func = trainer._student.parallel_model.no_sync
+        assert trainer._student.parallel_model.ddp_config.overlap_grad_reduce == overlap
         for lengths in ((30, 20, 12, 9), (30,), (33, 70, 20, 9), (12,)):
             samples = random_samples(lengths)
             for loss in (nll, partial(full_vocabulary, divergence="forward_kl")):
-                result = engine.step(samples, loss, learning_rate=1e-3)
+                result = trainer.whole_batch.step(samples, loss, learning_rate=1e-3)
                 found[overlap].append((result.loss, result.grad_norm))
-        engine.close()
+        trainer.close()
         renew_world()
     return found
 
@@ -233,11 +241,11 @@ def reducing(overlap: bool) -> Iterator[None]:
 
 
 def scored_by(
-    engine: Engine, teacher: str, branch: str, spans: Sequence[TokenSpan]
+    trainer: MegatronTrainer, teacher: str, branch: str, spans: Sequence[TokenSpan]
 ) -> list[Scored]:
-    """Spans as responses that the student wrote, scored by it and by a teacher of the engine."""
-    student = engine.score(STUDENT, spans)
-    other = engine.score(teacher, spans)
+    """Spans as responses that the student wrote, scored by it and by a teacher of the trainer."""
+    student = trainer.whole_batch.score(STUDENT, spans)
+    other = trainer.whole_batch.score(teacher, spans)
     return [
         Scored(
             rollout=Rollout(
@@ -260,14 +268,16 @@ def scored_by(
     ]
 
 
-def _scoring(engine: Engine, reference: Reference) -> dict[str, float]:
-    scores = engine.score(STUDENT, reference.spans)
-    alone = [engine.score(STUDENT, [span])[0] for span in reference.spans[:3]]
-    held_out = measure_texts(engine, STUDENT, None, reference.spans)["nll"]
-    same = engine.score("same", reference.spans)
-    entropy = engine.measure(reference.samples, policy_gradient)["train/entropy_sum"]
-    forward_kl, reverse_kl = engine.divergences(STUDENT, "same", reference.spans)
-    found = engine.read("same", reference.spans, ScoreRequest(top_k=TOP_K, temperature=TEMPERATURE))
+def _scoring(trainer: MegatronTrainer, reference: Reference) -> dict[str, float]:
+    scores = trainer.whole_batch.score(STUDENT, reference.spans)
+    alone = [trainer.whole_batch.score(STUDENT, [span])[0] for span in reference.spans[:3]]
+    held_out = measure_texts(trainer.whole_batch, STUDENT, None, reference.spans)["nll"]
+    same = trainer.whole_batch.score("same", reference.spans)
+    entropy = trainer.whole_batch.measure(reference.samples, policy_gradient)["train/entropy_sum"]
+    forward_kl, reverse_kl = trainer.whole_batch.divergences(STUDENT, "same", reference.spans)
+    found = trainer.whole_batch.read(
+        "same", reference.spans, ScoreRequest(top_k=TOP_K, temperature=TEMPERATURE)
+    )
     tops = [one.top_k for one in found if one.top_k]
     taught = [
         replace(sample, divergence_weights_R=sample.weights_R, top_k=reversed_top_k(top))
@@ -278,7 +288,9 @@ def _scoring(engine: Engine, reference: Reference) -> dict[str, float]:
         "top k": _largest_of(
             (a.logprobs_RK, b.logprobs_RK) for a, b in zip(tops, reference.tops, strict=True)
         ),
-        "top-k kl": abs(engine.measure(taught, loss)["divergence/loss"] - reference.kl),
+        "top-k kl": abs(
+            trainer.whole_batch.measure(taught, loss)["divergence/loss"] - reference.kl
+        ),
         "logprob": _largest_of(zip(scores, reference.logprobs, strict=True)),
         "packed": _largest_of(zip(scores[:3], alone, strict=True)),
         "held-out nll": float(np.abs(held_out + [x.mean() for x in reference.logprobs]).max()),
@@ -288,11 +300,14 @@ def _scoring(engine: Engine, reference: Reference) -> dict[str, float]:
     }
 
 
-def _distilling(engine: Engine, reference: Reference) -> dict[str, float]:
+def _distilling(trainer: MegatronTrainer, reference: Reference) -> dict[str, float]:
     """Teachers of other depth and width, two in a micro-batch, over all ids."""
     request = ScoreRequest(entropy=True, temperature=TEMPERATURE, hidden=True)
     ids = asked_ids(reference.spans)
-    found = {name: engine.read(name, reference.spans, request, ids) for name in ("shallow", "wide")}
+    found = {
+        name: trainer.whole_batch.read(name, reference.spans, request, ids)
+        for name in ("shallow", "wide")
+    }
     samples = [
         replace(
             sample,
@@ -304,13 +319,15 @@ def _distilling(engine: Engine, reference: Reference) -> dict[str, float]:
     loss = partial(
         policy_gradient_and, divergence=partial(full_vocabulary, divergence="jsd", beta=0.5)
     )
-    measured = engine.measure(samples, loss)["divergence/loss"]
+    measured = trainer.whole_batch.measure(samples, loss)["divergence/loss"]
     pairs = list(zip(found["shallow"], reference.teacher, strict=True))
-    supported = _supported(engine, reference)
+    supported = _supported(trainer, reference)
     tail = partial(top_k, direction="reverse", tail=True, temperature=TEMPERATURE)
-    on_own_ids = engine.measure(supported, tail)["divergence/loss"]
+    on_own_ids = trainer.whole_batch.measure(supported, tail)["divergence/loss"]
     with patch.object(scoring, "MAX_HELD_ELEMENTS", 1):  # The models take turns at every span.
-        tables = engine.token_divergences(STUDENT, "shallow", with_other_prompts(reference.spans))
+        tables = trainer.whole_batch.token_divergences(
+            STUDENT, "shallow", with_other_prompts(reference.spans)
+        )
     forward_kl = [table[:, 0] for table in tables]
     return {
         "kl across prompts": _largest_of(zip(forward_kl, reference.across_prompts, strict=True)),
@@ -318,25 +335,25 @@ def _distilling(engine: Engine, reference: Reference) -> dict[str, float]:
         "teacher entropy": _largest_of((a.entropy_R, b.entropy_R) for a, b in pairs),
         "teacher at ids": _largest_of((a.at_ids_RK, b.at_ids_RK) for a, b in pairs),
         "jsd": abs(measured - reference.distilled),
-        **_rebalancing(engine, reference, loss),
+        **_rebalancing(trainer, reference, loss),
     }
 
 
-def _rebalancing(engine: Engine, reference: Reference, loss: Loss) -> dict[str, float]:
+def _rebalancing(trainer: MegatronTrainer, reference: Reference, loss: Loss) -> dict[str, float]:
     """The last replica scores every sample while the others idle; then all of them train."""
-    replica = engine.replica
+    replica = trainer.replica
     owned = list(enumerate(reference.samples)) if replica.index == replica.count - 1 else []
     samples = {}
     excess = 0
     for name in ("shallow", "wide"):
         taught = {index: sample for index, sample in owned if teacher_of(index) == name}
         found = replica.read(name, [s.span for s in taught.values()], ScoreRequest(hidden=True))
-        parallel = engine.config.parallel
-        columns = engine._scorable(name).model.config.hidden_size // (parallel.tp * parallel.cp)
+        parallel = trainer.config.parallel
+        columns = trainer._scorable(name).model.config.hidden_size // (parallel.tp * parallel.cp)
         for (index, sample), scores in zip(taught.items(), found, strict=True):
             assert scores.hidden_RD is not None
             samples[index] = replace(sample, teacher=name, hidden_RD=scores.hidden_RD)
-            share = 4 * columns * sample.span.num_scored * engine.world.is_last_stage
+            share = 4 * columns * sample.span.num_scored * trainer.world.is_last_stage
             excess += abs(scores.hidden_RD.untyped_storage().nbytes() - share)
     rebalanced = replica.rebalance([samples[index] for index, _ in owned])
     assert rebalanced.samples
@@ -346,7 +363,7 @@ def _rebalancing(engine: Engine, reference: Reference, loss: Loss) -> dict[str, 
         return loss(head, hidden_WD, batch)[0], {LOGPROBS: logprobs_W1[:, 0]}
 
     result = replica.step(rebalanced.samples, reporting, learning_rate=0, accepts=lambda *_: False)
-    gradient = _relative(dict(gradients_of(engine)), reference.distilled_gradients)
+    gradient = _relative(dict(gradients_of(trainer)), reference.distilled_gradients)
     assert result.num_tokens == sum(len(span.token_ids_N) - 1 for span in reference.spans)
     pairs = zip(rebalanced.send_back(result.logprobs), owned, strict=True)
     gaps = [np.abs(found_R - reference.logprobs[index]).max() for found_R, (index, _) in pairs]
@@ -357,7 +374,7 @@ def _rebalancing(engine: Engine, reference: Reference, loss: Loss) -> dict[str, 
     }
 
 
-def _replaying(engine: Engine, reference: Reference) -> dict[str, float]:
+def _replaying(trainer: MegatronTrainer, reference: Reference) -> dict[str, float]:
     """The student's routers take over a record, in scoring as in training."""
     if (replayed := reference.replayed) is None:
         return {"replayed": 0.0, "replayed gradient": 0.0}
@@ -365,21 +382,27 @@ def _replaying(engine: Engine, reference: Reference) -> dict[str, float]:
         replace(sample, span=replace(sample.span, routing_NLE=routing))
         for sample, routing in zip(reference.samples, replayed.routings, strict=True)
     ]
-    scores = engine.score(STUDENT, [sample.span for sample in samples])
-    expected_M = dense_sketch(replayed.gradients, engine._spec)
-    gap_M = engine.sketch(samples, nll) - expected_M
+    scores = trainer.whole_batch.score(STUDENT, [sample.span for sample in samples])
+    expected_M = dense_sketch(replayed.gradients, trainer._spec)
+    gap_M = trainer.whole_batch.sketch(samples, nll) - expected_M
     return {
         "replayed": _largest_of(zip(scores, replayed.logprobs, strict=True)),
         "replayed gradient": float(np.abs(gap_M).max() / np.abs(expected_M).max()),
     }
 
 
-def _supported(engine: Engine, reference: Reference) -> list[Sample]:
+def _supported(trainer: MegatronTrainer, reference: Reference) -> list[Sample]:
     """The student's most probable ids, and what the shallow teacher thinks of them."""
     request = ScoreRequest(top_k=TOP_K, temperature=TEMPERATURE)
-    own = [one.top_k for one in engine.read(STUDENT, reference.spans, request) if one.top_k]
+    own = [
+        one.top_k
+        for one in trainer.whole_batch.read(STUDENT, reference.spans, request)
+        if one.top_k
+    ]
     plain = ScoreRequest(temperature=TEMPERATURE)
-    taught = engine.read("shallow", reference.spans, plain, [top.ids_RK for top in own])
+    taught = trainer.whole_batch.read(
+        "shallow", reference.spans, plain, [top.ids_RK for top in own]
+    )
     return [
         replace(sample, top_k=TopK(ids_RK=top.ids_RK, logprobs_RK=one.at_ids_RK))
         for sample, top, one in zip(reference.samples, own, taught, strict=True)
@@ -387,17 +410,17 @@ def _supported(engine: Engine, reference: Reference) -> list[Sample]:
     ]
 
 
-def _training(engine: Engine, reference: Reference, model_dir: Path) -> dict[str, float]:
-    gaps = {"round trip": _differences(engine, model_dir)}
+def _training(trainer: MegatronTrainer, reference: Reference, model_dir: Path) -> dict[str, float]:
+    gaps = {"round trip": _differences(trainer, model_dir)}
     unclipped = max(reference.grad_norms[0], 1.0)  # what the reference divided its gradients by
-    expected_M = unclipped * dense_sketch(reference.gradients, engine._spec)
-    found_M = engine.sketch(reference.samples, nll)
+    expected_M = unclipped * dense_sketch(reference.gradients, trainer._spec)
+    found_M = trainer.whole_batch.sketch(reference.samples, nll)
     gaps["sketch"] = float(np.abs(found_M - expected_M).max() / np.abs(expected_M).max())
     results = []
     for step in range(len(reference.losses)):
-        results.append(engine.step(reference.samples, nll, learning_rate=1e-3))
+        results.append(trainer.whole_batch.step(reference.samples, nll, learning_rate=1e-3))
         if step == 0:
-            gradients = dict(gradients_of(engine))
+            gradients = dict(gradients_of(trainer))
             gaps["gradient"] = _relative(gradients, reference.gradients)
     rows = sum(sample.span.num_scored for sample in reference.samples)
     gaps["rows"] = abs(results[0].metrics["rows"] - rows)
@@ -407,10 +430,10 @@ def _training(engine: Engine, reference: Reference, model_dir: Path) -> dict[str
     gaps["grad norm"] = max(
         abs(r.grad_norm / x - 1) for r, x in zip(results, reference.grad_norms, strict=True)
     )
-    weights = dict(engine.hf_tensors())
+    weights = dict(trainer.hf_tensors())
     gaps["weights"] = largest_gap(weights, reference.weights)
     # Fewer samples than data-parallel ranks: the others take part without any.
-    last = engine.step(reference.samples[:1], nll, learning_rate=1e-3)
+    last = trainer.whole_batch.step(reference.samples[:1], nll, learning_rate=1e-3)
     gaps["last loss"] = abs(last.loss - reference.last_loss)
     return gaps
 
@@ -431,11 +454,11 @@ def dense_sketch(gradients: Mapping[str, Tensor], spec: ModelSpec) -> FloatArray
     return total_M.astype(np.float32)
 
 
-def _differences(engine: Engine, model_dir: Path) -> float:
+def _differences(trainer: MegatronTrainer, model_dir: Path) -> float:
     """How many exported tensors are not bit for bit those that were loaded, or are missing."""
     reader = TextModelReader(model_dir)
-    exported = dict(engine.hf_tensors())
-    if not engine.is_writer:
+    exported = dict(trainer.hf_tensors())
+    if not trainer.is_writer:
         assert not exported
         return 0.0
     missing = set(reader.names) ^ set(exported)
@@ -444,9 +467,9 @@ def _differences(engine: Engine, model_dir: Path) -> float:
     )
 
 
-def gradients_of(engine: Engine) -> Any:
+def gradients_of(trainer: MegatronTrainer) -> Any:
     """The first step's gradients as Hugging Face tensors, on rank 0."""
-    return export.hf_tensors(engine._student.whole_gradients(), engine._spec, engine.world)
+    return export.hf_tensors(trainer._student.whole_gradients(), trainer._spec, trainer.world)
 
 
 def _largest_of(pairs: Any) -> float:

@@ -13,7 +13,7 @@ from torch import Tensor
 from megadistill.config.schema import Precision
 from megadistill.models.megatron import checkpoint
 from megadistill.models.megatron.compat.megatron_call import calls_megatron
-from megadistill.models.megatron.engine import Engine
+from megadistill.models.megatron.trainer import MegatronTrainer
 from tests.models.megatron.ranks import Layout, largest_gap, nll, read_reference, run_config, worst
 from tests.models.megatron.worlds import renew_world
 
@@ -41,17 +41,17 @@ def save_then_load_all(
 
 def save_and_go_on(directory: Path, model_name: str, precision: Precision, layout: Layout) -> None:
     """Two steps, a checkpoint, two more steps while it is written; what they gave is kept beside it."""
-    engine = Engine(run_config(directory / model_name, layout, precision=precision))
-    train(engine, directory, model_name, 2)
+    trainer = MegatronTrainer(run_config(directory / model_name, layout, precision=precision))
+    train(trainer, directory, model_name, 2)
     place = directory / f"{model_name}.{precision}.checkpoint"
     # Only rank 0's directory counts.
-    engine.save(place if engine.is_writer else directory / "elsewhere", EXTRA)
-    kept: dict[str, Any] = {"weights": weights_of(engine)}
-    kept["losses"] = train(engine, directory, model_name, 2)
-    kept["final"] = weights_of(engine)
-    if engine.is_writer:
+    trainer.save(place if trainer.is_writer else directory / "elsewhere", EXTRA)
+    kept: dict[str, Any] = {"weights": weights_of(trainer)}
+    kept["losses"] = train(trainer, directory, model_name, 2)
+    kept["final"] = weights_of(trainer)
+    if trainer.is_writer:
         torch.save(kept, place / "kept.pt")
-    engine.close()
+    trainer.close()
     renew_world()
 
 
@@ -60,15 +60,15 @@ def load_and_go_on(
 ) -> dict[str, float]:
     """Largest gaps after loading, and after two more steps, from what `save_and_go_on` kept."""
     place = directory / f"{model_name}.{precision}.checkpoint"
-    engine = Engine(run_config(directory / model_name, layout, precision=precision))
-    assert engine.load(place) == EXTRA
+    trainer = MegatronTrainer(run_config(directory / model_name, layout, precision=precision))
+    assert trainer.load(place) == EXTRA
     kept: dict[str, Any] = torch.load(place / "kept.pt")
-    gaps = {"weights": largest_gap(weights_of(engine), kept["weights"])}
-    losses = train(engine, directory, model_name, 2)
+    gaps = {"weights": largest_gap(weights_of(trainer), kept["weights"])}
+    losses = train(trainer, directory, model_name, 2)
     gaps["losses"] = max(abs(a - b) for a, b in zip(losses, kept["losses"], strict=True))
-    gaps["final"] = largest_gap(weights_of(engine), kept["final"])
+    gaps["final"] = largest_gap(weights_of(trainer), kept["final"])
     gaps = worst(gaps)
-    engine.close()
+    trainer.close()
     renew_world()
     return gaps
 
@@ -76,11 +76,11 @@ def load_and_go_on(
 def hand_over(directory: Path) -> float:
     """One process takes a step from what two data-parallel ranks saved, and saves; the gap of its loss."""
     place = directory / f"{HANDED_OVER}.fp32.checkpoint"
-    engine = Engine(run_config(directory / HANDED_OVER, {}))
-    engine.load(place)
-    (loss,) = train(engine, directory, HANDED_OVER, 1)
-    engine.save(place / "one", EXTRA)
-    engine.close()
+    trainer = MegatronTrainer(run_config(directory / HANDED_OVER, {}))
+    trainer.load(place)
+    (loss,) = train(trainer, directory, HANDED_OVER, 1)
+    trainer.save(place / "one", EXTRA)
+    trainer.close()
     return abs(loss - float(torch.load(place / "kept.pt")["losses"][0]))
 
 
@@ -88,20 +88,20 @@ def take_over(directory: Path, layout: Layout) -> dict[str, float]:
     """The next step from there on more ranks: gaps from the two ranks that went on by themselves."""
     place = directory / f"{HANDED_OVER}.fp32.checkpoint"
     kept: dict[str, Any] = torch.load(place / "kept.pt")
-    engine = Engine(run_config(directory / HANDED_OVER, layout))
-    engine.load(place / "one")
-    (loss,) = train(engine, directory, HANDED_OVER, 1)
+    trainer = MegatronTrainer(run_config(directory / HANDED_OVER, layout))
+    trainer.load(place / "one")
+    (loss,) = train(trainer, directory, HANDED_OVER, 1)
     gaps = {"loss": abs(loss - kept["losses"][1])}
-    gaps["weights"] = largest_gap(weights_of(engine), kept["final"])
-    engine.close()
+    gaps["weights"] = largest_gap(weights_of(trainer), kept["final"])
+    trainer.close()
     renew_world()
     return worst(gaps)
 
 
 @calls_megatron
-def load_with_megatron(engine, place):
+def load_with_megatron(trainer, place):
     """Load a checkpoint with Megatron's own loader and its own form of the optimizer state."""
-    student = engine._student
+    student = trainer._student
     model = checkpoint.model_state(student)
     metadata = checkpoint._metadata(student)
     # The loader calls deprecated PyTorch functions.
@@ -113,10 +113,14 @@ def load_with_megatron(engine, place):
         student.optimizer.load_state_dict(state["optimizer"])
 
 
-def train(engine: Engine, directory: Path, model_name: str, num_steps: int) -> list[float]:
+def train(
+    trainer: MegatronTrainer, directory: Path, model_name: str, num_steps: int
+) -> list[float]:
     """Losses of so many steps on the model's samples."""
     samples = read_reference(directory, model_name).samples
-    return [engine.step(samples, nll, learning_rate=1e-3).loss for _ in range(num_steps)]
+    return [
+        trainer.whole_batch.step(samples, nll, learning_rate=1e-3).loss for _ in range(num_steps)
+    ]
 
 
 def reference_losses(directory: Path, model_name: str, num_steps: int) -> Any:
@@ -124,6 +128,6 @@ def reference_losses(directory: Path, model_name: str, num_steps: int) -> Any:
     return pytest.approx(read_reference(directory, model_name).losses[:num_steps], abs=1e-5)
 
 
-def weights_of(engine: Engine) -> dict[str, Tensor]:
+def weights_of(trainer: MegatronTrainer) -> dict[str, Tensor]:
     """Copies of the exported weights, on rank 0."""
-    return {name: tensor.cpu().clone() for name, tensor in engine.hf_tensors()}
+    return {name: tensor.cpu().clone() for name, tensor in trainer.hf_tensors()}

@@ -12,8 +12,8 @@ import torch
 from megadistill.algorithms.losses import full_vocabulary, top_k
 from megadistill.config.schema import ModelConfig
 from megadistill.models.megatron import scoring, transport
-from megadistill.models.megatron.engine import Engine
 from megadistill.models.megatron.replica import STUDENT
+from megadistill.models.megatron.trainer import MegatronTrainer
 from megadistill.types import Sample, ScoreRequest
 from tests.models.megatron.depths import models_for
 from tests.models.megatron.ranks import run_config
@@ -45,15 +45,15 @@ def host_bytes():
     return statistics.uordblks + statistics.hblkhd
 
 
-def open_engine(directory, layout):
+def open_trainer(directory, layout):
     teachers = {"wide": ModelConfig(path=str(directory / "wide"))}
-    return Engine(run_config(directory / "shallow", layout, teachers=teachers))
+    return MegatronTrainer(run_config(directory / "shallow", layout, teachers=teachers))
 
 
-def distill(engine, name, num_spans, look=lambda: None):
+def distill(trainer, name, num_spans, look=lambda: None):
     """Score and train on the replica's own spans, calling `look` at every micro-batch."""
     request, loss = LOSSES[name]
-    replica = engine.replica
+    replica = trainer.replica
     spans = random_spans([LENGTH] * num_spans, seed=replica.index)
     samples = []
     for span, scores in zip(spans, replica.read("wide", spans, request), strict=True):
@@ -70,7 +70,7 @@ def distill(engine, name, num_spans, look=lambda: None):
     replica.step(replica.rebalance(samples).samples, watched, learning_rate=1e-3)
 
 
-def compare_models(engine, num_spans, look):
+def compare_models(trainer, num_spans, look):
     """Compute divergences with room for the states of one span, calling `look` at each."""
     compare = scoring._compare
 
@@ -79,14 +79,14 @@ def compare_models(engine, num_spans, look):
         return compare(*arguments)
 
     with patch.multiple(scoring, _compare=watched, MAX_HELD_ELEMENTS=1):
-        engine.replica.divergences(STUDENT, "wide", random_spans([LENGTH] * num_spans))
+        trainer.replica.divergences(STUDENT, "wide", random_spans([LENGTH] * num_spans))
 
 
 def host_growth(directory, layout):
     """Return each job's host bytes per scored token of the replica, on the rank with the most."""
-    engine = open_engine(models_for(directory, layout), layout)
-    jobs = {name: partial(distill, engine, name) for name in LOSSES}
-    jobs["divergences"] = partial(compare_models, engine)
+    trainer = open_trainer(models_for(directory, layout), layout)
+    jobs = {name: partial(distill, trainer, name) for name in LOSSES}
+    jobs["divergences"] = partial(compare_models, trainer)
     (span,) = random_spans([LENGTH])
 
     def peak(job, num_spans):
@@ -94,7 +94,7 @@ def host_growth(directory, layout):
         job(num_spans, lambda: (gc.collect(), seen.append(host_bytes())))
         return max(seen)
 
-    found = {"hidden size": engine._scorable("wide").model.config.hidden_size}
+    found = {"hidden size": trainer._scorable("wide").model.config.hidden_size}
     gc.collect()
     gc.freeze()  # This makes it cheap to collect garbage before every measurement.
     for name, job in jobs.items():
@@ -102,19 +102,19 @@ def host_growth(directory, layout):
         # The median ignores a one-time allocation, such as a growing cache, in one of the pairs.
         pairs = [(peak(job, 2), peak(job, NUM_SPANS)) for _ in range(3)]
         growth = np.median([many - few for few, many in pairs])
-        found[name] = max(engine.join([growth / ((NUM_SPANS - 2) * span.num_scored)]))
+        found[name] = max(trainer.join([growth / ((NUM_SPANS - 2) * span.num_scored)]))
     gc.unfreeze()
-    engine.close()
+    trainer.close()
     renew_world()
     return found
 
 
-def device_peaks(engine):
+def device_peaks(trainer):
     """Return each loss's peak device bytes for two micro-batches, and for four."""
 
     def peak(name, num_spans):
         torch.cuda.reset_peak_memory_stats()
-        distill(engine, name, num_spans)
+        distill(trainer, name, num_spans)
         return torch.cuda.max_memory_allocated()
 
     return {name: [peak(name, num_spans) for num_spans in (2, 4)] for name in LOSSES}
@@ -128,9 +128,9 @@ def parcel(sender, receiver):
     return {"table": table, "columns": table[:, :2], "states": states, "none": states[:, :0]}
 
 
-def transfers(engine):
+def transfers(trainer):
     """Return whether values arrive intact in slabs that are smaller than their arrays."""
-    replica = engine.replica
+    replica = trainer.replica
     others = range(replica.count)
 
     def intact(found, expected):
@@ -140,19 +140,19 @@ def transfers(engine):
     with patch.object(transport, "SLAB_BYTES", 100):
         received = replica.peers.exchange({to: parcel(replica.index, to) for to in others})
         shared = replica.share(parcel(replica.index, 5) if replica.is_leader else None)
-    leaders = replica.gather(engine.rank)
+    leaders = replica.gather(trainer.rank)
     checks = {
         "exchange": all(intact(received[i], parcel(i, replica.index)) for i in others),
         "share": intact(shared, parcel(replica.index, 5)),
-        "gather": leaders == engine.join([engine.rank] * replica.is_leader) and leaders[0] == 0,
+        "gather": leaders == trainer.join([trainer.rank] * replica.is_leader) and leaders[0] == 0,
     }
-    return {name: all(engine.join([passed])) for name, passed in checks.items()}
+    return {name: all(trainer.join([passed])) for name, passed in checks.items()}
 
 
 def in_layout(directory, layout, *jobs):
-    """Return the results of `jobs` on one engine."""
-    engine = open_engine(directory, layout)
-    results = [job(engine) for job in jobs]
-    engine.close()
+    """Return the results of `jobs` on one trainer."""
+    trainer = open_trainer(directory, layout)
+    results = [job(trainer) for job in jobs]
+    trainer.close()
     renew_world()
     return results

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import megatron.core
 
-from megadistill.models.megatron.engine import Engine
+from megadistill.models.megatron.trainer import MegatronTrainer
 from tests.migrations import support
 from tests.models.megatron.ranks import nll, run_config
 from tests.models.megatron.reference import VOCAB_SIZE, random_samples
@@ -19,9 +19,9 @@ ARCHIVE = "0.4-megatron-0.19"
 SAMPLES = random_samples((7, 12))
 
 
-def two_steps(engine):
+def two_steps(trainer):
     """Return two losses, of which the second depends on the optimizer's state."""
-    return [engine.step(SAMPLES, nll, learning_rate=0.03).loss for _ in range(2)]
+    return [trainer.whole_batch.step(SAMPLES, nll, learning_rate=0.03).loss for _ in range(2)]
 
 
 def unpack(directory):
@@ -31,9 +31,9 @@ def unpack(directory):
 
 
 def resume(directory, layout):
-    with closing(Engine(run_config(directory / "model", layout))) as engine:
-        assert engine.load(directory / "checkpoint") == {"step": 2}
-        return two_steps(engine)
+    with closing(MegatronTrainer(run_config(directory / "model", layout))) as trainer:
+        assert trainer.load(directory / "checkpoint") == {"step": 2}
+        return two_steps(trainer)
 
 
 def regenerate():
@@ -45,10 +45,10 @@ def regenerate():
     assert megatron.core.__version__.startswith("0.19.2")
     shape = {"hidden_size": 8, "intermediate_size": 8, "head_dim": 4, "num_hidden_layers": 2}
     make_model("llama", vocab_size=VOCAB_SIZE, **shape).save_pretrained("model")
-    with closing(Engine(run_config(Path("model").resolve(), {}))) as engine:
-        two_steps(engine)
-        engine.save(Path("checkpoint"), {"step": 2})
-        Path("losses.json").write_text(json.dumps(two_steps(engine)))
+    with closing(MegatronTrainer(run_config(Path("model").resolve(), {}))) as trainer:
+        two_steps(trainer)
+        trainer.save(Path("checkpoint"), {"step": 2})
+        Path("losses.json").write_text(json.dumps(two_steps(trainer)))
     pack(Path.cwd(), Path(__file__).parents[2] / "migrations" / "releases" / f"{ARCHIVE}.tar.xz")
 
 

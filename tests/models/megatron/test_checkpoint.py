@@ -9,7 +9,7 @@ from megatron.core.tensor_parallel.random import get_cuda_rng_tracker
 
 from megadistill.models.megatron import checkpoint
 from megadistill.models.megatron.checkpoint.saving import RankSavePlan, Saving
-from megadistill.models.megatron.engine import Engine
+from megadistill.models.megatron.trainer import MegatronTrainer
 from tests.models.megatron import resuming, stored_checkpoint
 from tests.models.megatron.ranks import run_config
 
@@ -24,31 +24,31 @@ def test_a_single_process_resume_is_bitwise_identical(models: Path, tmp_path: Pa
     assert gaps == {"weights": 0.0, "losses": 0.0, "final": 0.0}
 
 
-def test_checkpoint_of_an_untrained_engine_loads(models: Path, tmp_path: Path) -> None:
-    engine = Engine(run_config(models / "llama_tied", {}))
-    engine.save(tmp_path / "start", {"step": 0})
-    assert engine.load(tmp_path / "start") == {"step": 0}
-    assert resuming.train(engine, models, "llama_tied", 2) == resuming.reference_losses(
+def test_a_checkpoint_from_before_the_first_step_loads(models: Path, tmp_path: Path) -> None:
+    trainer = MegatronTrainer(run_config(models / "llama_tied", {}))
+    trainer.save(tmp_path / "start", {"step": 0})
+    assert trainer.load(tmp_path / "start") == {"step": 0}
+    assert resuming.train(trainer, models, "llama_tied", 2) == resuming.reference_losses(
         models, "llama_tied", 2
     )
-    engine.close()
+    trainer.close()
 
 
 def test_checkpoints_are_portable_between_cpu_and_gpu(models: Path, tmp_path: Path) -> None:
     """Whose optimizers and random states differ in what they keep."""
-    engine = Engine(run_config(models / "llama_tied", {}))
-    optimizer = engine._student.optimizer
+    trainer = MegatronTrainer(run_config(models / "llama_tied", {}))
+    optimizer = trainer._student.optimizer
     assert optimizer is not None
     eps = optimizer.param_groups[0].pop("eps")
-    engine.save(tmp_path / "start", {})
-    engine.await_save(wait=True)
-    engine.load(tmp_path / "start")
+    trainer.save(tmp_path / "start", {})
+    trainer.await_save(wait=True)
+    trainer.load(tmp_path / "start")
     assert {group["eps"] for group in optimizer.param_groups} == {eps}
     tracker = get_cuda_rng_tracker().get_states()
     state = {"torch": torch.get_rng_state(), "tracker": {"x": "a GPU's"}, "cuda": "a GPU's"}
-    checkpoint._restore_random_states(engine.world, [state])
+    checkpoint._restore_random_states(trainer.world, [state])
     assert get_cuda_rng_tracker().get_states().keys() == tracker.keys()
-    engine.close()
+    trainer.close()
 
 
 def test_a_checkpoint_of_megatron_core_0_19_continues_as_it_did(tmp_path):
@@ -58,38 +58,38 @@ def test_a_checkpoint_of_megatron_core_0_19_continues_as_it_did(tmp_path):
 
 def test_megatrons_own_loader_reads_our_checkpoint(tmp_path):
     expected = stored_checkpoint.unpack(tmp_path)
-    with closing(Engine(run_config(tmp_path / "model", {}))) as engine:
-        engine.save(tmp_path / "ours", engine.load(tmp_path / "checkpoint"))
-    with closing(Engine(run_config(tmp_path / "model", {}))) as engine:
-        resuming.load_with_megatron(engine, tmp_path / "ours")
-        assert stored_checkpoint.two_steps(engine) == pytest.approx(expected, abs=1e-5)
+    with closing(MegatronTrainer(run_config(tmp_path / "model", {}))) as trainer:
+        trainer.save(tmp_path / "ours", trainer.load(tmp_path / "checkpoint"))
+    with closing(MegatronTrainer(run_config(tmp_path / "model", {}))) as trainer:
+        resuming.load_with_megatron(trainer, tmp_path / "ours")
+        assert stored_checkpoint.two_steps(trainer) == pytest.approx(expected, abs=1e-5)
 
 
 def test_a_checkpoint_of_another_model_is_rejected(models, tmp_path):
     stored_checkpoint.unpack(tmp_path)
     with (
-        closing(Engine(run_config(models / "llama_tied", {}))) as engine,
+        closing(MegatronTrainer(run_config(models / "llama_tied", {}))) as trainer,
         pytest.raises(ValueError, match=r"decoder\.layers\..* \(2, 8, 16\)"),
     ):
-        engine.load(tmp_path / "checkpoint")
+        trainer.load(tmp_path / "checkpoint")
 
 
 def test_a_directory_without_checkpoint_is_rejected(models: Path, tmp_path: Path) -> None:
-    engine = Engine(run_config(models / "llama_tied", {}))
+    trainer = MegatronTrainer(run_config(models / "llama_tied", {}))
     with pytest.raises(ValueError, match=r"metadata\.json"):
-        engine.load(tmp_path)
-    engine.close()
+        trainer.load(tmp_path)
+    trainer.close()
 
 
 def test_a_failed_checkpoint_write_raises_with_the_cause(models: Path, tmp_path: Path) -> None:
     def fail(_: object) -> None:
         raise OSError("no space left on device")
 
-    engine = Engine(run_config(models / "llama_tied", {}))
-    engine.save(tmp_path / "start", {}, fail)
+    trainer = MegatronTrainer(run_config(models / "llama_tied", {}))
+    trainer.save(tmp_path / "start", {}, fail)
     with pytest.raises(OSError, match="could not be written: OSError: no space left on device"):
-        engine.await_save(wait=True)
-    engine.close()
+        trainer.await_save(wait=True)
+    trainer.close()
 
 
 def test_a_killed_writer_is_reported_with_its_signal(tmp_path):

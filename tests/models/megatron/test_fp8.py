@@ -13,7 +13,7 @@ from megadistill.models.megatron.replica import STUDENT
 from megadistill.types import FloatArray
 from tests.models.megatron.ranks import nll
 from tests.models.megatron.reference import random_samples, random_spans
-from tests.models.megatron.test_engine import MODEL, largest, opened
+from tests.models.megatron.test_trainer import MODEL, largest, opened
 
 pytestmark = pytest.mark.megatron
 
@@ -95,14 +95,17 @@ def test_student_and_teacher_match_in_fp8_and_match_bf16_with_fp8_disabled(
     scores: dict[str, list[FloatArray]] = {}
     norms: dict[str, float] = {}
     for chosen in ("bf16", precision):
-        with opened(models, model=model, precision=chosen, checks={"fp8_scores": True}) as engine:
-            assert engine.scores_fp8 == (chosen != "bf16")
-            scores[chosen] = engine.score(STUDENT, spans)
-            assert largest(scores[chosen], engine.score("same", spans)) == 0.0
-            engine.scores_fp8 = False
-            scores[f"{chosen} without"] = engine.score(STUDENT, spans)
-            assert largest(scores[f"{chosen} without"], engine.score("same", spans)) == 0.0
-            norms[chosen] = engine.step(samples, nll, learning_rate=1e-3).grad_norm
+        with opened(models, model=model, precision=chosen, checks={"fp8_scores": True}) as trainer:
+            assert trainer.scores_fp8 == (chosen != "bf16")
+            scores[chosen] = trainer.whole_batch.score(STUDENT, spans)
+            assert largest(scores[chosen], trainer.whole_batch.score("same", spans)) == 0.0
+            trainer.scores_fp8 = False
+            scores[f"{chosen} without"] = trainer.whole_batch.score(STUDENT, spans)
+            assert (
+                largest(scores[f"{chosen} without"], trainer.whole_batch.score("same", spans))
+                == 0.0
+            )
+            norms[chosen] = trainer.whole_batch.step(samples, nll, learning_rate=1e-3).grad_norm
     assert largest(scores["bf16"], scores["bf16 without"]) == 0.0
     assert largest(scores["bf16"], scores[f"{precision} without"]) == 0.0
     assert 1e-2 < largest(scores["bf16"], scores[precision]) < 1.0

@@ -115,7 +115,7 @@ def measured(models: Path, request) -> Measured:
 
 @pytest.mark.parametrize(("name", "model"), in_tiers(PARITY, extended=EXTENDED_PARITY))
 @pytest.mark.needs("parity")
-def test_engine_agrees_with_hugging_face(name: str, model: str, measured: Measured) -> None:
+def test_the_trainer_agrees_with_hugging_face(name: str, model: str, measured: Measured) -> None:
     found = measured(world_size(LAYOUTS[name][0]))["parity"][name, model]
     limits = LIMITS | LOOSER.get(model, {})
     too_large = {what: gap for what, gap in found.items() if not gap <= limits[what]}

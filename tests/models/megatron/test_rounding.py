@@ -8,7 +8,7 @@ from safetensors.torch import load_file
 
 from megadistill.commands.verify.small_run import make_model, save_model
 from megadistill.config.schema import OptimizerConfig
-from megadistill.models.megatron.engine import Engine
+from megadistill.models.megatron.trainer import MegatronTrainer
 from tests.models.megatron.ranks import nll, run_config
 from tests.models.megatron.reference import VOCAB_SIZE, random_samples
 
@@ -19,13 +19,13 @@ def update(model_dir, precision, rounding, rate):
     """Return the change that one step makes to the exported weights."""
     optimizer = OptimizerConfig(rounding=rounding)
     config = run_config(model_dir, {}, precision=precision, optimizer=optimizer)
-    with closing(Engine(config)) as engine:
+    with closing(MegatronTrainer(config)) as trainer:
 
         def weights():
-            return torch.cat([tensor.double().flatten() for _, tensor in engine.hf_tensors()])
+            return torch.cat([tensor.double().flatten() for _, tensor in trainer.hf_tensors()])
 
         before = weights()
-        engine.step(random_samples((9, 20)), nll, learning_rate=rate)
+        trainer.whole_batch.step(random_samples((9, 20)), nll, learning_rate=rate)
         return weights() - before
 
 
@@ -55,7 +55,7 @@ def test_no_weight_changes_without_an_update(model_dir, precision):
         model_dir, {}, precision=precision, optimizer=OptimizerConfig(rounding="stochastic")
     )
     stored = load_file(model_dir / "model.safetensors")
-    with closing(Engine(config)) as engine:
-        engine.step(random_samples((9,)), nll, learning_rate=0.0)
-        for name, tensor in engine.hf_tensors():
+    with closing(MegatronTrainer(config)) as trainer:
+        trainer.whole_batch.step(random_samples((9,)), nll, learning_rate=0.0)
+        for name, tensor in trainer.hf_tensors():
             assert torch.equal(tensor.float(), stored[name].float()), name

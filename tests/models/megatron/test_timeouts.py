@@ -13,8 +13,9 @@ from megadistill.commands.verify.ranks import run_ranks
 from megadistill.commands.verify.small_run import make_model
 from megadistill.common.utils import rendezvous
 from megadistill.launch.runtime.node_context import free_port
-from megadistill.models.megatron import engine, timeouts
+from megadistill.models.megatron import timeouts
 from megadistill.models.megatron.timeouts import group_timeout
+from megadistill.models.megatron.trainer import MegatronTrainer
 from megadistill.recipes.fit import ranks as fit_ranks
 from tests.helpers.tiny import camopd_tree, make_config, sft_tree
 from tests.models.megatron.ranks import run_config
@@ -60,10 +61,10 @@ def test_ranks_wait_to_join_while_rank_0_waits_for_its_engines(placement, minute
     store = Mock(side_effect=ConnectionError)
     monkeypatch.setattr(dist, "TCPStore", store)
     for name in ("checked_specs", "num_shared_ids"):
-        monkeypatch.setattr(engine, name, Mock())
+        monkeypatch.setattr(f"{MegatronTrainer.__module__}.{name}", Mock())
     rollout = {"placement": placement, "start_timeout_s": 3000}
     with pytest.raises(ConnectionError):
-        engine.Engine(make_config(camopd_tree(rollout=rollout, parallel={"dp": 2})))
+        MegatronTrainer(make_config(camopd_tree(rollout=rollout, parallel={"dp": 2})))
     assert store.call_args.kwargs["timeout"] == timedelta(minutes=minutes)
 
 
@@ -88,7 +89,7 @@ def shorten_collectives(expected):
 
 
 def save_slowly(directory):
-    trainer = engine.Engine(run_config(directory / "model", {"dp": 2}))
+    trainer = MegatronTrainer(run_config(directory / "model", {"dp": 2}))
     trainer.save(directory / "checkpoint", {}, lambda _: wait_for(directory / "gave up"))
     shorten_collectives(timeouts.SLACK)
     trainer.await_save(wait=True)
@@ -98,7 +99,9 @@ def save_slowly(directory):
         store.set_timeout(SHORT)
         with pytest.raises(dist.DistStoreError, match="200ms"):
             rendezvous.await_first("save")  # On GPUs, a barrier begins with this.
-        with pytest.raises(RuntimeError, match=r"(?s)Timed out.*Engine.barrier on .*rank 1"):
+        with pytest.raises(
+            RuntimeError, match=r"(?s)Timed out.*MegatronTrainer.barrier on .*rank 1"
+        ):
             trainer.barrier()
         (directory / "gave up").touch()
 

@@ -20,7 +20,7 @@ STORE = "TEST_WORLD_STORE"
 FORKED = "forkserver"
 """The start method whose processes need not import torch, Megatron-Core and PEFT again."""
 multiprocessing.set_forkserver_preload(
-    ["megadistill.models.megatron.engine", "transformers.modeling_utils", "peft", "pytest"]
+    ["megadistill.models.megatron.trainer", "transformers.modeling_utils", "peft", "pytest"]
 )
 
 

@@ -23,7 +23,7 @@ from megadistill.common.utils.signing import load_signed
 from megadistill.data.batching import balance
 from megadistill.data.batching.packing import num_inputs
 from megadistill.models.megatron import transport
-from megadistill.models.megatron.engine import Engine
+from megadistill.models.megatron.trainer import MegatronTrainer
 from megadistill.trainer import rollout_log
 from megadistill.types import Rebalanced, Sample
 from tools.bench.scale.cases import Case
@@ -49,13 +49,13 @@ def join_fake_group(case: Case, rank: int) -> None:
 class SyntheticPeers:
     """The other replicas of a step with one branch. It implements `types.Peers`."""
 
-    def __init__(self, case: Case, engine: Engine, unmeasured: CpuTimer) -> None:
-        self.index = engine.replica.index
+    def __init__(self, case: Case, trainer: MegatronTrainer, unmeasured: CpuTimer) -> None:
+        self.index = trainer.replica.index
         self.count = case.dp
         self.num_moved = 0
         """Samples that this replica has sent or received."""
         self._case = case
-        self._world = engine.world
+        self._world = trainer.world
         self._unmeasured = unmeasured
         self._random = np.random.default_rng(0)
         self._samples: Sequence[Sample] = ()
@@ -118,14 +118,14 @@ def _copy(sample: Sample) -> Any:
 
 
 def record_broadcast(tape: BinaryIO, value: Any) -> Any:
-    """Stand in for `Engine.broadcast` on rank 0, and keep the value for a later rank."""
+    """Stand in for `MegatronTrainer.broadcast` on rank 0, and keep the value for a later rank."""
     pickle.dump(value, tape)
     tape.flush()
     return value
 
 
 def replay_broadcast(tape: BinaryIO, _: Any) -> Any:
-    """Stand in for `Engine.broadcast` on another rank, with the values that rank 0 recorded."""
+    """Stand in for `MegatronTrainer.broadcast` on another rank, with the values that rank 0 recorded."""
     return pickle.load(tape)
 
 

@@ -20,7 +20,7 @@ from megadistill.data.prompt_table import PromptTable
 from megadistill.data.tokens.teacher_view import TeacherViews
 from megadistill.inference.rollout.pool.fetcher import Fetcher
 from megadistill.models.megatron import batches, schedule
-from megadistill.models.megatron.engine import Engine
+from megadistill.models.megatron.trainer import MegatronTrainer
 from megadistill.trainer import loop, rollout_log, setup
 from megadistill.trainer.collect import OnPolicyCollector
 from megadistill.trainer.draws import Draws
@@ -28,7 +28,6 @@ from megadistill.trainer.parts import TrainerParts
 from megadistill.trainer.planning.utilisation import Utilisation
 from megadistill.trainer.scoring import RolloutScorer
 from megadistill.trainer.state import RunState
-from megadistill.trainer.whole_batch import WholeBatch
 from tools.bench.scale import peers
 from tools.bench.scale.cases import POOL, STEPS, Case
 from tools.bench.scale.meters import CpuTimer, PeakMemory
@@ -58,14 +57,14 @@ def measure(case: Case, folder: Path, rank: int, wanted: Semaphore) -> Usage:
     peer_parts = CpuTimer()
     packing = CpuTimer()
     merging = CpuTimer()
-    engine = _engine(case, run, rank, unmeasured)
+    trainer = _trainer(case, run, rank, unmeasured)
     if case.model == "synthetic":
         use_synthetic_outputs(case, unmeasured)
     else:  # The schedule packs each micro-batch as it needs it, which is host work.
         patch.object(schedule, "_run", unmeasured(schedule._run)).start()
         patch.object(batches.MicroBatches, "_pack", packing(batches.MicroBatches._pack)).start()
     if case.peers == "synthetic" and rank:
-        peers.merge_first_step(case, engine.replica.index, peer_parts)
+        peers.merge_first_step(case, trainer.replica.index, peer_parts)
     patch.object(rollout_log, "_merge", merging(rollout_log._merge)).start()
     # These depend on the size of the model, and not on the batch.
     for name in ("sync_weights", "save", "finish"):
@@ -73,7 +72,7 @@ def measure(case: Case, folder: Path, rank: int, wanted: Semaphore) -> Usage:
 
     memory = PeakMemory()
     start_s = time.process_time()
-    loop.train(_parts(case, run, engine, wanted), RunState())
+    loop.train(_parts(case, run, trainer, wanted), RunState())
     seconds = time.process_time() - start_s
     seconds += packing.seconds - unmeasured.seconds - peer_parts.seconds - merging.seconds
     usage = Usage(
@@ -83,31 +82,31 @@ def measure(case: Case, folder: Path, rank: int, wanted: Semaphore) -> Usage:
         peak_mib=memory.mib(),
         baseline_mib=memory.baseline_mib,
     )
-    engine.barrier()
+    trainer.barrier()
     return usage
 
 
-def _engine(case: Case, run: RunDir, rank: int, unmeasured: CpuTimer) -> Engine:
+def _trainer(case: Case, run: RunDir, rank: int, unmeasured: CpuTimer) -> MegatronTrainer:
     folder = run.path.parent
     if case.peers == "real":
         os.environ["GLOO_SOCKET_IFNAME"] = "lo"
         store = dist.FileStore(str(folder / "rendezvous"), case.num_ranks)  # type: ignore[attr-defined]
         dist.init_process_group("gloo", store=store, rank=rank, world_size=case.num_ranks)
-        return Engine(run.load_config())
+        return MegatronTrainer(run.load_config())
     peers.join_fake_group(case, rank)
-    engine = Engine(run.load_config())
-    others = peers.SyntheticPeers(case, engine, unmeasured)
-    engine.replica = engine.replica_over(others)
-    patch.object(engine.replica, "rebalance", others.rebalance).start()
+    trainer = MegatronTrainer(run.load_config())
+    others = peers.SyntheticPeers(case, trainer, unmeasured)
+    trainer.replica = trainer.replica_over(others)
+    patch.object(trainer.replica, "rebalance", others.rebalance).start()
     tape: Any = (folder / "broadcasts").open("rb" if rank else "wb")
     broadcast = peers.replay_broadcast if rank else peers.record_broadcast
-    patch.object(engine, "broadcast", partial(broadcast, tape)).start()
-    return engine
+    patch.object(trainer, "broadcast", partial(broadcast, tape)).start()
+    return trainer
 
 
-def _parts(case: Case, run: RunDir, engine: Engine, wanted: Semaphore) -> TrainerParts:
+def _parts(case: Case, run: RunDir, trainer: MegatronTrainer, wanted: Semaphore) -> TrainerParts:
     """Connect the components as `setup.assemble` does, without a tokenizer or startup checks."""
-    config = engine.config
+    config = trainer.config
     assert config.rollout is not None
     algorithm = Mopd.of(config, {})
     prompts = PromptTable.open(POOL, run.path.parent / "prompts.arrow")
@@ -116,9 +115,9 @@ def _parts(case: Case, run: RunDir, engine: Engine, wanted: Semaphore) -> Traine
     fetcher = Fetcher.connect(run, config.rollout)
     metrics = None
     sampler = None
-    if engine.is_writer:
+    if trainer.is_writer:
         metrics = MetricWriter(run.metrics_file, config.log, config.name, 0)
-        sampler = setup._sampler(setup._connect(run, config), config, draws, engine.size)
+        sampler = setup._sampler(setup._connect(run, config), config, draws, trainer.size)
         take_tickets = sampler.take_tickets
 
         def take_next_chunk(step: int) -> Any:
@@ -126,20 +125,20 @@ def _parts(case: Case, run: RunDir, engine: Engine, wanted: Semaphore) -> Traine
             return take_tickets(step)
 
         patch.object(sampler, "take_tickets", take_next_chunk).start()
-    replica = WholeBatch(engine) if case.whole_batch else engine.replica
+    replica = trainer.whole_batch if case.whole_batch else trainer.replica
     scorer = RolloutScorer(
-        algorithm=algorithm, engine=engine, replica=replica, views=TeacherViews()
+        algorithm=algorithm, trainer=trainer, replica=replica, views=TeacherViews()
     )
     collector = OnPolicyCollector(draws, scorer, {}, 1, sampler=sampler, fetcher=fetcher)
     return TrainerParts(
         run=run,
         config=config,
-        engine=engine,
+        trainer=trainer,
         algorithm=algorithm,
         collector=collector,
         sampler=sampler,
         metrics=metrics,
-        utilisation=Utilisation(config, engine.size, gpu=False),
+        utilisation=Utilisation(config, trainer.size, gpu=False),
         fetcher=fetcher,
         rollout_log=rollout_log.open_rollout_log(run, collector.replica),
     )
