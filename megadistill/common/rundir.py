@@ -51,7 +51,7 @@ from megadistill.config import RunConfig, dump, first_day, load, parse, read_tre
 from megadistill.config.algorithm import DistillationConfig
 from megadistill.config.credentials import hide_secrets
 from megadistill.config.stored_split import stored_split, with_split
-from megadistill.migrations.directories.migration import migrate
+from megadistill.migrations.files.migration import migrate
 from megadistill.migrations.settings.changed_defaults import with_begun_defaults
 from megadistill.migrations.settings.formats import CURRENT_FORMAT, check_format, check_number
 from megadistill.migrations.settings.kept_defaults import kept_defaults

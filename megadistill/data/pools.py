@@ -29,7 +29,7 @@ from megadistill.data.split import Splitter, stable_hash
 from megadistill.data.tokens.controls import UnreadableTextError
 from megadistill.data.tokens.targets import answered_ids, describe, missing_answer
 from megadistill.data.tokens.template import CALLS, RESULTS, TOOLS, template_of
-from megadistill.migrations.directories.format_2_pools import ReleasedPool, released_pool
+from megadistill.migrations.files.format_2_pools import ReleasedPool, released_pool
 from megadistill.types import Int64Array, Prompt
 
 if TYPE_CHECKING:

@@ -20,7 +20,6 @@ from megadistill.config import EvaluateConfig
 from megadistill.config.data import DataConfig
 from megadistill.config.evaluate import SignalConfig
 from megadistill.config.inference import ServedConfig
-from megadistill.config.stored_reading import data_as_begun
 from megadistill.config.stored_split import with_split
 from megadistill.data.pools import answer_ids, make_pools
 from megadistill.data.sources import pool_fingerprints
@@ -39,6 +38,7 @@ from megadistill.inference.requests import BatchRequest, SamplingParams
 from megadistill.inference.rollout.seeds import seed_for
 from megadistill.inference.sampler import Sampler
 from megadistill.launch.workflow.shards import Runtime, ShardArguments, Upstream, shard_function
+from megadistill.migrations.files.stored_reading import data_as_begun
 from megadistill.types import Prompt
 
 if TYPE_CHECKING:

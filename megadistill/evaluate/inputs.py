@@ -12,7 +12,6 @@ from megadistill.config import EvaluateConfig
 from megadistill.config.data import FileSource, PoolConfig, RowsSource, Source
 from megadistill.config.inference import ServedConfig
 from megadistill.config.rows import Location
-from megadistill.config.stored_reading import data_as_begun, source_as_begun
 from megadistill.data.readers.files import files_of
 from megadistill.data.records import Record
 from megadistill.data.rows.conversion import extra_columns
@@ -34,7 +33,8 @@ from megadistill.evaluate.protocol import (
     published_in,
 )
 from megadistill.launch.workflow.shards import KnownFile
-from megadistill.migrations.directories.format_2_pools import released_pool
+from megadistill.migrations.files.format_2_pools import released_pool
+from megadistill.migrations.files.stored_reading import data_as_begun, source_as_begun
 
 
 def known_items(benchmark: Benchmark, path: Path) -> KnownFile:

@@ -14,7 +14,7 @@ from megadistill.launch.allowed_paths import check_root
 from megadistill.launch.workflow.ownership import sole_writer
 from megadistill.launch.workflow.shards import Arguments, Shard
 from megadistill.launch.workflow.staged_work import StagedWork
-from megadistill.migrations.directories.staged_migration import migrate_staged
+from megadistill.migrations.files.staged_migration import migrate_staged
 from megadistill.migrations.settings.formats import check_format
 
 FORMAT = 2

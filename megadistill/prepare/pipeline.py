@@ -17,7 +17,7 @@ from megadistill.data.split import is_heldout, record_key, split_column
 from megadistill.data.tokens.tokenizer import chat_options, generation_ids, load_tokenizer
 from megadistill.evaluate.benchmarks import locate_files, read_questions
 from megadistill.evaluate.protocol import HUB
-from megadistill.migrations.directories.migration import migrate
+from megadistill.migrations.files.migration import migrate
 from megadistill.migrations.settings.formats import check_format
 from megadistill.prepare import card, conversations, files, mixture
 from megadistill.prepare.cleaning import Cleaner, Measure, describe_dropped

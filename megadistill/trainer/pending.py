@@ -14,7 +14,7 @@ from megadistill.inference.rollout.pool.responses import not_begun
 from megadistill.inference.rollout.protocol import Ticket
 from megadistill.inference.rollout.sampler import Pending
 from megadistill.inference.rollout.store import read_rollouts, write_rollouts
-from megadistill.migrations.directories.format_3_pending import upgraded_pending
+from megadistill.migrations.files.format_3_pending import upgraded_pending
 from megadistill.trainer.parts import TrainerParts
 from megadistill.trainer.state import RunState, WriteShare
 from megadistill.types import Prompt, Rollout

@@ -13,13 +13,13 @@ from megadistill.common.rundir import RunDir
 from megadistill.config.data import DataConfig, DatasetSource, FileSource, PoolConfig
 from megadistill.config.refine import InputConfig
 from megadistill.config.rows import RowConfig
-from megadistill.config.stored_reading import source_as_begun
 from megadistill.data.pools import make_pools
 from megadistill.data.readers import columnar
 from megadistill.data.readers.files import BadRowError, read_rows
 from megadistill.data.rows.conversion import to_record
 from megadistill.data.sources import for_split, read_pool
-from megadistill.migrations.directories.migration import migrate
+from megadistill.migrations.files.migration import migrate
+from megadistill.migrations.files.stored_reading import source_as_begun
 from megadistill.trainer.pools import read_pools
 from tests.data.test_layouts import ASK, HELLO, HI, HIGH, turn, write
 from tests.helpers.chat_templates import chat_tokenizer

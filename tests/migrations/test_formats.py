@@ -9,7 +9,7 @@ from megadistill.common.rundir import WHOLE, RunDir
 from megadistill.config import RunConfig, load
 from megadistill.evaluate.study.work import Study
 from megadistill.launch.workflow.campaign import Campaign
-from megadistill.migrations.directories.migration import migrate
+from megadistill.migrations.files.migration import migrate
 from megadistill.migrations.settings.formats import CURRENT_FORMAT, FormatError, read_format
 from tests.migrations.support import contents, run_cli
 

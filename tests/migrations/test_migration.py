@@ -10,7 +10,7 @@ import pytest
 from megadistill.common.rundir import RunDir
 from megadistill.config import KINDS, CampaignConfig, RunConfig, kind_of, load, parse, read_tree
 from megadistill.launch.workflow.campaign import Campaign
-from megadistill.migrations.directories import migration
+from megadistill.migrations.files import migration
 from megadistill.migrations.settings.formats import CURRENT_FORMAT, STORED_CONFIGS, read_format
 from megadistill.migrations.settings.kept_defaults import MARKERS, KeptDefaults, kept_defaults
 from tests.helpers.tiny import camopd_tree, raft_tree, sft_tree

@@ -8,7 +8,7 @@ import pytest
 from megadistill.config import KINDS, ConfigError, RunConfig, kind_of, load, read_tree
 from megadistill.config.core_yaml import read_yaml
 from megadistill.launch.workflow.campaign import Campaign
-from megadistill.migrations.directories.migration import migrate
+from megadistill.migrations.files.migration import migrate
 from megadistill.migrations.settings.formats import CURRENT_FORMAT
 from megadistill.migrations.settings.renamed_settings import (
     RENAMES,

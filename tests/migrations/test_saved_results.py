@@ -11,7 +11,7 @@ from megadistill.config import RunConfig, load
 from megadistill.evaluate.study import evaluations, figures
 from megadistill.evaluate.study.work import Study
 from megadistill.launch.workflow.campaign import Campaign
-from megadistill.migrations.directories.migration import migrate
+from megadistill.migrations.files.migration import migrate
 from tests.helpers.tiny import camopd_tree, raft_tree
 
 pytestmark = pytest.mark.integration

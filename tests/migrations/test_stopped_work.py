@@ -9,7 +9,7 @@ import pytest
 from megadistill.common.metrics import read_metrics
 from megadistill.common.rundir import RunDir
 from megadistill.config import RunConfig, load
-from megadistill.config.stored_reading import source_as_begun
+from megadistill.migrations.files.stored_reading import source_as_begun
 from tests.migrations.support import STOPPED_RUNS, ScriptedEndpoint, run_cli
 from tests.migrations.test_directories import evaluate, refine, results
 

@@ -11,7 +11,7 @@ from matplotlib.figure import Figure
 
 from megadistill.config.data import FileSource
 from megadistill.config.documents import DocumentSettings
-from megadistill.migrations.directories.migration import migrate
+from megadistill.migrations.files.migration import migrate
 from megadistill.prepare.documents.corpus import Corpus
 from megadistill.recipes.pipeline.inputs.domain_documents import find_documents
 

@@ -11,7 +11,6 @@ from megadistill.common.rundir import RunDir
 from megadistill.common.utils.extensions import extension_problems
 from megadistill.config import ConfigError, EvaluateConfig, RunConfig, parse
 from megadistill.config.loading import FILES, Overrides
-from megadistill.config.stored_reading import data_as_begun
 from megadistill.config.variables import names_in, split
 from megadistill.config.work import WorkConfig
 from megadistill.data.records import trainable_turns, uses_all_turns
@@ -23,6 +22,7 @@ from megadistill.launch.layout import layout
 from megadistill.launch.runtime.node import gpus_per_node
 from megadistill.launch.runtime.node_context import NodeContext
 from megadistill.launch.workflow.commands import fill
+from megadistill.migrations.files.stored_reading import data_as_begun
 from megadistill.trainer.planning.gpus import local_gpu, requested_gpu
 from megadistill.trainer.preflight import (
     check_heldout_sizes,

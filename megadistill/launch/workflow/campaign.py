@@ -43,10 +43,10 @@ from megadistill.launch.workflow.run_stage import Gang, hashed_settings
 from megadistill.launch.workflow.shards import Shard
 from megadistill.launch.workflow.stages import BEGUN, ShardedStage
 from megadistill.launch.workflow.submit import submit_stages
-from megadistill.migrations.directories.migration import migrate
+from megadistill.migrations.files.migration import migrate
+from megadistill.migrations.files.stored_commands import StoredCommands
 from megadistill.migrations.settings.formats import check_format
 from megadistill.migrations.settings.renamed_settings import as_hashed
-from megadistill.migrations.settings.stored_commands import StoredCommands
 
 UNHASHED = (
     "cpu_jobs",

@@ -15,8 +15,8 @@ from megadistill.evaluate.study.evaluations import scores_digest
 from megadistill.evaluate.study.scores import read_scores, scores_file
 from megadistill.launch.workflow.campaign import Campaign
 from megadistill.launch.workflow.stages import BEGUN
+from megadistill.migrations.files.stored_commands import StoredCommands
 from megadistill.migrations.settings.renamed_commands import earlier_name
-from megadistill.migrations.settings.stored_commands import StoredCommands
 from megadistill.migrations.settings.stored_configs import has_results_split_by_id
 
 MAX_SPELLINGS = 64

@@ -9,8 +9,8 @@ from typing import NamedTuple, Self
 
 from megadistill.config.data import Source
 from megadistill.config.documents import DocumentSettings
-from megadistill.config.stored_reading import defaults_of, source_as_begun
 from megadistill.data.split import stable_hash
+from megadistill.migrations.files.stored_reading import defaults_of, source_as_begun
 from megadistill.prepare.documents.passages import Passage, split_document
 from megadistill.prepare.documents.reading import read_documents
 

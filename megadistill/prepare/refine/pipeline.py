@@ -24,7 +24,6 @@ from megadistill.common.resolve import resolve
 from megadistill.common.utils.hashing import content_hash, fingerprint, sampled_fingerprints
 from megadistill.config import RefineConfig
 from megadistill.config.refine import DEFAULT_ENCODER, MULTILINGUAL_ENCODER
-from megadistill.config.stored_reading import source_as_begun
 from megadistill.data.records import Record
 from megadistill.inference.blocks import part_of
 from megadistill.inference.model_argument import ModelArgument, gpus_of, model_hash
@@ -34,6 +33,7 @@ from megadistill.launch.runtime.processes import say
 from megadistill.launch.workflow.shards import FAILED, KnownFile, Shard
 from megadistill.launch.workflow.staged_work import StagedWork
 from megadistill.launch.workflow.stages import ShardedStage
+from megadistill.migrations.files.stored_reading import source_as_begun
 from megadistill.prepare.refine import assembly, diagnosing, fusing, rewriting, similarity
 from megadistill.prepare.refine.assembly import RefinedArguments
 from megadistill.prepare.refine.records import (

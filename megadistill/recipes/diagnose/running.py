@@ -19,7 +19,7 @@ from megadistill.launch.allowed_paths import check_root
 from megadistill.launch.node_checks import count_gpus
 from megadistill.launch.workflow.phase_records import PipelineRecord
 from megadistill.launch.workflow.records import LOCK
-from megadistill.migrations.directories.migration import migrate
+from megadistill.migrations.files.migration import migrate
 from megadistill.migrations.settings.formats import check_format
 from megadistill.models.convert.lineage import base_warnings, chat_notes, template_advice
 from megadistill.models.convert.same_weights import is_unchanged, unchanged_problem

@@ -16,7 +16,7 @@ from megadistill.launch.slurm import PERSON_PATIENCE_S, SlurmSilentError, live_j
 from megadistill.launch.workflow.ownership import sole_writer
 from megadistill.launch.workflow.phase_records import PipelineRecord
 from megadistill.launch.workflow.records import LOCK
-from megadistill.migrations.directories.migration import migrate
+from megadistill.migrations.files.migration import migrate
 from megadistill.migrations.settings.formats import CURRENT_FORMAT, check_format, read_format
 from megadistill.recipes.fit.adapter_checks import adapter_problem
 from megadistill.recipes.pipeline.inputs.checks import input_problems, machine_problems

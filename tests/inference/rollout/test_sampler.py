@@ -16,7 +16,7 @@ from megadistill.inference.rollout.sampler import Sampler
 from megadistill.inference.rollout.server.serve import EngineServer
 from megadistill.inference.rollout.store import write_rollouts
 from megadistill.inference.weight_sync.files import Published
-from megadistill.migrations.directories.format_3_pending import SINGLE_FILE
+from megadistill.migrations.files.format_3_pending import SINGLE_FILE
 from megadistill.trainer.pending import pending_share, restore_pending
 from megadistill.trainer.state import RunState
 from megadistill.types import Prompt

@@ -6,7 +6,7 @@ They are apart because they import the inference code, which runs and campaigns 
 from pathlib import Path
 
 from megadistill.migrations.directories.format_1_shards import keep_measured_rows
-from megadistill.migrations.directories.migration import migrate
+from megadistill.migrations.files.migration import migrate
 from megadistill.migrations.settings.formats import read_format
 
 
@@ -18,7 +18,7 @@ def migrate_staged(root: Path) -> None:
 def reopen_answers(root: Path) -> None:
     """Step 6: mark the answers of an evaluation that were misread, so that they are retried."""
     if (root / "stages" / "generate").is_dir():
-        from megadistill.migrations.directories.format_7_answers import reopen_misread_answers  # noqa: PLC0415 - it imports the evaluation
+        from megadistill.migrations.files.format_7_answers import reopen_misread_answers  # noqa: PLC0415 - it imports the evaluation
 
         reopen_misread_answers(root)
 

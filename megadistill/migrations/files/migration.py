@@ -16,6 +16,7 @@ from ruamel.yaml import YAML
 from megadistill.common.utils.atomic import atomic_file, write_atomic
 from megadistill.common.utils.json_files import read_json
 from megadistill.config.core_yaml import write_yaml
+from megadistill.migrations.files.stored_commands import StoredCommands
 from megadistill.migrations.settings.changed_defaults import has_trained
 from megadistill.migrations.settings.formats import (
     CURRENT_FORMAT,
@@ -27,7 +28,6 @@ from megadistill.migrations.settings.formats import (
 )
 from megadistill.migrations.settings.kept_defaults import MARKERS, keep_defaults, kept_defaults
 from megadistill.migrations.settings.renamed_settings import respell, respelled
-from megadistill.migrations.settings.stored_commands import StoredCommands
 from megadistill.migrations.settings.stored_configs import current_config, read_as_stored
 
 
