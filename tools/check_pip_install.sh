@@ -72,7 +72,7 @@ PYTHON
 import math
 from pathlib import Path
 
-from megadistill.common.rundir import RunDir
+from megadistill.launch.rundir import RunDir
 from megadistill.commands.verify.small_run import losses
 
 steps = losses(RunDir(Path("runs/check")))

@@ -16,7 +16,6 @@ from rich.table import Table
 
 from megadistill.common.metrics import read_metrics
 from megadistill.common.resolve import resolve
-from megadistill.common.rundir import WHOLE, RunDir
 from megadistill.common.utils.atomic import link_or_copy
 from megadistill.common.utils.json_files import read_json
 from megadistill.common.utils.terminal import plain_console
@@ -25,6 +24,7 @@ from megadistill.config.algorithm import DistillationConfig
 from megadistill.config.work import LimitsConfig
 from megadistill.evaluate.report.curves import run_curves
 from megadistill.evaluate.report.plots import Curves, Series, save_png
+from megadistill.launch.rundir import WHOLE, RunDir
 from megadistill.launch.runtime.node import gpus_per_node
 from megadistill.launch.runtime.processes import say
 from megadistill.launch.runtime.ranks import num_ranks, run_ranks

@@ -7,9 +7,9 @@ from pathlib import Path
 
 import submitit
 
-from megadistill.common.rundir import RunDir
 from megadistill.config import RunConfig
 from megadistill.launch.layout import layout
+from megadistill.launch.rundir import RunDir
 from megadistill.launch.runtime.heartbeats import create_run
 from megadistill.launch.runtime.node import gpus_per_node, run_node
 from megadistill.launch.runtime.node_context import slurm_context

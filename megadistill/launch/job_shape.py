@@ -3,10 +3,10 @@
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 
-from megadistill.common.rundir import RunDir
 from megadistill.config import ConfigError, RunConfig, load, parse, read_tree
 from megadistill.config.auto_layout import without_layout
 from megadistill.config.loading import apply_overrides
+from megadistill.launch.rundir import RunDir
 
 
 def has_derived_layout(config: RunConfig) -> bool:

@@ -12,10 +12,10 @@ import time
 import traceback
 from pathlib import Path
 
-from megadistill.common.rundir import RunDir
 from megadistill.common.utils.imports import quick_imports
 from megadistill.common.utils.logs import escape_log_messages, start_log
 from megadistill.common.utils.signal_mask import keep_sigterm_blocked
+from megadistill.launch.rundir import RunDir
 from megadistill.launch.runtime.final_errors import mark_if_final
 from megadistill.launch.runtime.processes import MISTAKE, answer_with_stacks
 from megadistill.launch.runtime.stopping import StoppedAtStartup

@@ -6,10 +6,10 @@ latest checkpoint also stay, because a resumed run goes back to them.
 
 from dataclasses import replace
 
-from megadistill.common.run_result import RunResult
-from megadistill.common.rundir import is_own_step, step_entries, step_of
 from megadistill.common.utils.atomic import remove_incomplete
 from megadistill.common.utils.user_files import rescue
+from megadistill.launch.run_result import RunResult
+from megadistill.launch.rundir import is_own_step, step_entries, step_of
 from megadistill.launch.workflow.on_export import delete
 from megadistill.trainer.export import export
 from megadistill.trainer.first_rank import from_first_rank

@@ -13,11 +13,11 @@ from typing import Any, Self
 import numpy as np
 import pyarrow as pa
 
-from megadistill.common.rundir import RunDir
 from megadistill.common.utils.atomic import atomic_file
 from megadistill.common.utils.hashing import content_hash
 from megadistill.config import RunConfig
 from megadistill.config.rollout import UNTEMPERED
+from megadistill.launch.rundir import RunDir
 from megadistill.types import FIXED_VERSION, Prompt, Rollout
 
 SCHEMA = pa.schema(

@@ -21,12 +21,12 @@ from megadistill.algorithms import Mopd, make_algorithm
 from megadistill.algorithms.coherence import agreement, branch_coherence, dot_error
 from megadistill.algorithms.peers import Total, means
 from megadistill.algorithms.sharding import branch_shard, select
-from megadistill.common.rundir import RunDir
 from megadistill.common.utils.atomic import write_atomic
 from megadistill.common.utils.own_process import run_alone
 from megadistill.config import RunConfig
 from megadistill.data.tokens.teacher_view import TeacherViews
 from megadistill.inference.rollout.store import read_rollouts
+from megadistill.launch.rundir import RunDir
 from megadistill.models.megatron.trainer import MegatronTrainer
 from megadistill.trainer.collect import OnPolicyCollector
 from megadistill.trainer.parts import TrainerParts, make_room

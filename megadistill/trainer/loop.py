@@ -18,13 +18,13 @@ from megadistill.algorithms import Supervised
 from megadistill.algorithms.peers import ALONE, Replicas, shared_errors
 from megadistill.algorithms.sharding import select
 from megadistill.common.metrics import read_metrics
-from megadistill.common.run_result import REASONS
-from megadistill.common.rundir import is_whole
 from megadistill.config.schema import OptimizerConfig
 from megadistill.evaluate.report.alarms import closing_lines, news
 from megadistill.evaluate.report.metric_history import History
 from megadistill.evaluate.report.profile import Recorder
 from megadistill.evaluate.report.status import step_lines
+from megadistill.launch.run_result import REASONS
+from megadistill.launch.rundir import is_whole
 from megadistill.models.megatron.training import Accepts
 from megadistill.trainer import startup
 from megadistill.trainer.best import keep_best

@@ -5,11 +5,11 @@ from dataclasses import dataclass, field
 
 from megadistill.algorithms import OnPolicy, Supervised
 from megadistill.common.metrics import MetricWriter
-from megadistill.common.rundir import RunDir
 from megadistill.config import RunConfig
 from megadistill.evaluate.heldout import Heldout
 from megadistill.inference.rollout.pool.fetcher import Fetcher
 from megadistill.inference.rollout.sampler import Sampler
+from megadistill.launch.rundir import RunDir
 from megadistill.models.megatron.trainer import MegatronTrainer
 from megadistill.trainer.collect import Collector
 from megadistill.trainer.planning.utilisation import Utilisation

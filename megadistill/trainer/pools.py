@@ -11,7 +11,6 @@ from dataclasses import fields
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from megadistill.common.rundir import RunDir
 from megadistill.common.utils.atomic import sync_tree, write_atomic
 from megadistill.config import RunConfig
 from megadistill.config.algorithm import DistillationConfig
@@ -21,6 +20,7 @@ from megadistill.data.prompt_table import PromptTable
 from megadistill.data.readers.files import files_of
 from megadistill.data.readers.notices import warn_once
 from megadistill.data.readers.splits import splits_of_paths
+from megadistill.launch.rundir import RunDir
 from megadistill.migrations.files.stored_reading import data_as_begun, defaults_of
 from megadistill.trainer.preflight import longest_answered, used_pools
 

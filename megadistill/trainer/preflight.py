@@ -12,7 +12,6 @@ from dataclasses import asdict, replace
 from pathlib import Path
 
 from megadistill.common.resolve import resolve, teacher_directory
-from megadistill.common.rundir import RunDir
 from megadistill.config import ConfigError, RunConfig, resolve_path
 from megadistill.config.algorithm import TEACHER_WORDS, DistillationConfig
 from megadistill.config.capabilities import equal_teacher_problems
@@ -45,6 +44,7 @@ from megadistill.inference.backend.long_tail_checks import (
 from megadistill.inference.backend.model_files import eos_token_ids
 from megadistill.inference.rollout.teachers.limits import model_context, teacher_context
 from megadistill.inference.weight_sync.memory import sync_problems
+from megadistill.launch.rundir import RunDir
 from megadistill.models.convert.config_checks import check_vllm_config
 from megadistill.models.convert.embedding_rows import resized_rows, scoring_teacher, vocabulary_size
 from megadistill.models.convert.families import read_spec

@@ -23,7 +23,6 @@ import numpy as np
 import numpy.typing as npt
 import pyarrow as pa
 
-from megadistill.common.rundir import RunDir
 from megadistill.common.utils.atomic import atomic_file, remove_incomplete
 from megadistill.inference.rollout.store import (
     ROLLOUT_SCHEMA,
@@ -31,6 +30,7 @@ from megadistill.inference.rollout.store import (
     record_batches,
     write_parquet,
 )
+from megadistill.launch.rundir import RunDir
 from megadistill.trainer.collect import Batch
 from megadistill.types import Replica, Rollout
 

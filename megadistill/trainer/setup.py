@@ -15,7 +15,6 @@ from megadistill.algorithms import OnPolicy, Supervised, make_algorithm
 from megadistill.algorithms.peers import shared_errors
 from megadistill.algorithms.sharding import whole_batch_reason
 from megadistill.common.metrics import MetricWriter
-from megadistill.common.rundir import RunDir
 from megadistill.common.utils.hashing import content_hash
 from megadistill.common.utils.locks import held_lock
 from megadistill.config import RunConfig, resolve_path
@@ -28,6 +27,7 @@ from megadistill.evaluate.teacher_states import MAX_CACHED_TOKENS, TeacherStates
 from megadistill.inference.rollout.pool.client import EnginePool, pool_config
 from megadistill.inference.rollout.pool.fetcher import Fetcher
 from megadistill.inference.rollout.sampler import Sampler
+from megadistill.launch.rundir import RunDir
 from megadistill.models.megatron.timeouts import TEXTS_WAIT_S
 from megadistill.models.megatron.trainer import MegatronTrainer
 from megadistill.trainer import startup

@@ -8,7 +8,6 @@ import numpy as np
 from transformers import PreTrainedTokenizerBase
 
 from megadistill.common.resolve import resolve, teacher_directory
-from megadistill.common.rundir import RunDir, changed_values
 from megadistill.common.utils.atomic import write_atomic
 from megadistill.common.utils.json_files import read_json
 from megadistill.config import ConfigError, RunConfig
@@ -21,6 +20,7 @@ from megadistill.data.tokens.tokenizer import answer_end, load_tokenizer
 from megadistill.data.tokens.tokenizer_files import check_same_end
 from megadistill.data.tokens.vocabularies import Vocabulary, can_stop_at, describe_tokens
 from megadistill.inference.backend.model_files import has_delta_net
+from megadistill.launch.rundir import RunDir, changed_values
 from megadistill.launch.runtime.final_errors import CheckError, KernelError
 from megadistill.models.convert.config_checks import also_comparing
 from megadistill.models.convert.embedding_rows import num_shared_ids, vocabulary_size

@@ -7,10 +7,10 @@ from pathlib import Path
 from typing import Any
 
 from megadistill.common.resolve import resolve
-from megadistill.common.run_result import Ending, Validation
-from megadistill.common.rundir import RunDir, damaged_files, is_whole, step_of, was_completed
 from megadistill.common.utils.hashing import weights_fingerprint
 from megadistill.config import RunConfig
+from megadistill.launch.run_result import Ending, Validation
+from megadistill.launch.rundir import RunDir, damaged_files, is_whole, step_of, was_completed
 from megadistill.models.convert.student_record import StudentRecord
 from megadistill.trainer.preflight import model_paths
 from megadistill.types import Trainer

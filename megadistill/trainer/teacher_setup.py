@@ -6,7 +6,6 @@ import numpy as np
 from transformers import PreTrainedTokenizerBase
 
 from megadistill.algorithms.peers import shared_errors
-from megadistill.common.rundir import RunDir
 from megadistill.config import ConfigError, RunConfig
 from megadistill.config.schema import ChecksConfig
 from megadistill.data.tokens.alignment import Aligner
@@ -16,6 +15,7 @@ from megadistill.inference.rollout.pool.connection import EngineError
 from megadistill.inference.rollout.teachers.client import ServedTeacher, TeacherServers
 from megadistill.inference.rollout.teachers.endpoint import TeacherEndpoint
 from megadistill.inference.rollout.teachers.limits import teacher_context
+from megadistill.launch.rundir import RunDir
 from megadistill.launch.runtime.final_errors import CheckError, UnreachableError
 from megadistill.models.convert.embedding_rows import num_shared_ids, vocabulary_size
 from megadistill.trainer.teachers import Teachers

@@ -10,7 +10,6 @@ from itertools import chain
 
 from transformers import PreTrainedTokenizerBase
 
-from megadistill.common.rundir import RunDir
 from megadistill.config import ConfigError, RunConfig
 from megadistill.config.teacher_context import (
     AnswerContext,
@@ -41,6 +40,7 @@ from megadistill.data.tokens.thoughts import (
 )
 from megadistill.data.tokens.tokenizer import answer_end, generation_ids, text_ids
 from megadistill.inference.rollout.teachers.limits import teacher_context
+from megadistill.launch.rundir import RunDir
 from megadistill.types import Prompt
 
 log = logging.getLogger(__name__)

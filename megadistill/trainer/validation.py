@@ -4,9 +4,9 @@ import math
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 
-from megadistill.common.run_result import Ending, Validation
 from megadistill.config import RunConfig
 from megadistill.config.schema import BestConfig
+from megadistill.launch.run_result import Ending, Validation
 from megadistill.trainer.state import RunState
 
 PREFIX = "heldout/"

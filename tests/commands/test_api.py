@@ -18,9 +18,9 @@ from huggingface_hub.errors import LocalEntryNotFoundError
 import megadistill
 from megadistill import ConfigError, Run, RunConfig, run_here, submit
 from megadistill.commands.api import launching
-from megadistill.common.rundir import RunDir
 from megadistill.config import EvaluateConfig, parse
 from megadistill.launch.layout import layout
+from megadistill.launch.rundir import RunDir
 from megadistill.launch.runtime.heartbeats import AttemptFailure, Heartbeats, attempt_directory
 from megadistill.launch.runtime.node import begin_launch, run_node
 from megadistill.launch.runtime.node_context import NodeContext

@@ -15,8 +15,8 @@ import yaml
 
 from megadistill.commands.cli import main
 from megadistill.commands.cli.application import Command, app, check_words
-from megadistill.common.rundir import RunDir
 from megadistill.config import RunConfig, parse
+from megadistill.launch.rundir import RunDir
 from tests.helpers.tiny import (
     Tree,
     camopd_tree,

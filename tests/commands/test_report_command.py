@@ -6,8 +6,8 @@ from pathlib import Path
 
 import pytest
 
-from megadistill.common.rundir import RunDir
 from megadistill.evaluate.report import compare, effect
+from megadistill.launch.rundir import RunDir
 from tests.commands.test_cli import run_cli
 from tests.evaluate.report.runs import ROWS, make_run, step_row, write_rows
 from tests.evaluate.report.test_answers import WORDS, started  # noqa: F401 - a fixture

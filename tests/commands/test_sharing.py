@@ -6,7 +6,7 @@ import stat
 
 import pytest
 
-from megadistill.common.rundir import RunDir
+from megadistill.launch.rundir import RunDir
 from tests.helpers.tiny import camopd_tree, make_config
 from tests.migrations.support import run_cli
 

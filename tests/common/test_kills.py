@@ -14,10 +14,10 @@ import pytest
 import torch
 
 from megadistill.common import resolve as resolving
-from megadistill.common.rundir import RunDir
 from megadistill.evaluate import external
 from megadistill.evaluate.study import figures
 from megadistill.inference.blocks import KEY, Blocks
+from megadistill.launch.rundir import RunDir
 from megadistill.launch.workflow.commands import command_shard
 from megadistill.launch.workflow.shards import run_shard
 from megadistill.launch.workflow.stages import BEGUN, ShardedStage, StageRecord

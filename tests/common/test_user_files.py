@@ -7,18 +7,18 @@ from types import SimpleNamespace
 import pytest
 
 from megadistill.commands.cli.convert import claim_target, claimed
-from megadistill.common.rundir import RunDir
 from megadistill.common.utils.atomic import atomic_directory, move_directory, remove_incomplete
 from megadistill.common.utils.user_files import discard
 from megadistill.config import dump
 from megadistill.evaluate.study import figures
+from megadistill.launch.rundir import RunDir
 from megadistill.launch.runtime import trial
 from megadistill.launch.workflow.on_export import ExportWatch
 from megadistill.launch.workflow.shards import OUTPUT
 from megadistill.recipes.pipeline.stages.run_configs import drop_checkpoints
-from tests.common.test_rundir import write_checkpoint
 from tests.helpers.planted import assert_planted, plant
 from tests.helpers.tiny import camopd_tree, make_config
+from tests.launch.test_rundir import write_checkpoint
 
 
 @pytest.fixture

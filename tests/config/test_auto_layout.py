@@ -5,12 +5,12 @@ from pathlib import Path
 import pytest
 
 from megadistill.commands.api.inputs import load_run
-from megadistill.common.rundir import RunDir
 from megadistill.config import CampaignConfig, ConfigError, RunConfig, dump, load, parse
 from megadistill.config.cluster import ClusterConfig
 from megadistill.config.schema import ParallelConfig
 from megadistill.launch.job_shape import batch_shape, with_job_shape
 from megadistill.launch.layout import layout
+from megadistill.launch.rundir import RunDir
 from megadistill.launch.runtime.node import open_run
 from megadistill.launch.workflow.campaign import Campaign
 from megadistill.trainer.preflight import setting_problems

@@ -5,11 +5,11 @@ from pathlib import Path
 import pytest
 
 import megadistill
-from megadistill.common.rundir import RunDir
 from megadistill.config import ConfigError, RunConfig, load
 from megadistill.config.cluster import ClusterConfig
 from megadistill.config.core_yaml import read_yaml, write_yaml
 from megadistill.config.credentials import hide_secrets, secret_problems, shareable
+from megadistill.launch.rundir import RunDir
 from tests.commands.test_cli import run_cli
 from tests.launch.configs import write_config
 

@@ -2,9 +2,9 @@
 
 import pytest
 
-from megadistill.common.rundir import RunDir
 from megadistill.config import ConfigError
 from megadistill.launch.layout import describe, layout
+from megadistill.launch.rundir import RunDir
 from megadistill.trainer.planning.estimate import served_s, step_seconds
 from megadistill.trainer.planning.plan import make_job, show_plan
 from megadistill.trainer.preflight import model_problems

@@ -8,11 +8,11 @@ from pathlib import Path
 
 import pytest
 
-from megadistill.common.rundir import RunDir
 from megadistill.config import RunConfig
 from megadistill.data.manifest import CORRECTED, RELEASED, manifest
 from megadistill.data.pools import make_pools
 from megadistill.evaluate.report.model_card import data_table
+from megadistill.launch.rundir import RunDir
 from megadistill.trainer.startup import check_data
 from tests.helpers.tiny import CHAT_TEMPLATE, camopd_tree, make_config, make_tokenizer
 

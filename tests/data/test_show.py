@@ -4,9 +4,9 @@ import json
 
 import pytest
 
-from megadistill.common.rundir import RunDir
 from megadistill.config import RunConfig, parse
 from megadistill.config.core_yaml import write_yaml
+from megadistill.launch.rundir import RunDir
 from megadistill.trainer.pools import open_pools, read_pools, share_pools, wait_for_pools
 from tests.helpers.chat_templates import chat_tokenizer
 from tests.helpers.tiny import camopd_tree, sft_tree, write_model_config

@@ -9,7 +9,6 @@ import pyarrow as pa
 import pyarrow.parquet as pq
 import pytest
 
-from megadistill.common.rundir import RunDir
 from megadistill.config.data import DataConfig, DatasetSource, FileSource, PoolConfig
 from megadistill.config.refine import InputConfig
 from megadistill.config.rows import RowConfig
@@ -18,6 +17,7 @@ from megadistill.data.readers import columnar
 from megadistill.data.readers.files import BadRowError, read_rows
 from megadistill.data.rows.conversion import to_record
 from megadistill.data.sources import for_split, read_pool
+from megadistill.launch.rundir import RunDir
 from megadistill.migrations.files.migration import migrate
 from megadistill.migrations.files.stored_reading import source_as_begun
 from megadistill.trainer.pools import read_pools

@@ -31,9 +31,9 @@ from megadistill.commands.verify.small_run import (
     write_run,
 )
 from megadistill.common.metrics import read_metrics
-from megadistill.common.rundir import RunDir, is_whole
 from megadistill.inference.rollout import wire
 from megadistill.inference.rollout.pool.connection import Connection, EngineError
+from megadistill.launch.rundir import RunDir, is_whole
 from tests.e2e import faulty_tools
 from tests.e2e.local_slurm import ASK_EVERY_S, LOCAL_CLUSTER, Cluster, wait_until
 from tests.forking.processes import working_process

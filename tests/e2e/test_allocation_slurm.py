@@ -7,9 +7,9 @@ import time
 
 import pytest
 
-from megadistill.common.rundir import RunDir
 from megadistill.config.cluster import ClusterConfig, ContainerConfig
 from megadistill.launch import slurm
+from megadistill.launch.rundir import RunDir
 from megadistill.launch.runtime.attempts import read_attempts
 from megadistill.launch.runtime.heartbeats import launch_file
 from megadistill.launch.workflow import status

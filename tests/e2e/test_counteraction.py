@@ -13,7 +13,7 @@ from megadistill.commands.verify.small_run import (
     write_run,
 )
 from megadistill.common.metrics import read_metrics
-from megadistill.common.rundir import RunDir
+from megadistill.launch.rundir import RunDir
 from tests.helpers.broken_packages import break_media_packages
 from tests.helpers.tiny import Tree
 

@@ -17,9 +17,9 @@ from transformers import AutoModelForCausalLM
 import megadistill
 from megadistill.commands.verify.small_run import finish, losses, start, train_command
 from megadistill.common.metrics import read_metrics
-from megadistill.common.rundir import RunDir
 from megadistill.evaluate.report.page import write_page
 from megadistill.inference.rollout.store import read_rows
+from megadistill.launch.rundir import RunDir
 from tests.e2e.faults import same_weights
 from tests.e2e.local_slurm import shared_cluster, used_here
 from tests.e2e.test_extensions_slurm import SITE

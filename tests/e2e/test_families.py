@@ -20,7 +20,7 @@ from megadistill.commands.verify.small_run import (
     write_run,
 )
 from megadistill.common.metrics import read_metrics
-from megadistill.common.rundir import RunDir
+from megadistill.launch.rundir import RunDir
 from tests.helpers.family_models import MODELS, WITHOUT_CPU_KERNELS, write_pair
 from tests.tiers import runs_all
 

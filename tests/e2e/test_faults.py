@@ -14,7 +14,7 @@ import pyarrow.parquet as pq
 import pytest
 
 from megadistill.commands.verify.small_run import finish, losses, start
-from megadistill.common.rundir import RunDir
+from megadistill.launch.rundir import RunDir
 from tests.e2e.faults import (
     FAULTS,
     NUM_TESTED,

@@ -17,8 +17,8 @@ from megadistill.commands.verify.small_run import (
     write_run,
 )
 from megadistill.common.metrics import read_metrics
-from megadistill.common.rundir import RunDir
 from megadistill.config import RunConfig, load
+from megadistill.launch.rundir import RunDir
 from megadistill.launch.runtime.stopping import STOPPED
 
 pytestmark = [pytest.mark.vllm, pytest.mark.megatron, pytest.mark.multi, pytest.mark.slow]

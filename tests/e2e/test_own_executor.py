@@ -9,7 +9,7 @@ import submitit
 from submitit.core.utils import FailedJobError
 
 import megadistill
-from megadistill.common.rundir import RunDir
+from megadistill.launch.rundir import RunDir
 from megadistill.launch.runtime.attempts import read_attempts
 from megadistill.launch.slurm import NO_ACCOUNTING
 from tests.e2e.local_slurm import ROOT, shared_cluster, used_here, wait_until

@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from megadistill.commands.verify.small_run import losses, make_models, write_run
-from megadistill.common.rundir import RunDir
+from megadistill.launch.rundir import RunDir
 from megadistill.launch.runtime.attempts import read_attempts
 from megadistill.launch.runtime.node_context import free_port, is_free
 from megadistill.launch.slurm import NO_ACCOUNTING

@@ -16,7 +16,7 @@ from megadistill.commands.verify.small_run import (
     write_run,
 )
 from megadistill.common.metrics import read_metrics
-from megadistill.common.rundir import RunDir
+from megadistill.launch.rundir import RunDir
 from tests.helpers.tiny import Tree
 
 pytestmark = [pytest.mark.vllm, pytest.mark.megatron, pytest.mark.multi, pytest.mark.slow]

@@ -15,7 +15,7 @@ from transformers import AutoModelForCausalLM, AutoTokenizer
 from megadistill.commands.verify.fp8 import WHOLE_BLOCKS
 from megadistill.commands.verify.small_run import make_model, make_tokenizer
 from megadistill.common.metrics import read_metrics
-from megadistill.common.rundir import RunDir
+from megadistill.launch.rundir import RunDir
 from megadistill.launch.runtime.attempts import read_attempts
 from tests.e2e.local_slurm import ROOT, Cluster, local_cluster, wait_until
 from tests.emulator.environment import emulated_environment

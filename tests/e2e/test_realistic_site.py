@@ -6,7 +6,7 @@ import sys
 
 import pytest
 
-from megadistill.common.rundir import RunDir
+from megadistill.launch.rundir import RunDir
 from tests.e2e.local_slurm import LOCAL_CLUSTER, ROOT, free_port_range, wait_until
 from tests.e2e.realistic_site import USER, preempt, realistic_site, wait_for
 from tests.launch.configs import write_config

@@ -9,7 +9,7 @@ import pytest
 import yaml
 
 from megadistill.commands.verify.small_run import WORDS, losses, make_model, save_model
-from megadistill.common.rundir import RunDir
+from megadistill.launch.rundir import RunDir
 from megadistill.launch.runtime.attempts import read_attempts
 from tests.e2e.faults import same_weights
 from tests.e2e.local_slurm import ROOT

@@ -21,7 +21,7 @@ from megadistill.commands.verify.small_run import (
     write_run,
 )
 from megadistill.common.metrics import read_metrics
-from megadistill.common.rundir import RunDir, is_whole
+from megadistill.launch.rundir import RunDir, is_whole
 from tests.e2e.local_slurm import shared_cluster
 from tests.forking.proxy import COLD
 from tests.models.convert.conftest import assert_same, read_all

@@ -15,8 +15,8 @@ from typing import Any
 import psutil
 import pytest
 
-from megadistill.common.rundir import RunDir
 from megadistill.launch import slurm
+from megadistill.launch.rundir import RunDir
 from megadistill.launch.runtime.node import open_run
 from tests.e2e.local_slurm import (
     ROOT,

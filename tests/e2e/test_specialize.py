@@ -11,7 +11,7 @@ import torch
 from transformers import AutoModelForCausalLM, AutoTokenizer
 
 from megadistill.commands.verify.small_run import WORDS, make_model, save_model
-from megadistill.common.rundir import RunDir
+from megadistill.launch.rundir import RunDir
 from megadistill.launch.workflow.stages import read_jobs
 from megadistill.recipes.pipeline.report.outcome import Outcome
 from tests.e2e.local_slurm import local_cluster

@@ -9,7 +9,7 @@ import pytest
 import yaml
 
 from megadistill.commands.verify.small_run import WORDS, make_model, save_model
-from megadistill.common.rundir import RunDir
+from megadistill.launch.rundir import RunDir
 from megadistill.launch.workflow.records import read_plan
 from megadistill.launch.workflow.submit import cancel
 from tests.e2e.local_slurm import Cluster, shared_cluster, used_here, wait_until

@@ -13,8 +13,8 @@ from transformers import GPT2Config, GPT2LMHeadModel
 
 from megadistill.commands.verify.small_run import finish, losses, start, train_command
 from megadistill.common.metrics import read_metrics
-from megadistill.common.rundir import RunDir, is_whole
 from megadistill.inference.rollout.store import read_rows
+from megadistill.launch.rundir import RunDir, is_whole
 from tests.e2e.faults import MODULES, same_rollouts
 from tests.e2e.local_slurm import shared_cluster, wait_until
 from tests.forking.processes import working_process

@@ -22,8 +22,8 @@ from megadistill.commands.verify.small_run import (
     write_run,
 )
 from megadistill.common.metrics import read_metrics
-from megadistill.common.rundir import RunDir, is_whole
 from megadistill.evaluate.report.page import write_page
+from megadistill.launch.rundir import RunDir, is_whole
 from tests.e2e.local_slurm import shared_cluster
 from tests.helpers.shared_jobs import needed_jobs
 from tests.helpers.tiny import Tree

@@ -8,10 +8,10 @@ import numpy as np
 import pytest
 
 from megadistill.commands.verify.small_run import make_models, write_run
-from megadistill.common.rundir import RunDir
 from megadistill.config import RunConfig, load
 from megadistill.config.algorithm import CamopdConfig
 from megadistill.evaluate.probe_runs import gradient_curves, measure_run
+from megadistill.launch.rundir import RunDir
 from megadistill.models.megatron.trainer import MegatronTrainer
 from megadistill.trainer import gradients
 from megadistill.trainer.collect import Batch

@@ -4,10 +4,10 @@ import json
 
 import pytest
 
-from megadistill.common.rundir import RunDir
 from megadistill.config import ConfigError, EvaluateConfig, parse
 from megadistill.evaluate.benchmarks import read_items
 from megadistill.evaluate.splits import with_begun_split
+from megadistill.launch.rundir import RunDir
 from tests.helpers.tiny import make_config, sft_tree
 
 

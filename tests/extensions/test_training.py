@@ -9,7 +9,7 @@ import pytest
 import torch
 
 from megadistill.algorithms import Supervised, make_algorithm
-from megadistill.common.rundir import RunDir
+from megadistill.launch.rundir import RunDir
 from megadistill.types import Prompt, Rollout, Scored, StepResult, TokenScores
 from tests.extensions.helpers import custom, write_examples, write_module
 from tests.helpers.tiny import camopd_tree, make_config, make_prompt, make_scored, sft_tree

@@ -14,9 +14,9 @@ from pathlib import Path
 
 from megadistill.common.metrics import read_metrics
 from megadistill.common.resolve import resolve
-from megadistill.common.rundir import RunDir
 from megadistill.config import RunConfig, load
 from megadistill.config.core_yaml import write_yaml
+from megadistill.launch.rundir import RunDir
 from megadistill.launch.runtime.processes import say
 from megadistill.trainer.planning.estimate import GIB, trainer_memory
 from megadistill.trainer.planning.host import host_memory

@@ -14,7 +14,7 @@ from pathlib import Path
 import pyarrow.parquet as pq
 
 from megadistill.common.metrics import read_metrics
-from megadistill.common.rundir import RunDir
+from megadistill.launch.rundir import RunDir
 from tests.emulator.environment import emulated_environment
 
 CONFIGS = Path(__file__).parents[2] / "configs" / "embedded"

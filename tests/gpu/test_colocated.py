@@ -15,8 +15,8 @@ from megadistill.commands.verify.small_run import (
     write_run,
 )
 from megadistill.common.metrics import read_metrics
-from megadistill.common.rundir import RunDir
 from megadistill.config import RunConfig, load
+from megadistill.launch.rundir import RunDir
 from tests.emulator.vllm_cpu import LIMITS
 from tests.gpu.conftest import SMALL_ENGINE, emulated_gpus
 

@@ -20,7 +20,7 @@ LOWERED = {
     "models.megatron.transport": {"SLAB_BYTES": 512},
     "inference.rollout.pool.connection": {"READ_BYTES": 64},
     "inference.rollout.store": {"GROUP_BYTES": 256},
-    "common.rundir": {"READ_BYTES": 4096},
+    "launch.rundir": {"READ_BYTES": 4096},
     "inference.weight_sync.broadcast": {"PIECE_BYTES": 5000},
     "inference.weight_sync.mapped": {"MIN_BUFFER_BYTES": 5000},
     "algorithms.losses.head.vocabulary": {"CHUNK_ELEMENTS_GPU": 1, "CHUNK_ROW_MULTIPLE": 4},

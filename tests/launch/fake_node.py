@@ -9,10 +9,10 @@ import time
 from functools import partial
 from pathlib import Path
 
-from megadistill.common.rundir import RunDir
 from megadistill.launch.gang import leave_unless_done
 from megadistill.launch.layout import Role
 from megadistill.launch.node_checks import has_fuse_image
+from megadistill.launch.rundir import RunDir
 from megadistill.launch.runtime.node import run_node
 from megadistill.launch.runtime.node_context import (
     LOCALHOST,

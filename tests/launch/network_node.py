@@ -12,7 +12,7 @@ import sys
 from datetime import timedelta
 from pathlib import Path
 
-from megadistill.common.rundir import RunDir
+from megadistill.launch.rundir import RunDir
 
 
 def trainer(run: RunDir, rank: int) -> None:

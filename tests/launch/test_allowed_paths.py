@@ -3,9 +3,9 @@ from pathlib import Path
 
 import pytest
 
-from megadistill.common.rundir import RunDir
 from megadistill.config.staged import StagedConfig
 from megadistill.inference.staging import begin
+from megadistill.launch.rundir import RunDir
 from megadistill.launch.runtime.node import open_run
 from tests.commands.test_cli import run_cli
 from tests.launch.configs import make_config, write_config

@@ -9,8 +9,8 @@ from pathlib import Path
 
 import pytest
 
-from megadistill.common.rundir import RunDir
 from megadistill.launch.layout import layout
+from megadistill.launch.rundir import RunDir
 from megadistill.launch.runtime.heartbeats import (
     AttemptFailure,
     AttemptOutcome,

@@ -2,7 +2,7 @@ from pathlib import Path
 
 import pytest
 
-from megadistill.common.rundir import RunDir
+from megadistill.launch.rundir import RunDir
 from megadistill.launch.runtime.attempt_log import error_text, note_failure, read_ended
 from megadistill.launch.runtime.heartbeats import AttemptFailure
 from tests.launch.configs import make_config

@@ -8,9 +8,9 @@ from types import SimpleNamespace
 
 import pytest
 
-from megadistill.common.rundir import RunDir
 from megadistill.evaluate.report import status
 from megadistill.launch.layout import layout
+from megadistill.launch.rundir import RunDir
 from megadistill.launch.runtime import attempts
 from megadistill.launch.runtime.attempt_log import LOST
 from megadistill.launch.runtime.attempts import (

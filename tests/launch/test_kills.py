@@ -14,8 +14,8 @@ from typing import Any
 import pytest
 import yaml
 
-from megadistill.common.rundir import RunDir
 from megadistill.common.utils.atomic import link_or_copy
+from megadistill.launch.rundir import RunDir
 from megadistill.launch.runtime import attempts, node_context
 from megadistill.launch.runtime.attempt_log import close_attempts, read_ended
 from megadistill.launch.runtime.heartbeats import attempt_directory

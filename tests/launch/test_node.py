@@ -13,8 +13,8 @@ from typing import Any
 
 import pytest
 
-from megadistill.common.rundir import RunDir
 from megadistill.config import RunConfig, load
+from megadistill.launch.rundir import RunDir
 from megadistill.launch.runtime import node as node_module
 from megadistill.launch.runtime.heartbeats import create_run
 from megadistill.launch.runtime.node import run_node

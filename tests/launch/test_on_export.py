@@ -6,9 +6,9 @@ from pathlib import Path
 
 import pytest
 
-from megadistill.common.rundir import RunDir
 from megadistill.config import read_tree
 from megadistill.config.work import WorkConfig
+from megadistill.launch.rundir import RunDir
 from megadistill.launch.workflow import on_export
 from megadistill.launch.workflow.on_export import ExportWatch, evaluation, export_watch, log_file
 from megadistill.launch.workflow.shards import ShardFolder

@@ -7,10 +7,10 @@ from types import SimpleNamespace
 
 import pytest
 
-from megadistill.common.rundir import RunDir
 from megadistill.config import RunConfig, load
 from megadistill.config.cluster import ClusterConfig
 from megadistill.launch import gang, slurm, submit
+from megadistill.launch.rundir import RunDir
 from megadistill.launch.sbatch_options import sbatch_parameters
 from tests.launch.configs import make_config, write_config
 from tests.recipes.scheduler.fake_pipeline import items_stage, slurm_driver, two_phases

@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from megadistill.common.rundir import RunDir
+from megadistill.launch.rundir import RunDir
 from megadistill.launch.runtime.trial import Trial
 
 pytestmark = pytest.mark.integration

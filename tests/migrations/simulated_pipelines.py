@@ -265,7 +265,7 @@ def train_halfway(stage, simulation, keeps_best):
 
 def keep_best(run, step, simulation):
     """Write what an unfinished run has after a validation that improved on its start."""
-    from megadistill.common.run_result import RunResult, Validation  # Since 0.6.
+    from megadistill.launch.run_result import RunResult, Validation  # Since 0.6.
 
     model = run.best_export(step)
     simulation._write_model(model)

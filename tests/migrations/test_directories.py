@@ -11,10 +11,10 @@ import pandas as pd
 import pytest
 
 from megadistill.common.metrics import read_metrics
-from megadistill.common.rundir import MAY_CHANGE, RunDir, changed_settings, damaged_files
 from megadistill.config import KINDS, ConfigError, RunConfig, kind_of, load, read_tree
 from megadistill.config.core_yaml import write_yaml
 from megadistill.inference.blocks import read_rows_of
+from megadistill.launch.rundir import MAY_CHANGE, RunDir, changed_settings, damaged_files
 from megadistill.launch.workflow.status import WorkflowState
 from megadistill.migrations.directories.upgrade import read_plan
 from megadistill.migrations.settings.changed_defaults import with_begun_defaults

@@ -16,12 +16,12 @@ import submitit
 import megadistill
 from megadistill.algorithms import make_algorithm
 from megadistill.commands.api import launching
-from megadistill.common.rundir import RunDir
 from megadistill.common.utils.extensions import extension_problems
 from megadistill.config import EvaluateConfig, parse
 from megadistill.config.matching import CustomMetric
 from megadistill.data.sources import read_pool
 from megadistill.evaluate.custom_metric import custom_score
+from megadistill.launch.rundir import RunDir
 from megadistill.recipes.pipeline.choosing import comparison
 from megadistill.recipes.pipeline.report import delivery
 from tests.extensions.conftest import project  # noqa: F401

@@ -5,9 +5,9 @@ import shutil
 
 import pytest
 
-from megadistill.common.rundir import WHOLE, RunDir
 from megadistill.config import RunConfig, load
 from megadistill.evaluate.study.work import Study
+from megadistill.launch.rundir import WHOLE, RunDir
 from megadistill.launch.workflow.campaign import Campaign
 from megadistill.migrations.files.migration import migrate
 from megadistill.migrations.settings.formats import CURRENT_FORMAT, FormatError, read_format

@@ -7,8 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from megadistill.common.rundir import RunDir
 from megadistill.config import KINDS, CampaignConfig, RunConfig, kind_of, load, parse, read_tree
+from megadistill.launch.rundir import RunDir
 from megadistill.launch.workflow.campaign import Campaign
 from megadistill.migrations.files import migration
 from megadistill.migrations.settings.formats import CURRENT_FORMAT, STORED_CONFIGS, read_format

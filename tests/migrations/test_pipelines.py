@@ -13,8 +13,8 @@ from unittest import mock
 import pytest
 
 import megadistill
-from megadistill.common.rundir import RunDir
 from megadistill.config import RecoverConfig, SpecializeConfig, load
+from megadistill.launch.rundir import RunDir
 from megadistill.migrations.directories.format_5_pipelines import EarlierWork
 from megadistill.migrations.directories.format_7_results import without_blank_models
 from megadistill.migrations.settings.formats import CURRENT_FORMAT, read_format

@@ -6,10 +6,10 @@ from pathlib import Path
 
 import pytest
 
-from megadistill.common.rundir import RunDir
 from megadistill.config import RunConfig, load
 from megadistill.evaluate.study import evaluations, figures
 from megadistill.evaluate.study.work import Study
+from megadistill.launch.rundir import RunDir
 from megadistill.launch.workflow.campaign import Campaign
 from megadistill.migrations.files.migration import migrate
 from tests.helpers.tiny import camopd_tree, raft_tree

@@ -7,8 +7,8 @@ import sys
 import pytest
 
 from megadistill.common.metrics import read_metrics
-from megadistill.common.rundir import RunDir
 from megadistill.config import RunConfig, load
+from megadistill.launch.rundir import RunDir
 from megadistill.migrations.files.stored_reading import source_as_begun
 from tests.migrations.support import STOPPED_RUNS, ScriptedEndpoint, run_cli
 from tests.migrations.test_directories import evaluate, refine, results

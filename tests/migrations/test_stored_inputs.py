@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from megadistill.common.rundir import RunDir
+from megadistill.launch.rundir import RunDir
 
 ROOT = Path(__file__).parents[2]
 RUN = ROOT / "tests/report/recorded/miniature_raft/raft-original-s1"

@@ -6,12 +6,12 @@ from pathlib import Path
 import pytest
 
 from megadistill.commands.api.fitting import fit_config, with_inputs
-from megadistill.common.rundir import RunDir
 from megadistill.config import EvaluateConfig, RefineConfig, RunConfig, load
 from megadistill.config.data import DataConfig
 from megadistill.config.stored_split import SHARD_OUTPUT
 from megadistill.evaluate.inputs import heldout_file
 from megadistill.inference.staging import begin
+from megadistill.launch.rundir import RunDir
 from megadistill.prepare.refine.pipeline import Pipeline
 from megadistill.recipes.fit.work import Work
 from megadistill.trainer.pools import read_pools

@@ -6,11 +6,11 @@ from pathlib import Path
 
 import pytest
 
-from megadistill.common.rundir import RunDir
 from megadistill.config import EvaluateConfig, RunConfig, load
 from megadistill.config.stored_split import SHARD_OUTPUT
 from megadistill.evaluate.splits import with_begun_split
 from megadistill.evaluate.study.work import Study
+from megadistill.launch.rundir import RunDir
 from megadistill.launch.workflow.campaign import Campaign
 from megadistill.trainer.startup import check_data
 from tests.helpers.tiny import make_config, sft_tree

@@ -12,12 +12,12 @@ from transformers import AutoModelForCausalLM, AutoTokenizer
 
 from megadistill.commands.verify.small_run import make_model
 from megadistill.common.metrics import read_metrics
-from megadistill.common.rundir import RunDir
 from megadistill.config import RunConfig, parse
 from megadistill.inference.rollout import wire
 from megadistill.inference.rollout.pool.fetcher import Fetcher
 from megadistill.inference.rollout.server.serve import WebServer
 from megadistill.inference.rollout.teacher_server import TeacherServer
+from megadistill.launch.rundir import RunDir
 from megadistill.trainer import setup
 from megadistill.trainer.loop import train
 from tests.helpers.fake_engines import FakeRolloutEngine

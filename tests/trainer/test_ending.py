@@ -7,11 +7,11 @@ from dataclasses import replace
 import pytest
 from safetensors.torch import load_file
 
-from megadistill.common.run_result import Ending, Validation
-from megadistill.common.rundir import RunDir, step_entries, step_of
 from megadistill.config import ConfigError, parse
 from megadistill.config.schema import BestConfig
 from megadistill.evaluate.report.effect import effects
+from megadistill.launch.run_result import Ending, Validation
+from megadistill.launch.rundir import RunDir, step_entries, step_of
 from megadistill.launch.workflow import on_export
 from megadistill.trainer import best, loop
 from megadistill.trainer.deadline import Times, is_validation_due, plan_by_time

@@ -15,10 +15,10 @@ import torch
 from transformers import AutoTokenizer, Qwen3Config, Qwen3ForCausalLM
 
 from megadistill.common.metrics import read_metrics
-from megadistill.common.rundir import RunDir
 from megadistill.config import RunConfig, load, read_tree
 from megadistill.inference.rollout.pool.fetcher import Fetcher
 from megadistill.inference.rollout.store import read_rollouts
+from megadistill.launch.rundir import RunDir
 from megadistill.models.megatron import export
 from megadistill.trainer import rehearsal, setup
 from megadistill.trainer.loop import train

@@ -18,11 +18,11 @@ from safetensors.torch import load_file, save_file
 
 from megadistill.algorithms import Mopd, make_algorithm
 from megadistill.common.metrics import MetricWriter, read_metrics
-from megadistill.common.rundir import RunDir
 from megadistill.config.schema import OptimizerConfig
 from megadistill.data.pools import PromptPool
 from megadistill.evaluate.heldout import Heldout, teacher_texts
 from megadistill.inference.weight_sync.checksum import checksum
+from megadistill.launch.rundir import RunDir
 from megadistill.models.megatron.trainer import MegatronTrainer
 from megadistill.models.megatron.training import Accepts
 from megadistill.trainer.draws import Draws

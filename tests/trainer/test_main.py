@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from megadistill.common.rundir import RunDir
+from megadistill.launch.rundir import RunDir
 from megadistill.launch.runtime.final_errors import is_final
 from tests.helpers.tiny import make_config, make_tokenizer, sft_tree, write_model_config
 

@@ -10,9 +10,9 @@ from transformers import Qwen3Config, Qwen3ForCausalLM
 
 from megadistill.algorithms import Mopd, make_algorithm
 from megadistill.common.metrics import MetricWriter, read_metrics
-from megadistill.common.rundir import RunDir
 from megadistill.config import RunConfig, load
 from megadistill.config.algorithm import DistillationConfig
+from megadistill.launch.rundir import RunDir
 from megadistill.models.megatron.trainer import MegatronTrainer
 from megadistill.trainer.draws import Draws
 from megadistill.trainer.loop import train

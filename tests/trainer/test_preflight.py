@@ -20,12 +20,12 @@ from transformers import PreTrainedTokenizerFast
 
 from megadistill.commands.api.checks import check_run
 from megadistill.commands.cli.check import problem_of
-from megadistill.common.rundir import RunDir
 from megadistill.config import ConfigError, RunConfig
 from megadistill.config.distillation import BranchConfig
 from megadistill.data.pools import PromptPool
 from megadistill.data.pools import make_pools as build_pools
 from megadistill.data.tokens.tokenizer_files import read_vocabulary
+from megadistill.launch.rundir import RunDir
 from megadistill.models.convert.families import read_spec
 from megadistill.trainer.preflight import machine_problems
 from megadistill.trainer.startup import (

@@ -14,9 +14,9 @@ import pytest
 import torch
 
 from megadistill.algorithms import Selection
-from megadistill.common.rundir import RunDir
 from megadistill.inference.rollout import store
 from megadistill.inference.rollout.store import columns, read_rollouts, response_lengths
+from megadistill.launch.rundir import RunDir
 from megadistill.trainer import rollout_log
 from megadistill.trainer.collect import Batch
 from megadistill.trainer.rollout_log import RolloutLog

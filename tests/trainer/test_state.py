@@ -9,8 +9,8 @@ from typing import Any
 
 import pytest
 
-from megadistill.common.rundir import WHOLE, RunDir, is_whole
 from megadistill.config import RunConfig
+from megadistill.launch.rundir import WHOLE, RunDir, is_whole
 from megadistill.trainer.state import RunState, fingerprint, restore, save
 from tests.helpers.fake_engines import FakeTrainerRank
 from tests.helpers.tiny import camopd_tree, make_config

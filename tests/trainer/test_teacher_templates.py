@@ -8,12 +8,12 @@ import torch
 from transformers import LlamaConfig, LlamaForCausalLM
 
 from megadistill.algorithms import make_algorithm
-from megadistill.common.rundir import changed_settings
 from megadistill.config import ConfigError
 from megadistill.data.pools import PromptPool
 from megadistill.data.tokens.teacher_view import TeacherViews
 from megadistill.evaluate.heldout import Heldout, teacher_texts
 from megadistill.inference.rollout.store import read_rollouts, write_rollouts
+from megadistill.launch.rundir import changed_settings
 from megadistill.models.megatron.trainer import MegatronTrainer
 from megadistill.trainer import gradients
 from megadistill.trainer.scoring import RolloutScorer

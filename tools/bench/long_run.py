@@ -28,7 +28,6 @@ import torch
 
 from megadistill.algorithms import Mopd
 from megadistill.common.metrics import MetricWriter
-from megadistill.common.rundir import RunDir
 from megadistill.config import RunConfig, parse
 from megadistill.config.rollout import RolloutConfig
 from megadistill.data.pools import PromptPool
@@ -42,6 +41,7 @@ from megadistill.inference.rollout.protocol import Order, Ticket, loaded
 from megadistill.inference.rollout.sampler import Sampler
 from megadistill.inference.weight_sync.broadcast import Sent
 from megadistill.inference.weight_sync.checksum import checksum
+from megadistill.launch.rundir import RunDir
 from megadistill.models.megatron.trainer import MegatronTrainer
 from megadistill.trainer import loop
 from megadistill.trainer.collect import OnPolicyCollector

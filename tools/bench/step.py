@@ -33,13 +33,13 @@ import yaml
 from megadistill.commands.cli.hub import SMALL_MODEL
 from megadistill.common.metrics import read_metrics
 from megadistill.common.resolve import resolve
-from megadistill.common.rundir import RunDir, is_whole
 from megadistill.common.utils.processor import multiplies_bf16
 from megadistill.config import RunConfig
 from megadistill.evaluate.report.ledger import cost_ledger, save_times
 from megadistill.evaluate.report.plots import Columns, save_png
 from megadistill.inference.backend.vllm_arguments import vllm_environment
 from megadistill.inference.rollout.store import read_rollouts
+from megadistill.launch.rundir import RunDir, is_whole
 from megadistill.launch.runtime.trial import trial
 from megadistill.models.convert.families import read_spec
 from megadistill.trainer.planning.estimate import forward_flops

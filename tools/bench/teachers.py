@@ -22,7 +22,6 @@ import numpy as np
 from pydantic import TypeAdapter
 
 from megadistill.common.metrics import read_metrics
-from megadistill.common.rundir import RunDir
 from megadistill.config.rewards import RewardConfig
 from megadistill.data.tokens.alignment import Aligner
 from megadistill.data.tokens.teacher_view import TeacherViews
@@ -31,6 +30,7 @@ from megadistill.data.tokens.tokenizer import load_tokenizer
 from megadistill.inference.backend.vllm_arguments import vllm_environment
 from megadistill.inference.rollout.store import read_rollouts
 from megadistill.inference.rollout.teachers.client import ServedTeacher, TeacherServers
+from megadistill.launch.rundir import RunDir
 from megadistill.models.convert.embedding_rows import num_shared_ids, vocabulary_size
 from megadistill.trainer.rewards.rewarder import Rewarder
 from megadistill.types import Rollout, TokenScores

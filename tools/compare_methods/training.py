@@ -8,10 +8,10 @@ from typing import Any
 
 import megadistill
 from megadistill.commands.verify.results import processor_name
-from megadistill.common.rundir import RunDir
 from megadistill.common.utils.atomic import write_atomic
 from megadistill.config.core_yaml import write_yaml
 from megadistill.config.loading import apply_overrides
+from megadistill.launch.rundir import RunDir
 from megadistill.launch.workflow.commands import CommandArguments, fill, run_command
 from megadistill.launch.workflow.phase_records import PipelineRecord
 from megadistill.launch.workflow.shards import Runtime, ShardArguments, Upstream

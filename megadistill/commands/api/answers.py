@@ -11,7 +11,6 @@ from pathlib import Path
 
 from megadistill.commands.api.run import Run
 from megadistill.common.resolve import resolve
-from megadistill.common.rundir import RunDir
 from megadistill.common.utils.escaping import shell_word
 from megadistill.config import RunConfig
 from megadistill.config.inference import EngineConfig
@@ -29,6 +28,7 @@ from megadistill.inference.backend.model_files import read_model_config
 from megadistill.inference.backend.vllm_arguments import EngineSettings
 from megadistill.inference.requests import BatchRequest, BatchResponse, SamplingParams
 from megadistill.inference.sampler import Sampler
+from megadistill.launch.rundir import RunDir
 from megadistill.trainer.pools import read_pools
 from megadistill.trainer.preflight import used_pools
 

@@ -6,8 +6,6 @@ from collections.abc import Callable, Iterable, Iterator
 from functools import partial
 
 from megadistill.commands.api.inputs import ConfigSource, load_run, source_name
-from megadistill.common.run_inputs import inputs_of
-from megadistill.common.rundir import RunDir
 from megadistill.common.utils.extensions import extension_problems
 from megadistill.config import ConfigError, EvaluateConfig, RunConfig, parse
 from megadistill.config.loading import FILES, Overrides
@@ -19,6 +17,8 @@ from megadistill.data.split import Splitter
 from megadistill.inference.backend.long_tail_checks import sampling_warnings
 from megadistill.launch.allowed_paths import check_run_roots
 from megadistill.launch.layout import layout
+from megadistill.launch.run_inputs import inputs_of
+from megadistill.launch.rundir import RunDir
 from megadistill.launch.runtime.node import gpus_per_node
 from megadistill.launch.runtime.node_context import NodeContext
 from megadistill.launch.workflow.commands import fill

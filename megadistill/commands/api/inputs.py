@@ -4,13 +4,13 @@ import os
 from collections.abc import Iterator, Mapping
 from pathlib import Path
 
-from megadistill.common.rundir import RunDir
 from megadistill.config import ConfigError, RunConfig, load, parse
 from megadistill.config.auto_layout import without_layout
 from megadistill.config.credentials import secret_problems
 from megadistill.config.fields import Config
 from megadistill.config.loading import Overrides, apply_overrides, override_strings
 from megadistill.launch.job_shape import load_stored
+from megadistill.launch.rundir import RunDir
 
 ConfigSource = RunConfig | str | os.PathLike[str]
 """A config object, or the path of a YAML file or of a run directory."""

@@ -71,7 +71,7 @@ def plan(  # noqa: PLR0913 - each is an option
             raise ValueError("--rates: does not apply to a fit, whose speed `verify` does not time")
         return show_plan(fit_config([config], (), {}, overrides or ()), hardware, price)
     from megadistill.commands.cli.working_directory import in_working_directory
-    from megadistill.common.rundir import RunDir
+    from megadistill.launch.rundir import RunDir
     from megadistill.trainer.planning import plan as planning
 
     run = RunDir(Path(config).absolute()) if Path(config).is_dir() else None

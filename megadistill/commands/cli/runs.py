@@ -80,8 +80,8 @@ def status(
     """
     from megadistill.commands.api.inputs import existing_run
     from megadistill.commands.api.run import is_staged
-    from megadistill.common.rundir import RunDir
     from megadistill.evaluate.report import status as reporting
+    from megadistill.launch.rundir import RunDir
 
     if is_staged(Path(run)):
         workflows.show(Path(run).absolute(), watch=watch)

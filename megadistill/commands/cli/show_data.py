@@ -14,7 +14,6 @@ from rich.text import Text
 
 from megadistill.commands.cli.show_trajectories import played, previews
 from megadistill.common.resolve import TOKENIZER_FILES, locate, split_adapter_name
-from megadistill.common.rundir import RunDir
 from megadistill.common.utils.model_files import ADAPTER_CONFIG, read_settings
 from megadistill.common.utils.terminal import plain_console, plain_text
 from megadistill.common.utils.tokenizer_location import tokenizer_home
@@ -25,6 +24,7 @@ from megadistill.data.prompt_table import PromptTable
 from megadistill.data.tokens.targets import with_target
 from megadistill.data.tokens.teacher_view import TeacherViews
 from megadistill.data.tokens.tokenizer import read_tokenizer
+from megadistill.launch.rundir import RunDir
 from megadistill.trainer.pools import read_pools
 from megadistill.trainer.preflight import used_pools
 from megadistill.types import Prompt

@@ -9,7 +9,6 @@ from dataclasses import replace
 from itertools import islice
 from typing import TYPE_CHECKING
 
-from megadistill.common.rundir import RunDir
 from megadistill.config import RunConfig
 from megadistill.data.tokens.prefills import with_prefill
 from megadistill.data.tokens.tokenizer import answer_end
@@ -18,6 +17,7 @@ from megadistill.inference.environments.pool import EnvironmentPool
 from megadistill.inference.environments.protocol import Opening
 from megadistill.inference.environments.trajectory import TokenLimits, Trajectory, TurnFormat
 from megadistill.inference.rollout.store import read_rows
+from megadistill.launch.rundir import RunDir
 from megadistill.types import Prompt, Target
 
 if TYPE_CHECKING:

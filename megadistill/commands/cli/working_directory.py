@@ -3,9 +3,9 @@
 import os
 from contextlib import AbstractContextManager, chdir, nullcontext
 
-from megadistill.common.run_inputs import inputs_of
-from megadistill.common.rundir import RunDir
 from megadistill.config import RunConfig
+from megadistill.launch.run_inputs import inputs_of
+from megadistill.launch.rundir import RunDir
 
 
 def in_working_directory(run: RunDir | None, config: RunConfig) -> AbstractContextManager[None]:

@@ -20,13 +20,13 @@ from megadistill.commands.verify.findings import StageContext, at_least, at_most
 from megadistill.commands.verify.parity import nll, random_samples, random_spans
 from megadistill.commands.verify.served_teacher import TEACHER, teacher_findings
 from megadistill.commands.verify.small_run import QWEN3_0_6B, make_model, make_models, write_run
-from megadistill.common.rundir import RunDir
 from megadistill.config import RunConfig, load
 from megadistill.config.auto_layout import COLOCATED_TP
 from megadistill.inference.rollout.pool.client import EnginePool
 from megadistill.inference.weight_sync.files import publish_files
 from megadistill.launch.findings import Finding
 from megadistill.launch.foreign_launchers import without_launcher
+from megadistill.launch.rundir import RunDir
 from megadistill.launch.runtime.node_context import LOCALHOST, free_port
 from megadistill.launch.runtime.roles import visible_gpus
 from megadistill.models.convert.families import read_spec

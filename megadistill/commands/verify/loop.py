@@ -20,11 +20,11 @@ from megadistill.commands.verify.small_run import (
     write_run,
 )
 from megadistill.common.metrics import ACTIVITIES, Row, read_metrics
-from megadistill.common.rundir import RunDir, is_whole
 from megadistill.config import RunConfig, load
 from megadistill.config.schema import Precision
 from megadistill.evaluate.report.ledger import cost_ledger
 from megadistill.launch.findings import Finding, judge
+from megadistill.launch.rundir import RunDir, is_whole
 
 STEPS = 8
 QUICK_STEPS = 4

@@ -14,9 +14,9 @@ from megadistill.commands.verify.findings import at_most
 from megadistill.commands.verify.hugging_face import read_model, token_logprobs
 from megadistill.commands.verify.parity import random_spans
 from megadistill.commands.verify.small_run import WORDS
-from megadistill.common.rundir import RunDir
 from megadistill.inference.rollout.teachers.client import ServedTeacher, TeacherServers
 from megadistill.launch.findings import Finding
+from megadistill.launch.rundir import RunDir
 from megadistill.types import TokenScores, TokenSpan
 
 TEACHER = "general"

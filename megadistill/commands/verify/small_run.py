@@ -19,8 +19,8 @@ from tokenizers.pre_tokenizers import WhitespaceSplit
 from transformers import AutoConfig, AutoModelForCausalLM, PreTrainedModel, PreTrainedTokenizerFast
 
 from megadistill.common.metrics import read_metrics
-from megadistill.common.rundir import RunDir
 from megadistill.config.core_yaml import write_yaml
+from megadistill.launch.rundir import RunDir
 
 RUN_TIMEOUT_S = 1100.0
 

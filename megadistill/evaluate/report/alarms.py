@@ -17,7 +17,6 @@ from statistics import fmean
 from typing import Literal
 
 from megadistill.common.metrics import Row, branches_of, read_metrics
-from megadistill.common.rundir import RunDir
 from megadistill.config import RunConfig
 from megadistill.config.distillation import PrefixTokens
 from megadistill.evaluate.report.branch_setup import (
@@ -27,6 +26,7 @@ from megadistill.evaluate.report.branch_setup import (
 )
 from megadistill.evaluate.report.gap_closure import GapTracker
 from megadistill.evaluate.report.stalls import StallWatch
+from megadistill.launch.rundir import RunDir
 
 Kind = Literal["domain", "ending", "skipped", "stalled"]
 

@@ -10,10 +10,10 @@ from rich.console import RenderableType
 from rich.table import Table
 from rich.text import Text
 
-from megadistill.common.rundir import RunDir
 from megadistill.common.utils.atomic import write_atomic
 from megadistill.common.utils.json_files import read_as
 from megadistill.common.utils.terminal import plain_text
+from megadistill.launch.rundir import RunDir
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

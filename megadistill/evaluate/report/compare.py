@@ -6,7 +6,6 @@ from pathlib import Path
 import pandas as pd
 
 from megadistill.common.metrics import read_metrics
-from megadistill.common.rundir import RunDir
 from megadistill.common.utils.atomic import write_atomic
 from megadistill.evaluate.report.curves import compared_curves
 from megadistill.evaluate.report.effect import effects
@@ -15,6 +14,7 @@ from megadistill.evaluate.report.page import render, shown
 from megadistill.evaluate.report.plots import save_png
 from megadistill.evaluate.report.stats import mean_with_ci
 from megadistill.evaluate.report.tradeoff import forgetting_curves, trade_table, tradeoff_curves
+from megadistill.launch.rundir import RunDir
 from megadistill.launch.runtime.attempts import run_state
 
 HEADS = ("runs", "held out", "nats per token", "n", "before", "after", "change")

@@ -5,9 +5,9 @@ from pathlib import Path
 import pandas as pd
 
 from megadistill.common.metrics import read_metrics
-from megadistill.common.rundir import RunDir
 from megadistill.evaluate.report.curves import heldout_names, measured_rows, run_curves
 from megadistill.evaluate.report.plots import save_png
+from megadistill.launch.rundir import RunDir
 
 QUANTITIES = {
     "reverse_kl": "student ‖ teacher",

@@ -2,7 +2,7 @@
 
 from collections.abc import Sequence
 
-from megadistill.common.rundir import MAY_CHANGE, RunDir, leaves
+from megadistill.launch.rundir import MAY_CHANGE, RunDir, leaves
 
 MAY_DIFFER = ("name", "runs_dir", "seed", "data.date", *MAY_CHANGE)
 """Settings in which the runs of a group may differ."""

@@ -10,8 +10,8 @@ from typing import Any
 import pandas as pd
 
 from megadistill.common.metrics import ACTIVITIES, read_metrics
-from megadistill.common.rundir import WHOLE, RunDir, step_of
 from megadistill.config import RunConfig
+from megadistill.launch.rundir import WHOLE, RunDir, step_of
 
 SECONDS = (*(f"{name} s" for name in ACTIVITIES), "other s")
 LEDGER = {

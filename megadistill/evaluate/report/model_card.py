@@ -5,13 +5,13 @@ from contextlib import suppress
 from pathlib import Path
 
 from megadistill.common.metrics import recent_metrics
-from megadistill.common.rundir import RunDir, leaves
 from megadistill.common.utils.json_files import read_json
 from megadistill.config import RunConfig
 from megadistill.config.data import DatasetSource, FileSource
 from megadistill.data.manifest import CORRECTED, FILE, RELEASED
 from megadistill.data.readers.paths import split_files
 from megadistill.data.sources import pool_sources, source_files
+from megadistill.launch.rundir import RunDir, leaves
 from megadistill.migrations.files.stored_reading import data_as_begun
 from megadistill.models.convert.model_card import Origin, public_settings, shown
 

@@ -9,7 +9,6 @@ import jinja2
 from markupsafe import Markup
 
 from megadistill.common.metrics import read_metrics
-from megadistill.common.rundir import RunDir
 from megadistill.common.utils.atomic import write_atomic
 from megadistill.common.utils.escaping import terminal_text
 from megadistill.config.core_yaml import read_yaml
@@ -23,6 +22,7 @@ from megadistill.evaluate.report.metric_history import History
 from megadistill.evaluate.report.noise import noise_lines
 from megadistill.evaluate.report.plots import Columns, Curves, svg
 from megadistill.evaluate.report.samples import SHADE_BOUNDS, sample_groups
+from megadistill.launch.rundir import RunDir
 from megadistill.launch.runtime.attempts import (
     last_error,
     last_writes,

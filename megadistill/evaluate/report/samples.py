@@ -12,9 +12,9 @@ import pyarrow as pa
 
 from megadistill.common.metrics import read_metrics
 from megadistill.common.resolve import resolve
-from megadistill.common.rundir import RunDir
 from megadistill.config import RunConfig
 from megadistill.inference.rollout.store import read_rows
+from megadistill.launch.rundir import RunDir
 from megadistill.types import FIXED_VERSION
 
 MAX_TOKENS = 320

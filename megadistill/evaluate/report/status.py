@@ -14,13 +14,13 @@ from rich.table import Table
 from rich.text import Text
 
 from megadistill.common.metrics import MetricFollower, Row, recent_metrics
-from megadistill.common.run_result import REASONS
-from megadistill.common.rundir import RunDir
 from megadistill.common.utils.escaping import shell_word
 from megadistill.common.utils.terminal import plain_console, plain_text
 from megadistill.evaluate.report.alarms import Alarm, closing_lines, counted
 from megadistill.evaluate.report.metric_history import LAST_ROWS, History
 from megadistill.evaluate.report.noise import noise_lines
+from megadistill.launch.run_result import REASONS
+from megadistill.launch.rundir import RunDir
 from megadistill.launch.runtime.attempts import (
     NodeStatus,
     last_activity_time,

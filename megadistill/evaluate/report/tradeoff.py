@@ -11,11 +11,11 @@ from itertools import pairwise, product
 import pandas as pd
 
 from megadistill.common.metrics import read_metrics
-from megadistill.common.rundir import RunDir
 from megadistill.evaluate.report.curves import measured_rows
 from megadistill.evaluate.report.groups import grouped, unique_names
 from megadistill.evaluate.report.plots import Curves, Point, Series
 from megadistill.evaluate.report.stats import MeanWithCI, mean_with_ci
+from megadistill.launch.rundir import RunDir
 
 Trajectory = list[tuple[float, float]]
 """The (gain, cost) of each evaluation, starting from (0, initial cost)."""

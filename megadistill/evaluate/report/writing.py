@@ -10,7 +10,6 @@ from rich.console import Console
 from rich.table import Table
 
 from megadistill.common.metrics import read_metrics
-from megadistill.common.rundir import RunDir
 from megadistill.common.utils.terminal import plain_console, plain_text
 from megadistill.evaluate.report.answers import SideBySide, answer_tables
 from megadistill.evaluate.report.compare import comparison_picture, write_comparison
@@ -20,6 +19,7 @@ from megadistill.evaluate.report.metric_history import History
 from megadistill.evaluate.report.page import write_page
 from megadistill.evaluate.report.status import alarm_lines
 from megadistill.evaluate.report.tradeoff import forgetting_curves, trade_table
+from megadistill.launch.rundir import RunDir
 
 FILE_WIDTH = 160
 """Table width in a job's log, where there is no terminal to measure."""

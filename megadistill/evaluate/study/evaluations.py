@@ -12,7 +12,6 @@ import os
 from collections.abc import Mapping
 from pathlib import Path
 
-from megadistill.common.rundir import RunDir
 from megadistill.common.utils.atomic import write_atomic
 from megadistill.common.utils.hashing import content_hash, fingerprint
 from megadistill.common.utils.json_files import read_json
@@ -20,6 +19,7 @@ from megadistill.config import EvaluateConfig, RunConfig, StudyConfig, load, rea
 from megadistill.config.campaign import StageConfig
 from megadistill.config.study import Levels, Subject
 from megadistill.evaluate.study.scores import ModelScores, extract_scores, read_scores, scores_file
+from megadistill.launch.rundir import RunDir
 from megadistill.launch.workflow.campaign import Campaign
 from megadistill.launch.workflow.stages import ShardedStage, StageRecord
 from megadistill.migrations.settings.renamed_settings import as_hashed

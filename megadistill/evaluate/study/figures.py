@@ -11,13 +11,13 @@ import re
 from contextlib import suppress
 from pathlib import Path
 
-from megadistill.common.rundir import RunDir, drop_checkpoint, is_own_step, step_entries
 from megadistill.common.utils.atomic import write_atomic
 from megadistill.common.utils.json_files import read_json
 from megadistill.common.utils.user_files import discard, is_real_directory, set_aside
 from megadistill.config.core_yaml import read_yaml, write_yaml
 from megadistill.config.credentials import shareable
 from megadistill.evaluate.study.results import read_heldout
+from megadistill.launch.rundir import RunDir, drop_checkpoint, is_own_step, step_entries
 from megadistill.launch.workflow.stages import BEGUN, StageRecord
 from megadistill.migrations.settings.formats import FORMAT_FILE
 from megadistill.migrations.settings.kept_defaults import KEPT_DEFAULTS

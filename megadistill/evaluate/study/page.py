@@ -13,7 +13,6 @@ from rich.console import Console
 from rich.progress import track
 
 from megadistill.common.metrics import read_metrics
-from megadistill.common.rundir import RunDir
 from megadistill.common.utils.atomic import write_atomic
 from megadistill.common.utils.escaping import markdown_text
 from megadistill.config import StudyConfig
@@ -27,6 +26,7 @@ from megadistill.evaluate.study import results
 from megadistill.evaluate.study.results import START, Cell
 from megadistill.evaluate.study.score_report import ScoreReport
 from megadistill.evaluate.tables import ABSENT, RENDERERS, Table, cell_texts
+from megadistill.launch.rundir import RunDir
 from megadistill.launch.runtime.attempts import run_state
 
 FORMATS = ("md", "csv", "tex")

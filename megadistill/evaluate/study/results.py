@@ -15,7 +15,6 @@ import pandas as pd
 from pydantic import Field
 
 from megadistill.common.metrics import read_metrics
-from megadistill.common.rundir import RunDir
 from megadistill.common.utils.json_files import read_as
 from megadistill.config import RunConfig, StudyConfig
 from megadistill.config.study import cell_name
@@ -23,6 +22,7 @@ from megadistill.evaluate.report import stats
 from megadistill.evaluate.report.ledger import cost_ledger
 from megadistill.evaluate.report.stats import Array
 from megadistill.evaluate.tables import Table, mark
+from megadistill.launch.rundir import RunDir
 
 START = "before training"
 """Name of the table row for the untrained student, which is shown but not tested."""

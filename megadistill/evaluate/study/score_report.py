@@ -6,7 +6,6 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Self
 
-from megadistill.common.rundir import RunDir
 from megadistill.config import StudyConfig
 from megadistill.config.study import BASE, SPECIALIST, Subject, cell_name
 from megadistill.evaluate.report.plots import Curves, Mark, Plane, Point, Series
@@ -15,6 +14,7 @@ from megadistill.evaluate.study import score_statistics
 from megadistill.evaluate.study.score_statistics import Sample
 from megadistill.evaluate.study.scores import BenchmarkScores, ModelScores, read_scores, scores_file
 from megadistill.evaluate.tables import ABSENT, Table, mark
+from megadistill.launch.rundir import RunDir
 
 CONFIDENCE = 0.95
 

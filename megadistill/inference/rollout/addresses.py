@@ -4,9 +4,9 @@ from pathlib import Path
 
 from pydantic import ValidationError
 
-from megadistill.common.rundir import RunDir
 from megadistill.inference.rollout import wire
 from megadistill.inference.rollout.pool.connection import Connection, EngineError
+from megadistill.launch.rundir import RunDir
 
 
 def find_engine(run: RunDir, index: int) -> Connection | None:

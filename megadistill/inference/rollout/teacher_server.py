@@ -23,7 +23,6 @@ from fastapi.responses import StreamingResponse
 from pydantic import TypeAdapter
 
 from megadistill.common.resolve import teacher_directory
-from megadistill.common.rundir import RunDir
 from megadistill.common.utils.atomic import write_atomic
 from megadistill.common.utils.imports import quick_imports
 from megadistill.common.utils.listening import listen_address
@@ -39,6 +38,7 @@ from megadistill.inference.rollout.server.serve import (
     read_frame,
 )
 from megadistill.inference.rollout.vllm_server import LOCALHOST, follow_parent
+from megadistill.launch.rundir import RunDir
 
 log = logging.getLogger("megadistill.inference.rollout.teacher_server")
 

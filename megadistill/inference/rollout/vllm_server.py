@@ -20,7 +20,6 @@ from pathlib import Path
 import psutil
 
 from megadistill.common.resolve import resolve
-from megadistill.common.rundir import RunDir
 from megadistill.common.utils.atomic import write_atomic
 from megadistill.common.utils.imports import quick_imports
 from megadistill.common.utils.listening import listen_address
@@ -29,6 +28,7 @@ from megadistill.config import RunConfig
 from megadistill.inference.backend.vllm_arguments import unused_by_vllm, vllm_environment
 from megadistill.inference.rollout import wire
 from megadistill.inference.rollout.server.serve import EngineServer, HostedEngine
+from megadistill.launch.rundir import RunDir
 
 log = logging.getLogger("megadistill.inference.rollout.vllm_server")
 

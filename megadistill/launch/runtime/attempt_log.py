@@ -11,8 +11,8 @@ import time
 from dataclasses import asdict, dataclass
 from pathlib import Path
 
-from megadistill.common.rundir import RunDir
 from megadistill.common.utils.json_files import as_kind, read_json_lines
+from megadistill.launch.rundir import RunDir
 from megadistill.launch.runtime.heartbeats import (
     NO_SPACE,
     AttemptFailure,

@@ -15,8 +15,8 @@ from pathlib import Path
 from typing import Literal
 
 from megadistill.common.metrics import recent_metrics
-from megadistill.common.rundir import RunDir
 from megadistill.common.utils.json_files import read_as, read_json
+from megadistill.launch.rundir import RunDir
 from megadistill.launch.runtime.attempt_log import (
     Attempt,
     attempt_numbers,

@@ -19,11 +19,11 @@ from dataclasses import asdict, dataclass, field, replace
 from pathlib import Path
 from typing import Any, Literal
 
-from megadistill.common.rundir import RunDir
 from megadistill.common.utils.atomic import write_atomic
 from megadistill.common.utils.json_files import Kind, read_as, read_json
 from megadistill.common.utils.locks import held_lock
 from megadistill.config import RunConfig
+from megadistill.launch.rundir import RunDir
 from megadistill.launch.runtime.node_context import NodeContext
 from megadistill.launch.runtime.roles import Launch
 

@@ -14,7 +14,6 @@ from contextlib import ExitStack
 from dataclasses import asdict, dataclass, field, replace
 from pathlib import Path
 
-from megadistill.common.rundir import RunDir
 from megadistill.common.utils.atomic import write_atomic
 from megadistill.common.utils.escaping import shell_word
 from megadistill.common.utils.listening import TOKEN_DIRECTORY
@@ -23,6 +22,7 @@ from megadistill.launch.allowed_paths import check_run_roots
 from megadistill.launch.foreign_jobs import prepare_task
 from megadistill.launch.job_shape import load_stored
 from megadistill.launch.layout import Layout, NodePlan, describe, layout
+from megadistill.launch.rundir import RunDir
 from megadistill.launch.runtime.attempt_log import close_attempts, note_failure
 from megadistill.launch.runtime.final_errors import is_final
 from megadistill.launch.runtime.heartbeats import (

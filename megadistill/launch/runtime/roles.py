@@ -5,10 +5,10 @@ import sys
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 
-from megadistill.common.rundir import RunDir
 from megadistill.config import RunConfig
 from megadistill.launch.foreign_launchers import without_launcher
 from megadistill.launch.layout import Layout, NodePlan, Role
+from megadistill.launch.rundir import RunDir
 from megadistill.launch.runtime.network import INTERFACE_VARIABLE, LOOPBACK, NodeAddress
 
 RoleCommand = Callable[[RunDir, Role], list[str]]

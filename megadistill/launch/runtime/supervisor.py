@@ -4,8 +4,8 @@ import time
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 
-from megadistill.common.rundir import RunDir
 from megadistill.launch.layout import Layout
+from megadistill.launch.rundir import RunDir
 from megadistill.launch.runtime.heartbeats import (
     AttemptFailure,
     AttemptOutcome,

@@ -11,9 +11,9 @@ from contextlib import contextmanager
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from megadistill.common.rundir import RunDir
 from megadistill.common.utils.user_files import discard
 from megadistill.config import RunConfig, load
+from megadistill.launch.rundir import RunDir
 
 POLL_S = 0.02
 

@@ -19,7 +19,6 @@ from functools import cached_property
 from pathlib import Path
 from typing import Any
 
-from megadistill.common.rundir import RunDir
 from megadistill.common.utils.atomic import write_atomic
 from megadistill.common.utils.hashing import content_hash, fingerprint, sampled_fingerprints
 from megadistill.common.utils.json_files import read_json
@@ -32,6 +31,7 @@ from megadistill.config.loading import Kind, apply_overrides, config_path
 from megadistill.config.stored_split import Split, campaign_split, keep_split, with_split
 from megadistill.launch.allowed_paths import check_root
 from megadistill.launch.job_shape import follows_job
+from megadistill.launch.rundir import RunDir
 from megadistill.launch.runtime.node import open_run
 from megadistill.launch.runtime.processes import say
 from megadistill.launch.slurm import JOBS, delete_if_rejected

@@ -13,12 +13,12 @@ import traceback
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from megadistill.common.rundir import RunDir, is_own_step
 from megadistill.common.utils.atomic import write_atomic
 from megadistill.common.utils.user_files import is_real_directory, rescue
 from megadistill.config import resolve_path
 from megadistill.config.core_yaml import write_yaml
 from megadistill.config.work import WorkConfig
+from megadistill.launch.rundir import RunDir, is_own_step
 from megadistill.launch.slurm import JOBS, live_jobs
 from megadistill.launch.workflow.commands import fill, with_resources, work_shards
 from megadistill.launch.workflow.shards import ShardFolder

@@ -7,10 +7,10 @@ from dataclasses import asdict, dataclass, field
 from pathlib import Path
 
 from megadistill.common.metrics import read_metrics
-from megadistill.common.rundir import RunDir
 from megadistill.common.utils.atomic import write_atomic
 from megadistill.common.utils.json_files import read_as
 from megadistill.common.utils.progress import ShardProgress
+from megadistill.launch.rundir import RunDir
 from megadistill.launch.runtime.heartbeats import launch_file
 from megadistill.launch.workflow.shards import ShardFolder
 from megadistill.launch.workflow.stages import StageRecord

@@ -12,12 +12,12 @@ from typing import Any, TextIO
 
 from pydantic_core import to_jsonable_python
 
-from megadistill.common.rundir import MAY_CHANGE, RunDir
 from megadistill.common.utils.atomic import write_atomic
 from megadistill.common.utils.json_files import read_json
 from megadistill.config import RunConfig
 from megadistill.config.fields import Config
 from megadistill.launch.gang import submit_gang
+from megadistill.launch.rundir import MAY_CHANGE, RunDir
 from megadistill.launch.runtime.heartbeats import create_run
 from megadistill.launch.runtime.processes import start_guard
 from megadistill.launch.runtime.stopping import StopRequest

@@ -33,13 +33,13 @@ from functools import cached_property
 from pathlib import Path
 from typing import Any, Literal
 
-from megadistill.common.rundir import RunDir
 from megadistill.common.utils.atomic import write_atomic
 from megadistill.common.utils.json_files import read_json
 from megadistill.config.cluster import ClusterConfig
 from megadistill.config.work import LimitsConfig
 from megadistill.launch.node_checks import count_gpus, ran_out_of_memory
 from megadistill.launch.placement import placement_of
+from megadistill.launch.rundir import RunDir
 from megadistill.launch.runtime.attempts import last_error, read_attempts, run_state
 from megadistill.launch.runtime.node_context import own_job, requeue
 from megadistill.launch.runtime.processes import say

@@ -14,12 +14,12 @@ from typing import Protocol
 from rich.console import Console
 from rich.table import Table
 
-from megadistill.common.rundir import RunDir
 from megadistill.common.utils.atomic import write_atomic
 from megadistill.common.utils.escaping import shell_word
 from megadistill.common.utils.locks import held_lock, is_locked
 from megadistill.common.utils.terminal import plain_text
 from megadistill.launch import slurm
+from megadistill.launch.rundir import RunDir
 from megadistill.launch.runtime.heartbeats import NO_SPACE
 from megadistill.launch.runtime.job_logs import unfinished_log
 from megadistill.launch.runtime.processes import last_lines, say

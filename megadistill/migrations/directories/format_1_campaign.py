@@ -121,9 +121,9 @@ def _old_digests(campaign: Campaign) -> dict[str, str]:
 
 
 def _old_digest(plan: StagePlan, needs: list[str]) -> str | None:
-    from megadistill.common.rundir import MAY_CHANGE, changed_settings
     from megadistill.common.utils.hashing import content_hash
     from megadistill.config import read_tree
+    from megadistill.launch.rundir import MAY_CHANGE, changed_settings
     from megadistill.launch.workflow.run_stage import PLACES
 
     def digest_with(settings: Any) -> str:

@@ -10,11 +10,11 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Self
 
-from megadistill.common.rundir import RunDir, step_of
 from megadistill.common.utils.json_files import read_json
 from megadistill.common.utils.user_files import move, unused_path
 from megadistill.config import RunConfig, load
 from megadistill.config.pipelines import RecoverConfig, SpecializeConfig
+from megadistill.launch.rundir import RunDir, step_of
 from megadistill.launch.runtime.processes import say
 from megadistill.launch.workflow.phase_records import PipelineRecord
 from megadistill.launch.workflow.run_stage import Gang

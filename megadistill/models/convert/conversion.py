@@ -11,12 +11,12 @@ from pydantic import TypeAdapter
 from rich.progress import DownloadColumn, Progress
 
 from megadistill.common.resolve import resolve
-from megadistill.common.rundir import is_whole
 from megadistill.common.utils.atomic import atomic_directory, remove_incomplete
 from megadistill.common.utils.escaping import terminal_text
 from megadistill.common.utils.json_files import read_as
 from megadistill.common.utils.model_files import read_settings
 from megadistill.common.utils.text_config import is_wrapper
+from megadistill.launch.rundir import is_whole
 from megadistill.models.convert.checkpoint import write_checkpoint
 from megadistill.models.convert.families import read_spec
 from megadistill.models.convert.fsdp_checkpoints import fsdp_to_hf, is_fsdp_checkpoint

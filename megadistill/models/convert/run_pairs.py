@@ -11,11 +11,11 @@ from itertools import combinations
 from pathlib import Path
 
 from megadistill.common.resolve import base_of_adapter, locate, resolve, split_adapter_name
-from megadistill.common.rundir import RunDir
 from megadistill.common.utils.model_files import ADAPTER_CONFIG
 from megadistill.config import RunConfig
 from megadistill.config.distillation import BranchConfig
 from megadistill.data.tokens.tokenizer_files import chat_templates
+from megadistill.launch.rundir import RunDir
 from megadistill.models.convert.same_weights import is_unchanged, unchanged_problem
 
 log = logging.getLogger(__name__)

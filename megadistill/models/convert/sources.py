@@ -7,7 +7,10 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 from pathlib import Path
 
-from megadistill.common.rundir import (
+from megadistill.common.utils.model_files import ADAPTER_CONFIG, ADAPTER_WEIGHTS
+from megadistill.common.utils.training_outputs import output_problem
+from megadistill.config import resolve_path
+from megadistill.launch.rundir import (
     WHOLE,
     RunDir,
     check_checkpoint,
@@ -15,9 +18,6 @@ from megadistill.common.rundir import (
     step_entries,
     step_of,
 )
-from megadistill.common.utils.model_files import ADAPTER_CONFIG, ADAPTER_WEIGHTS
-from megadistill.common.utils.training_outputs import output_problem
-from megadistill.config import resolve_path
 
 METADATA = ".metadata"
 """The index of a distributed checkpoint's tensors."""

@@ -9,11 +9,11 @@ from typing import Self
 from pydantic import TypeAdapter
 
 from megadistill.common.resolve import BASE_SEPARATOR, resolve, split_adapter_name, with_tokenizer
-from megadistill.common.rundir import RunDir
 from megadistill.common.utils.json_files import read_as
 from megadistill.config import RunConfig
 from megadistill.config.lora import LoraConfig
 from megadistill.config.schema import TeacherConfig
+from megadistill.launch.rundir import RunDir
 from megadistill.models.convert.base_record import BaseRecord
 
 RECORD_FILE = "student.json"

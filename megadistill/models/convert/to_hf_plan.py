@@ -5,9 +5,9 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 
 from megadistill.common.resolve import resolve
-from megadistill.common.rundir import was_completed
 from megadistill.common.utils.hashing import weights_fingerprint
 from megadistill.common.utils.model_files import ADAPTER_CONFIG, read_settings
+from megadistill.launch.rundir import was_completed
 from megadistill.models.convert.base_record import (
     BaseRecord,
     check_same_model,

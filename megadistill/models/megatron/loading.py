@@ -8,9 +8,9 @@ from pathlib import Path
 import torch
 
 from megadistill.common.resolve import resolve
-from megadistill.common.rundir import RunDir
 from megadistill.config.schema import MAX_COPIES, ModelConfig, Precision, RunConfig, TeacherConfig
 from megadistill.data.batching.packing import PackingRules
+from megadistill.launch.rundir import RunDir
 from megadistill.models.convert.embedding_rows import scoring_teacher
 from megadistill.models.convert.families import read_spec
 from megadistill.models.convert.model_spec import ModelSpec

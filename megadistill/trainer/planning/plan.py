@@ -12,13 +12,13 @@ from rich.table import Table
 
 from megadistill.common.metrics import read_metrics
 from megadistill.common.resolve import resolve
-from megadistill.common.rundir import RunDir
 from megadistill.common.utils.terminal import plain_console
 from megadistill.config import RunConfig
 from megadistill.data.pools import answer_ids, make_pools
 from megadistill.data.tokens.tokenizer import load_tokenizer
 from megadistill.evaluate.report.ledger import allocated_gpus
 from megadistill.launch.layout import layout
+from megadistill.launch.rundir import RunDir
 from megadistill.launch.runtime.node import gpus_per_node
 from megadistill.models.convert.families import read_spec
 from megadistill.models.convert.model_spec import ModelSpec

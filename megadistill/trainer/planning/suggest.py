@@ -6,11 +6,11 @@ from dataclasses import replace
 from itertools import product
 from typing import Literal
 
-from megadistill.common.rundir import leaves
 from megadistill.config import RunConfig
 from megadistill.config.schema import ParallelConfig
 from megadistill.inference.weight_sync.memory import sync_problems
 from megadistill.launch.layout import layout
+from megadistill.launch.rundir import leaves
 from megadistill.models.convert.parallel_checks import parallel_problems, precision_problems
 from megadistill.trainer.planning.estimate import (
     ENGINE_BYTES,

@@ -6,8 +6,8 @@ from pathlib import Path
 from typing import Any
 
 from megadistill.algorithms import Mopd
-from megadistill.common.rundir import RunDir
 from megadistill.common.utils.atomic import write_atomic
+from megadistill.launch.rundir import RunDir
 from megadistill.trainer.collect import Batch
 from megadistill.trainer.rollout_log import RolloutLog
 from tests.helpers.tiny import Tree, decisions, make_config, make_scored, make_tokenizer

@@ -7,10 +7,10 @@ import pytest
 from rich.console import Console
 
 from megadistill import Run, run_here
-from megadistill.common.rundir import RunDir
 from megadistill.evaluate.report import status
 from megadistill.evaluate.report.alarms import find_alarms, news, read_alarms
 from megadistill.evaluate.report.page import write_page
+from megadistill.launch.rundir import RunDir
 from tests.evaluate.report.runs import make_run, write_rows
 from tests.helpers.tiny import camopd_tree, make_config, raft_tree, sft_tree
 

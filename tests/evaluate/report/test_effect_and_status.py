@@ -16,13 +16,13 @@ from matplotlib import image
 from rich.console import Console
 
 from megadistill.algorithms import Mopd
-from megadistill.common.rundir import RunDir
 from megadistill.evaluate.report import status
 from megadistill.evaluate.report.curves import heldout_names
 from megadistill.evaluate.report.effect import effect_picture, effect_table, effects
 from megadistill.evaluate.report.page import write_page
 from megadistill.evaluate.report.status import show, watch
 from megadistill.evaluate.report.writing import write_report
+from megadistill.launch.rundir import RunDir
 from megadistill.launch.runtime import attempts
 from megadistill.trainer.collect import Batch
 from megadistill.types import Scored

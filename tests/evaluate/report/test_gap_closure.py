@@ -10,13 +10,13 @@ from rich.console import Console
 
 from megadistill import Run
 from megadistill.common.metrics import read_metrics
-from megadistill.common.rundir import RunDir
 from megadistill.evaluate.report import status
 from megadistill.evaluate.report.alarms import find_alarms, read_alarms, read_recipe_alarms
 from megadistill.evaluate.report.gap_closure import Gap
 from megadistill.evaluate.report.metric_history import History
 from megadistill.evaluate.report.page import write_page
 from megadistill.evaluate.report.stalls import is_stalled
+from megadistill.launch.rundir import RunDir
 from tests.evaluate.report.runs import make_run, write_rows
 from tests.helpers.tiny import camopd_tree, make_config, raft_tree, sft_tree
 

@@ -5,10 +5,10 @@ from pathlib import Path
 
 import pytest
 
-from megadistill.common.rundir import WHOLE, RunDir
 from megadistill.evaluate.report.compare import outcomes, write_comparison
 from megadistill.evaluate.report.groups import unique_names
 from megadistill.evaluate.report.ledger import allocated_gpus, cost_ledger, ledger_table
+from megadistill.launch.rundir import WHOLE, RunDir
 from tests.evaluate.report.runs import make_run, measured, step_row, write_rollouts, write_rows
 from tests.helpers.tiny import camopd_tree, make_config
 

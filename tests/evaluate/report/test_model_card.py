@@ -4,9 +4,9 @@ import json
 
 import pytest
 
-from megadistill.common.rundir import RunDir
 from megadistill.data.manifest import FILE
 from megadistill.evaluate.report.model_card import origin_of
+from megadistill.launch.rundir import RunDir
 from tests.helpers.tiny import camopd_tree, make_config
 
 

@@ -12,11 +12,11 @@ import pytest
 import yaml
 
 from megadistill.common.metrics import read_metrics
-from megadistill.common.rundir import RunDir
 from megadistill.evaluate.report import samples
 from megadistill.evaluate.report.curves import FAMILIES, METRICS, compared_curves
 from megadistill.evaluate.report.page import write_page
 from megadistill.evaluate.report.samples import load_decoder, shade
+from megadistill.launch.rundir import RunDir
 from tests.evaluate.report.runs import (
     ROWS,
     Row,

@@ -7,7 +7,6 @@ from pathlib import Path
 import pytest
 from rich.console import Console
 
-from megadistill.common.rundir import RunDir
 from megadistill.evaluate.report.compare import comparison_picture, write_comparison
 from megadistill.evaluate.report.groups import grouped
 from megadistill.evaluate.report.tradeoff import (
@@ -17,6 +16,7 @@ from megadistill.evaluate.report.tradeoff import (
     trade_table,
 )
 from megadistill.evaluate.report.writing import terminal_table
+from megadistill.launch.rundir import RunDir
 from tests.evaluate.report.runs import Row, make_run, measured, step_row, write_rows
 from tests.helpers.tiny import camopd_tree, set_today
 

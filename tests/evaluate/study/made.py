@@ -6,9 +6,9 @@ from pathlib import Path
 import numpy as np
 import yaml
 
-from megadistill.common.rundir import RunDir
 from megadistill.config import StudyConfig, load, parse
 from megadistill.config.schema import RunConfig
+from megadistill.launch.rundir import RunDir
 from tests.evaluate.report.runs import measured, step_row, write_rows
 from tests.helpers.tiny import Tree, camopd_tree
 

@@ -7,11 +7,11 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from megadistill.common.rundir import RunDir
 from megadistill.config import StudyConfig
 from megadistill.config.study import cell_name
 from megadistill.evaluate.study import results
 from megadistill.evaluate.study.page import curves, write_study
+from megadistill.launch.rundir import RunDir
 from tests.evaluate.report.runs import step_row, write_rows
 from tests.evaluate.study.made import STEPS, TRADE, finish_run, make_study
 

@@ -8,13 +8,13 @@ from pathlib import Path
 import pytest
 import yaml
 
-from megadistill.common.rundir import RunDir
 from megadistill.config import StudyConfig, parse
 from megadistill.config.campaign import StageConfig
 from megadistill.config.study import PAGE
 from megadistill.evaluate.study import work
 from megadistill.evaluate.study.figures import HEAVY
 from megadistill.evaluate.study.work import Study, campaign_of, write_report
+from megadistill.launch.rundir import RunDir
 from megadistill.launch.workflow.campaign import Campaign
 from megadistill.launch.workflow.run_stage import Gang
 from tests.commands.test_cli import run_cli

@@ -12,7 +12,6 @@ from unittest import mock
 import pytest
 import torch
 
-from megadistill.common.rundir import RunDir
 from megadistill.config.rollout import RolloutConfig
 from megadistill.inference.rollout import frames, wire
 from megadistill.inference.rollout.pool import connection, pool_batch
@@ -21,6 +20,7 @@ from megadistill.inference.rollout.pool.connection import EngineError, EngineTim
 from megadistill.inference.rollout.protocol import Order
 from megadistill.inference.rollout.server.serve import RequestError
 from megadistill.inference.weight_sync.checksum import checksum
+from megadistill.launch.rundir import RunDir
 from megadistill.types import ChatOptions, Prompt, Target
 from tests.inference.rollout.fakes import (
     TOKEN,

@@ -10,7 +10,6 @@ from pathlib import Path
 import pytest
 
 from megadistill import check_run
-from megadistill.common.rundir import RunDir
 from megadistill.config import ConfigError, RunConfig, dump, load
 from megadistill.config.vllm_options import why_reserved
 from megadistill.inference.backend import vllm_source
@@ -22,6 +21,7 @@ from megadistill.inference.backend.long_tail_checks import (
     sampling_warnings,
 )
 from megadistill.inference.backend.vllm_arguments import IN_PROCESS, EngineSettings, vllm_arguments
+from megadistill.launch.rundir import RunDir
 from megadistill.models.convert.families import FAMILIES, parse_spec
 from megadistill.models.convert.standard_config import CLASS_NAMES
 from megadistill.trainer.preflight import setting_problems

@@ -8,7 +8,6 @@ from types import SimpleNamespace
 
 import pytest
 
-from megadistill.common.rundir import RunDir
 from megadistill.inference.rollout import frames, wire
 from megadistill.inference.rollout.pool.connection import EngineError, EngineTimeoutError
 from megadistill.inference.rollout.protocol import DrawnPrompt, Ticket
@@ -16,6 +15,7 @@ from megadistill.inference.rollout.sampler import Sampler
 from megadistill.inference.rollout.server.serve import EngineServer
 from megadistill.inference.rollout.store import write_rollouts
 from megadistill.inference.weight_sync.files import Published
+from megadistill.launch.rundir import RunDir
 from megadistill.migrations.files.format_3_pending import SINGLE_FILE
 from megadistill.trainer.pending import pending_share, restore_pending
 from megadistill.trainer.state import RunState

@@ -6,7 +6,6 @@ from contextlib import closing
 import numpy as np
 import pytest
 
-from megadistill.common.rundir import RunDir
 from megadistill.config.teachers import TeacherEndpointConfig
 from megadistill.inference.backend.long_tail_checks import sampling_warnings
 from megadistill.inference.rollout import wire
@@ -18,6 +17,7 @@ from megadistill.inference.rollout.pool.connection import (
 from megadistill.inference.rollout.teachers import endpoint as teacher_endpoint
 from megadistill.inference.rollout.teachers.client import ServedTeacher, TeacherServers
 from megadistill.inference.rollout.teachers.endpoint import TeacherEndpoint
+from megadistill.launch.rundir import RunDir
 from megadistill.types import TokenSpan
 from tests.helpers.tiny import camopd_tree, make_config
 from tests.helpers.vocabularies import byte_level

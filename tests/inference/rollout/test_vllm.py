@@ -15,7 +15,6 @@ import pytest
 import torch
 from transformers import DynamicCache, PreTrainedModel
 
-from megadistill.common.rundir import RunDir
 from megadistill.config.lora import LoraConfig
 from megadistill.inference.rollout import wire
 from megadistill.inference.rollout.pool.client import EnginePool
@@ -25,6 +24,7 @@ from megadistill.inference.rollout.pool.responses import rollout_of, start_of
 from megadistill.inference.rollout.protocol import Order, Ticket
 from megadistill.inference.weight_sync.checksum import checksum
 from megadistill.inference.weight_sync.files import publish_adapter, publish_files
+from megadistill.launch.rundir import RunDir
 from megadistill.types import Prompt, Rollout
 from tests.helpers.tiny import camopd_tree, make_config
 from tests.inference.rollout.fakes import OpenBatch, prompt, trainers_store, wait_until

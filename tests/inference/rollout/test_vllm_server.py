@@ -9,10 +9,10 @@ from pathlib import Path
 
 import pytest
 
-from megadistill.common.rundir import RunDir
 from megadistill.inference.backend.vllm_arguments import vllm_environment
 from megadistill.inference.rollout import wire
 from megadistill.inference.rollout.vllm_server import listen_address, start_engine
+from megadistill.launch.rundir import RunDir
 from tests.helpers.tiny import make_config, sft_tree
 from tests.inference.rollout.fakes import wait_until
 

@@ -8,7 +8,7 @@ import pytest
 import torch
 from safetensors.torch import save_file
 
-from megadistill.common.rundir import WHOLE
+from megadistill.launch.rundir import WHOLE
 from megadistill.migrations.settings.formats import FormatError
 from megadistill.models.convert.checkpoint import CheckpointReader
 from megadistill.models.convert.conversion import hf_to_megatron, megatron_to_hf

@@ -13,8 +13,8 @@ from transformers import AutoModelForCausalLM
 
 import megadistill
 from megadistill.commands.verify.small_run import WORDS, make_model, save_model
-from megadistill.common.rundir import WHOLE, RunDir, drop_checkpoint
 from megadistill.config import RunConfig, parse
+from megadistill.launch.rundir import WHOLE, RunDir, drop_checkpoint
 from megadistill.models.convert import conversion
 from megadistill.models.convert.base_record import BASE_FILE
 from megadistill.models.convert.peft_files import merge_adapter

@@ -7,8 +7,8 @@ import pytest
 import torch
 from safetensors.torch import load_file, save_file
 
-from megadistill.common.rundir import RunDir
 from megadistill.common.utils.model_files import ADAPTER_CONFIG
+from megadistill.launch.rundir import RunDir
 from megadistill.models.convert import same_weights
 from megadistill.models.convert.same_weights import have_same_weights
 from megadistill.models.convert.weight_files import SINGLE_FILE

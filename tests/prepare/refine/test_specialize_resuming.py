@@ -2,7 +2,7 @@
 
 import pytest
 
-from megadistill.common.rundir import RunDir
+from megadistill.launch.rundir import RunDir
 from megadistill.prepare.refine import assembly
 from tests.helpers.tiny import write_model_config
 from tests.prepare.refine.world import make_world

@@ -10,9 +10,9 @@ from unittest import mock
 
 from pydantic import TypeAdapter
 
-from megadistill.common.run_result import Ending, RunResult, Validation
 from megadistill.config import parse
 from megadistill.config.pipelines import RecoverConfig
+from megadistill.launch.run_result import Ending, RunResult, Validation
 from megadistill.launch.workflow.run_stage import Gang
 from megadistill.launch.workflow.shards import ShardFolder
 from megadistill.prepare.choosing import PromptSummary

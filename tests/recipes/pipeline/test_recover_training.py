@@ -4,11 +4,11 @@ from pathlib import Path
 
 import pytest
 
-from megadistill.common.run_result import RunResult, Validation
-from megadistill.common.rundir import RunDir
 from megadistill.config import RunConfig, load
 from megadistill.config.distillation import apportion
 from megadistill.data.sources import read_pool
+from megadistill.launch.run_result import RunResult, Validation
+from megadistill.launch.rundir import RunDir
 from megadistill.recipes.pipeline.phases.training import best_steps
 from megadistill.recipes.pipeline.stages.run_configs import has_improved
 from megadistill.recipes.recover import prompts as recover_inputs

@@ -8,9 +8,9 @@ from unittest import mock
 import pytest
 from ruamel.yaml import YAML
 
-from megadistill.common.rundir import RunDir
 from megadistill.config.core_yaml import write_yaml
 from megadistill.config.loading import apply_overrides
+from megadistill.launch.rundir import RunDir
 from megadistill.recipes.pipeline.report import results_page
 from megadistill.recipes.pipeline.report.outcome import Outcome
 from tests.migrations.simulated_pipelines import (

@@ -9,11 +9,11 @@ import pytest
 from huggingface_hub import ModelCard
 
 from megadistill.commands.api.checks import check_run
-from megadistill.common.rundir import RunDir
 from megadistill.config import RefineConfig, RunConfig, SpecializeConfig, load, parse
 from megadistill.data.sources import read_pool
 from megadistill.data.tokens.targets import answered_ids
 from megadistill.data.tokens.tokenizer import load_tokenizer
+from megadistill.launch.rundir import RunDir
 from megadistill.recipes.fit.calibration import Calibration
 from megadistill.recipes.pipeline.hardware.machine import DetectedHardware, detect_hardware
 from megadistill.recipes.pipeline.hardware.sites import PLAN

@@ -5,9 +5,9 @@ import sys
 import time
 from pathlib import Path
 
-from megadistill.common.rundir import RunDir
 from megadistill.config.cluster import ClusterConfig
 from megadistill.config.work import LimitsConfig
+from megadistill.launch.rundir import RunDir
 from megadistill.launch.workflow.run_stage import Gang
 from megadistill.launch.workflow.shards import Shard, ShardArguments, ShardFolder
 from megadistill.launch.workflow.stages import ShardedStage

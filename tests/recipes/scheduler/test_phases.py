@@ -15,9 +15,9 @@ from types import SimpleNamespace
 import pytest
 
 from megadistill.commands.cli import main
-from megadistill.common.rundir import RunDir
 from megadistill.common.utils.progress import ShardProgress
 from megadistill.launch import slurm
+from megadistill.launch.rundir import RunDir
 from megadistill.launch.runtime.stopping import STOPPED
 from megadistill.launch.workflow import local, stages, status, submit
 from megadistill.launch.workflow.driver import WorkflowDriver

@@ -15,9 +15,9 @@ from typing import Any
 import numpy as np
 from pydantic import TypeAdapter
 
-from megadistill.common.rundir import RunDir
 from megadistill.config.schema import scoring_chunk_tokens
 from megadistill.inference.rollout import frames, wire
+from megadistill.launch.rundir import RunDir
 from megadistill.trainer.planning.lengths import Lengths
 from megadistill.types import FloatArray
 from tools.bench.scale.cases import STEPS, Case

@@ -15,7 +15,7 @@ from typing import Any
 import pyarrow.parquet as pq
 
 from megadistill.common.metrics import read_metrics
-from megadistill.common.rundir import RunDir
+from megadistill.launch.rundir import RunDir
 from tools.bench.scale import cases, engines, rank
 from tools.bench.scale.cases import Case
 

@@ -14,11 +14,11 @@ import torch.distributed as dist
 
 from megadistill.algorithms import Mopd
 from megadistill.common.metrics import MetricWriter
-from megadistill.common.rundir import RunDir
 from megadistill.data.pools import PromptPool
 from megadistill.data.prompt_table import PromptTable
 from megadistill.data.tokens.teacher_view import TeacherViews
 from megadistill.inference.rollout.pool.fetcher import Fetcher
+from megadistill.launch.rundir import RunDir
 from megadistill.models.megatron import batches, schedule
 from megadistill.models.megatron.trainer import MegatronTrainer
 from megadistill.trainer import loop, rollout_log, setup

@@ -15,7 +15,6 @@ from typing import Self
 
 import torch
 
-from megadistill.common.rundir import RunDir
 from megadistill.config import RunConfig
 from megadistill.config.rollout import RolloutConfig
 from megadistill.inference.rollout import wire
@@ -32,6 +31,7 @@ from megadistill.inference.rollout.pool.pool_batch import Key, PoolBatch
 from megadistill.inference.rollout.protocol import Order, Quota, Ticket
 from megadistill.inference.rollout.store import response_lengths
 from megadistill.inference.weight_sync.broadcast import Link, Sent, send
+from megadistill.launch.rundir import RunDir
 from megadistill.types import Prompt, Rollout
 
 CONTROL_TIMEOUT_S = 900

@@ -4,7 +4,6 @@ from collections.abc import Callable, Iterable, Sequence
 from functools import cache, partial
 from typing import Self, TypeVar
 
-from megadistill.common.rundir import RunDir
 from megadistill.config.rollout import RolloutConfig
 from megadistill.inference.rollout import wire
 from megadistill.inference.rollout.addresses import find_engine, log_hint
@@ -13,6 +12,7 @@ from megadistill.inference.rollout.pool.connection import Connection, EngineErro
 from megadistill.inference.rollout.pool.notes import note_of, prompt_of
 from megadistill.inference.rollout.pool.responses import held_of, rollout_of
 from megadistill.inference.rollout.protocol import Ticket
+from megadistill.launch.rundir import RunDir
 from megadistill.types import Rollout
 
 Value = TypeVar("Value")

@@ -9,7 +9,6 @@ from typing import Protocol, Self
 
 import numpy as np
 
-from megadistill.common.rundir import RunDir
 from megadistill.config import RunConfig
 from megadistill.inference.rollout import wire
 from megadistill.inference.rollout.addresses import find_teacher, log_hint
@@ -18,6 +17,7 @@ from megadistill.inference.rollout.pool.connection import (
     EngineError,
     EngineTimeoutError,
 )
+from megadistill.launch.rundir import RunDir
 from megadistill.types import TokenScores, TokenSpan, TopK
 
 POLL_S = 0.1

@@ -9,10 +9,10 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
-from megadistill.common.run_result import RunResult, Validation
-from megadistill.common.rundir import step_of
 from megadistill.config import resolve_path
 from megadistill.config.loading import apply_overrides
+from megadistill.launch.run_result import RunResult, Validation
+from megadistill.launch.rundir import step_of
 from megadistill.launch.workflow.run_stage import Gang
 from megadistill.recipes.pipeline.choosing.candidates import Model
 from megadistill.recipes.pipeline.mixture.hinted.amounts import HintedAmounts

@@ -9,7 +9,6 @@ from pathlib import Path
 from typing import Any
 
 from megadistill.common.resolve import resolve
-from megadistill.common.rundir import RunDir
 from megadistill.common.utils.atomic import write_atomic
 from megadistill.common.utils.json_files import read_json
 from megadistill.config import RefineConfig
@@ -20,6 +19,7 @@ from megadistill.config.refine import DEFAULT_ENCODER, MULTILINGUAL_ENCODER, Inp
 from megadistill.data.records import trainable_turns
 from megadistill.data.split import stable_hash
 from megadistill.evaluate.matching import metric_title, rules_of
+from megadistill.launch.rundir import RunDir
 from megadistill.launch.workflow.records import write_plan
 from megadistill.launch.workflow.stages import ShardedStage
 from megadistill.prepare.refine.pipeline import Pipeline

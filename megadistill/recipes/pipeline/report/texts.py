@@ -2,11 +2,11 @@
 
 from collections.abc import Iterator, Mapping
 
-from megadistill.common.run_result import REASONS, RunResult
-from megadistill.common.rundir import RunDir
 from megadistill.config import RunConfig
 from megadistill.config.pipelines import RecoverConfig
 from megadistill.data.tokens.thoughts import split_thought
+from megadistill.launch.run_result import REASONS, RunResult
+from megadistill.launch.rundir import RunDir
 from megadistill.recipes.fit.summary import FitSummary
 from megadistill.recipes.pipeline.inputs.record import (
     lacks_runs,

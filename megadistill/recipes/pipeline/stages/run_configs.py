@@ -7,13 +7,13 @@ from itertools import count, takewhile
 from pathlib import Path
 from typing import Any
 
-from megadistill.common.run_result import RunResult
-from megadistill.common.rundir import RunDir, drop_checkpoint
 from megadistill.common.utils.atomic import write_atomic
 from megadistill.common.utils.user_files import move, unused_path
 from megadistill.config import RunConfig
 from megadistill.config.core_yaml import write_yaml
 from megadistill.config.loading import apply_overrides
+from megadistill.launch.run_result import RunResult
+from megadistill.launch.rundir import RunDir, drop_checkpoint
 from megadistill.launch.runtime.processes import say
 from megadistill.launch.workflow.run_stage import Gang
 from megadistill.recipes.pipeline.hardware.machine import CPU_SEQUENCES, Machine, TrainingLayout

@@ -21,7 +21,6 @@ from typing import Any, TypeVar
 
 from pydantic import TypeAdapter
 
-from megadistill.common.rundir import MAY_CHANGE, RunDir, changed_settings
 from megadistill.common.utils.atomic import write_atomic
 from megadistill.common.utils.escaping import shell_word
 from megadistill.common.utils.hashing import content_hash
@@ -31,6 +30,7 @@ from megadistill.config.core_yaml import write_yaml
 from megadistill.config.fields import Config
 from megadistill.config.pipelines import PipelineConfig
 from megadistill.config.work import LimitsConfig
+from megadistill.launch.rundir import MAY_CHANGE, RunDir, changed_settings
 from megadistill.launch.workflow.run_stage import Gang, hashed_settings
 from megadistill.launch.workflow.shards import Shard
 from megadistill.launch.workflow.stages import BEGUN, ShardedStage

@@ -10,7 +10,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Self, TextIO
 
-from megadistill.common.rundir import RunDir
+from megadistill.launch.rundir import RunDir
 from megadistill.launch.runtime.attempt_log import read_ended
 from megadistill.launch.runtime.heartbeats import Heartbeats, attempt_directory
 from megadistill.launch.runtime.node_context import NodeContext, slurm_context

@@ -10,7 +10,8 @@ from pathlib import Path
 
 import pytest
 
-from megadistill.common.rundir import (
+from megadistill.config import ConfigError, RunConfig
+from megadistill.launch.rundir import (
     WHOLE,
     Progress,
     RunDir,
@@ -20,7 +21,6 @@ from megadistill.common.rundir import (
     is_whole,
     leaves,
 )
-from megadistill.config import ConfigError, RunConfig
 from tests.helpers.tiny import Tree, camopd_tree, make_config, set_today
 
 EXPLORING = camopd_tree()["algorithm"] | {

@@ -9,15 +9,15 @@ import pytest
 from safetensors.numpy import save_file
 
 from megadistill.commands.api.checks import check_run
-from megadistill.common import run_inputs
-from megadistill.common.rundir import RunDir
 from megadistill.common.utils import hashing
 from megadistill.config import ConfigError, dump, parse
 from megadistill.config.campaign import CampaignConfig
 from megadistill.config.schema import ModelConfig
+from megadistill.launch import run_inputs
+from megadistill.launch.rundir import RunDir
 from megadistill.launch.workflow.campaign import Campaign
-from tests.common.test_rundir import write_checkpoint
 from tests.helpers.tiny import camopd_tree, make_config
+from tests.launch.test_rundir import write_checkpoint
 
 
 def write_files(directory, **files):

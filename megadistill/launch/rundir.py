@@ -29,15 +29,6 @@ from dataclasses import asdict, dataclass, replace
 from pathlib import Path
 from typing import Any
 
-from megadistill.common.run_inputs import (
-    KnownInput,
-    content_of,
-    inputs_of,
-    move_advice,
-    name_of,
-    renamed,
-)
-from megadistill.common.run_result import RunResult
 from megadistill.common.utils.atomic import move_directory, sync_directory, sync_tree, write_atomic
 from megadistill.common.utils.json_files import read_as
 from megadistill.common.utils.user_files import (
@@ -51,6 +42,15 @@ from megadistill.config import RunConfig, dump, first_day, load, parse, read_tre
 from megadistill.config.algorithm import DistillationConfig
 from megadistill.config.credentials import hide_secrets
 from megadistill.config.stored_split import stored_split, with_split
+from megadistill.launch.run_inputs import (
+    KnownInput,
+    content_of,
+    inputs_of,
+    move_advice,
+    name_of,
+    renamed,
+)
+from megadistill.launch.run_result import RunResult
 from megadistill.migrations.files.migration import migrate
 from megadistill.migrations.settings.changed_defaults import with_begun_defaults
 from megadistill.migrations.settings.formats import CURRENT_FORMAT, check_format, check_number
