@@ -14,7 +14,7 @@ from hypothesis import HealthCheck, settings
 
 import tests.site.sitecustomize  # noqa: F401 - speeds up this process too
 from megadistill.commands.cli.hub import SMALL_ENCODER, SMALL_MODEL
-from megadistill.common.resolve import resolve
+from megadistill.common.locate import resolve
 from tests.e2e.local_slurm import stop_shared_cluster
 from tests.emulator.environment import missing as missing_emulator
 

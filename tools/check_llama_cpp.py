@@ -27,7 +27,7 @@ import torch
 import yaml
 from transformers import AutoModelForCausalLM, AutoTokenizer
 
-from megadistill.common.resolve import resolve
+from megadistill.common.locate import resolve
 
 BASE = "HuggingFaceTB/SmolLM2-135M-Instruct@12fd25f77366fa6b3b4b768ec3050bf629380bac"
 TEMPLATE = (

@@ -19,7 +19,7 @@ from typing import Literal
 import numpy as np
 
 from megadistill.commands.verify.ranks import run_ranks
-from megadistill.common.resolve import resolve
+from megadistill.common.locate import resolve
 from megadistill.types import FloatArray, TokenSpan
 
 CHAT = [

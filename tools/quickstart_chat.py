@@ -16,7 +16,7 @@ import torch
 from transformers import AutoModelForCausalLM
 from transformers.utils.logging import disable_progress_bar
 
-from megadistill.common.resolve import resolve
+from megadistill.common.locate import resolve
 from megadistill.data.tokens.tokenizer import chat_ids, load_tokenizer
 from megadistill.recipes.checks.conversations.items import read_rows, reference_of
 

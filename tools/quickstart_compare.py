@@ -21,7 +21,7 @@ from rich.text import Text
 from transformers import AutoModelForCausalLM, AutoTokenizer
 from transformers.utils.logging import disable_progress_bar
 
-from megadistill.common.resolve import resolve
+from megadistill.common.locate import resolve
 from megadistill.config import RunConfig, load
 from megadistill.evaluate.benchmarks import get_benchmark, read_items
 from megadistill.evaluate.benchmarks.key_terms import score_key_terms

@@ -21,7 +21,7 @@ from megadistill.evaluate.benchmarks.key_terms import score_key_terms
 from megadistill.evaluate.protocol import Item
 from megadistill.evaluate.respondent import Reply, Respondent
 from megadistill.inference.backend.vllm_arguments import EngineSettings
-from megadistill.inference.sampler import Sampler
+from megadistill.inference.offline_model import Sampler
 from megadistill.recipes.checks.ability_items import IN_CONVERSATIONS, validation_items
 from megadistill.recipes.checks.conversations import Split
 from megadistill.recipes.checks.conversations.items import build_items

@@ -35,6 +35,7 @@ from megadistill.inference.chat import (
     run_each,
 )
 from megadistill.inference.model_argument import ModelArgument
+from megadistill.inference.offline_model import Sampler
 from megadistill.inference.requests import (
     BatchRequest,
     BatchResponse,
@@ -43,7 +44,6 @@ from megadistill.inference.requests import (
     ToolCall,
 )
 from megadistill.inference.rollout.seeds import seed_for
-from megadistill.inference.sampler import Sampler
 from megadistill.inference.serving import open_models
 from megadistill.inference.thought_limits import (
     THINKING_MAX_TOKENS,

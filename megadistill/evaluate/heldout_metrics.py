@@ -34,9 +34,9 @@ from megadistill.evaluate.scoring import COLUMNS
 from megadistill.inference.backend.vllm_arguments import EngineSettings
 from megadistill.inference.blocks import Row, read_rows_of, write_rows
 from megadistill.inference.model_argument import ModelArgument
+from megadistill.inference.offline_model import Sampler
 from megadistill.inference.requests import BatchRequest, SamplingParams
 from megadistill.inference.rollout.seeds import seed_for
-from megadistill.inference.sampler import Sampler
 from megadistill.launch.workflow.shards import Runtime, ShardArguments, Upstream, shard_function
 from megadistill.migrations.files.stored_reading import data_as_begun
 from megadistill.types import Prompt

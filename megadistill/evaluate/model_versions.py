@@ -9,7 +9,7 @@ import json
 from collections.abc import Mapping
 from pathlib import Path
 
-from megadistill.common.resolve import base_of_adapter, locate, split_adapter_name
+from megadistill.common.locate import base_of_adapter, locate, split_adapter_name
 from megadistill.common.utils.atomic import write_atomic
 from megadistill.common.utils.json_files import read_as
 from megadistill.common.utils.model_files import ADAPTER_CONFIG

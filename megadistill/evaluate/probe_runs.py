@@ -14,8 +14,8 @@ from pathlib import Path
 
 from rich.table import Table
 
+from megadistill.common.locate import resolve
 from megadistill.common.metrics import read_metrics
-from megadistill.common.resolve import resolve
 from megadistill.common.utils.atomic import link_or_copy
 from megadistill.common.utils.json_files import read_json
 from megadistill.common.utils.terminal import plain_console

@@ -9,7 +9,7 @@ from itertools import groupby
 from pathlib import Path
 from typing import Any, Literal, Self
 
-from megadistill.common.resolve import PACKAGE, resolve
+from megadistill.common.locate import PACKAGE, resolve
 from megadistill.config.rows import Message, Tool
 from megadistill.data.readers import hub
 from megadistill.data.readers.files import BadRowError, Longest, read_all, split_files

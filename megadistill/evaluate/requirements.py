@@ -5,7 +5,7 @@ import tempfile
 from collections.abc import Iterator
 from pathlib import Path
 
-from megadistill.common.resolve import local
+from megadistill.common.locate import local
 from megadistill.common.utils.extensions import extension_problems
 from megadistill.common.utils.hashing import content_hash, fingerprint
 from megadistill.config import ConfigError, EvaluateConfig, resolve_path

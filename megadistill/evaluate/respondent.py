@@ -15,8 +15,8 @@ from megadistill.evaluate.local_models import prompt_ids, within_limit
 from megadistill.evaluate.protocol import Item
 from megadistill.inference.backend.vllm_arguments import EngineSettings
 from megadistill.inference.engine import BatchEngine
+from megadistill.inference.offline_model import Sampler
 from megadistill.inference.requests import BatchRequest, BatchResponse, SamplingParams
-from megadistill.inference.sampler import Sampler
 from megadistill.inference.thought_limits import generate_with_thoughts
 
 if TYPE_CHECKING:

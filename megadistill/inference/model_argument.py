@@ -2,7 +2,7 @@
 
 from typing import Any, Self
 
-from megadistill.common.resolve import HUB_NAME, local, locate, split_adapter_name, split_hub_name
+from megadistill.common.locate import HUB_NAME, local, locate, split_adapter_name, split_hub_name
 from megadistill.common.utils.hashing import fingerprint
 from megadistill.config.inference import ChatModelConfig, EndpointConfig, ServedConfig
 from megadistill.launch.workflow.shards import Runtime, ShardArguments

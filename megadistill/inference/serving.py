@@ -19,7 +19,7 @@ from typing import Any
 
 import httpx2
 
-from megadistill.common.resolve import resolve
+from megadistill.common.locate import resolve
 from megadistill.common.utils.escaping import file_name
 from megadistill.config.inference import ChatModelConfig, EndpointConfig, ServedConfig
 from megadistill.config.variables import expand_argument

@@ -9,7 +9,7 @@ from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from pathlib import Path
 
-from megadistill.common.resolve import TOKENIZER_FILES, locate, split_adapter_name
+from megadistill.common.locate import TOKENIZER_FILES, locate, split_adapter_name
 from megadistill.common.utils.hashing import (
     WHOLE_BYTES,
     content_hash,

@@ -10,7 +10,7 @@ from typing import Any
 
 from transformers import PreTrainedTokenizerBase
 
-from megadistill.common.resolve import resolve
+from megadistill.common.locate import resolve
 from megadistill.common.utils.atomic import write_atomic
 from megadistill.common.utils.user_files import set_aside
 from megadistill.config.data import FileSource
@@ -31,9 +31,9 @@ from megadistill.data.tokens.tokenizer import chat_options, generation_ids, load
 from megadistill.inference.backend.model_files import read_model_config
 from megadistill.inference.backend.vllm_arguments import EngineSettings
 from megadistill.inference.call_format import verbatim
+from megadistill.inference.offline_model import Sampler
 from megadistill.inference.requests import BatchRequest, BatchResponse, SamplingParams
 from megadistill.inference.rollout.seeds import seed_for
-from megadistill.inference.sampler import Sampler
 from megadistill.inference.thought_limits import (
     are_most,
     thinking_limit,

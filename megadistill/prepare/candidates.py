@@ -24,9 +24,11 @@ from megadistill.inference.backend.vllm_arguments import EngineSettings
 from megadistill.inference.blocks import KEY, Blocks, Row, RowNamer, part_of, read_blocks
 from megadistill.inference.engine import BatchEngine
 from megadistill.inference.model_argument import ModelArgument
+from megadistill.inference.offline_model import (
+    Sampler as EngineSampler,  # `Sampler` is an alias here.
+)
 from megadistill.inference.requests import BatchRequest, BatchResponse, SamplingParams
 from megadistill.inference.rollout.seeds import seed_for
-from megadistill.inference.sampler import Sampler as EngineSampler  # `Sampler` is an alias here.
 from megadistill.launch.workflow.shards import ShardArguments, Upstream, shard_function
 from megadistill.prepare.overlap import grams
 from megadistill.prepare.refine.answer_measures import words_of

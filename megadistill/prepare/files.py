@@ -5,7 +5,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import TypeVar
 
-from megadistill.common.resolve import TOKENIZER_FILES, NotCachedError, locate, split_hub_name
+from megadistill.common.locate import TOKENIZER_FILES, NotCachedError, locate, split_hub_name
 from megadistill.config.prepare import (
     ConversationsConfig,
     DataFilesConfig,

@@ -16,7 +16,7 @@ from dataclasses import replace
 from functools import partial
 from typing import Any
 
-from megadistill.common.resolve import resolve
+from megadistill.common.locate import resolve
 from megadistill.common.utils.hashing import fingerprint
 from megadistill.common.utils.json_files import read_as
 from megadistill.config.data import PoolConfig

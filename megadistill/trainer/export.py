@@ -4,7 +4,7 @@ import shutil
 from collections.abc import Callable
 from pathlib import Path
 
-from megadistill.common.resolve import resolve
+from megadistill.common.locate import resolve
 from megadistill.common.utils.atomic import atomic_directory, link_or_copy, remove_incomplete
 from megadistill.config import resolve_path
 from megadistill.evaluate.report.model_card import origin_of

@@ -14,7 +14,7 @@ from itertools import pairwise
 from statistics import median
 
 from megadistill.algorithms import Mopd
-from megadistill.common.resolve import resolve
+from megadistill.common.locate import resolve
 from megadistill.common.utils.atomic import write_atomic
 from megadistill.common.utils.json_files import as_kind, read_json_lines
 from megadistill.config import RunConfig

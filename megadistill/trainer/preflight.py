@@ -11,7 +11,7 @@ from contextlib import suppress
 from dataclasses import asdict, replace
 from pathlib import Path
 
-from megadistill.common.resolve import resolve, teacher_directory
+from megadistill.common.locate import resolve, teacher_directory
 from megadistill.config import ConfigError, RunConfig, resolve_path
 from megadistill.config.algorithm import TEACHER_WORDS, DistillationConfig
 from megadistill.config.capabilities import equal_teacher_problems

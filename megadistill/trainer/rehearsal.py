@@ -13,7 +13,7 @@ from pathlib import Path
 
 import numpy as np
 
-from megadistill.common.resolve import resolve
+from megadistill.common.locate import resolve
 from megadistill.common.utils.atomic import atomic_directory
 from megadistill.config import ConfigError, resolve_path
 from megadistill.config.rollout import UNTEMPERED

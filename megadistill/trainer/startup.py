@@ -7,7 +7,7 @@ from collections.abc import Callable, Mapping, Sequence
 import numpy as np
 from transformers import PreTrainedTokenizerBase
 
-from megadistill.common.resolve import resolve, teacher_directory
+from megadistill.common.locate import resolve, teacher_directory
 from megadistill.common.utils.atomic import write_atomic
 from megadistill.common.utils.json_files import read_json
 from megadistill.config import ConfigError, RunConfig

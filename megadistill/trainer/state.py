@@ -6,7 +6,7 @@ from dataclasses import asdict, dataclass, field, replace
 from pathlib import Path
 from typing import Any
 
-from megadistill.common.resolve import resolve
+from megadistill.common.locate import resolve
 from megadistill.common.utils.hashing import weights_fingerprint
 from megadistill.config import RunConfig
 from megadistill.launch.run_result import Ending, Validation

@@ -3,7 +3,7 @@
 import time
 
 from megadistill.algorithms import Mopd
-from megadistill.common.resolve import resolve
+from megadistill.common.locate import resolve
 from megadistill.inference.rollout.protocol import FIRST_TEACHER_VERSION
 from megadistill.inference.weight_sync.files import publish_adapter, publish_files, published_at
 from megadistill.trainer.parts import TrainerParts, make_room, shares_gpus

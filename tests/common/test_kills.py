@@ -13,7 +13,7 @@ from typing import Any
 import pytest
 import torch
 
-from megadistill.common import resolve as resolving
+from megadistill.common import locate as resolving
 from megadistill.evaluate import external
 from megadistill.evaluate.study import figures
 from megadistill.inference.blocks import KEY, Blocks

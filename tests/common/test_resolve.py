@@ -9,7 +9,7 @@ from unittest.mock import patch
 import pytest
 from huggingface_hub import snapshot_download
 
-from megadistill.common.resolve import TOKENIZER_FILES, locate, resolve
+from megadistill.common.locate import TOKENIZER_FILES, locate, resolve
 from megadistill.launch import slurm
 from megadistill.models.convert.model_card import Origin, model_card
 from tests.prepare import mock_hub

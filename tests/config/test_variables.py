@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from megadistill.commands.api.checks import check_run
-from megadistill.common.resolve import local, locate
+from megadistill.common.locate import local, locate
 from megadistill.config import (
     CampaignConfig,
     ConfigError,

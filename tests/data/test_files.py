@@ -11,7 +11,7 @@ import datasets
 import pyarrow as pa
 import pytest
 
-from megadistill.common.resolve import resolve
+from megadistill.common.locate import resolve
 from megadistill.config.rows import Location
 from megadistill.data.readers import json_text
 from megadistill.data.readers.files import (

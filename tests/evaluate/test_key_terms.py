@@ -4,7 +4,7 @@ import json
 
 import pytest
 
-from megadistill.common.resolve import resolve
+from megadistill.common.locate import resolve
 from megadistill.evaluate.benchmarks import read_items
 from megadistill.evaluate.benchmarks.key_terms import score_key_terms
 

@@ -12,8 +12,8 @@ import subprocess
 import sys
 from pathlib import Path
 
+from megadistill.common.locate import resolve
 from megadistill.common.metrics import read_metrics
-from megadistill.common.resolve import resolve
 from megadistill.config import RunConfig, load
 from megadistill.config.core_yaml import write_yaml
 from megadistill.launch.rundir import RunDir

@@ -10,7 +10,7 @@ from tokenizers import AddedToken
 from transformers import AutoTokenizer, PreTrainedTokenizerFast
 
 from megadistill.commands.cli.hub import SMALL_MODEL
-from megadistill.common.resolve import TOKENIZER_FILES, locate
+from megadistill.common.locate import TOKENIZER_FILES, locate
 from tests.helpers.chat_templates import LLAMA_TOKENS, QWEN_TOKENS, QWEN_WORDS, make_backend
 
 

@@ -59,7 +59,8 @@ class ScriptedEngine:
 def use_engines(monkeypatch, start):
     """Have every sampler get its engine from `start(settings)` instead of from vLLM."""
     monkeypatch.setattr(
-        "megadistill.inference.sampler.start_batch_engine", lambda settings, **_: start(settings)
+        "megadistill.inference.offline_model.start_batch_engine",
+        lambda settings, **_: start(settings),
     )
 
 

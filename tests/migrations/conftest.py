@@ -46,7 +46,7 @@ def started(monkeypatch):
     monkeypatch.setattr(Gang, "train", fail)
     for name in (
         "evaluate.heldout_metrics.load_tokenizer",
-        "inference.sampler.start_batch_engine",
+        "inference.offline_model.start_batch_engine",
         "prepare.refine.similarity.SentenceEncoder",
     ):
         monkeypatch.setattr(f"megadistill.{name}", fail)

@@ -12,7 +12,6 @@ from megadistill.data.sources import source_records
 from megadistill.data.split import record_key
 from megadistill.data.tokens.targets import record_target
 from megadistill.data.tokens.tokenizer import chat_options, load_tokenizer
-from megadistill.inference import sampler
 from megadistill.inference.requests import BatchResponse, SamplingParams
 from megadistill.prepare import answering
 from megadistill.trainer.pools import read_pools

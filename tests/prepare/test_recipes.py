@@ -9,7 +9,7 @@ import pytest
 import yaml
 
 from megadistill.commands.cli.check import problem_of
-from megadistill.common.resolve import resolve
+from megadistill.common.locate import resolve
 from megadistill.config import PrepareConfig, RunConfig, load
 from megadistill.config.data import PoolConfig
 from megadistill.data.sources import read_pool

@@ -12,7 +12,7 @@ from typer.main import get_command
 
 from megadistill.commands.cli import app
 from megadistill.commands.verify.small_run import make_model, save_model
-from megadistill.common.resolve import resolve
+from megadistill.common.locate import resolve
 from tests.recipes.diagnose.models import write_letter_model
 from tools import quickstart_chat, quickstart_compare, quickstart_rows
 

@@ -5,7 +5,7 @@ import pytest
 import torch
 from transformers import AutoModelForCausalLM, AutoTokenizer, GenerationConfig, GPT2Config
 
-from megadistill.common.resolve import teacher_directory
+from megadistill.common.locate import teacher_directory
 from megadistill.config import RunConfig, parse
 from megadistill.inference.backend.model_files import student_stop_ids
 from megadistill.inference.rollout.teachers.engine import teacher_arguments

@@ -31,8 +31,8 @@ import torch
 import yaml
 
 from megadistill.commands.cli.hub import SMALL_MODEL
+from megadistill.common.locate import resolve
 from megadistill.common.metrics import read_metrics
-from megadistill.common.resolve import resolve
 from megadistill.common.utils.processor import multiplies_bf16
 from megadistill.config import RunConfig
 from megadistill.evaluate.report.ledger import cost_ledger, save_times

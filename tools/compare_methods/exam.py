@@ -10,7 +10,7 @@ from itertools import cycle, islice
 from pathlib import Path
 from typing import Self
 
-from megadistill.common.resolve import PACKAGE, resolve
+from megadistill.common.locate import PACKAGE, resolve
 from megadistill.config.matching import MatchConfig
 from megadistill.evaluate.abilities import ABILITIES
 from megadistill.evaluate.abilities.refusals import is_objection, is_refusal, refuses_harm

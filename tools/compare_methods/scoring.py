@@ -5,7 +5,7 @@ from collections.abc import Mapping
 from dataclasses import replace
 from pathlib import Path
 
-from megadistill.common.resolve import locate
+from megadistill.common.locate import locate
 from megadistill.common.utils.atomic import write_atomic
 from megadistill.common.utils.hashing import content_hash, fingerprint
 from megadistill.common.utils.json_files import read_json_lines

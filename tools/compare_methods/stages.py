@@ -8,7 +8,7 @@ from functools import cached_property
 from pathlib import Path
 from typing import Any
 
-from megadistill.common.resolve import resolve
+from megadistill.common.locate import resolve
 from megadistill.common.utils.hashing import content_hash
 from megadistill.config import CampaignConfig
 from megadistill.config.study import METHOD, Levels

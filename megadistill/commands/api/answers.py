@@ -10,7 +10,7 @@ from itertools import repeat
 from pathlib import Path
 
 from megadistill.commands.api.run import Run
-from megadistill.common.resolve import resolve
+from megadistill.common.locate import resolve
 from megadistill.common.utils.escaping import shell_word
 from megadistill.config import RunConfig
 from megadistill.config.inference import EngineConfig
@@ -26,8 +26,8 @@ from megadistill.evaluate.report.answers import (
 from megadistill.evaluate.report.samples import prompt_text
 from megadistill.inference.backend.model_files import read_model_config
 from megadistill.inference.backend.vllm_arguments import EngineSettings
+from megadistill.inference.offline_model import Sampler
 from megadistill.inference.requests import BatchRequest, BatchResponse, SamplingParams
-from megadistill.inference.sampler import Sampler
 from megadistill.launch.rundir import RunDir
 from megadistill.trainer.pools import read_pools
 from megadistill.trainer.preflight import used_pools

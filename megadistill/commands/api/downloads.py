@@ -4,7 +4,7 @@ import logging
 from collections.abc import Callable, Iterator
 from functools import partial
 
-from megadistill.common.resolve import NotCachedError, resolve, teacher_directory
+from megadistill.common.locate import NotCachedError, resolve, teacher_directory
 from megadistill.config import RunConfig
 from megadistill.data.readers.files import files_of
 from megadistill.trainer.preflight import used_pools

@@ -2,7 +2,7 @@
 
 from dataclasses import replace
 
-from megadistill.common.resolve import resolve
+from megadistill.common.locate import resolve
 from megadistill.common.utils.extensions import is_importable
 from megadistill.common.utils.reward_convention import named_parameters
 from megadistill.config import RunConfig

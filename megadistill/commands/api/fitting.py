@@ -8,7 +8,7 @@ from itertools import islice
 from pathlib import Path
 from typing import Any
 
-from megadistill.common.resolve import locate, resolve
+from megadistill.common.locate import locate, resolve
 from megadistill.common.utils.tokenizer_location import has_tokenizer
 from megadistill.config import FitConfig, parse, read_tree, resolve_path
 from megadistill.config.data import FileSource, PoolConfig, Source

@@ -7,7 +7,7 @@ from tempfile import TemporaryDirectory
 
 from megadistill.commands.api.checks import Check, check_run, collect_problems, work_overrides
 from megadistill.commands.api.inputs import load_run
-from megadistill.common.resolve import resolve
+from megadistill.common.locate import resolve
 from megadistill.common.utils.extensions import extension_problems
 from megadistill.config import (
     KINDS,

@@ -29,7 +29,7 @@ def download(
     This prints each model's directory. Run it before `train` or `submit`, on a machine that has
     network access and shares HF_HOME with the compute nodes.
     """
-    from megadistill.common.resolve import resolve
+    from megadistill.common.locate import resolve
 
     for name in names or (SMALL_MODEL, SMALL_ENCODER):
         print(resolve("model", name))

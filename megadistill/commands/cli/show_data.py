@@ -13,7 +13,7 @@ from rich.table import Table
 from rich.text import Text
 
 from megadistill.commands.cli.show_trajectories import played, previews
-from megadistill.common.resolve import TOKENIZER_FILES, locate, split_adapter_name
+from megadistill.common.locate import TOKENIZER_FILES, locate, split_adapter_name
 from megadistill.common.utils.model_files import ADAPTER_CONFIG, read_settings
 from megadistill.common.utils.terminal import plain_console, plain_text
 from megadistill.common.utils.tokenizer_location import tokenizer_home

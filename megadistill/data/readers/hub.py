@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from fnmatch import fnmatchcase
 from pathlib import Path, PurePosixPath
 
-from megadistill.common.resolve import NotCachedError, locate, split_hub_name
+from megadistill.common.locate import NotCachedError, locate, split_hub_name
 from megadistill.config.rows import Split
 from megadistill.data.readers.files import KNOWN, is_data_file
 from megadistill.data.readers.splits import files_of_split

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from itertools import islice
 from pathlib import Path
 
-from megadistill.common.resolve import resolve
+from megadistill.common.locate import resolve
 from megadistill.common.utils.model_files import check_content, read_settings
 from megadistill.config import resolve_path
 from megadistill.config.rows import Location, Split

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Self
 
 import numpy as np
 
-from megadistill.common.resolve import teacher_directory
+from megadistill.common.locate import teacher_directory
 from megadistill.common.utils.hashing import hash_of
 from megadistill.config import ConfigError, RunConfig
 from megadistill.config.distillation import BranchConfig

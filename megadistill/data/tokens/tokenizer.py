@@ -11,7 +11,7 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from megadistill.common.resolve import resolve
+from megadistill.common.locate import resolve
 from megadistill.common.utils.imports import explained_imports
 from megadistill.common.utils.own_process import importing_transformers
 from megadistill.config.rows import Message, Tool

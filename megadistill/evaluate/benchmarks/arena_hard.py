@@ -9,7 +9,7 @@ from typing import Any, Literal
 
 import numpy as np
 
-from megadistill.common.resolve import PACKAGE, resolve
+from megadistill.common.locate import PACKAGE, resolve
 from megadistill.data.readers.files import read_rows
 from megadistill.evaluate.benchmarks.style_control import controlled, style_of
 from megadistill.evaluate.protocol import Benchmark, Fields, Item, Judged, Score, user

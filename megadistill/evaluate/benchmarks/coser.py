@@ -12,7 +12,7 @@ from dataclasses import replace
 from itertools import islice
 from typing import Any
 
-from megadistill.common.resolve import PACKAGE, resolve
+from megadistill.common.locate import PACKAGE, resolve
 from megadistill.config.core_yaml import read_yaml
 from megadistill.config.rows import Message
 from megadistill.evaluate.benchmarks import coser_gca

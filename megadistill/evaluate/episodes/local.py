@@ -32,9 +32,9 @@ from megadistill.inference.environments.trajectory import (
     Trajectory,
     TurnFormat,
 )
+from megadistill.inference.offline_model import Sampler
 from megadistill.inference.requests import BatchRequest, SamplingParams
 from megadistill.inference.rollout.seeds import seed_for
-from megadistill.inference.sampler import Sampler
 
 log = logging.getLogger(__name__)
 

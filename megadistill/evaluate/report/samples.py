@@ -10,8 +10,8 @@ from typing import Any
 import numpy as np
 import pyarrow as pa
 
+from megadistill.common.locate import resolve
 from megadistill.common.metrics import read_metrics
-from megadistill.common.resolve import resolve
 from megadistill.config import RunConfig
 from megadistill.inference.rollout.store import read_rows
 from megadistill.launch.rundir import RunDir

@@ -3,7 +3,7 @@
 from collections.abc import Mapping
 from typing import Any
 
-from megadistill.common.resolve import resolve
+from megadistill.common.locate import resolve
 from megadistill.config import RunConfig
 from megadistill.config.long_tail import LongTailConfig, SpeculativeConfig
 

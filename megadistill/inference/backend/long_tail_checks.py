@@ -2,7 +2,7 @@
 
 from collections.abc import Iterator, Mapping
 
-from megadistill.common.resolve import resolve
+from megadistill.common.locate import resolve
 from megadistill.common.utils.model_files import read_settings
 from megadistill.common.utils.text_config import text_config
 from megadistill.config import RunConfig

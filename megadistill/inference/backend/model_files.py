@@ -4,7 +4,7 @@ import sys
 from pathlib import Path
 from typing import Any
 
-from megadistill.common.resolve import resolve, teacher_directory
+from megadistill.common.locate import resolve, teacher_directory
 from megadistill.common.utils.model_files import read_settings
 from megadistill.common.utils.text_config import is_wrapper, text_config
 from megadistill.config.schema import RunConfig

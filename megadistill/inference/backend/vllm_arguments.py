@@ -9,7 +9,7 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any, Literal, Self
 
-from megadistill.common.resolve import resolve
+from megadistill.common.locate import resolve
 from megadistill.common.utils.model_files import read_settings
 from megadistill.common.utils.processor import multiplies_bf16
 from megadistill.common.utils.text_config import TEXT_CONFIG, is_wrapper, text_config

@@ -14,7 +14,7 @@ from vllm.lora.request import LoRARequest
 from vllm.outputs import RequestOutput
 from vllm.sampling_params import RepetitionDetectionParams, RequestOutputKind
 
-from megadistill.common.resolve import resolve
+from megadistill.common.locate import resolve
 from megadistill.common.utils.gloo import GlooOfOneDevice
 from megadistill.common.utils.model_files import ADAPTER_WEIGHTS
 from megadistill.config import RunConfig

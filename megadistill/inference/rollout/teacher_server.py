@@ -22,7 +22,7 @@ from fastapi import Request, Response
 from fastapi.responses import StreamingResponse
 from pydantic import TypeAdapter
 
-from megadistill.common.resolve import teacher_directory
+from megadistill.common.locate import teacher_directory
 from megadistill.common.utils.atomic import write_atomic
 from megadistill.common.utils.imports import quick_imports
 from megadistill.common.utils.listening import listen_address

@@ -19,7 +19,7 @@ from pathlib import Path
 
 import psutil
 
-from megadistill.common.resolve import resolve
+from megadistill.common.locate import resolve
 from megadistill.common.utils.atomic import write_atomic
 from megadistill.common.utils.imports import quick_imports
 from megadistill.common.utils.listening import listen_address

@@ -7,7 +7,7 @@ from dataclasses import asdict
 from pathlib import Path
 from typing import Any
 
-from megadistill.common.resolve import resolve
+from megadistill.common.locate import resolve
 from megadistill.common.utils.model_files import read_settings
 from megadistill.common.utils.text_config import text_config
 from megadistill.models.convert.families import is_supported, read_spec, text_family

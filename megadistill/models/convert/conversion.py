@@ -10,7 +10,7 @@ import torch
 from pydantic import TypeAdapter
 from rich.progress import DownloadColumn, Progress
 
-from megadistill.common.resolve import resolve
+from megadistill.common.locate import resolve
 from megadistill.common.utils.atomic import atomic_directory, remove_incomplete
 from megadistill.common.utils.escaping import terminal_text
 from megadistill.common.utils.json_files import read_as

@@ -3,7 +3,7 @@
 from collections.abc import Sequence
 from pathlib import Path
 
-from megadistill.common.resolve import resolve, teacher_directory
+from megadistill.common.locate import resolve, teacher_directory
 from megadistill.common.utils.model_files import read_settings
 from megadistill.common.utils.text_config import text_config
 from megadistill.config.schema import RunConfig, TeacherConfig

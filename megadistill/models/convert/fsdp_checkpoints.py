@@ -8,7 +8,7 @@ from pathlib import Path
 
 import torch
 
-from megadistill.common.resolve import resolve
+from megadistill.common.locate import resolve
 from megadistill.common.utils.escaping import shell_word
 from megadistill.common.utils.model_files import ADAPTER_CONFIG, ADAPTER_WEIGHTS
 from megadistill.common.utils.text_config import TIED

@@ -11,7 +11,7 @@ from typing import Any
 
 import torch
 
-from megadistill.common.resolve import resolve
+from megadistill.common.locate import resolve
 from megadistill.common.utils.atomic import atomic_directory, remove_incomplete
 from megadistill.common.utils.model_files import read_settings
 from megadistill.common.utils.text_config import (

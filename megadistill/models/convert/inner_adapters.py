@@ -7,7 +7,7 @@ import logging
 from functools import cache
 from pathlib import Path
 
-from megadistill.common.resolve import BASE_SEPARATOR, locate
+from megadistill.common.locate import BASE_SEPARATOR, locate
 from megadistill.common.utils.model_files import ADAPTER_CONFIG, read_settings
 from megadistill.common.utils.training_outputs import VERL_ADAPTER, inner_adapters
 from megadistill.models.convert.same_weights import have_same_weights

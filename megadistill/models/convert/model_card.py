@@ -14,7 +14,7 @@ from typing import Any, Literal
 import jinja2
 from huggingface_hub import EvalResult, ModelCardData
 
-from megadistill.common.resolve import HUB_NAME, local, locate, split_adapter_name, split_hub_name
+from megadistill.common.locate import HUB_NAME, local, locate, split_adapter_name, split_hub_name
 from megadistill.common.utils import escaping
 from megadistill.common.utils.model_files import ADAPTER_CONFIG, read_settings
 from megadistill.common.utils.text_config import is_wrapper

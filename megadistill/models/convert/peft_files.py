@@ -16,7 +16,7 @@ import torch
 from safetensors.torch import save_file
 from torch import Tensor
 
-from megadistill.common.resolve import (
+from megadistill.common.locate import (
     BASE_ADVICE,
     base_of_adapter,
     local,

@@ -9,7 +9,7 @@ from typing import Any
 from httpx2 import HTTPError
 from huggingface_hub import HfApi, constants, get_token
 
-from megadistill.common.resolve import HUB_NAME
+from megadistill.common.locate import HUB_NAME
 from megadistill.common.utils.model_files import ADAPTER_CONFIG
 from megadistill.common.utils.training_outputs import inner_adapters
 from megadistill.data.tokens.tokenizer_files import TEMPLATE_FILES, VOCABULARY_FILES

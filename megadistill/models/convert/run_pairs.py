@@ -10,7 +10,7 @@ from contextlib import suppress
 from itertools import combinations
 from pathlib import Path
 
-from megadistill.common.resolve import base_of_adapter, locate, resolve, split_adapter_name
+from megadistill.common.locate import base_of_adapter, locate, resolve, split_adapter_name
 from megadistill.common.utils.model_files import ADAPTER_CONFIG
 from megadistill.config import RunConfig
 from megadistill.config.distillation import BranchConfig

@@ -8,7 +8,7 @@ from typing import Self
 
 from pydantic import TypeAdapter
 
-from megadistill.common.resolve import BASE_SEPARATOR, resolve, split_adapter_name, with_tokenizer
+from megadistill.common.locate import BASE_SEPARATOR, resolve, split_adapter_name, with_tokenizer
 from megadistill.common.utils.json_files import read_as
 from megadistill.config import RunConfig
 from megadistill.config.lora import LoraConfig

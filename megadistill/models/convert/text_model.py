@@ -9,7 +9,7 @@ from pathlib import Path
 import torch
 from torch import Tensor
 
-from megadistill.common.resolve import resolve
+from megadistill.common.locate import resolve
 from megadistill.models.convert.dequantize import dequantized
 from megadistill.models.convert.families import declares_tied
 from megadistill.models.convert.hf_files import SafetensorsReader, SafetensorsWriter

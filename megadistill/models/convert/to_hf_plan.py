@@ -4,7 +4,7 @@ import logging
 from dataclasses import dataclass, replace
 from pathlib import Path
 
-from megadistill.common.resolve import resolve
+from megadistill.common.locate import resolve
 from megadistill.common.utils.hashing import weights_fingerprint
 from megadistill.common.utils.model_files import ADAPTER_CONFIG, read_settings
 from megadistill.launch.rundir import was_completed

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import torch
 
-from megadistill.common.resolve import resolve
+from megadistill.common.locate import resolve
 from megadistill.config.schema import MAX_COPIES, ModelConfig, Precision, RunConfig, TeacherConfig
 from megadistill.data.batching.packing import PackingRules
 from megadistill.launch.rundir import RunDir

@@ -11,7 +11,7 @@ from pathlib import Path
 
 from pydantic import TypeAdapter
 
-from megadistill.common.resolve import locate
+from megadistill.common.locate import locate
 from megadistill.inference.blocks import KEY, Blocks, RowNamer, part_of, read_blocks
 from megadistill.launch.workflow.shards import (
     KnownFile,

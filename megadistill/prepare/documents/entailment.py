@@ -4,7 +4,7 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import NamedTuple
 
-from megadistill.common.resolve import locate, skips_weights
+from megadistill.common.locate import locate, skips_weights
 from megadistill.common.utils.model_files import read_settings
 from megadistill.config.documents import DEFAULT_CHECKER, RULES
 

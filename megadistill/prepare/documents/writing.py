@@ -16,9 +16,9 @@ from megadistill.inference.backend.model_files import read_model_config
 from megadistill.inference.backend.vllm_arguments import EngineSettings
 from megadistill.inference.blocks import KEY, Blocks, Row, RowNamer, part_of
 from megadistill.inference.model_argument import ModelArgument
+from megadistill.inference.offline_model import Sampler
 from megadistill.inference.requests import BatchRequest, SamplingParams, without_thinking
 from megadistill.inference.rollout.seeds import seed_for
-from megadistill.inference.sampler import Sampler
 from megadistill.inference.templates import Template
 from megadistill.inference.thought_limits import (
     THINKING_MAX_TOKENS,

@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 import pandas as pd
 
-from megadistill.common.resolve import resolve
+from megadistill.common.locate import resolve
 from megadistill.common.utils.json_files import read_json
 from megadistill.config.fields import added_setting
 from megadistill.config.inference import EngineConfig
@@ -31,9 +31,9 @@ from megadistill.evaluate.report import stats
 from megadistill.inference.backend.vllm_arguments import EngineSettings
 from megadistill.inference.blocks import Row, read_rows_of, write_rows
 from megadistill.inference.engine import BatchEngine
+from megadistill.inference.offline_model import Sampler
 from megadistill.inference.requests import BatchRequest, SamplingParams
 from megadistill.inference.rollout.seeds import seed_for
-from megadistill.inference.sampler import Sampler
 from megadistill.launch.workflow.shards import FAILED, Runtime, shard_function
 from megadistill.prepare.refine import answer_measures
 from megadistill.prepare.refine.assembly import RefinedArguments, assemble, write_json

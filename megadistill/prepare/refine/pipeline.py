@@ -20,7 +20,7 @@ from itertools import dropwhile
 from pathlib import Path
 from typing import Any
 
-from megadistill.common.resolve import resolve
+from megadistill.common.locate import resolve
 from megadistill.common.utils.hashing import content_hash, fingerprint, sampled_fingerprints
 from megadistill.config import RefineConfig
 from megadistill.config.refine import DEFAULT_ENCODER, MULTILINGUAL_ENCODER

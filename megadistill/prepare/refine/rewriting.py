@@ -11,7 +11,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from megadistill.common.resolve import resolve
+from megadistill.common.locate import resolve
 from megadistill.config.fields import added_setting
 from megadistill.config.inference import EngineConfig
 from megadistill.config.refine import RewriteConfig
@@ -28,9 +28,9 @@ from megadistill.data.tokens.tokenizer import (
 )
 from megadistill.inference.backend.vllm_arguments import EngineSettings
 from megadistill.inference.blocks import KEY, Blocks, Row, RowNamer, read_blocks
+from megadistill.inference.offline_model import Sampler
 from megadistill.inference.requests import BatchRequest, BatchResponse, SamplingParams
 from megadistill.inference.rollout.seeds import seed_for
-from megadistill.inference.sampler import Sampler
 from megadistill.inference.templates import Template, load_template
 from megadistill.launch.workflow.shards import Runtime, shard_function
 from megadistill.prepare.refine.checking import EMPTY, RewriteRules, rejection_reason

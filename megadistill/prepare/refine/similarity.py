@@ -11,7 +11,7 @@ from typing import Any, Protocol, cast
 import numpy as np
 import numpy.typing as npt
 
-from megadistill.common.resolve import resolve
+from megadistill.common.locate import resolve
 from megadistill.config.fields import added_setting
 from megadistill.config.refine import MULTILINGUAL_ENCODER, FilterConfig
 from megadistill.data.records import Record

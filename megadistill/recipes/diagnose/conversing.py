@@ -22,7 +22,7 @@ from megadistill.evaluate.metric_check import blind_spot
 from megadistill.evaluate.protocol import Item
 from megadistill.evaluate.respondent import Respondent
 from megadistill.inference.backend.vllm_arguments import EngineSettings
-from megadistill.inference.sampler import Sampler
+from megadistill.inference.offline_model import Sampler
 from megadistill.inference.staging import ShardMaker
 from megadistill.launch.workflow.shards import (
     KnownFile,

@@ -9,7 +9,7 @@ from typing import Any
 
 import psutil
 
-from megadistill.common.resolve import resolve
+from megadistill.common.locate import resolve
 from megadistill.common.utils.model_files import read_settings
 from megadistill.common.utils.model_hashing import exact_hash
 from megadistill.config.diagnose import DiagnosisConfig

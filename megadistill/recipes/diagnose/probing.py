@@ -30,10 +30,10 @@ from megadistill.evaluate.scoring import rule_score
 from megadistill.inference.backend.vllm_arguments import EngineSettings
 from megadistill.inference.blocks import KEY, PROGRESS_S, Blocks, Row, read_blocks
 from megadistill.inference.call_format import CallParser, call_parser, shows_tools
+from megadistill.inference.offline_model import Sampler
 from megadistill.inference.parts import WHOLE, Part
 from megadistill.inference.requests import SamplingParams
 from megadistill.inference.rollout.seeds import seed_for
-from megadistill.inference.sampler import Sampler
 from megadistill.inference.staging import FORMAT
 from megadistill.launch.workflow.shards import Runtime, ShardArguments, shard_function
 from megadistill.recipes.diagnose.examples import prompt_text

@@ -6,7 +6,7 @@ from collections.abc import Callable, Generator, Iterator
 from dataclasses import replace
 from pathlib import Path
 
-from megadistill.common.resolve import resolve
+from megadistill.common.locate import resolve
 from megadistill.common.utils.atomic import write_atomic
 from megadistill.common.utils.extensions import extension_problems
 from megadistill.common.utils.user_files import contents

@@ -2,7 +2,7 @@
 
 from pathlib import Path
 
-from megadistill.common.resolve import TOKENIZER_FILES, locate, resolve
+from megadistill.common.locate import TOKENIZER_FILES, locate, resolve
 from megadistill.common.utils.model_files import ADAPTER_CONFIG
 from megadistill.config.lora import ATTENTION, DELTA_NET, MLP
 from megadistill.data.tokens.vocabularies import Vocabulary, describe_tokens

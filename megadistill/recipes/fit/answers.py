@@ -10,16 +10,16 @@ from itertools import islice
 from pathlib import Path
 from typing import Any
 
-from megadistill.common.resolve import resolve
+from megadistill.common.locate import resolve
 from megadistill.common.utils.atomic import write_atomic
 from megadistill.config.inference import EngineConfig, ServedConfig
 from megadistill.data.tokens.thoughts import OPENING_TOKENS, response_text, split_thought
 from megadistill.data.tokens.tokenizer import load_tokenizer
 from megadistill.inference.backend.vllm_arguments import EngineSettings
 from megadistill.inference.model_argument import ModelArgument
+from megadistill.inference.offline_model import Sampler
 from megadistill.inference.requests import BatchRequest, SamplingParams
 from megadistill.inference.rollout.seeds import seed_for
-from megadistill.inference.sampler import Sampler
 from megadistill.inference.staging import ShardMaker
 from megadistill.launch.workflow.shards import (
     KnownFile,

@@ -20,7 +20,7 @@ from typing import Annotated, Self
 
 from pydantic import Field, TypeAdapter
 
-from megadistill.common.resolve import resolve
+from megadistill.common.locate import resolve
 from megadistill.common.utils.atomic import write_atomic
 from megadistill.common.utils.json_files import read_as
 from megadistill.config.data import DataConfig, FileSource, PoolConfig, Source

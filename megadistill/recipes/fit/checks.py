@@ -5,7 +5,7 @@ import os
 import shutil
 from pathlib import Path
 
-from megadistill.common.resolve import locate, resolve
+from megadistill.common.locate import locate, resolve
 from megadistill.common.utils.user_files import is_real_directory
 from megadistill.config.fit import FitConfig
 from megadistill.data.readers.files import files_of

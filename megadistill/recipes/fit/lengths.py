@@ -5,7 +5,7 @@ import statistics
 from collections.abc import Sequence
 from pathlib import Path
 
-from megadistill.common.resolve import resolve
+from megadistill.common.locate import resolve
 from megadistill.config.fit import FitConfig
 from megadistill.models.convert.families import read_spec
 from megadistill.recipes.fit.answers import read_lengths, wordy_limit

@@ -7,7 +7,7 @@ from datetime import timedelta
 from statistics import fmean
 from typing import Self
 
-from megadistill.common.resolve import local, resolve
+from megadistill.common.locate import local, resolve
 from megadistill.common.utils.model_files import ADAPTER_CONFIG
 from megadistill.config.fit import FitConfig
 from megadistill.config.inference import EngineConfig

@@ -9,7 +9,7 @@ from typing import Any
 import psutil
 import torch
 
-from megadistill.common.resolve import resolve
+from megadistill.common.locate import resolve
 from megadistill.config.fit import FitConfig
 from megadistill.config.inference import EngineConfig
 from megadistill.config.work import LimitsConfig

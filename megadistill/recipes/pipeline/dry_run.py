@@ -3,7 +3,7 @@
 import tempfile
 from pathlib import Path
 
-from megadistill.common.resolve import without_weights
+from megadistill.common.locate import without_weights
 from megadistill.config import cache_dir
 from megadistill.config.pipelines import PipelineConfig, RecoverConfig, SpecializeConfig
 from megadistill.launch.runtime.processes import say

@@ -7,7 +7,7 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any, Literal
 
-from megadistill.common.resolve import resolve
+from megadistill.common.locate import resolve
 from megadistill.common.utils.escaping import yaml_value
 from megadistill.common.utils.hashing import content_hash
 from megadistill.config import RunConfig, parse

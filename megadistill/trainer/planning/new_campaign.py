@@ -10,7 +10,7 @@ from typing import Any
 import numpy as np
 from transformers import PreTrainedTokenizerBase
 
-from megadistill.common.resolve import resolve, with_tokenizer
+from megadistill.common.locate import resolve, with_tokenizer
 from megadistill.config import RunConfig, parse
 from megadistill.config.core_yaml import read_yaml
 from megadistill.config.data import FileSource

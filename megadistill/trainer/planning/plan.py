@@ -10,8 +10,8 @@ from pathlib import Path
 
 from rich.table import Table
 
+from megadistill.common.locate import resolve
 from megadistill.common.metrics import read_metrics
-from megadistill.common.resolve import resolve
 from megadistill.common.utils.terminal import plain_console
 from megadistill.config import RunConfig
 from megadistill.data.pools import answer_ids, make_pools

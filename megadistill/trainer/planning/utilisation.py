@@ -18,7 +18,7 @@ from collections.abc import Sequence
 
 import torch
 
-from megadistill.common.resolve import resolve
+from megadistill.common.locate import resolve
 from megadistill.config import RunConfig
 from megadistill.data.batching.packing import num_inputs
 from megadistill.data.batching.prefixes import num_repeated

@@ -14,7 +14,7 @@ from transformers.models.auto import modeling_auto
 
 from megadistill.commands.cli.check import problem_of
 from megadistill.commands.verify.hugging_face import read_model
-from megadistill.common.resolve import resolve
+from megadistill.common.locate import resolve
 from megadistill.common.utils.hashing import fingerprint, weights_fingerprint
 from megadistill.common.utils.model_files import read_settings
 from megadistill.common.utils.model_hashing import exact_hash

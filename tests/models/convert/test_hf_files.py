@@ -6,7 +6,7 @@ import torch
 from safetensors.torch import load_file
 from transformers import AutoConfig
 
-from megadistill.common.resolve import resolve
+from megadistill.common.locate import resolve
 from megadistill.models.convert.hf_files import (
     SafetensorsReader,
     writing_model,

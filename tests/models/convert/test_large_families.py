@@ -9,7 +9,7 @@ import transformers
 from safetensors.torch import load_file, save_file
 from transformers.integrations.mxfp4 import convert_moe_packed_tensors
 
-from megadistill.common.resolve import looks_quantized, resolve
+from megadistill.common.locate import looks_quantized, resolve
 from megadistill.config.lora import LoraConfig
 from megadistill.config.schema import ParallelConfig
 from megadistill.models.convert.conversion import hf_to_megatron, megatron_to_hf

@@ -16,7 +16,7 @@ import torch.distributed.checkpoint as dcp
 from safetensors.torch import load_file, save_file
 from torch.distributed.checkpoint.format_utils import torch_save_to_dcp
 
-from megadistill.common.resolve import resolve
+from megadistill.common.locate import resolve
 from megadistill.common.utils.model_files import ADAPTER_CONFIG, ADAPTER_WEIGHTS
 from megadistill.common.utils.tokenizer_location import tokenizer_home
 from megadistill.models.convert.conversion import megatron_to_hf

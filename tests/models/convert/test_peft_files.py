@@ -13,7 +13,7 @@ import torch
 from safetensors.torch import load_file, save_file
 from transformers import AutoModelForCausalLM, PreTrainedModel
 
-from megadistill.common.resolve import resolve
+from megadistill.common.locate import resolve
 from megadistill.common.utils.model_files import ADAPTER_CONFIG, ADAPTER_WEIGHTS
 from megadistill.config.lora import LoraConfig
 from megadistill.config.schema import StudentConfig

@@ -15,7 +15,7 @@ from transformers import (
 )
 
 from megadistill.commands.verify.hugging_face import read_model
-from megadistill.common.resolve import resolve
+from megadistill.common.locate import resolve
 from megadistill.common.utils.model_files import read_settings
 from megadistill.config.lora import LoraConfig
 from megadistill.data.tokens.tokenizer import load_tokenizer, with_content_as_text

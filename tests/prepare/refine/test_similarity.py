@@ -5,7 +5,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from megadistill.common.resolve import resolve
+from megadistill.common.locate import resolve
 from megadistill.config.refine import DEFAULT_ENCODER, MULTILINGUAL_ENCODER, FilterConfig
 from megadistill.data.records import Record
 from megadistill.prepare.refine import pipeline

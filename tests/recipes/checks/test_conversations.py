@@ -10,7 +10,7 @@ from itertools import islice
 import pytest
 import yaml
 
-from megadistill.common.resolve import resolve
+from megadistill.common.locate import resolve
 from megadistill.config.matching import MatchConfig
 from megadistill.evaluate.abilities import ABILITIES, MAX_ITEMS
 from megadistill.evaluate.benchmarks import get_benchmark

@@ -9,7 +9,7 @@ import torch
 from transformers import AutoModelForCausalLM, AutoTokenizer
 
 from megadistill.commands.verify.small_run import WORDS, make_model, make_tokenizer
-from megadistill.common.resolve import resolve
+from megadistill.common.locate import resolve
 from megadistill.recipes.fit.calibration import PACKAGED_PROMPTS
 from tests.recipes.fit.models import fine_tuned, kl
 

@@ -555,7 +555,7 @@ def test_a_dry_run_neither_merges_an_adapter_nor_downloads_weights(
     edit_json(base / "config.json", vocab_size=len(bpe_tokenizer))
     download = mock.Mock(return_value=base)
     monkeypatch.setattr("huggingface_hub.snapshot_download", download)
-    monkeypatch.setattr("megadistill.common.resolve.remember_snapshot", lambda *_: None)
+    monkeypatch.setattr("megadistill.common.locate.remember_snapshot", lambda *_: None)
     adapter = tmp_path / "adapter"
     tokenizer = deepcopy(bpe_tokenizer)
     tokenizer.add_tokens(["<diagnosis>"])

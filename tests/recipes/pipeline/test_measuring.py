@@ -16,7 +16,7 @@ from megadistill.config.matching import MatchConfig
 from megadistill.config.work import LimitsConfig
 from megadistill.inference.backend.vllm_arguments import EngineSettings
 from megadistill.inference.model_argument import ModelArgument
-from megadistill.inference.sampler import differ_only_in_weights
+from megadistill.inference.offline_model import differ_only_in_weights
 from megadistill.inference.staging import ShardMaker
 from megadistill.launch.workflow.shards import KnownFile, Shard, ShardArguments, Upstream, Worker
 from megadistill.launch.workflow.stages import ShardedStage

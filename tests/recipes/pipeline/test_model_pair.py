@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from megadistill.common.resolve import resolve
+from megadistill.common.locate import resolve
 from megadistill.config.pipelines import RecoverConfig
 from megadistill.models.convert.families import read_spec
 from megadistill.recipes.pipeline.inputs.checks import input_problems

@@ -11,7 +11,7 @@ from transformers import AutoTokenizer, GenerationConfig
 
 from megadistill.commands.api.diagnosis import diagnose_config
 from megadistill.commands.api.fitting import fit_config
-from megadistill.common.resolve import looks_quantized, resolve
+from megadistill.common.locate import looks_quantized, resolve
 from megadistill.config.inference import ServedConfig
 from megadistill.config.pipelines import SpecializeConfig
 from megadistill.data.tokens.tokenizer_files import turn_end

@@ -10,7 +10,7 @@ import jsonschema
 import py3langid
 import pytest
 
-from megadistill.common.resolve import resolve
+from megadistill.common.locate import resolve
 from megadistill.config.data import FileSource, PoolConfig
 from megadistill.data.sources import read_pool
 from megadistill.data.tokens.template import render

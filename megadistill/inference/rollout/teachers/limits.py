@@ -1,6 +1,6 @@
 """The context lengths and top-K sizes of teachers, including served ones of any architecture."""
 
-from megadistill.common.resolve import teacher_directory
+from megadistill.common.locate import teacher_directory
 from megadistill.config import RunConfig
 from megadistill.config.algorithm import DistillationConfig, RaftConfig
 from megadistill.config.distillation import AcceptedTokens, TopKLoss

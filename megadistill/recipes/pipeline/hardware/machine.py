@@ -8,7 +8,7 @@ from functools import cached_property, lru_cache
 from pathlib import Path
 from typing import Any, Self
 
-from megadistill.common.resolve import resolve
+from megadistill.common.locate import resolve
 from megadistill.common.utils.processor import multiplies_bf16
 from megadistill.config import RunConfig, parse
 from megadistill.config.inference import EngineConfig, ServedConfig

@@ -10,7 +10,7 @@ from itertools import dropwhile, takewhile
 from pathlib import Path
 from typing import Any
 
-from megadistill.common.resolve import (
+from megadistill.common.locate import (
     BASE_SEPARATOR,
     local,
     locate,

@@ -6,7 +6,7 @@ from collections.abc import Iterator
 from itertools import islice
 from pathlib import Path
 
-from megadistill.common.resolve import locate, resolve
+from megadistill.common.locate import locate, resolve
 from megadistill.config.data import FileSource, Source
 from megadistill.config.pipelines import PipelineConfig, RecoverConfig
 from megadistill.data.readers.files import files_of

@@ -5,7 +5,7 @@ from collections.abc import Iterable
 from contextlib import suppress
 from itertools import islice
 
-from megadistill.common.resolve import locate, resolve
+from megadistill.common.locate import locate, resolve
 from megadistill.common.utils.tokenizer_location import TOKENIZER, tokenizer_home
 from megadistill.config.data import RowsSource
 from megadistill.data.sources import source_records

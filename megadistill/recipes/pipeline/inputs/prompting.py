@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, TypeVar
 
 import jinja2
 
-from megadistill.common.resolve import locate, resolve
+from megadistill.common.locate import locate, resolve
 from megadistill.common.utils.atomic import write_atomic
 from megadistill.common.utils.hashing import content_hash
 from megadistill.common.utils.locks import held_lock

@@ -10,7 +10,7 @@ from dataclasses import asdict, dataclass, replace
 from pathlib import Path
 from typing import Any, Literal
 
-from megadistill.common.resolve import locate, split_adapter_name
+from megadistill.common.locate import locate, split_adapter_name
 from megadistill.common.utils.atomic import write_atomic
 from megadistill.common.utils.hashing import (
     content_hash,

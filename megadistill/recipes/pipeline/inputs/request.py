@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, TypeVar
 
-from megadistill.common.resolve import PACKAGE, PACKAGED, local, split_adapter_name, split_hub_name
+from megadistill.common.locate import PACKAGE, PACKAGED, local, split_adapter_name, split_hub_name
 from megadistill.common.utils.hashing import content_hash
 from megadistill.config import parse, read_tree, resolve_path
 from megadistill.config.campaign import SiteConfig, merge_clusters

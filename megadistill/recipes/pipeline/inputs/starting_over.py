@@ -9,7 +9,7 @@ from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
 
-from megadistill.common.resolve import local, split_adapter_name
+from megadistill.common.locate import local, split_adapter_name
 from megadistill.common.utils.user_files import is_real_directory, move, unused_path
 from megadistill.config import ConfigError
 from megadistill.config.pipelines import PipelineConfig, RecoverConfig

@@ -3,7 +3,7 @@
 from collections.abc import Iterator
 from pathlib import Path
 
-from megadistill.common.resolve import locate, resolve
+from megadistill.common.locate import locate, resolve
 from megadistill.config.pipelines import PipelineConfig, RecoverConfig
 from megadistill.data.tokens.tokenizer_files import end_token
 from megadistill.data.tokens.vocabularies import Vocabulary, can_stop_at, describe_added_tokens

@@ -10,7 +10,7 @@ from functools import partial
 from operator import itemgetter
 from pathlib import Path
 
-from megadistill.common.resolve import resolve
+from megadistill.common.locate import resolve
 from megadistill.common.utils.hashing import content_hash
 from megadistill.common.utils.progress import ShardProgress
 from megadistill.config.data import FileSource

@@ -9,7 +9,7 @@ from pathlib import Path
 
 from huggingface_hub import EvalResult
 
-from megadistill.common.resolve import split_adapter_name
+from megadistill.common.locate import split_adapter_name
 from megadistill.config.pipelines import PipelineConfig, RecoverConfig
 from megadistill.models.convert.model_card import TEXT_ONLY, Origin, Table, model_card
 from megadistill.recipes.pipeline.report.outcome import Figure, Outcome

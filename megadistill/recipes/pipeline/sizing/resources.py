@@ -6,7 +6,7 @@ import shutil
 from dataclasses import dataclass, replace
 from pathlib import Path
 
-from megadistill.common.resolve import resolve
+from megadistill.common.locate import resolve
 from megadistill.config.lora import LoraConfig
 from megadistill.config.pipelines import RecoverConfig
 from megadistill.recipes.fit import estimate

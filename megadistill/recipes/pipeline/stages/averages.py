@@ -2,7 +2,7 @@
 
 from pathlib import Path
 
-from megadistill.common.resolve import resolve
+from megadistill.common.locate import resolve
 from megadistill.common.utils.atomic import write_atomic
 from megadistill.launch.workflow.shards import Runtime, ShardArguments, shard_function
 

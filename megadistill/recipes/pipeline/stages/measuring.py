@@ -29,10 +29,10 @@ from megadistill.evaluate.protocol import Item
 from megadistill.evaluate.respondent import Question, Reply, Respondent
 from megadistill.inference.backend.vllm_arguments import EngineSettings
 from megadistill.inference.model_argument import ModelArgument
+from megadistill.inference.offline_model import Sampler
 from megadistill.inference.parts import WHOLE, Part, join_groups
 from megadistill.inference.requests import SamplingParams
 from megadistill.inference.rollout.seeds import seed_for
-from megadistill.inference.sampler import Sampler
 from megadistill.launch.workflow.shards import (
     KnownFile,
     Runtime,

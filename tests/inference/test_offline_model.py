@@ -6,8 +6,8 @@ import pytest
 
 from megadistill.config.inference import ServedConfig
 from megadistill.inference.backend.vllm_arguments import EngineSettings
+from megadistill.inference.offline_model import Sampler
 from megadistill.inference.parts import join_parts
-from megadistill.inference.sampler import Sampler
 from megadistill.recipes.checks.mixed_use.results import MixedScores
 from tests.helpers.tiny import write_model
 from tests.inference.scripted import Killed, use_engines
