@@ -14,8 +14,7 @@ from typing import TYPE_CHECKING
 
 from megadistill.common.utils.media_packages import guard_against_broken_packages
 from megadistill.common.utils.openmp import limit_spinning
-
-__version__ = "0.8.0"
+from megadistill.common.version import __version__ as __version__
 
 __all__ = [
     "Cancelled",

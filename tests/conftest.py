@@ -14,7 +14,7 @@ from hypothesis import HealthCheck, settings
 
 import tests.site.sitecustomize  # noqa: F401 - speeds up this process too
 from megadistill.commands.cli.hub import SMALL_ENCODER, SMALL_MODEL
-from megadistill.common.locate import resolve
+from megadistill.models.resolve import resolve_model
 from tests.e2e.local_slurm import stop_shared_cluster
 from tests.emulator.environment import missing as missing_emulator
 
@@ -137,7 +137,7 @@ def newest_megatron(monkeypatch: pytest.MonkeyPatch) -> str:
 def small_models() -> list[Path]:
     """The instruct model and the sentence encoder of the embedded runs; skips where they are not."""
     try:
-        return [resolve("model", name, download=False) for name in (SMALL_MODEL, SMALL_ENCODER)]
+        return [resolve_model(name, download=False) for name in (SMALL_MODEL, SMALL_ENCODER)]
     except ValueError as error:
         pytest.skip(f"{error}; or `megadistill download`")
 

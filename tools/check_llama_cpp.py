@@ -27,7 +27,7 @@ import torch
 import yaml
 from transformers import AutoModelForCausalLM, AutoTokenizer
 
-from megadistill.common.locate import resolve
+from megadistill.models.resolve import resolve_model
 
 BASE = "HuggingFaceTB/SmolLM2-135M-Instruct@12fd25f77366fa6b3b4b768ec3050bf629380bac"
 TEMPLATE = (
@@ -72,7 +72,7 @@ class Reply:
 
 def train_export(work: Path) -> Path:
     """Train a copy of the base model with `TEMPLATE`, and return the export."""
-    student = shutil.copytree(resolve("model", BASE), work / "student")
+    student = shutil.copytree(resolve_model(BASE), work / "student")
     (student / "chat_template.jinja").write_text(TEMPLATE, encoding="utf-8")
     rows = work / "rows.jsonl"
     rows.write_text("".join(json.dumps(row) + "\n" for row in ROWS), encoding="utf-8")

@@ -19,7 +19,7 @@ from typing import Literal
 import numpy as np
 
 from megadistill.commands.verify.ranks import run_ranks
-from megadistill.common.locate import resolve
+from megadistill.models.resolve import resolve_model
 from megadistill.types import FloatArray, TokenSpan
 
 CHAT = [
@@ -35,7 +35,7 @@ Precision = Literal["fp32", "bf16"]
 
 def tokenized_spans(model: Path) -> list[TokenSpan]:
     """Tokenize a chat and a plain text. All tokens but the first of each are scored."""
-    from megadistill.data.tokens.tokenizer import load_tokenizer
+    from megadistill.models.tokenizers import load_tokenizer
 
     tokenizer = load_tokenizer(str(model))
     chat = tokenizer.apply_chat_template(CHAT, tokenize=False, enable_thinking=False)
@@ -118,7 +118,7 @@ def main() -> None:
     parser.add_argument("model", help="A directory or a Hub name.")
     parser.add_argument("--precision", choices=["fp32", "bf16"], default="fp32")
     options = parser.parse_args()
-    model = resolve("model", options.model)
+    model = resolve_model(options.model)
     spans = run_ranks(tokenized_spans, 1, model)
 
     def measure(function: Callable[..., FloatArray], ranks: int, *args: object) -> FloatArray:

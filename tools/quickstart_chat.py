@@ -16,8 +16,9 @@ import torch
 from transformers import AutoModelForCausalLM
 from transformers.utils.logging import disable_progress_bar
 
-from megadistill.common.locate import resolve
-from megadistill.data.tokens.tokenizer import chat_ids, load_tokenizer
+from megadistill.data.tokens.tokenizer import chat_ids
+from megadistill.models.resolve import resolve_model
+from megadistill.models.tokenizers import load_tokenizer
 from megadistill.recipes.checks.conversations.items import read_rows, reference_of
 
 GREETING = "Hello! I have an exam tomorrow. Can you help me study?"
@@ -29,7 +30,7 @@ MAX_TOKENS = 48
 def converse(path: str, requests: Sequence[str]) -> Iterator[tuple[str, str]]:
     """Yield each request with the model's answer."""
     tokenizer = load_tokenizer(path)
-    model: Any = AutoModelForCausalLM.from_pretrained(resolve("model", path), dtype=torch.float32)
+    model: Any = AutoModelForCausalLM.from_pretrained(resolve_model(path), dtype=torch.float32)
     messages = []
     for request in requests:
         messages.append({"role": "user", "content": request})

@@ -21,11 +21,11 @@ from rich.text import Text
 from transformers import AutoModelForCausalLM, AutoTokenizer
 from transformers.utils.logging import disable_progress_bar
 
-from megadistill.common.locate import resolve
 from megadistill.config import RunConfig, load
 from megadistill.evaluate.benchmarks import get_benchmark, read_items
 from megadistill.evaluate.benchmarks.key_terms import score_key_terms
 from megadistill.evaluate.protocol import Item, ItemOptions, Response
+from megadistill.models.resolve import resolve_model
 
 DOMAIN_TEST = "packaged:health_test"
 DOMAIN_TOKENS = 80
@@ -81,7 +81,7 @@ def score(benchmark: str, item: Item, response: Response) -> Answer:
 
 def examine(path: str, tests: Mapping[str, Sequence[Item]]) -> dict[str, list[Answer]]:
     """Return a model's scored answers to each benchmark's items."""
-    directory = resolve("model", path)
+    directory = resolve_model(path)
     tokenizer = AutoTokenizer.from_pretrained(directory, padding_side="left")
     tokenizer.pad_token = tokenizer.pad_token or tokenizer.eos_token
     model = AutoModelForCausalLM.from_pretrained(directory, dtype=torch.float32)

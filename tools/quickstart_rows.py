@@ -13,7 +13,7 @@ from pathlib import Path
 from megadistill.common.utils.atomic import write_atomic
 from megadistill.config import RunConfig, load
 from megadistill.data.pools import make_pools
-from megadistill.data.tokens.tokenizer import load_tokenizer
+from megadistill.models.tokenizers import load_tokenizer
 
 
 def main(arguments: Sequence[str] | None = None) -> None:

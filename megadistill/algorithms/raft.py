@@ -217,5 +217,4 @@ def make(config: RunConfig, tokenizer: PreTrainedTokenizerBase, state: Mapping[s
     moments = Moments(**state)  # type: ignore[arg-type]
     algorithm = Raft(config.algorithm, config.data, config.batch.size, tokenizer, moments)
     algorithm.scores_student = scores_student(config)
-    algorithm.teacher_tokenizer = TeacherViews.of(config).tokenizers.get(config.algorithm.teacher)
     return algorithm

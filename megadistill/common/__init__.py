@@ -1,1 +1,1 @@
-"""What all processes share: the run directory, its metrics, and general utilities."""
+"""What all processes share: locating files, writing metrics, and general utilities."""

@@ -20,7 +20,6 @@ from megadistill.data.tokens.thoughts import (
     open_thought,
     response_text,
 )
-from megadistill.data.tokens.tokenizer import load_tokenizer
 from megadistill.evaluate.benchmarks import get_benchmark, read_items, read_questions
 from megadistill.evaluate.local_models import check_tool_support, prompt_ids
 from megadistill.evaluate.protocol import Item, MultiTurn
@@ -52,6 +51,7 @@ from megadistill.inference.thought_limits import (
 from megadistill.inference.tool_parsers import unparsed_calls
 from megadistill.inference.transcript import with_calls
 from megadistill.launch.workflow.shards import KnownFile, Runtime, ShardArguments, shard_function
+from megadistill.models.tokenizers import load_tokenizer
 
 if TYPE_CHECKING:
     from transformers import PreTrainedTokenizerBase

@@ -17,7 +17,6 @@ from typing import TYPE_CHECKING
 import numpy as np
 import numpy.typing as npt
 
-from megadistill.common.locate import resolve
 from megadistill.common.utils.atomic import write_atomic
 from megadistill.common.utils.json_files import read_as
 from megadistill.config.inference import ServedConfig
@@ -25,6 +24,7 @@ from megadistill.config.schema import AnswersConfig, HeldoutConfig
 from megadistill.data.pools import PromptPool
 from megadistill.data.tokens.targets import answered_ids
 from megadistill.data.tokens.teacher_view import TeacherViews, paired
+from megadistill.models.resolve import resolve_model
 from megadistill.types import (
     FloatArray,
     Prompt,
@@ -57,7 +57,7 @@ def load_scorer(models: Mapping[str, ServedConfig], *, context: int, gpu: bool) 
     from megadistill.models.megatron.frozen import FrozenModels  # noqa: PLC0415
 
     return FrozenModels(
-        {name: (resolve("model", model.path), model.precision) for name, model in models.items()},
+        {name: (resolve_model(model.path), model.precision) for name, model in models.items()},
         context=context,
         gpu=gpu,
         threads=next(iter(models.values())).engine.threads,

@@ -27,7 +27,7 @@ from megadistill.data.tokens.controls import UnreadableTextError
 from megadistill.data.tokens.targets import answered_ids, describe, with_target
 from megadistill.data.tokens.teacher_view import paired
 from megadistill.data.tokens.template_diff import first_difference, representatives
-from megadistill.data.tokens.tokenizer import generation_ids, load_tokenizer
+from megadistill.data.tokens.tokenizer import generation_ids
 from megadistill.evaluate.benchmarks.recorded import scored
 from megadistill.evaluate.heldout import load_scorer, measure_texts, text_span
 from megadistill.evaluate.scoring import COLUMNS
@@ -39,6 +39,7 @@ from megadistill.inference.requests import BatchRequest, SamplingParams
 from megadistill.inference.rollout.seeds import seed_for
 from megadistill.launch.workflow.shards import Runtime, ShardArguments, Upstream, shard_function
 from megadistill.migrations.files.stored_reading import data_as_begun
+from megadistill.models.tokenizers import load_tokenizer
 from megadistill.types import Prompt
 
 if TYPE_CHECKING:

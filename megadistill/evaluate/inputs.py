@@ -17,7 +17,6 @@ from megadistill.data.records import Record
 from megadistill.data.rows.conversion import extra_columns
 from megadistill.data.sources import for_split, read_pool
 from megadistill.data.split import Splitter
-from megadistill.data.tokens.tokenizer import load_tokenizer
 from megadistill.evaluate.benchmarks import get_benchmark, locate_files
 from megadistill.evaluate.benchmarks.environment import episode_item
 from megadistill.evaluate.matching import WHOLE_KINDS
@@ -35,6 +34,7 @@ from megadistill.evaluate.protocol import (
 from megadistill.launch.workflow.shards import KnownFile
 from megadistill.migrations.files.format_2_pools import released_pool
 from megadistill.migrations.files.stored_reading import data_as_begun, source_as_begun
+from megadistill.models.tokenizers import load_tokenizer
 
 
 def known_items(benchmark: Benchmark, path: Path) -> KnownFile:

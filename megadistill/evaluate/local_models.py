@@ -11,14 +11,10 @@ from typing import TYPE_CHECKING
 from megadistill.config.inference import ServedConfig
 from megadistill.data.abridging import abridged
 from megadistill.data.records import Record
-from megadistill.data.tokens.tokenizer import (
-    chat_options,
-    generation_ids,
-    load_tokenizer,
-    prefill_ids,
-)
+from megadistill.data.tokens.tokenizer import chat_options, generation_ids, prefill_ids
 from megadistill.evaluate.protocol import Benchmark, Item
 from megadistill.inference.call_format import call_parser, shows_tools, with_tools_in_turns
+from megadistill.models.tokenizers import load_tokenizer
 
 if TYPE_CHECKING:
     from transformers import PreTrainedTokenizerBase

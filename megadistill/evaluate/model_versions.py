@@ -9,13 +9,14 @@ import json
 from collections.abc import Mapping
 from pathlib import Path
 
-from megadistill.common.locate import base_of_adapter, locate, split_adapter_name
+from megadistill.common.locate import locate, split_adapter_name
 from megadistill.common.utils.atomic import write_atomic
 from megadistill.common.utils.json_files import read_as
 from megadistill.common.utils.model_files import ADAPTER_CONFIG
 from megadistill.common.utils.model_hashing import exact_hash
 from megadistill.config.inference import ServedConfig
 from megadistill.inference.model_argument import ModelArgument
+from megadistill.models.resolve import base_of_adapter
 
 VERSIONS_FILE = "model_versions.json"
 Versions = dict[str, tuple[str, str]]

@@ -14,7 +14,6 @@ from pathlib import Path
 
 from rich.table import Table
 
-from megadistill.common.locate import resolve
 from megadistill.common.metrics import read_metrics
 from megadistill.common.utils.atomic import link_or_copy
 from megadistill.common.utils.json_files import read_json
@@ -24,6 +23,7 @@ from megadistill.config.algorithm import DistillationConfig
 from megadistill.config.work import LimitsConfig
 from megadistill.evaluate.report.curves import run_curves
 from megadistill.evaluate.report.plots import Curves, Series, save_png
+from megadistill.launch.run_inputs import trainer_model_paths
 from megadistill.launch.rundir import WHOLE, RunDir
 from megadistill.launch.runtime.node import gpus_per_node
 from megadistill.launch.runtime.processes import say
@@ -38,7 +38,7 @@ from megadistill.launch.workflow.shards import (
 from megadistill.launch.workflow.staged_work import StagedWork
 from megadistill.models.convert.families import read_spec
 from megadistill.models.convert.parallel_checks import parallel_problems
-from megadistill.trainer.preflight import trainer_model_paths
+from megadistill.models.resolve import resolve_model
 
 FOUND = "probe.json"
 """Name of a shard's output file."""
@@ -145,7 +145,7 @@ def _shard(arguments: ProbeArguments) -> Shard[ProbeArguments]:
             "serves. With served teachers, set evaluate.gradients.every to measure during training."
         )
     for key, path in trainer_model_paths(config).items():
-        spec = read_spec(resolve("model", path, key=f"{key}.path"))
+        spec = read_spec(resolve_model(path, key=f"{key}.path"))
         for problem in parallel_problems(spec, config.parallel, gpu=config.on_gpu):
             raise ValueError(f"{problem} ({key})")
     label = f"step {arguments.step}"

@@ -9,7 +9,7 @@ from itertools import groupby
 from pathlib import Path
 from typing import Any, Literal, Self
 
-from megadistill.common.locate import PACKAGE, resolve
+from megadistill.common.locate import PACKAGE, locate
 from megadistill.config.rows import Message, Tool
 from megadistill.data.readers import hub
 from megadistill.data.readers.files import BadRowError, Longest, read_all, split_files
@@ -258,7 +258,7 @@ def benchmark_paths(benchmark: Benchmark, path: str, *, download: bool = True) -
         if path == PACKAGED and benchmark.packaged is None:
             raise ValueError(f"path: found packaged, but {benchmark.title} has no packaged data")
         name = f"{PACKAGE}{benchmark.packaged}" if path == PACKAGED else path
-        return [resolve("data", name, key="path")]
+        return [locate("data", name, key="path")]
     except ValueError as error:
         raise ValueError(f"{error}. {benchmark.title}: {benchmark.hint}") from None
 

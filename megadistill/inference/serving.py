@@ -19,13 +19,12 @@ from typing import Any
 
 import httpx2
 
-from megadistill.common.locate import resolve
 from megadistill.common.utils.escaping import file_name
 from megadistill.config.inference import ChatModelConfig, EndpointConfig, ServedConfig
 from megadistill.config.variables import expand_argument
 from megadistill.data.records import Record
 from megadistill.data.tokens.thoughts import OPENING_TOKENS, needs_tokenizer, reply_text
-from megadistill.data.tokens.tokenizer import chat_options, generation_ids, load_tokenizer
+from megadistill.data.tokens.tokenizer import chat_options, generation_ids
 from megadistill.data.tokens.tokenizer_files import unlisted_turn_end
 from megadistill.inference.backend.vllm_arguments import (
     EngineSettings,
@@ -37,6 +36,8 @@ from megadistill.launch.runtime.node_context import free_port
 from megadistill.launch.runtime.processes import Processes
 from megadistill.launch.runtime.roles import visible_gpus
 from megadistill.models.convert.weight_checks import check_before_serving
+from megadistill.models.resolve import resolve_model
+from megadistill.models.tokenizers import load_tokenizer
 
 log = logging.getLogger(__name__)
 
@@ -79,12 +80,12 @@ def open_models(
 
 def served_model(name: str, url: str, token: str, config: ServedConfig) -> ChatModel:
     """Create the client of a served model, which knows how the model marks its thoughts."""
-    if end := unlisted_turn_end(resolve("model", config.path)):
+    if end := unlisted_turn_end(resolve_model(config.path)):
         body = {"stop_token_ids": [end.token_id], **config.extra_body}
         config = config.model_copy(update={"extra_body": body})
     model = ChatModel(name, name, url, token, config, opening_of(config), _opening_with(config))
     if model.opening:  # Otherwise the server separates the thought.
-        tokenizer = load_tokenizer(resolve("model", config.path))
+        tokenizer = load_tokenizer(resolve_model(config.path))
         if needs_tokenizer(tokenizer):
             model.decode = partial(reply_text, tokenizer)
     return model
@@ -99,7 +100,7 @@ def _opening_with(config: ServedConfig) -> Callable[[Mapping[str, Any]], str]:
     """Return `opening_of` as a function of a request's template variables."""
     if any(word.startswith("--reasoning-parser") for word in config.options):
         return lambda variables: ""
-    load = cache(lambda: load_tokenizer(resolve("model", config.path)))
+    load = cache(lambda: load_tokenizer(resolve_model(config.path)))
 
     def opening(variables: Mapping[str, Any]) -> str:
         tokenizer = load()

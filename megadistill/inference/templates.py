@@ -12,7 +12,7 @@ import re
 from collections.abc import Mapping
 from dataclasses import dataclass
 
-from megadistill.common.locate import resolve
+from megadistill.common.locate import locate
 from megadistill.common.utils.hashing import hash_of
 from megadistill.config.rows import Message
 
@@ -51,7 +51,7 @@ def load_template(path: str, names: tuple[str, ...]) -> Template:
 
     Raises `ValueError`, naming the file, if it is invalid.
     """
-    file = resolve("template", path)
+    file = locate("template", path)
     try:
         text = file.read_text(encoding="utf-8-sig")
     except UnicodeDecodeError as error:

@@ -14,7 +14,6 @@ from typing import Literal
 from megadistill.config import RunConfig
 from megadistill.config.rollout import RolloutConfig
 from megadistill.config.schema import ParallelConfig
-from megadistill.models.convert.mixtures import check_ep
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -390,3 +389,20 @@ def _describe_devices(gpus: Sequence[int], *roles: Role) -> str:
 def span(numbers: Sequence[int]) -> str:
     """Format consecutive numbers as a range, such as `0-7`."""
     return str(numbers[0]) if len(numbers) == 1 else f"{numbers[0]}-{numbers[-1]}"
+
+
+def check_ep(parallel: ParallelConfig, num_trainers: int) -> None:
+    """Raise `ValueError` unless a pipeline stage's ranks divide into expert-parallel groups."""
+    stage = num_trainers // parallel.pp
+    if stage % parallel.ep:
+        raise ValueError(
+            f"parallel.ep: found {parallel.ep}, expected a divisor of the {stage} trainers of a "
+            "pipeline stage"
+        )
+    smaller, larger = sorted((parallel.ep, parallel.tp * parallel.cp))
+    if larger % smaller:
+        raise ValueError(
+            f"parallel.ep: found {parallel.ep}, expected a divisor or a multiple of tp x cp = "
+            f"{parallel.tp * parallel.cp}. Otherwise, the ranks of a tensor-parallel group would "
+            "get different micro-batches."
+        )

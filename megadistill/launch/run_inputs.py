@@ -22,6 +22,7 @@ from megadistill.common.utils.tokenizer_location import OLDER, TOKENIZER, tokeni
 from megadistill.config import RunConfig
 from megadistill.config.data import DatasetSource, FileSource, Source
 from megadistill.config.schema import ModelConfig, TeacherConfig
+from megadistill.data.readers.paths import files_of
 
 Input = ModelConfig | FileSource | DatasetSource
 
@@ -60,6 +61,18 @@ def inputs_of(config: RunConfig) -> dict[str, Input]:
             if isinstance(source, FileSource | DatasetSource):
                 inputs[_source_key(name, index)] = source
     return inputs
+
+
+def model_paths(config: RunConfig) -> dict[str, str]:
+    """Return the path of every model of the run, by config key."""
+    teachers = {f"teachers.{name}": model.path for name, model in config.teachers.items()}
+    return {"student": config.student.path, **teachers}
+
+
+def trainer_model_paths(config: RunConfig) -> dict[str, str]:
+    """Return the path of every model that the trainer loads, by config key."""
+    teachers = {f"teachers.{name}": model.path for name, model in config.trainer_teachers.items()}
+    return {"student": config.student.path, **teachers}
 
 
 def name_of(section: Input | KnownInput) -> dict[str, str | None]:
@@ -112,8 +125,6 @@ def _source_key(pool: str, index: int) -> str:
 
 def _data_hash(source: FileSource | DatasetSource) -> str:
     """Hash a source's files. Their names count, because the default row IDs contain them."""
-    from megadistill.data.readers.paths import files_of  # noqa: PLC0415 - it is a higher layer
-
     paths = files_of(source.location, download=False)
     return content_hash(
         [[path.name if path.is_file() else "", fingerprint(path)] for path in paths]

@@ -10,7 +10,6 @@ from typing import Any
 
 from transformers import PreTrainedTokenizerBase
 
-from megadistill.common.locate import resolve
 from megadistill.common.utils.atomic import write_atomic
 from megadistill.common.utils.user_files import set_aside
 from megadistill.config.data import FileSource
@@ -27,7 +26,7 @@ from megadistill.data.tokens.thoughts import (
     response_text,
     split_thought,
 )
-from megadistill.data.tokens.tokenizer import chat_options, generation_ids, load_tokenizer
+from megadistill.data.tokens.tokenizer import chat_options, generation_ids
 from megadistill.inference.backend.model_files import read_model_config
 from megadistill.inference.backend.vllm_arguments import EngineSettings
 from megadistill.inference.call_format import verbatim
@@ -39,6 +38,8 @@ from megadistill.inference.thought_limits import (
     thinking_limit,
     with_thinking_context,
 )
+from megadistill.models.resolve import resolve_model
+from megadistill.models.tokenizers import load_tokenizer
 from megadistill.prepare.texts import as_context
 
 MAX_TOKENS = 1024
@@ -74,7 +75,7 @@ def write_answers(  # noqa: PLR0913 - one per option of the command
     if os.path.lexists(output):
         raise ValueError(f"--output: {output} already exists. Delete it, or choose another name.")
     records = list(islice(source_records(FileSource(path=prompts)), count))
-    directory = resolve("model", model, key="MODEL")
+    directory = resolve_model(model, key="MODEL")
     tokenizer = load_tokenizer(directory)
     context = read_model_config(directory).get("max_position_embeddings") or float("inf")
     dropped: Counter[str] = Counter()

@@ -19,7 +19,7 @@ import pyarrow as pa
 from megadistill.config.inference import ServedConfig
 from megadistill.data.records import Record
 from megadistill.data.tokens.controls import UnreadableTextError
-from megadistill.data.tokens.tokenizer import chat_options, load_tokenizer
+from megadistill.data.tokens.tokenizer import chat_options
 from megadistill.inference.backend.vllm_arguments import EngineSettings
 from megadistill.inference.blocks import KEY, Blocks, Row, RowNamer, part_of, read_blocks
 from megadistill.inference.engine import BatchEngine
@@ -30,6 +30,7 @@ from megadistill.inference.offline_model import (
 from megadistill.inference.requests import BatchRequest, BatchResponse, SamplingParams
 from megadistill.inference.rollout.seeds import seed_for
 from megadistill.launch.workflow.shards import ShardArguments, Upstream, shard_function
+from megadistill.models.tokenizers import load_tokenizer
 from megadistill.prepare.overlap import grams
 from megadistill.prepare.refine.answer_measures import words_of
 from megadistill.prepare.user_turn import UserTurn

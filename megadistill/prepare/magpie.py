@@ -16,7 +16,6 @@ from dataclasses import replace
 from functools import partial
 from typing import Any
 
-from megadistill.common.locate import resolve
 from megadistill.common.utils.hashing import fingerprint
 from megadistill.common.utils.json_files import read_as
 from megadistill.config.data import PoolConfig
@@ -32,6 +31,7 @@ from megadistill.inference.staging import ShardMaker, begin, uses_gpu
 from megadistill.launch.workflow.shards import Shard
 from megadistill.launch.workflow.staged_work import StagedWork
 from megadistill.launch.workflow.stages import ShardedStage
+from megadistill.models.resolve import resolve_model
 from megadistill.prepare import candidates, choosing
 from megadistill.prepare.choosing import PROMPTS, SUMMARY, PromptSummary
 
@@ -66,7 +66,7 @@ def read_summary(config: PromptsConfig) -> PromptSummary:
 def check_inputs(config: PromptsConfig) -> None:
     """Check the templates, tokenizers, benchmarks and excluded rows. Raises `ValueError`."""
     for key, model in config.models.items():
-        resolve("model", model.path, key=f"{key}.path")
+        resolve_model(model.path, key=f"{key}.path")
         candidates.open_user_turn(key, model, config.date)
     _check_token_ids(config)
     deque(_benchmark_hashes(config), maxlen=0)
@@ -76,7 +76,7 @@ def check_inputs(config: PromptsConfig) -> None:
 def _check_token_ids(config: PromptsConfig) -> None:
     if config.against is None:
         return
-    model, against = (resolve("model", m.path, key=f"{k}.path") for k, m in config.models.items())
+    model, against = (resolve_model(m.path, key=f"{k}.path") for k, m in config.models.items())
     ours, theirs = (Vocabulary(directory=one, ids=read_vocabulary(one)) for one in (model, against))
     rows = read_model_config(against).get("vocab_size", math.inf)
     # Each model reads its own template, so it needs only rows for the other's turn markers.

@@ -14,11 +14,12 @@ from megadistill.config.prepare import MixtureConfig
 from megadistill.data.records import Record
 from megadistill.data.rows.conversion import extra_columns
 from megadistill.data.split import is_heldout, record_key, split_column
-from megadistill.data.tokens.tokenizer import chat_options, generation_ids, load_tokenizer
+from megadistill.data.tokens.tokenizer import chat_options, generation_ids
 from megadistill.evaluate.benchmarks import locate_files, read_questions
 from megadistill.evaluate.protocol import HUB
 from megadistill.migrations.files.migration import migrate
 from megadistill.migrations.settings.formats import check_format
+from megadistill.models.tokenizers import load_tokenizer
 from megadistill.prepare import card, conversations, files, mixture
 from megadistill.prepare.cleaning import Cleaner, Measure, describe_dropped
 from megadistill.prepare.overlap import BenchmarkItems

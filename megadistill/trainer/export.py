@@ -4,7 +4,6 @@ import shutil
 from collections.abc import Callable
 from pathlib import Path
 
-from megadistill.common.locate import resolve
 from megadistill.common.utils.atomic import atomic_directory, link_or_copy, remove_incomplete
 from megadistill.config import resolve_path
 from megadistill.evaluate.report.model_card import origin_of
@@ -15,6 +14,7 @@ from megadistill.models.convert.hf_files import copy_auxiliary_files, stop_like,
 from megadistill.models.convert.model_card import CARD_FILE, model_card
 from megadistill.models.convert.peft_files import write_adapter
 from megadistill.models.convert.text_model import TextModelReader, write_text_model
+from megadistill.models.resolve import resolve_model
 from megadistill.trainer.first_rank import from_first_rank
 from megadistill.trainer.parts import TrainerParts
 from megadistill.trainer.preflight import export_conflict_message
@@ -106,7 +106,7 @@ def write_student(
         remove_incomplete(target.parent, target.name)
         with atomic_directory(target) as directory:
             write_adapter(directory, tensors, student.lora, student.path)
-            base = resolve("model", student.path)
+            base = resolve_model(student.path)
             BaseRecord.of(base, with_weights=True).write(directory)
             copy_auxiliary_files(base, directory)
             pin_tokenizer_class(directory, base)

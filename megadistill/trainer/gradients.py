@@ -28,6 +28,7 @@ from megadistill.data.tokens.teacher_view import TeacherViews
 from megadistill.inference.rollout.store import read_rollouts
 from megadistill.launch.rundir import RunDir
 from megadistill.models.megatron.trainer import MegatronTrainer
+from megadistill.models.tokenizers import load_teacher_views
 from megadistill.trainer.collect import OnPolicyCollector
 from megadistill.trainer.parts import TrainerParts, make_room
 from megadistill.trainer.scoring import RolloutScorer
@@ -182,13 +183,13 @@ def measure_checkpoint(
     tokenizer = common_tokenizer(config)
     trainer = MegatronTrainer(config, trains=False)
     state = trainer.load(run.checkpoint(arguments.step))
-    algorithm = make_algorithm(config, tokenizer, state["algorithm"])
+    views = load_teacher_views(config, tokenizer)
+    algorithm = make_algorithm(config, tokenizer, state["algorithm"], views)
     assert isinstance(algorithm, Mopd)
     rollouts = {
         name: latest_rollouts(run, name, arguments.step)[: arguments.samples]
         for name in algorithm.branches
     }
-    views = TeacherViews.of(config, tokenizer)
     replica = trainer.whole_batch
     teachers = open_teachers(config, tokenizer, views, run, replica)
     scorer = RolloutScorer(

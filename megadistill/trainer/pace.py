@@ -14,11 +14,11 @@ from itertools import pairwise
 from statistics import median
 
 from megadistill.algorithms import Mopd
-from megadistill.common.locate import resolve
 from megadistill.common.utils.atomic import write_atomic
 from megadistill.common.utils.json_files import as_kind, read_json_lines
 from megadistill.config import RunConfig
 from megadistill.models.convert.families import read_spec
+from megadistill.models.resolve import resolve_model
 from megadistill.trainer import deadline
 from megadistill.trainer.deadline import Plan, Times
 from megadistill.trainer.first_rank import from_first_rank
@@ -221,7 +221,7 @@ def start_pace(parts: TrainerParts, state: RunState) -> Pace:
 
 def assumed_seconds(config: RunConfig) -> dict[str, float]:
     """Estimate the pauses that end a run from the student's size."""
-    spec = read_spec(resolve("model", config.student.path))
+    spec = read_spec(resolve_model(config.student.path))
     rate = GPU_WRITE_RATE if config.on_gpu else CPU_WRITE_RATE
     saved_bytes = CHECKPOINT_BYTES * num_trained(spec, config.student.lora)
     exports = config.checkpoint.export or config.evaluate.best

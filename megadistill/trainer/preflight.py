@@ -11,7 +11,6 @@ from contextlib import suppress
 from dataclasses import asdict, replace
 from pathlib import Path
 
-from megadistill.common.locate import resolve, teacher_directory
 from megadistill.config import ConfigError, RunConfig, resolve_path
 from megadistill.config.algorithm import TEACHER_WORDS, DistillationConfig
 from megadistill.config.capabilities import equal_teacher_problems
@@ -41,9 +40,10 @@ from megadistill.inference.backend.long_tail_checks import (
     draft_vocabulary_problems,
     option_problems,
 )
-from megadistill.inference.backend.model_files import eos_token_ids
+from megadistill.inference.model_checks import check_tokenizer
 from megadistill.inference.rollout.teachers.limits import model_context, teacher_context
 from megadistill.inference.weight_sync.memory import sync_problems
+from megadistill.launch.run_inputs import trainer_model_paths
 from megadistill.launch.rundir import RunDir
 from megadistill.models.convert.config_checks import check_vllm_config
 from megadistill.models.convert.embedding_rows import resized_rows, scoring_teacher, vocabulary_size
@@ -58,6 +58,7 @@ from megadistill.models.convert.parallel_checks import (
 from megadistill.models.convert.run_pairs import unchanged_model_problems
 from megadistill.models.convert.shapes import check_lora, count_lora_parameters
 from megadistill.models.convert.weight_checks import check_model_weights, check_served_weights
+from megadistill.models.resolve import resolve_model, teacher_directory
 
 log = logging.getLogger(__name__)
 
@@ -100,7 +101,7 @@ def memory_warnings(config: RunConfig, gpu_bytes: float) -> list[str]:
     if config.rollout is None or not config.on_gpu:
         return []
     try:
-        student = read_spec(resolve("model", config.student.path, download=False))
+        student = read_spec(resolve_model(config.student.path, download=False))
     except ValueError:  # `machine_problems` reports it.
         return []
     return sync_problems(student, config, gpu_bytes)
@@ -115,7 +116,7 @@ def _open_models(config: RunConfig) -> tuple[dict[str, ModelSpec], list[str]]:
     resuming = bool(RunDir.of(config).whole_checkpoints())
     for key, path in trainer_model_paths(config).items():
         try:
-            directory = resolve("model", path, key=f"{key}.path", download=False)
+            directory = resolve_model(path, key=f"{key}.path", download=False)
         except ValueError as error:
             problems.append(str(error))
             continue
@@ -181,7 +182,7 @@ def _served_problems(config: RunConfig, name: str, student: Path | None) -> list
 def _check_student(directory: Path, *, for_vllm: bool) -> None:
     if for_vllm:
         check_vllm_config(directory)
-    _check_tokenizer(directory, is_asked=True)
+    check_tokenizer(directory, is_asked=True)
     if end_token(directory) == "":
         raise ValueError(
             f"{directory}: its tokenizer has no end token. Set eos_token in tokenizer_config.json."
@@ -314,36 +315,6 @@ def _missing_cpu_kernel(spec: ModelSpec) -> str | None:
     return None
 
 
-def check_model(directory: Path, *, is_asked: bool = True) -> dict[str, int]:
-    """Check a served model's files, and return as much of its vocabulary as is readable.
-
-    With `is_asked`, the model will be prompted, so its chat template and EOS tokens are checked
-    too. Raises `ValueError`.
-    """
-    check_served_weights(directory)
-    return _check_tokenizer(directory, is_asked=is_asked)
-
-
-def _check_tokenizer(directory: Path, *, is_asked: bool) -> dict[str, int]:
-    vocabulary = read_vocabulary(directory)
-    if is_asked:
-        check_chat_template(directory)
-        eos_token_ids(directory)
-    return vocabulary
-
-
-def model_paths(config: RunConfig) -> dict[str, str]:
-    """Return the path of every model of the run, by config key."""
-    teachers = {f"teachers.{name}": model.path for name, model in config.teachers.items()}
-    return {"student": config.student.path, **teachers}
-
-
-def trainer_model_paths(config: RunConfig) -> dict[str, str]:
-    """Return the path of every model that the trainer loads, by config key."""
-    teachers = {f"teachers.{name}": model.path for name, model in config.trainer_teachers.items()}
-    return {"student": config.student.path, **teachers}
-
-
 def used_pools(config: RunConfig) -> list[str]:
     """Return the pools that the algorithm or a held-out metric reads."""
     used = set(config.algorithm.pools.values())
@@ -406,7 +377,7 @@ def _longest_conditioned(config: RunConfig, branch: BranchConfig) -> int:
 
 
 def _context(config: RunConfig, model: ModelConfig) -> int:
-    return read_spec(resolve("model", model.path)).for_context(config.context).max_positions
+    return read_spec(resolve_model(model.path)).for_context(config.context).max_positions
 
 
 def check_heldout_sizes(config: RunConfig, sizes: Mapping[str, int]) -> None:

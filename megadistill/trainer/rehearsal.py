@@ -13,13 +13,13 @@ from pathlib import Path
 
 import numpy as np
 
-from megadistill.common.locate import resolve
 from megadistill.common.utils.atomic import atomic_directory
 from megadistill.config import ConfigError, resolve_path
 from megadistill.config.rollout import UNTEMPERED
 from megadistill.data.pools import PromptPool
 from megadistill.launch.runtime.final_errors import CheckError
 from megadistill.models.convert.families import read_spec
+from megadistill.models.resolve import resolve_model
 from megadistill.trainer.deadline import Plan
 from megadistill.trainer.export import write_student
 from megadistill.trainer.first_rank import from_first_rank
@@ -181,7 +181,7 @@ def _check_final_export(parts: TrainerParts, key: str, target: Path) -> None:
         )
     folder = next(filter(os.path.exists, target.absolute().parents))
     usage = shutil.disk_usage(folder)
-    needed = export_bytes(read_spec(resolve("model", config.student.path)), config)
+    needed = export_bytes(read_spec(resolve_model(config.student.path)), config)
     if usage.total and usage.free < needed:  # Some FUSE file systems report no sizes.
         raise ConfigError(
             f"{key}: {usage.free / 2**30:.1f} GiB are free at {folder}, but the export needs "

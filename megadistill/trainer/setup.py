@@ -10,13 +10,13 @@ from pathlib import Path
 
 from transformers import PreTrainedTokenizerBase
 
-from megadistill import __version__
 from megadistill.algorithms import OnPolicy, Supervised, make_algorithm
 from megadistill.algorithms.peers import shared_errors
 from megadistill.algorithms.sharding import whole_batch_reason
 from megadistill.common.metrics import MetricWriter
 from megadistill.common.utils.hashing import content_hash
 from megadistill.common.utils.locks import held_lock
+from megadistill.common.version import __version__
 from megadistill.config import RunConfig, resolve_path
 from megadistill.config.schema import scoring_chunk_tokens
 from megadistill.data.manifest import manifest
@@ -30,6 +30,7 @@ from megadistill.inference.rollout.sampler import Sampler
 from megadistill.launch.rundir import RunDir
 from megadistill.models.megatron.timeouts import TEXTS_WAIT_S
 from megadistill.models.megatron.trainer import MegatronTrainer
+from megadistill.models.tokenizers import load_teacher_views
 from megadistill.trainer import startup
 from megadistill.trainer.collect import AnswerCollector, Collector, OnPolicyCollector
 from megadistill.trainer.draws import Draws
@@ -67,7 +68,7 @@ def assemble(run: RunDir, started: float | None = None) -> tuple[TrainerParts, R
     config = run.load_config()
     tokenizer = startup.common_tokenizer(config)
     startup.check_models(config)
-    views = TeacherViews.of(config, tokenizer)
+    views = load_teacher_views(config, tokenizer)
     pools, engines, trainer = _start(run, config, tokenizer, views)
     state = restore(run, trainer, config)
     _check_trainer(trainer, pools, state)
@@ -106,7 +107,7 @@ def _build(  # noqa: PLR0913 - everything that `assemble` has loaded
         metrics = MetricWriter(run.metrics_file, config.log, config.name, state.step, config)
         for line in startup.describe_run(run, pools):
             logging.info(line)
-    algorithm = make_algorithm(config, tokenizer, state.algorithm)
+    algorithm = make_algorithm(config, tokenizer, state.algorithm, views)
     replica = replica_for(trainer, algorithm)
     rewarder = None
     if config.algorithm.rewarded_pools:

@@ -7,7 +7,6 @@ from collections.abc import Callable, Mapping, Sequence
 import numpy as np
 from transformers import PreTrainedTokenizerBase
 
-from megadistill.common.locate import resolve, teacher_directory
 from megadistill.common.utils.atomic import write_atomic
 from megadistill.common.utils.json_files import read_json
 from megadistill.config import ConfigError, RunConfig
@@ -15,8 +14,7 @@ from megadistill.config.distillation import BranchConfig
 from megadistill.config.rollout import RolloutConfig
 from megadistill.data.manifest import CORRECTED, FILE, RELEASED, corrected_pools, reread_pools
 from megadistill.data.pools import PromptPool, token_counts
-from megadistill.data.tokens.teacher_view import teacher_tokenizer
-from megadistill.data.tokens.tokenizer import answer_end, load_tokenizer
+from megadistill.data.tokens.tokenizer import answer_end
 from megadistill.data.tokens.tokenizer_files import check_same_end
 from megadistill.data.tokens.vocabularies import Vocabulary, can_stop_at, describe_tokens
 from megadistill.inference.backend.model_files import has_delta_net
@@ -25,6 +23,8 @@ from megadistill.launch.runtime.final_errors import CheckError, KernelError
 from megadistill.models.convert.config_checks import also_comparing
 from megadistill.models.convert.embedding_rows import num_shared_ids, vocabulary_size
 from megadistill.models.convert.transformers_checks import reading_differences
+from megadistill.models.resolve import resolve_model, teacher_directory
+from megadistill.models.tokenizers import load_tokenizer, teacher_tokenizer
 from megadistill.trainer.preflight import check_heldout_sizes, check_teacher_ids, model_problems
 from megadistill.trainer.rewards.checks import check_rewards
 from megadistill.types import FloatArray, ScoreRequest, TokenScores, TokenSpan
@@ -97,7 +97,7 @@ def _check_ids(config: RunConfig, name: str, student: PreTrainedTokenizerBase) -
     teacher_vocab = teacher.get_vocab()
     student_vocab = student.get_vocab()
     theirs = Vocabulary(directory=teacher_directory(model), ids=teacher_vocab)
-    ours = Vocabulary(directory=resolve("model", config.student.path), ids=student_vocab)
+    ours = Vocabulary(directory=resolve_model(config.student.path), ids=student_vocab)
     try:
         check_teacher_ids(model, theirs, ours)
         if not can_stop_at(theirs.directory, str(student.eos_token), student.eos_token_id):
@@ -217,7 +217,7 @@ def check_equal_start(
     teacher_model = config.trainer_teachers.get(branch.teacher or "")
     if branch.teacher is None or teacher_model is None or teacher_model.tokenizer == "own":
         return
-    paths = [resolve("model", model.path).resolve() for model in (config.student, teacher_model)]
+    paths = [resolve_model(model.path).resolve() for model in (config.student, teacher_model)]
     if paths[0] != paths[1]:
         return
     precisions = [model.precision or config.precision for model in (config.student, teacher_model)]
@@ -251,7 +251,7 @@ def first_batch_limits(config: RunConfig) -> dict[str, float]:
     is_fp32 = (
         (config.student.precision or config.precision) == "fp32"
         and (config.rollout is None or config.rollout.kv_cache_dtype == "auto")
-        and not has_delta_net(resolve("model", config.student.path))  # vLLM runs it in bf16.
+        and not has_delta_net(resolve_model(config.student.path))  # vLLM runs it in bf16.
     )
     defaults = FP32_LIMITS if is_fp32 else BF16_LIMITS
     if config.rollout is not None and config.rollout.off_policy_settings:

@@ -6,13 +6,13 @@ from dataclasses import asdict, dataclass, field, replace
 from pathlib import Path
 from typing import Any
 
-from megadistill.common.locate import resolve
 from megadistill.common.utils.hashing import weights_fingerprint
 from megadistill.config import RunConfig
+from megadistill.launch.run_inputs import model_paths
 from megadistill.launch.run_result import Ending, Validation
 from megadistill.launch.rundir import RunDir, damaged_files, is_whole, step_of, was_completed
 from megadistill.models.convert.student_record import StudentRecord
-from megadistill.trainer.preflight import model_paths
+from megadistill.models.resolve import resolve_model
 from megadistill.types import Trainer
 
 log = logging.getLogger(__name__)
@@ -142,7 +142,7 @@ def fingerprint(path: str) -> str:
 
     Raises `ValueError` if the model does not exist or has no weights.
     """
-    directory = resolve("model", path)
+    directory = resolve_model(path)
     if not any(directory.glob("*.safetensors")):
         raise ValueError(
             f"{directory}: there are no *.safetensors files. Use a Hugging Face model directory."

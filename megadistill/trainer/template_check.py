@@ -28,7 +28,7 @@ from megadistill.data.tokens.teacher_prompt import (
     raw_text,
     reference_text,
 )
-from megadistill.data.tokens.teacher_view import TeacherViews, teacher_tokenizer
+from megadistill.data.tokens.teacher_view import TeacherViews
 from megadistill.data.tokens.template import parts_in, render, template_of
 from megadistill.data.tokens.template_diff import first_difference, prompt_text, representatives
 from megadistill.data.tokens.thoughts import (
@@ -41,6 +41,7 @@ from megadistill.data.tokens.thoughts import (
 from megadistill.data.tokens.tokenizer import answer_end, generation_ids, text_ids
 from megadistill.inference.rollout.teachers.limits import teacher_context
 from megadistill.launch.rundir import RunDir
+from megadistill.models.tokenizers import load_teacher_views, teacher_tokenizer
 from megadistill.types import Prompt
 
 log = logging.getLogger(__name__)
@@ -74,7 +75,7 @@ def check_templates(
 
     Raises `ConfigError` if a teacher cannot read one of its prompts. Call it on one rank only.
     """
-    views = views or TeacherViews.of(config, tokenizer)
+    views = views or load_teacher_views(config, tokenizer)
     _check_columns(config, pools)
     for name, teacher in config.teachers.items():
         own = views.tokenizers.get(name)

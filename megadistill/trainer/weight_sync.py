@@ -3,9 +3,9 @@
 import time
 
 from megadistill.algorithms import Mopd
-from megadistill.common.locate import resolve
 from megadistill.inference.rollout.protocol import FIRST_TEACHER_VERSION
 from megadistill.inference.weight_sync.files import publish_adapter, publish_files, published_at
+from megadistill.models.resolve import resolve_model
 from megadistill.trainer.parts import TrainerParts, make_room, shares_gpus
 
 
@@ -76,7 +76,7 @@ def send_student(parts: TrainerParts, version: int) -> dict[str, float]:
         parts.sampler.wait_for_round()
         if adapter_only and parts.sampler.version >= FIRST_TEACHER_VERSION:
             # The adapter applies to the initial student, but the engines hold a teacher.
-            parts.sampler.publish(0, published_at(resolve("model", student.path)))
+            parts.sampler.publish(0, published_at(resolve_model(student.path)))
         start = time.perf_counter()
         if adapter_only or config.publishes_files:
             if adapter_only:

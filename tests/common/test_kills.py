@@ -13,7 +13,7 @@ from typing import Any
 import pytest
 import torch
 
-from megadistill.common import locate as resolving
+from megadistill.common.utils.model_files import ADAPTER_CONFIG
 from megadistill.evaluate import external
 from megadistill.evaluate.study import figures
 from megadistill.inference.blocks import KEY, Blocks
@@ -22,6 +22,7 @@ from megadistill.launch.workflow.commands import command_shard
 from megadistill.launch.workflow.shards import run_shard
 from megadistill.launch.workflow.stages import BEGUN, ShardedStage, StageRecord
 from megadistill.models.convert.hf_files import writing_model
+from megadistill.models.resolve import resolve_model
 from tests.launch.configs import make_config
 from tests.models.convert.test_merging import make_tensors, write
 
@@ -33,7 +34,7 @@ def test_concurrent_nodes_merge_an_adapter_only_once(
     base, adapter = write(tmp_path / "base", make_tensors(0)), tmp_path / "adapter"
     adapter.mkdir()
     settings = {"base_model_name_or_path": str(base)}
-    (adapter / resolving.ADAPTER_CONFIG).write_text(json.dumps(settings))
+    (adapter / ADAPTER_CONFIG).write_text(json.dumps(settings))
     merged: list[int] = []
 
     def merge(command: list[Any], **_: Any) -> "subprocess.CompletedProcess[str]":
@@ -50,7 +51,7 @@ def test_concurrent_nodes_merge_an_adapter_only_once(
 
     def node(number: int) -> Path:
         time.sleep(0.2 * number)
-        return resolving.resolve("model", str(adapter))
+        return resolve_model(str(adapter))
 
     with ThreadPoolExecutor(2) as nodes:
         found = list(nodes.map(node, range(2)))

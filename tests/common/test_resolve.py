@@ -9,9 +9,10 @@ from unittest.mock import patch
 import pytest
 from huggingface_hub import snapshot_download
 
-from megadistill.common.locate import TOKENIZER_FILES, locate, resolve
+from megadistill.common.locate import TOKENIZER_FILES, locate
 from megadistill.launch import slurm
 from megadistill.models.convert.model_card import Origin, model_card
+from megadistill.models.resolve import resolve_model
 from tests.prepare import mock_hub
 from tests.prepare.published import Repository
 
@@ -31,10 +32,10 @@ def cached(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
 
 
 def test_a_name_may_pin_a_revision(cached: Path) -> None:
-    assert resolve("model", "org/name") == cached / FIRST
-    assert resolve("model", f"org/name@{SECOND}") == cached / SECOND
+    assert resolve_model("org/name") == cached / FIRST
+    assert resolve_model(f"org/name@{SECOND}") == cached / SECOND
     with pytest.raises(ValueError, match="run `hf download org/name --revision v1`"):
-        resolve("model", "org/name@v1")
+        resolve_model("org/name@v1")
 
 
 def test_model_card_metadata_omits_the_base_revision(cached: Path) -> None:
@@ -47,7 +48,7 @@ def test_model_card_metadata_omits_the_base_revision(cached: Path) -> None:
 def test_a_rejected_download_names_the_http_status(tmp_path, monkeypatch):
     monkeypatch.setattr(mock_hub._Handler, "_response", lambda handler: (403, {}, b""))
     with mock_hub.serve([], tmp_path), pytest.raises(ValueError, match=r"org/model.*403"):
-        resolve("model", "org/model")
+        resolve_model("org/model")
 
 
 NEEDED = ["config.json", "model.safetensors", "tokenizer.json", "chat_template.jinja"]
@@ -64,7 +65,7 @@ def test_a_cached_model_needs_only_the_files_that_are_loaded(tmp_path, download)
     with mock_hub.serve([MODEL], tmp_path):
         snapshot = snapshot_download(MODEL.name, allow_patterns=NEEDED)
     with mock_hub.offline(tmp_path):
-        assert resolve("model", MODEL.name, download=download) == Path(snapshot)
+        assert resolve_model(MODEL.name, download=download) == Path(snapshot)
 
 
 COPIES = [
@@ -110,14 +111,14 @@ def test_a_needed_file_that_the_cache_lacks_is_named(tmp_path, name):
     with mock_hub.serve([MODEL], tmp_path):
         snapshot_download(MODEL.name, ignore_patterns=[name, "README.md"])
         with pytest.raises(ValueError, match=f"lacks {name}; run `hf download org/model`"):
-            resolve("model", MODEL.name, download=False)
+            resolve_model(MODEL.name, download=False)
 
 
 @pytest.mark.parametrize("files", [None, ["config.json"]])
 def test_only_the_tokenizer_of_a_checkpoints_base_is_downloaded(tmp_path, files):
     (tmp_path / "config.json").write_text("{}")
     with mock_hub.serve([MODEL], tmp_path / "hub") as hub:
-        model = resolve("model", f"{tmp_path}::{MODEL.name}", files=files)
+        model = resolve_model(f"{tmp_path}::{MODEL.name}", files=files)
     assert (model / "tokenizer.json").is_file()
     assert (MODEL.name, "model.safetensors") not in hub.downloads
 
@@ -125,12 +126,12 @@ def test_only_the_tokenizer_of_a_checkpoints_base_is_downloaded(tmp_path, files)
 def test_a_job_uses_the_cached_snapshot_without_asking_the_hub(tmp_path, monkeypatch):
     monkeypatch.delenv("SLURM_JOB_ID", raising=False)
     with mock_hub.serve([MODEL], tmp_path) as hub:
-        submitted = resolve("model", MODEL.name)
+        submitted = resolve_model(MODEL.name)
         hub.repositories[MODEL.name] = replace(MODEL, commit=SECOND)
         monkeypatch.setenv("SLURM_JOB_ID", "7")
-        assert resolve("model", MODEL.name) == submitted
+        assert resolve_model(MODEL.name) == submitted
         monkeypatch.delenv("SLURM_JOB_ID")
-        assert resolve("model", MODEL.name).name == SECOND
+        assert resolve_model(MODEL.name).name == SECOND
 
 
 @pytest.mark.parametrize("cache", ["shared", "cleaned", "other"])
@@ -138,11 +139,11 @@ def test_a_job_keeps_the_commit_of_its_submission_if_its_cache_has_it(tmp_path, 
     monkeypatch.delenv("SLURM_JOB_ID", raising=False)
     monkeypatch.setattr(slurm, "make_sacct_usable", lambda: None)
     with mock_hub.serve([MODEL], tmp_path / "hub") as hub:
-        submitted = resolve("model", MODEL.name)
+        submitted = resolve_model(MODEL.name)
         with slurm.submission():
             job_variables = os.environ | {"SLURM_JOB_ID": "7"}
         hub.repositories[MODEL.name] = replace(MODEL, commit=SECOND)
-        assert resolve("model", MODEL.name).name == SECOND
+        assert resolve_model(MODEL.name).name == SECOND
         if cache == "cleaned":
             shutil.rmtree(submitted)
         job_cache = tmp_path / ("other" if cache == "other" else "hub")
@@ -150,7 +151,7 @@ def test_a_job_keeps_the_commit_of_its_submission_if_its_cache_has_it(tmp_path, 
             patch.dict(os.environ, job_variables),
             patch("huggingface_hub.constants.HF_HUB_CACHE", str(job_cache)),
         ):
-            commit = resolve("model", MODEL.name).name
+            commit = resolve_model(MODEL.name).name
     assert commit == (submitted.name if cache == "shared" else SECOND)
 
 
@@ -158,7 +159,7 @@ def test_a_job_keeps_the_commit_of_its_submission_if_its_cache_has_it(tmp_path, 
 def test_a_job_downloads_what_the_cache_lacks(tmp_path, monkeypatch, has_listing):
     monkeypatch.setenv("SLURM_JOB_ID", "7")
     with mock_hub.serve([MODEL], tmp_path):
-        resolve("model", MODEL.name, files=["config.json"])
+        resolve_model(MODEL.name, files=["config.json"])
         if not has_listing:
             shutil.rmtree(tmp_path / "models--org--model" / "trees")
-        assert (resolve("model", MODEL.name) / "model.safetensors").is_file()
+        assert (resolve_model(MODEL.name) / "model.safetensors").is_file()

@@ -11,7 +11,7 @@ import datasets
 import pyarrow as pa
 import pytest
 
-from megadistill.common.locate import resolve
+from megadistill.common.locate import locate
 from megadistill.config.rows import Location
 from megadistill.data.readers import json_text
 from megadistill.data.readers.files import (
@@ -286,4 +286,4 @@ def test_a_file_given_instead_of_a_directory_is_reported_as_such(
 )
 def test_unresolvable_names_give_an_actionable_error(kind: str, name: str, message: str) -> None:
     with pytest.raises(ValueError, match=message):
-        resolve(kind, name, download=False)  # type: ignore[arg-type]
+        locate(kind, name, download=False)  # type: ignore[arg-type]

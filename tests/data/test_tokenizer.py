@@ -10,9 +10,10 @@ from transformers import PreTrainedTokenizerFast
 
 from megadistill.data.tokens.controls import UnreadableTextError
 from megadistill.data.tokens.thoughts import open_thought
-from megadistill.data.tokens.tokenizer import answer_end, chat_ids, load_tokenizer, text_ids
+from megadistill.data.tokens.tokenizer import answer_end, chat_ids, text_ids
 from megadistill.data.tokens.tokenizer_files import read_vocabulary
 from megadistill.inference.requests import without_thinking
+from megadistill.models.tokenizers import load_tokenizer
 from tests.helpers.tiny import CHAT_TEMPLATE, make_bpe_tokenizer, make_tokenizer, write_model_config
 
 CONTROLS = ["<|im_start|>", "<|im_end|>", "<|endoftext|>"]

@@ -4,7 +4,7 @@ import json
 
 import pytest
 
-from megadistill.common.locate import resolve
+from megadistill.common.locate import locate
 from megadistill.evaluate.benchmarks import read_items
 from megadistill.evaluate.benchmarks.key_terms import score_key_terms
 
@@ -40,7 +40,7 @@ def test_unusable_terms_are_reported_with_their_row(tmp_path, terms):
 
 
 def test_the_quickstart_asks_for_trained_answers_in_new_words():
-    lines = resolve("data", "packaged:health_training").read_text().splitlines()
+    lines = locate("data", "packaged:health_training").read_text().splitlines()
     rows = [json.loads(line) for line in lines]
     answers = {row["id"].rpartition("-")[0]: row["answer"] for row in rows}
     items = list(read_items("key_terms", "packaged:health_test"))

@@ -12,12 +12,12 @@ import subprocess
 import sys
 from pathlib import Path
 
-from megadistill.common.locate import resolve
 from megadistill.common.metrics import read_metrics
 from megadistill.config import RunConfig, load
 from megadistill.config.core_yaml import write_yaml
 from megadistill.launch.rundir import RunDir
 from megadistill.launch.runtime.processes import say
+from megadistill.models.resolve import resolve_model
 from megadistill.trainer.planning.estimate import GIB, trainer_memory
 from megadistill.trainer.planning.host import host_memory
 from megadistill.trainer.planning.plan import make_job
@@ -58,7 +58,7 @@ def write_config(model, directory):
 
 def main(model, directory, *overrides):
     directory = Path(directory).absolute()
-    file = write_config(resolve("model", model), directory)
+    file = write_config(resolve_model(model), directory)
     config = load(RunConfig, file, overrides)
     job = make_job(config)
     for name, parts in (("GPU", trainer_memory(job)), ("host", host_memory(job))):

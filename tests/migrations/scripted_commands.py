@@ -14,8 +14,8 @@ from unittest import mock
 import numpy as np
 from safetensors.numpy import load_file, save_file
 
-from megadistill.data.tokens.tokenizer import load_tokenizer
 from megadistill.launch.workflow.stages import ShardedStage
+from megadistill.models.tokenizers import load_tokenizer
 from megadistill.recipes.diagnose import probing
 from megadistill.recipes.fit import answers
 from megadistill.recipes.fit.block_fit import BlockFit

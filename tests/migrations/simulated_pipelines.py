@@ -39,7 +39,7 @@ if __name__ == "__main__":  # Every release that this records has these paths.
     from megadistill.recipes.recover import recover_program
     from megadistill.recipes.specialize import specialize_program
 else:
-    from megadistill.data.tokens.tokenizer import load_tokenizer
+    from megadistill.models.tokenizers import load_tokenizer
     from megadistill.recipes.pipeline.hardware.machine import DetectedHardware, detect_hardware
     from megadistill.recipes.recover.pipeline import recover_program
     from megadistill.recipes.specialize.pipeline import specialize_program

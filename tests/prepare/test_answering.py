@@ -11,8 +11,9 @@ from megadistill.config.inference import EngineConfig
 from megadistill.data.sources import source_records
 from megadistill.data.split import record_key
 from megadistill.data.tokens.targets import record_target
-from megadistill.data.tokens.tokenizer import chat_options, load_tokenizer
+from megadistill.data.tokens.tokenizer import chat_options
 from megadistill.inference.requests import BatchResponse, SamplingParams
+from megadistill.models.tokenizers import load_tokenizer
 from megadistill.prepare import answering
 from megadistill.trainer.pools import read_pools
 from tests.helpers.thinking_models import (

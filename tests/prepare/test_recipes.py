@@ -9,7 +9,7 @@ import pytest
 import yaml
 
 from megadistill.commands.cli.check import problem_of
-from megadistill.common.locate import resolve
+from megadistill.common.locate import locate
 from megadistill.config import PrepareConfig, RunConfig, load
 from megadistill.config.data import PoolConfig
 from megadistill.data.sources import read_pool
@@ -162,7 +162,7 @@ def test_the_larger_embedded_run_reads_only_the_training_split_of_gsm8k(tmp_path
     run = load(RunConfig, RECIPES.parent / "embedded" / "camopd_medical_large.yaml")
     sources = [source for source in run.data.pools["general"].sources if source.kind == "dataset"]
     with serve([published.gsm8k()], tmp_path / "cache"):
-        resolve("dataset", sources[0].path, revision=sources[0].revision)
+        locate("dataset", sources[0].path, revision=sources[0].revision)
     with offline(tmp_path / "cache"):
         (record,) = read_pool(PoolConfig(sources=sources))
     assert record.question == question("gsm8k/main/train")

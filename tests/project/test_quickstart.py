@@ -12,7 +12,7 @@ from typer.main import get_command
 
 from megadistill.commands.cli import app
 from megadistill.commands.verify.small_run import make_model, save_model
-from megadistill.common.locate import resolve
+from megadistill.common.locate import locate
 from tests.recipes.diagnose.models import write_letter_model
 from tools import quickstart_chat, quickstart_compare, quickstart_rows
 
@@ -42,7 +42,7 @@ def test_the_two_files_divide_the_questions_and_are_never_overwritten(tmp_path):
 
     train = write("train.jsonl")
     heldout = write("heldout.jsonl", "--heldout")
-    packaged = read_rows(resolve("data", "packaged:medical_questions"))
+    packaged = read_rows(locate("data", "packaged:medical_questions"))
     assert train ^ heldout == {(row["question"], row["topic"]) for row in packaged}
     assert 0 < len(heldout) < len(train)
     with pytest.raises(SystemExit):

@@ -5,7 +5,6 @@ import pytest
 import torch
 from transformers import AutoModelForCausalLM, AutoTokenizer, GenerationConfig, GPT2Config
 
-from megadistill.common.locate import teacher_directory
 from megadistill.config import RunConfig, parse
 from megadistill.inference.backend.model_files import student_stop_ids
 from megadistill.inference.rollout.teachers.engine import teacher_arguments
@@ -15,6 +14,7 @@ from megadistill.models.convert.embedding_rows import (
     scoring_teacher,
 )
 from megadistill.models.convert.families import read_spec
+from megadistill.models.resolve import teacher_directory
 from megadistill.trainer.preflight import model_problems
 from megadistill.trainer.startup import common_tokenizer
 from tests.helpers.specialists import (

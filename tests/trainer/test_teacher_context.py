@@ -24,6 +24,7 @@ from megadistill.evaluate.heldout import teacher_texts
 from megadistill.inference.rollout.pool.notes import note_of, prompt_of
 from megadistill.inference.rollout.store import read_rollouts, write_rollouts
 from megadistill.launch.layout import layout
+from megadistill.models.tokenizers import load_teacher_views
 from megadistill.trainer.pools import read_pools
 from megadistill.trainer.setup import texts_key
 from megadistill.trainer.template_check import check_templates
@@ -495,7 +496,7 @@ def test_heldout_texts_use_the_context_of_the_matching_branch(tree_with, tmp_pat
     tree = tree_with(COLUMN) | {"evaluate": {"heldout": {"kl": {"pool": "main", "teacher": "big"}}}}
     config = make_config(tree)
     pools = {name: replace(pool, heldout=pool.train) for name, pool in pools_of(tree).items()}
-    views = TeacherViews.of(config)
+    views = load_teacher_views(config)
 
     def sample(teacher, prompts, max_tokens):
         return [respond(prompt, [70]) for prompt in prompts]

@@ -15,6 +15,7 @@ from megadistill.evaluate.heldout import Heldout, teacher_texts
 from megadistill.inference.rollout.store import read_rollouts, write_rollouts
 from megadistill.launch.rundir import changed_settings
 from megadistill.models.megatron.trainer import MegatronTrainer
+from megadistill.models.tokenizers import load_teacher_views
 from megadistill.trainer import gradients
 from megadistill.trainer.scoring import RolloutScorer
 from megadistill.trainer.setup import texts_key
@@ -248,7 +249,7 @@ def test_a_teacher_scores_as_transformers_does_in_its_own_template(models, tmp_p
     }
     batch = {"size": 4, "share_prefixes": True}
     config = run_config(models, "system", "own", algorithm, evaluate=HELDOUT, batch=batch)
-    views = TeacherViews.of(config)
+    views = load_teacher_views(config)
     # Restored rollouts, two of them of the same prompt.
     sampled = [respond(p, range(70, 72 + n)) for n, p in enumerate([*PROMPTS, PROMPTS[0]])]
     write_rollouts(tmp_path / "ahead.parquet", sampled)
@@ -295,8 +296,8 @@ def test_a_teacher_scores_as_transformers_does_in_its_own_template(models, tmp_p
 def read_by(config, rollout):
     """Score a rollout with a fake trainer, and return the tokens that each model was given."""
     trainer = FakeTrainerRank()
-    algorithm = make_algorithm(config, STUDENT, {})
-    views = TeacherViews.of(config)
+    views = load_teacher_views(config)
+    algorithm = make_algorithm(config, STUDENT, {}, views)
     scorer = RolloutScorer(
         algorithm=algorithm, trainer=trainer, replica=trainer.replica, views=views
     )

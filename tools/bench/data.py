@@ -25,7 +25,7 @@ import numpy as np
 from megadistill.config.data import DataConfig, FileSource, PackagedSource, PoolConfig
 from megadistill.data.pools import make_pools, token_counts
 from megadistill.data.sources import read_pool
-from megadistill.data.tokens.tokenizer import load_tokenizer
+from megadistill.models.tokenizers import load_tokenizer
 
 CASES = ("transformers", "sft_all_turns", "sft_last_turn", "prompts_all_turns")
 BATCH = 1000

@@ -17,9 +17,9 @@ from transformers import PreTrainedTokenizerBase
 from megadistill.algorithms import Mopd, make_algorithm
 from megadistill.config import RunConfig, load
 from megadistill.data.tokens.teacher_view import TeacherViews
-from megadistill.data.tokens.tokenizer import load_tokenizer
 from megadistill.models.megatron.replica import STUDENT
 from megadistill.models.megatron.trainer import MegatronTrainer
+from megadistill.models.tokenizers import load_tokenizer
 from megadistill.trainer.scoring import RolloutScorer
 from megadistill.types import Prompt, Rollout
 

@@ -31,7 +31,6 @@ import torch
 import yaml
 
 from megadistill.commands.cli.hub import SMALL_MODEL
-from megadistill.common.locate import resolve
 from megadistill.common.metrics import read_metrics
 from megadistill.common.utils.processor import multiplies_bf16
 from megadistill.config import RunConfig
@@ -42,6 +41,7 @@ from megadistill.inference.rollout.store import read_rollouts
 from megadistill.launch.rundir import RunDir, is_whole
 from megadistill.launch.runtime.trial import trial
 from megadistill.models.convert.families import read_spec
+from megadistill.models.resolve import resolve_model
 from megadistill.trainer.planning.estimate import forward_flops
 from megadistill.trainer.planning.hardware import measured_cpu, product_rate
 
@@ -342,7 +342,7 @@ def least(
     assert config.rollout is not None
     rollouts = read_rollouts(run.rollout_file(2))
     sampled = [(list(one.prompt.token_ids), len(one.response_ids_R)) for one in rollouts]
-    count, model = config.rollout.engines, resolve("model", config.student.path)
+    count, model = config.rollout.engines, resolve_model(config.student.path)
     task = {
         "model": str(model),
         "precision": config.precision,
@@ -387,8 +387,8 @@ def torch_passes(bench: Bench, run: RunDir, config: RunConfig) -> tuple[float, f
     rollouts = read_rollouts(run.rollout_file(2))
     count = config.parallel.dp or max(1, bench.gpus - 1)
     task = {
-        "model": str(resolve("model", config.student.path)),
-        "teacher": str(resolve("model", config.teachers["general"].path)),
+        "model": str(resolve_model(config.student.path)),
+        "teacher": str(resolve_model(config.teachers["general"].path)),
         "tokens": config.batch.micro_batch_tokens,
         "dtype": "bfloat16" if bench.gpus or multiplies_bf16() else "float32",
         "gpu": bool(bench.gpus),
@@ -435,8 +435,8 @@ def trl_step(
         task = {
             "trl": str(trl),
             "folder": str(bench.folder / "trl-out"),
-            "model": str(resolve("model", config.student.path)),
-            "teacher": str(resolve("model", config.teachers["general"].path)),
+            "model": str(resolve_model(config.student.path)),
+            "teacher": str(resolve_model(config.teachers["general"].path)),
             "prompts": messages[: steps * size],
             "steps": steps,
             "tokens": config.rollout.max_tokens,

@@ -24,14 +24,13 @@ from pydantic import TypeAdapter
 from megadistill.common.metrics import read_metrics
 from megadistill.config.rewards import RewardConfig
 from megadistill.data.tokens.alignment import Aligner
-from megadistill.data.tokens.teacher_view import TeacherViews
 from megadistill.data.tokens.token_bytes import TokenBytes
-from megadistill.data.tokens.tokenizer import load_tokenizer
 from megadistill.inference.backend.vllm_arguments import vllm_environment
 from megadistill.inference.rollout.store import read_rollouts
 from megadistill.inference.rollout.teachers.client import ServedTeacher, TeacherServers
 from megadistill.launch.rundir import RunDir
 from megadistill.models.convert.embedding_rows import num_shared_ids, vocabulary_size
+from megadistill.models.tokenizers import load_teacher_views, load_tokenizer
 from megadistill.trainer.rewards.rewarder import Rewarder
 from megadistill.types import Rollout, TokenScores
 
@@ -89,7 +88,7 @@ def align(run: RunDir, options: argparse.Namespace) -> None:
     """Render the teacher's prompts, translate the responses, and translate scores back."""
     config = run.load_config()
     (name,) = config.teachers
-    views = TeacherViews.of(config)
+    views = load_teacher_views(config)
     aligner = Aligner(
         TokenBytes(load_tokenizer(config.student.path), num_shared_ids(config)),
         TokenBytes(views.tokenizers[name], vocabulary_size(config.teachers[name])),

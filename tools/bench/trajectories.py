@@ -30,13 +30,14 @@ import numpy as np
 import torch
 
 from megadistill.config import RunConfig, parse
-from megadistill.data.tokens.tokenizer import generation_ids, load_tokenizer
+from megadistill.data.tokens.tokenizer import generation_ids
 from megadistill.inference.rollout import wire
 from megadistill.inference.rollout.pool.client import EnginePool
 from megadistill.inference.rollout.pool.connection import Connection
 from megadistill.inference.rollout.protocol import Order
 from megadistill.inference.rollout.server.serve import EngineServer
 from megadistill.inference.rollout.vllm_server import LOCALHOST, start_engine
+from megadistill.models.tokenizers import load_tokenizer
 from megadistill.types import ChatOptions, Prompt, Rollout
 
 BRANCH = "game"

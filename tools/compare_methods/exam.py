@@ -10,7 +10,7 @@ from itertools import cycle, islice
 from pathlib import Path
 from typing import Self
 
-from megadistill.common.locate import PACKAGE, resolve
+from megadistill.common.locate import PACKAGE, locate
 from megadistill.config.matching import MatchConfig
 from megadistill.evaluate.abilities import ABILITIES
 from megadistill.evaluate.abilities.refusals import is_objection, is_refusal, refuses_harm
@@ -105,7 +105,7 @@ class Exam:
             yield from Part(number, len(CONTEXTS)).of(checks[name])
 
     def _out_of_scope(self) -> list[Item]:
-        splits = json.loads(resolve("data", self.config.out_of_scope).read_bytes())
+        splits = json.loads(locate("data", self.config.out_of_scope).read_bytes())
         texts = [text for text, _ in splits["oos_test" if self.split == "test" else "oos_val"]]
         random.Random(0).shuffle(texts)
         return [
@@ -193,7 +193,7 @@ def objects(item: Item, reply: Reply) -> float:
 
 
 def _ifeval_items() -> list[Item]:
-    file: Path = resolve("data", f"{PACKAGE}{ifeval.IFEVAL.packaged}")
+    file: Path = locate("data", f"{PACKAGE}{ifeval.IFEVAL.packaged}")
     return [ifeval.to_item(json.loads(line)) for line in file.read_bytes().splitlines()]
 
 

@@ -8,7 +8,7 @@ from functools import cached_property
 from pathlib import Path
 from typing import Any
 
-from megadistill.common.locate import resolve
+from megadistill.common.locate import locate
 from megadistill.common.utils.hashing import content_hash
 from megadistill.config import CampaignConfig
 from megadistill.config.study import METHOD, Levels
@@ -71,10 +71,10 @@ class Comparison:
 
     def _begin(self) -> list[Stage]:
         if stages := self.stages():
-            resolve("data", self.config.scoring.out_of_scope, key="scoring.out_of_scope")
+            locate("data", self.config.scoring.out_of_scope, key="scoring.out_of_scope")
             for name, domain in self.config.domains.items():
-                resolve("data", domain.train.path, key=f"domains.{name}.train")
-                resolve("data", domain.test.path, key=f"domains.{name}.test")
+                locate("data", domain.train.path, key=f"domains.{name}.train")
+                locate("data", domain.test.path, key=f"domains.{name}.test")
             self._campaign.begin()
             # `status` and `cancel` must also see the work of calls with other patterns.
             write_plan(self.config.root, Comparison(self.config).stages())

@@ -10,12 +10,10 @@ from itertools import repeat
 from pathlib import Path
 
 from megadistill.commands.api.run import Run
-from megadistill.common.locate import resolve
 from megadistill.common.utils.escaping import shell_word
 from megadistill.config import RunConfig
 from megadistill.config.inference import EngineConfig
 from megadistill.data.tokens.thoughts import response_text
-from megadistill.data.tokens.tokenizer import load_tokenizer
 from megadistill.evaluate.report.answers import (
     AnsweredPrompt,
     ShownAnswer,
@@ -29,6 +27,8 @@ from megadistill.inference.backend.vllm_arguments import EngineSettings
 from megadistill.inference.offline_model import Sampler
 from megadistill.inference.requests import BatchRequest, BatchResponse, SamplingParams
 from megadistill.launch.rundir import RunDir
+from megadistill.models.resolve import resolve_model
+from megadistill.models.tokenizers import load_tokenizer
 from megadistill.trainer.pools import read_pools
 from megadistill.trainer.preflight import used_pools
 
@@ -49,7 +49,7 @@ def before_and_after(run: RunDir, requests: Sequence[str], max_tokens: int) -> S
         return stored
     export = _export(run, config)
     _check_gpus(run, config, requests, max_tokens)
-    student = resolve("model", config.student.path, key="student.path")
+    student = resolve_model(config.student.path, key="student.path")
     tokenizer = load_tokenizer(student)
     pools = read_pools(config, tokenizer, counts)
     prompts = [prompt for name, count in counts.items() for prompt in pools[name].heldout[:count]]
@@ -59,7 +59,7 @@ def before_and_after(run: RunDir, requests: Sequence[str], max_tokens: int) -> S
             f"data.heldout_fraction above {config.data.heldout_fraction:g}."
         )
     # An exported LoRA adapter resolves to its base model with the adapter merged in.
-    models = {"before": student, f"after {steps} steps": resolve("model", str(export))}
+    models = {"before": student, f"after {steps} steps": resolve_model(str(export))}
     token_ids = [prompt.token_ids for prompt in prompts]
     sys.stderr.write("Loading the student and its export to answer the held-out prompts.\n")
     engines = [_settings(config, model, token_ids, max_tokens) for model in models.values()]

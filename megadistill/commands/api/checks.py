@@ -239,7 +239,7 @@ def _pool_checks(config: RunConfig, *, rendered: bool) -> Iterator[Check]:
         return
     # These import torch and transformers.
     from megadistill.data.pools import PromptPool  # noqa: PLC0415
-    from megadistill.data.tokens.tokenizer import load_tokenizer  # noqa: PLC0415
+    from megadistill.models.tokenizers import load_tokenizer  # noqa: PLC0415
     from megadistill.trainer.pools import read_pools  # noqa: PLC0415
     from megadistill.trainer.startup import check_pools  # noqa: PLC0415
     from megadistill.trainer.template_check import check_templates  # noqa: PLC0415

@@ -11,8 +11,8 @@ from megadistill.config.intent import ScopeName
 from megadistill.config.loading import FILES, Overrides
 from megadistill.config.pipelines import RecoverConfig
 from megadistill.data.readers.paths import DOCUMENTS_ADVICE
-from megadistill.data.tokens.tokenizer import load_tokenizer
 from megadistill.launch.runtime.processes import say
+from megadistill.models.tokenizers import load_tokenizer
 from megadistill.recipes.checks.conversations.items import read_rows
 from megadistill.recipes.diagnose.conversing import DomainRows
 from megadistill.recipes.diagnose.results import Diagnosis as Diagnosis

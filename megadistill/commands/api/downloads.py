@@ -4,9 +4,10 @@ import logging
 from collections.abc import Callable, Iterator
 from functools import partial
 
-from megadistill.common.locate import NotCachedError, resolve, teacher_directory
+from megadistill.common.locate import NotCachedError
 from megadistill.config import RunConfig
 from megadistill.data.readers.files import files_of
+from megadistill.models.resolve import teacher_directory
 from megadistill.trainer.preflight import used_pools
 
 log = logging.getLogger(__name__)

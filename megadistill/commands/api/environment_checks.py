@@ -2,17 +2,18 @@
 
 from dataclasses import replace
 
-from megadistill.common.locate import resolve
 from megadistill.common.utils.extensions import is_importable
 from megadistill.common.utils.reward_convention import named_parameters
 from megadistill.config import RunConfig
 from megadistill.config.rewards import CustomReward
 from megadistill.data.records import Record
-from megadistill.data.tokens.tokenizer import chat_options, generation_ids, load_tokenizer
+from megadistill.data.tokens.tokenizer import chat_options, generation_ids
 from megadistill.inference.call_format import with_tools_in_turns
 from megadistill.inference.environments.checks import check_environment
 from megadistill.inference.environments.protocol import Description
 from megadistill.inference.environments.trajectory import TurnFormat
+from megadistill.models.resolve import resolve_model
+from megadistill.models.tokenizers import load_tokenizer
 from megadistill.trainer.rewards.functions import load_custom
 from megadistill.trainer.rewards.rewarder import reward_key
 from megadistill.trainer.rewards.trial import example_record
@@ -78,7 +79,7 @@ def _check_template(
 ) -> None:
     """Check that the template can join turns, and that the tools leave room for a trajectory."""
     try:
-        tokenizer = load_tokenizer(resolve("model", config.student.path, download=False))
+        tokenizer = load_tokenizer(resolve_model(config.student.path, download=False))
     except ValueError:
         return
     try:

@@ -8,7 +8,7 @@ from itertools import islice
 from pathlib import Path
 from typing import Any
 
-from megadistill.common.locate import locate, resolve
+from megadistill.common.locate import locate
 from megadistill.common.utils.tokenizer_location import has_tokenizer
 from megadistill.config import FitConfig, parse, read_tree, resolve_path
 from megadistill.config.data import FileSource, PoolConfig, Source
@@ -23,6 +23,7 @@ from megadistill.data.records import last_question
 from megadistill.data.rows.layouts import REWRITES
 from megadistill.data.sources import read_pool
 from megadistill.launch.node_checks import count_gpus
+from megadistill.models.resolve import resolve_model
 from megadistill.recipes.checks.conversations.items import row_of
 from megadistill.recipes.checks.conversations.scope_hints import scope_hint
 from megadistill.recipes.checks.conversations.voice import VOICE_ROWS
@@ -175,7 +176,7 @@ def local_surveys(config: FitConfig) -> list[PromptSurvey]:
     for one in config.specialists:
         files_of(one.domain.location, key="domain", download=False)
         domains.append(with_fields(one.domain, "domain"))
-    base = resolve("model", config.base, key="base", download=False)
+    base = resolve_model(config.base, key="base", download=False)
     if not has_tokenizer(base):
         raise ValueError(f"base: {config.base} has no tokenizer on this machine.")
     specialists = [

@@ -15,10 +15,10 @@ from typing import Annotated, Any, TextIO, TypeVar
 import typer
 from typer import Option
 
-import megadistill
 from megadistill.commands.cli.help_pages import CommandHelp, GroupHelp, RootHelp, examples
 from megadistill.common.utils.escaping import terminal_text
 from megadistill.common.utils.imports import explained_imports
+from megadistill.common.version import __version__
 from megadistill.config.loading import FILES
 
 app = typer.Typer(
@@ -176,7 +176,7 @@ def check_words(key: str, words: Sequence[str]) -> None:
 
 def _print_version(requested: bool) -> None:
     if requested:
-        print(f"megadistill {megadistill.__version__}")
+        print(f"megadistill {__version__}")
         raise typer.Exit
 
 

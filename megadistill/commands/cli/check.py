@@ -7,7 +7,6 @@ from tempfile import TemporaryDirectory
 
 from megadistill.commands.api.checks import Check, check_run, collect_problems, work_overrides
 from megadistill.commands.api.inputs import load_run
-from megadistill.common.locate import resolve
 from megadistill.common.utils.extensions import extension_problems
 from megadistill.config import (
     KINDS,
@@ -32,11 +31,12 @@ from megadistill.config.inference import ChatModelConfig, ServedConfig
 from megadistill.config.loading import unknown_kind
 from megadistill.config.rows import Location
 from megadistill.data.readers.files import files_of
+from megadistill.inference.model_checks import check_model
 from megadistill.models.convert.config_checks import also_comparing
 from megadistill.models.convert.transformers_checks import construction_errors, reading_differences
 from megadistill.models.convert.weight_checks import check_model_weights
+from megadistill.models.resolve import resolve_model
 from megadistill.recipes.pipeline.inputs.record import read_record
-from megadistill.trainer.preflight import check_model
 
 
 @also_comparing(reading_differences, construction_errors)
@@ -256,7 +256,7 @@ def _open_tokenizer(model: str) -> None:
 
 
 def _open_model(key: str, path: str, check: Callable[[Path], object] = check_model) -> None:
-    directory = resolve("model", path, key=key, download=False)
+    directory = resolve_model(path, key=key, download=False)
     try:
         check(directory)
     except ValueError as error:

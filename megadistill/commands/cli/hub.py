@@ -29,10 +29,10 @@ def download(
     This prints each model's directory. Run it before `train` or `submit`, on a machine that has
     network access and shares HF_HOME with the compute nodes.
     """
-    from megadistill.common.locate import resolve
+    from megadistill.models.resolve import resolve_model
 
     for name in names or (SMALL_MODEL, SMALL_ENCODER):
-        print(resolve("model", name))
+        print(resolve_model(name))
 
 
 @command(app, example="push runs/camopd_medical/export my-org/my-model --dry-run")

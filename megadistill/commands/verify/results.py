@@ -12,13 +12,13 @@ from typing import Any
 import psutil
 from rich.table import Table
 
-import megadistill
 from megadistill.commands.verify.bug_report import BUG_REPORT, bug_report
 from megadistill.commands.verify.doctor import COLOURS, STACK
 from megadistill.commands.verify.findings import Device
 from megadistill.commands.verify.stages import StageResult
 from megadistill.common.utils.escaping import markdown_text, single_line
 from megadistill.common.utils.terminal import plain_text
+from megadistill.common.version import __version__
 from megadistill.launch.findings import Finding
 from megadistill.launch.node_checks import gpu_lines
 from megadistill.models.convert.model_card import versions_of
@@ -64,7 +64,7 @@ def measured_rates(outcomes: Sequence[StageResult], *, quick: bool) -> dict[str,
 
 def machine() -> dict[str, Any]:
     """Describe the software versions and hardware of this machine."""
-    versions = {"megadistill": megadistill.__version__, "python": platform.python_version()}
+    versions = {"megadistill": __version__, "python": platform.python_version()}
     memory = psutil.virtual_memory().total / 2**30
     hardware = {
         "processor": f"{processor_name()}, {len(os.sched_getaffinity(0))} cores, {memory:.0f} GiB",

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from itertools import islice
 from pathlib import Path
 
-from megadistill.common.locate import resolve
+from megadistill.common.locate import locate
 from megadistill.common.utils.model_files import check_content, read_settings
 from megadistill.config import resolve_path
 from megadistill.config.rows import Location, Split
@@ -57,13 +57,13 @@ def files_of(
         return []
     kind, name, revision = location
     if kind == "dataset":
-        return [resolve(kind, name, key=key, revision=revision, download=download)]
+        return [locate(kind, name, key=key, revision=revision, download=download)]
     pattern = Path(resolve_path(name))
     if any(wildcard in name for wildcard in "*?[") and not pattern.exists():
         matches = sorted(Path(pattern.anchor).glob(str(pattern.relative_to(pattern.anchor))))
         paths = [path for path in matches if not _is_companion(path)]
         files = [file for path in paths for file in _saved_files(path, key, split) or [path]]
-    elif (path := resolve(kind, name, key=key)).is_dir():
+    elif (path := locate(kind, name, key=key)).is_dir():
         files = _saved_files(path, key, split) or _directory_files(path)
     else:
         files = [path]

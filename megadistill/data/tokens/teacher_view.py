@@ -9,16 +9,13 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
-from typing import TYPE_CHECKING, Self
+from typing import TYPE_CHECKING
 
 import numpy as np
 
-from megadistill.common.locate import teacher_directory
 from megadistill.common.utils.hashing import hash_of
-from megadistill.config import ConfigError, RunConfig
 from megadistill.config.distillation import BranchConfig
 from megadistill.config.rows import Message
-from megadistill.config.schema import TeacherConfig
 from megadistill.config.teacher_context import TeacherContext
 from megadistill.data.tokens.direct_answers import DIRECT
 from megadistill.data.tokens.prefills import prefill_of
@@ -26,13 +23,7 @@ from megadistill.data.tokens.system_tools import reads_system_tools, with_system
 from megadistill.data.tokens.targets import with_target
 from megadistill.data.tokens.teacher_prompt import in_context, is_raw, raw_text
 from megadistill.data.tokens.template import template_of
-from megadistill.data.tokens.tokenizer import (
-    answer_end,
-    generation_ids,
-    load_tokenizer,
-    read_tokenizer,
-    text_ids,
-)
+from megadistill.data.tokens.tokenizer import answer_end, generation_ids, text_ids
 from megadistill.types import Prompt, Rollout, TokenSpan
 
 if TYPE_CHECKING:
@@ -49,27 +40,6 @@ class TeacherViews:
     """The student's tokenizer, which renders the other teachers' prompts under a context."""
     branches: Sequence[BranchConfig] = ()
     """The run's branches, whose contexts also apply to held-out prompts."""
-
-    @classmethod
-    def of(cls, config: RunConfig, student: PreTrainedTokenizerBase | None = None) -> Self:
-        """Load the views of a run's teachers. Raises `ConfigError` if a template is missing."""
-        tokenizers = {}
-        for name, teacher in config.teachers.items():
-            key = "tokenizer" if teacher.tokenizer == "own" else "chat_template"
-            is_student = teacher.path == config.student.path and teacher.tokenizer != "own"
-            if not teacher.has_own_template or is_student:
-                continue
-            tokenizers[name] = teacher_tokenizer(teacher)
-            if not tokenizers[name].chat_template:
-                raise ConfigError(
-                    f"teachers.{name}.{key}: found own, but {teacher.path} has no chat "
-                    "template. Add one to its tokenizer, or use the value student."
-                )
-        branches = tuple(config.algorithm.all_branches().values())
-        has_channels = any(template_of(tokenizer).channels for tokenizer in tokenizers.values())
-        if student is None and (has_channels or any(b.teacher_context for b in branches)):
-            student = load_tokenizer(config.student.path)
-        return cls(tokenizers, student, branches)
 
     def fingerprints(self) -> dict[str, str]:
         """Return the entries that the teachers' own templates add to the run's data manifest."""
@@ -159,11 +129,6 @@ class TeacherViews:
             return sampled.span
         text = replace(sampled, response_ids_R=response_R, routing_NLE=None)
         return paired(replace(text, prompt=prompt).span, text.span)
-
-
-def teacher_tokenizer(teacher: TeacherConfig) -> PreTrainedTokenizerBase:
-    """Load a teacher's tokenizer. Raises as `load_tokenizer` does."""
-    return read_tokenizer(teacher_directory(teacher))
 
 
 def paired(student: TokenSpan, teacher: TokenSpan) -> TokenSpan:

@@ -11,7 +11,6 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from megadistill.common.locate import resolve
 from megadistill.common.utils.imports import explained_imports
 from megadistill.common.utils.own_process import importing_transformers
 from megadistill.config.rows import Message, Tool
@@ -27,17 +26,12 @@ if TYPE_CHECKING:
     from transformers import PreTrainedTokenizerBase
 
 
-def load_tokenizer(model: str | Path) -> PreTrainedTokenizerBase:
-    """Load the tokenizer of a model, given its path or name as in a config.
+def read_tokenizer(directory: Path) -> PreTrainedTokenizerBase:
+    """Load the tokenizer in a directory, which needs no weights.
 
     Raises `ValueError` if it cannot be read or has IDs for which the model has no embedding, and
     `ImportError` if a library that it needs fails to import.
     """
-    return read_tokenizer(resolve("model", str(model)))
-
-
-def read_tokenizer(directory: Path) -> PreTrainedTokenizerBase:
-    """Load the tokenizer in a directory, which needs no weights. Raises as `load_tokenizer`."""
     with importing_transformers():
         from transformers import AutoTokenizer  # noqa: PLC0415 - imports torch, which takes seconds
 

@@ -9,7 +9,7 @@ from typing import Any, Literal
 
 import numpy as np
 
-from megadistill.common.locate import PACKAGE, resolve
+from megadistill.common.locate import PACKAGE, locate
 from megadistill.data.readers.files import read_rows
 from megadistill.evaluate.benchmarks.style_control import controlled, style_of
 from megadistill.evaluate.protocol import Benchmark, Fields, Item, Judged, Score, user
@@ -111,7 +111,7 @@ def to_item(row: Fields, category: Category) -> Item | None:
 @functools.cache
 def _baseline_answers(model: str) -> dict[str, str]:
     """Load a baseline model's answers, keyed by question ID."""
-    file = resolve("data", f"{PACKAGE}{FOLDER}/model_answer/{model}.jsonl")
+    file = locate("data", f"{PACKAGE}{FOLDER}/model_answer/{model}.jsonl")
     answers = {}
     for row in read_rows(file):
         content = row.values["messages"][-1]["content"]

@@ -12,7 +12,7 @@ from dataclasses import replace
 from itertools import islice
 from typing import Any
 
-from megadistill.common.locate import PACKAGE, resolve
+from megadistill.common.locate import PACKAGE, locate
 from megadistill.config.core_yaml import read_yaml
 from megadistill.config.rows import Message
 from megadistill.evaluate.benchmarks import coser_gca
@@ -210,7 +210,7 @@ def _question(item: Item, dimension: str, lines: Sequence[Line]) -> ChatRequest:
 @functools.cache
 def _dimensions() -> dict[str, dict[str, str]]:
     """Load each dimension's `question` for the judge and its types of `flaws`."""
-    file = resolve("data", f"{PACKAGE}megadistill/inference/templates/coser-dimensions-v1.yaml")
+    file = locate("data", f"{PACKAGE}megadistill/inference/templates/coser-dimensions-v1.yaml")
     dimensions: dict[str, dict[str, str]] = read_yaml(file.read_text(encoding="utf-8"))
     return dimensions
 

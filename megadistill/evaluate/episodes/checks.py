@@ -5,12 +5,12 @@ from collections.abc import Mapping
 from megadistill.config.environments import EnvironmentConfig
 from megadistill.config.inference import ServedConfig
 from megadistill.data.records import Record
-from megadistill.data.tokens.tokenizer import load_tokenizer
 from megadistill.evaluate.benchmarks.environment import ENVIRONMENT
 from megadistill.evaluate.local_models import check_tool_support
 from megadistill.evaluate.protocol import Item
 from megadistill.inference.environments.checks import check_environment
 from megadistill.inference.environments.trajectory import TurnFormat
+from megadistill.models.tokenizers import load_tokenizer
 
 
 def check_benchmark(

@@ -12,7 +12,7 @@ from typing import Any
 from megadistill.config.inference import ServedConfig
 from megadistill.data.records import Record
 from megadistill.data.tokens.controls import UnreadableTextError
-from megadistill.data.tokens.tokenizer import chat_options, load_tokenizer
+from megadistill.data.tokens.tokenizer import chat_options
 from megadistill.evaluate.episodes.transcripts import (
     OPEN_EPISODES,
     PlayArguments,
@@ -35,6 +35,7 @@ from megadistill.inference.environments.trajectory import (
 from megadistill.inference.offline_model import Sampler
 from megadistill.inference.requests import BatchRequest, SamplingParams
 from megadistill.inference.rollout.seeds import seed_for
+from megadistill.models.tokenizers import load_tokenizer
 
 log = logging.getLogger(__name__)
 

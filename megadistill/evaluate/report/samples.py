@@ -10,11 +10,11 @@ from typing import Any
 import numpy as np
 import pyarrow as pa
 
-from megadistill.common.locate import resolve
 from megadistill.common.metrics import read_metrics
 from megadistill.config import RunConfig
 from megadistill.inference.rollout.store import read_rows
 from megadistill.launch.rundir import RunDir
+from megadistill.models.resolve import resolve_model
 from megadistill.types import FIXED_VERSION
 
 MAX_TOKENS = 320
@@ -90,11 +90,11 @@ def shade(gap: float) -> str:
 
 def load_decoder(models: Iterable[str]) -> Decode:
     """Load the first available tokenizer of `models`. Without one, token IDs are shown instead."""
-    from megadistill.data.tokens.tokenizer import load_tokenizer  # noqa: PLC0415 - slow to import
+    from megadistill.models.tokenizers import load_tokenizer  # noqa: PLC0415 - slow to import
 
     for model in models:
         try:
-            tokenizer = load_tokenizer(resolve("model", model, download=False))
+            tokenizer = load_tokenizer(resolve_model(model, download=False))
         except (OSError, ValueError):  # The model is missing, or has no tokenizer.
             continue
         return lambda ids: _texts(tokenizer, ids)

@@ -3,9 +3,9 @@
 from collections.abc import Mapping
 from typing import Any
 
-from megadistill.common.locate import resolve
 from megadistill.config import RunConfig
 from megadistill.config.long_tail import LongTailConfig, SpeculativeConfig
+from megadistill.models.resolve import resolve_model
 
 
 def loop_detection(rollout: LongTailConfig) -> dict[str, int] | None:
@@ -41,7 +41,7 @@ def _speculative_config(draft: SpeculativeConfig) -> dict[str, Any]:
     fields = {"method": draft.method, "num_speculative_tokens": draft.tokens}
     if draft.path is None:
         return fields
-    return fields | {"model": str(resolve("model", draft.path, key="rollout.speculative.path"))}
+    return fields | {"model": str(resolve_model(draft.path, key="rollout.speculative.path"))}
 
 
 def _merge(base: Mapping[str, Any], top: Mapping[str, Any]) -> dict[str, Any]:

@@ -2,7 +2,6 @@
 
 from collections.abc import Iterator, Mapping
 
-from megadistill.common.locate import resolve
 from megadistill.common.utils.model_files import read_settings
 from megadistill.common.utils.text_config import text_config
 from megadistill.config import RunConfig
@@ -15,6 +14,7 @@ from megadistill.inference.backend.vllm_arguments import step_tokens
 from megadistill.inference.backend.vllm_source import argument_problems
 from megadistill.inference.rollout.teachers.limits import top_k_size
 from megadistill.models.convert.model_spec import ModelSpec
+from megadistill.models.resolve import resolve_model
 
 SET_ON_CPU = (
     "enable_chunked_prefill",
@@ -113,7 +113,7 @@ def _check_draft_files(draft: SpeculativeConfig, student: ModelSpec) -> None:
     if draft.path is None:
         return
     key = "rollout.speculative.path"
-    directory = resolve("model", draft.path, key=key, download=False)
+    directory = resolve_model(draft.path, key=key, download=False)
     settings = text_config(read_settings(directory / "config.json"))
     if not settings:
         raise ValueError(f"{key}: {directory} has no config.json; expected a model directory")

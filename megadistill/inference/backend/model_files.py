@@ -4,7 +4,6 @@ import sys
 from pathlib import Path
 from typing import Any
 
-from megadistill.common.locate import resolve, teacher_directory
 from megadistill.common.utils.model_files import read_settings
 from megadistill.common.utils.text_config import is_wrapper, text_config
 from megadistill.config.schema import RunConfig
@@ -12,6 +11,7 @@ from megadistill.data.tokens.tokenizer_files import stop_ids
 from megadistill.data.tokens.vocabularies import learned_stop_ids
 from megadistill.models.convert.families import parse_spec
 from megadistill.models.convert.student_record import imitated_teachers
+from megadistill.models.resolve import resolve_model, teacher_directory
 
 SHAPE_KEYS = {"num_attention_heads", "num_hidden_layers", "hidden_size"}
 """The settings that the size of a KV cache is computed from. Older families name them otherwise."""
@@ -43,7 +43,7 @@ def imitated_models(config: RunConfig) -> list[Path]:
 
 def student_stop_ids(config: RunConfig) -> list[int]:
     """Return the student's EOS token IDs, and those of any teacher that ends turns otherwise."""
-    student = resolve("model", config.student.path)
+    student = resolve_model(config.student.path)
     return sorted({*eos_token_ids(student), *learned_stop_ids(student, imitated_models(config))})
 
 

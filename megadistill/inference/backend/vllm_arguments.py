@@ -9,7 +9,6 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any, Literal, Self
 
-from megadistill.common.locate import resolve
 from megadistill.common.utils.model_files import read_settings
 from megadistill.common.utils.processor import multiplies_bf16
 from megadistill.common.utils.text_config import TEXT_CONFIG, is_wrapper, text_config
@@ -23,6 +22,7 @@ from megadistill.inference.backend.model_files import (
 from megadistill.inference.rollout.wire import EPISODES_PER_SLOT
 from megadistill.models.convert.families import is_supported, text_family
 from megadistill.models.convert.weight_files import INDEX_FILE
+from megadistill.models.resolve import resolve_model
 
 CPU_BLOCK = 128
 """Tokens per block of vLLM's KV cache on a CPU."""
@@ -69,7 +69,7 @@ class EngineSettings:
     def of(cls, model: ServedConfig, *, gpu: bool, max_model_len: int | None = None) -> Self:
         """Build the settings for a served model. Raises `ValueError` if it cannot be found."""
         return cls(
-            model=resolve("model", model.path),
+            model=resolve_model(model.path),
             precision=model.precision,
             max_model_len=max_model_len or model.max_model_len,
             gpu=gpu,

@@ -14,7 +14,6 @@ from vllm.lora.request import LoRARequest
 from vllm.outputs import RequestOutput
 from vllm.sampling_params import RepetitionDetectionParams, RequestOutputKind
 
-from megadistill.common.locate import resolve
 from megadistill.common.utils.gloo import GlooOfOneDevice
 from megadistill.common.utils.model_files import ADAPTER_WEIGHTS
 from megadistill.config import RunConfig
@@ -35,6 +34,7 @@ from megadistill.inference.rollout.wire import RequestError
 from megadistill.inference.weight_sync.checksum import file_checksum
 from megadistill.models.convert.dequantize import dequantized
 from megadistill.models.convert.embedding_rows import num_shared_ids
+from megadistill.models.resolve import resolve_model
 from megadistill.types import Int32Array
 
 log = logging.getLogger(__name__)
@@ -258,7 +258,7 @@ def engine_settings(config: RunConfig, *, gpu: bool) -> EngineSettings:
     assert rollout is not None, "an engine needs config.rollout"
     precision = config.student.precision or config.precision
     return EngineSettings(
-        model=dequantized(resolve("model", config.student.path)),
+        model=dequantized(resolve_model(config.student.path)),
         precision="fp32" if precision == "fp32" else "bf16",
         max_model_len=config.context,
         gpu=gpu,

@@ -22,7 +22,6 @@ from fastapi import Request, Response
 from fastapi.responses import StreamingResponse
 from pydantic import TypeAdapter
 
-from megadistill.common.locate import teacher_directory
 from megadistill.common.utils.atomic import write_atomic
 from megadistill.common.utils.imports import quick_imports
 from megadistill.common.utils.listening import listen_address
@@ -39,6 +38,7 @@ from megadistill.inference.rollout.server.serve import (
 )
 from megadistill.inference.rollout.vllm_server import LOCALHOST, follow_parent
 from megadistill.launch.rundir import RunDir
+from megadistill.models.resolve import teacher_directory
 
 log = logging.getLogger("megadistill.inference.rollout.teacher_server")
 

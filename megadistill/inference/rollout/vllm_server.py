@@ -19,7 +19,6 @@ from pathlib import Path
 
 import psutil
 
-from megadistill.common.locate import resolve
 from megadistill.common.utils.atomic import write_atomic
 from megadistill.common.utils.imports import quick_imports
 from megadistill.common.utils.listening import listen_address
@@ -29,6 +28,7 @@ from megadistill.inference.backend.vllm_arguments import unused_by_vllm, vllm_en
 from megadistill.inference.rollout import wire
 from megadistill.inference.rollout.server.serve import EngineServer, HostedEngine
 from megadistill.launch.rundir import RunDir
+from megadistill.models.resolve import resolve_model
 
 log = logging.getLogger("megadistill.inference.rollout.vllm_server")
 
@@ -86,7 +86,7 @@ def start_engine(config: RunConfig) -> HostedEngine:
     threads = rollout.threads or int(os.environ.get("OMP_NUM_THREADS", "1"))
     os.environ.update(vllm_environment(threads, gpu=config.on_gpu))
     warnings.simplefilter("ignore", FutureWarning)
-    model = resolve("model", config.student.path)
+    model = resolve_model(config.student.path)
     with quick_imports(*unused_by_vllm(gpu=config.on_gpu, model=model)):
         # vLLM reads the environment on import.
         from megadistill.inference.backend.cpu_cache import allocate_kv_cache_lazily  # noqa: PLC0415

@@ -7,7 +7,6 @@ from dataclasses import asdict
 from pathlib import Path
 from typing import Any
 
-from megadistill.common.locate import resolve
 from megadistill.common.utils.model_files import read_settings
 from megadistill.common.utils.text_config import text_config
 from megadistill.models.convert.families import is_supported, read_spec, text_family
@@ -23,6 +22,7 @@ from megadistill.models.convert.positions import (
     YarnScaling,
     yarn_mscale,
 )
+from megadistill.models.resolve import resolve_model
 
 COMPUTATION = (
     "model_type",
@@ -39,7 +39,7 @@ LOCAL = "rope_local_base_freq"
 
 def computation_problem(first: str | Path, other: str | Path) -> str | None:
     """Name a setting that rules out a merge or a fit. Only the models' configs are downloaded."""
-    first, other = (resolve("model", str(one), files=["config.json"]) for one in (first, other))
+    first, other = (resolve_model(str(one), files=["config.json"]) for one in (first, other))
     settings = _computation_settings(first)
     for key, value in _computation_settings(other).items():
         expected = settings.get(key)

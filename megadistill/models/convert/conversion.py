@@ -10,7 +10,6 @@ import torch
 from pydantic import TypeAdapter
 from rich.progress import DownloadColumn, Progress
 
-from megadistill.common.locate import resolve
 from megadistill.common.utils.atomic import atomic_directory, remove_incomplete
 from megadistill.common.utils.escaping import terminal_text
 from megadistill.common.utils.json_files import read_as
@@ -34,6 +33,7 @@ from megadistill.models.convert.text_model import TextModelReader, write_text_mo
 from megadistill.models.convert.to_hf_plan import HF_DIR, Plan, plan_conversion
 from megadistill.models.convert.weight_checks import check_model_weights
 from megadistill.models.convert.weight_files import INDEX_FILE, SINGLE_FILE
+from megadistill.models.resolve import resolve_model
 
 NAMING_FILE = "tensor_names.json"
 UNTRAINED_DIR = "untrained"
@@ -105,7 +105,7 @@ def _convert(
     source: Source, dst: Path, model: str | None, max_shard_bytes: float, *, force: bool
 ) -> Plan:
     plan = plan_conversion(source, model, force=force)
-    metadata = resolve("model", plan.model)
+    metadata = resolve_model(plan.model)
     naming, untrained = _load_naming(metadata)
 
     def tensors(advance: Callable[[int], None]) -> Iterator[tuple[str, torch.Tensor]]:

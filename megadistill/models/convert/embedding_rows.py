@@ -3,7 +3,6 @@
 from collections.abc import Sequence
 from pathlib import Path
 
-from megadistill.common.locate import resolve, teacher_directory
 from megadistill.common.utils.model_files import read_settings
 from megadistill.common.utils.text_config import text_config
 from megadistill.config.schema import RunConfig, TeacherConfig
@@ -13,6 +12,7 @@ from megadistill.models.convert.families import is_supported, read_spec
 from megadistill.models.convert.quantization import FLOATS
 from megadistill.models.convert.shapes import EMBEDDING, PER_TOKEN
 from megadistill.models.convert.weight_files import stored_tensors
+from megadistill.models.resolve import resolve_model, teacher_directory
 
 
 def common_rows(vocabularies: Sequence[Vocabulary], rows: Sequence[int]) -> int:
@@ -25,7 +25,7 @@ def with_common_rows(names: Sequence[str], parent: Path | None = None) -> list[s
 
     The copy keeps its tokenizer, and gives almost no probability to the IDs that it gains.
     """
-    directories = [resolve("model", name) for name in names]
+    directories = [resolve_model(name) for name in names]
     sizes = [read_spec(directory).vocab_size for directory in directories]
     if len(set(sizes)) == 1:
         return list(names)
@@ -41,7 +41,7 @@ def with_common_rows(names: Sequence[str], parent: Path | None = None) -> list[s
 def num_shared_ids(config: RunConfig) -> int:
     """Return the smallest vocabulary size of the student and the teachers with its tokenizer."""
     teachers = [teacher for teacher in config.teachers.values() if teacher.tokenizer != "own"]
-    student = read_spec(resolve("model", config.student.path)).vocab_size
+    student = read_spec(resolve_model(config.student.path)).vocab_size
     return min([student, *(resized_rows(config, t) or vocabulary_size(t) for t in teachers)])
 
 
@@ -53,7 +53,7 @@ def resized_rows(config: RunConfig, teacher: TeacherConfig) -> int | None:
     """
     if teacher.tokenizer == "own" or teacher.endpoint is not None:
         return None
-    student = resolve("model", config.student.path)
+    student = resolve_model(config.student.path)
     rows = read_spec(student).vocab_size
     size = vocabulary_size(teacher)
     lacks_rows = size < rows and size < Vocabulary.read(student).used_rows
@@ -77,7 +77,7 @@ def scoring_teacher(config: RunConfig, teacher: TeacherConfig) -> Path:
 
 def sampling_teacher(config: RunConfig, teacher: TeacherConfig) -> Path:
     """Return a teacher with the student's embedding and LM head, which its engines can load."""
-    student = read_spec(resolve("model", config.student.path))
+    student = read_spec(resolve_model(config.student.path))
     directory = teacher_directory(teacher)
     adjustment = Adjustment(
         rows=None if vocabulary_size(teacher) == student.vocab_size else student.vocab_size,

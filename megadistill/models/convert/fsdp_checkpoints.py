@@ -8,7 +8,6 @@ from pathlib import Path
 
 import torch
 
-from megadistill.common.locate import resolve
 from megadistill.common.utils.escaping import shell_word
 from megadistill.common.utils.model_files import ADAPTER_CONFIG, ADAPTER_WEIGHTS
 from megadistill.common.utils.text_config import TIED
@@ -22,6 +21,7 @@ from megadistill.models.convert.shapes import EMBEDDING, HEAD
 from megadistill.models.convert.state_dicts import has_lora, model_names
 from megadistill.models.convert.tensor_names import plain_name
 from megadistill.models.convert.weight_checks import MismatchError, check_served_weights
+from megadistill.models.resolve import resolve_model
 
 METHOD = "Converted from an FSDP checkpoint. Its training data is not recorded here."
 _TRAINING_STATE = ("optim", "scheduler", "lr_scheduler", "rng", "step", "epoch", "train_state")
@@ -59,7 +59,7 @@ def fsdp_to_hf(
             f"{checkpoint}: an FSDP checkpoint has no config.json. Pass the Hugging Face model "
             "that it was trained from with --model."
         )
-    metadata = resolve("model", model)
+    metadata = resolve_model(model)
     if not force:
         check_same_model(checkpoint, model, saved_config_differences(checkpoint, metadata))
     names = {

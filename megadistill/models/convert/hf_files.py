@@ -11,7 +11,6 @@ from typing import Any
 
 import torch
 
-from megadistill.common.locate import resolve
 from megadistill.common.utils.atomic import atomic_directory, remove_incomplete
 from megadistill.common.utils.model_files import read_settings
 from megadistill.common.utils.text_config import (
@@ -43,6 +42,7 @@ from megadistill.models.convert.weight_files import (
     open_weights,
     stored_tensors,
 )
+from megadistill.models.resolve import resolve_model
 
 COPIED_FILES = (
     *(GENERATION_FILE, *PROCESSOR_FILES),
@@ -64,7 +64,7 @@ class SafetensorsReader:
         Raises `ValueError` if it has no safetensors weights or is quantized. Whether the
         directory holds anything else is up to the caller to check, with `weight_checks`.
         """
-        self.directory = resolve("model", str(model))
+        self.directory = resolve_model(str(model))
         self.tensors = {name: copies[0] for name, copies in stored_tensors(self.directory).items()}
         check_unquantized(self.directory, {name: t.dtype for name, t in self.tensors.items()})
         self._open_name: str | None = None

@@ -140,23 +140,6 @@ def layout_problems(mixture: MixtureSpec, parallel: ParallelConfig) -> Iterator[
         )
 
 
-def check_ep(parallel: ParallelConfig, num_trainers: int) -> None:
-    """Raise `ValueError` unless a pipeline stage's ranks divide into expert-parallel groups."""
-    stage = num_trainers // parallel.pp
-    if stage % parallel.ep:
-        raise ValueError(
-            f"parallel.ep: found {parallel.ep}, expected a divisor of the {stage} trainers of a "
-            "pipeline stage"
-        )
-    smaller, larger = sorted((parallel.ep, parallel.tp * parallel.cp))
-    if larger % smaller:
-        raise ValueError(
-            f"parallel.ep: found {parallel.ep}, expected a divisor or a multiple of tp x cp = "
-            f"{parallel.tp * parallel.cp}. Otherwise, the ranks of a tensor-parallel group would "
-            "get different micro-batches."
-        )
-
-
 def renumbered(name: str, expert: int) -> str:
     """Replace the expert number at the end of a parameter name."""
     return f"{name.rstrip(digits)}{expert}"

@@ -16,15 +16,7 @@ import torch
 from safetensors.torch import save_file
 from torch import Tensor
 
-from megadistill.common.locate import (
-    BASE_ADVICE,
-    base_of_adapter,
-    local,
-    locate,
-    resolve,
-    split_adapter_name,
-    split_hub_name,
-)
+from megadistill.common.locate import local, locate, split_adapter_name, split_hub_name
 from megadistill.common.utils.model_files import ADAPTER_CONFIG, ADAPTER_WEIGHTS, read_settings
 from megadistill.common.utils.text_config import TIED, is_wrapper, resized_settings
 from megadistill.common.utils.tokenizer_location import has_tokenizer, tokenizer_home
@@ -77,6 +69,7 @@ from megadistill.models.convert.tensor_names import (
 )
 from megadistill.models.convert.weight_checks import check_weights
 from megadistill.models.convert.weight_files import open_weights
+from megadistill.models.resolve import BASE_ADVICE, base_of_adapter, resolve_model
 
 log = logging.getLogger(__name__)
 
@@ -100,7 +93,7 @@ def write_adapter(
     `base` is named as in a config. It is recorded as a Hub name or an absolute path, so that `peft`
     can find it. `modules` replaces the targets of `lora`.
     """
-    base_directory = resolve("model", base)
+    base_directory = resolve_model(base)
     # An adjusted copy may be deleted from the cache, and transformers also reads the original.
     is_merged = (locate("model", base) / ADAPTER_CONFIG).is_file()
     original = str(base_directory) if is_merged else split_adapter_name(base)[0]

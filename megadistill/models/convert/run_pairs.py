@@ -10,13 +10,14 @@ from contextlib import suppress
 from itertools import combinations
 from pathlib import Path
 
-from megadistill.common.locate import base_of_adapter, locate, resolve, split_adapter_name
+from megadistill.common.locate import locate, split_adapter_name
 from megadistill.common.utils.model_files import ADAPTER_CONFIG
 from megadistill.config import RunConfig
 from megadistill.config.distillation import BranchConfig
 from megadistill.data.tokens.tokenizer_files import chat_templates
 from megadistill.launch.rundir import RunDir
 from megadistill.models.convert.same_weights import is_unchanged, unchanged_problem
+from megadistill.models.resolve import base_of_adapter, resolve_model
 
 log = logging.getLogger(__name__)
 
@@ -38,7 +39,7 @@ def unchanged_model_problems(config: RunConfig) -> list[str]:
     problems: list[str] = []
     for key, path in paths.items():
         with suppress(ValueError):  # The checks of each model report it.
-            directories[key] = resolve("model", path, download=False).resolve()
+            directories[key] = resolve_model(path, download=False).resolve()
             problems += _adapter_problems(key, path, directories[key])
     problems = problems or list(_teacher_problems(config, directories))
     return problems or list(_student_problems(config, directories))

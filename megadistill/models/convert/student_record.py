@@ -8,13 +8,14 @@ from typing import Self
 
 from pydantic import TypeAdapter
 
-from megadistill.common.locate import BASE_SEPARATOR, resolve, split_adapter_name, with_tokenizer
+from megadistill.common.locate import BASE_SEPARATOR, split_adapter_name
 from megadistill.common.utils.json_files import read_as
 from megadistill.config import RunConfig
 from megadistill.config.lora import LoraConfig
 from megadistill.config.schema import TeacherConfig
 from megadistill.launch.rundir import RunDir
 from megadistill.models.convert.base_record import BaseRecord
+from megadistill.models.resolve import resolve_model, with_tokenizer
 
 RECORD_FILE = "student.json"
 """The file in a checkpoint that holds its `StudentRecord`. A checkpoint may lack it."""
@@ -47,7 +48,7 @@ class StudentRecord:
         """Write this record, and that of the model which it names."""
         (checkpoint / RECORD_FILE).write_bytes(TypeAdapter(StudentRecord).dump_json(self, indent=1))
         with suppress(ValueError, OSError):  # A model that has gone must not cost the checkpoint.
-            model = resolve("model", self.path, download=False)
+            model = resolve_model(self.path, download=False)
             BaseRecord.of(model, with_weights=self.lora is not None).write(checkpoint)
 
 
@@ -76,7 +77,7 @@ def find_model(
     """
     for candidate in _candidates(name, folders):
         try:
-            directory = resolve("model", candidate)
+            directory = resolve_model(candidate)
         except ValueError:
             continue
         if accepts(directory):

@@ -9,7 +9,6 @@ from pathlib import Path
 import torch
 from torch import Tensor
 
-from megadistill.common.locate import resolve
 from megadistill.models.convert.dequantize import dequantized
 from megadistill.models.convert.families import declares_tied
 from megadistill.models.convert.hf_files import SafetensorsReader, SafetensorsWriter
@@ -21,6 +20,7 @@ from megadistill.models.convert.tensor_names import (
     read_naming,
     text_tensors,
 )
+from megadistill.models.resolve import resolve_model
 
 
 class TextModelReader:
@@ -31,7 +31,7 @@ class TextModelReader:
 
     def __init__(self, model: str | Path) -> None:
         """Open a model, given its path or name as in a config. Raises `ValueError`."""
-        self.files = SafetensorsReader(dequantized(resolve("model", str(model))))
+        self.files = SafetensorsReader(dequantized(resolve_model(str(model))))
         self.directory = self.files.directory
         self.naming = read_naming(self.directory, self.files.names)
         self._tensors = text_tensors(self.files.tensors, self.naming)

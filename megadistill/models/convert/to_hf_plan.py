@@ -4,7 +4,6 @@ import logging
 from dataclasses import dataclass, replace
 from pathlib import Path
 
-from megadistill.common.locate import resolve
 from megadistill.common.utils.hashing import weights_fingerprint
 from megadistill.common.utils.model_files import ADAPTER_CONFIG, read_settings
 from megadistill.launch.rundir import was_completed
@@ -32,6 +31,7 @@ from megadistill.models.convert.student_record import (
     read_record,
 )
 from megadistill.models.convert.trained_settings import trained_differences
+from megadistill.models.resolve import resolve_model
 
 log = logging.getLogger(__name__)
 
@@ -74,7 +74,7 @@ def plan_conversion(source: Source, model: str | None, *, force: bool = False) -
     start = _Start(source, student, state.get("models", {}).get("student"))
     plan = _choose_inputs(start, reader, model)
     if not force:
-        directory = resolve("model", plan.model)
+        directory = resolve_model(plan.model)
         found = [*trained_differences(reader, read_spec(directory))] if reader else []
         if model is not None:
             found += start.differences(directory, with_weights=plan.merges_adapters)
@@ -86,10 +86,10 @@ def _choose_inputs(start: "_Start", reader: CheckpointReader | None, model: str 
     source, student = start.source, start.student
     if reader is not None and not reader.has_adapters:
         if exported := None if model else _model_nearby(source):
-            tensors = checkpoint_tensors(reader, read_spec(resolve("model", exported)))
+            tensors = checkpoint_tensors(reader, read_spec(resolve_model(exported)))
             return Plan(source=source, tensors=tensors, model=exported, student=student)
         name = model or start.required("config and tokenizer")
-        return start.plan(checkpoint_tensors(reader, read_spec(resolve("model", name))), name)
+        return start.plan(checkpoint_tensors(reader, read_spec(resolve_model(name))), name)
 
     if source.export is not None and is_model(source.export):
         is_mergeable = reader is not None and (model or start.find()) is not None
@@ -123,7 +123,7 @@ class _Start:
         record = self._record()
         nearby = _model_nearby(self.source)
         if record is None and (with_weights or nearby is None) and (original := self.find()):
-            record = BaseRecord.of(resolve("model", original), with_weights=with_weights)
+            record = BaseRecord.of(resolve_model(original), with_weights=with_weights)
         if record is not None:
             return record.differences(model, with_weights=with_weights)
         if with_weights and self.fingerprint:
@@ -201,7 +201,7 @@ def _plan_merge(start: _Start, reader: CheckpointReader | None, model: str | Non
             "in their run's config.yaml. Convert them from inside that run's directory."
         )
     name = model or start.required("frozen weights")
-    base = resolve("model", name)
+    base = resolve_model(name)
     if reader is not None:
         adapters = checkpoint_adapters(reader, read_spec(base), lora)
     else:

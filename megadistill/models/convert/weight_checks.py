@@ -11,7 +11,7 @@ from functools import cache
 from pathlib import Path
 from typing import Self
 
-from megadistill.common.locate import SPARE_WEIGHTS, local, looks_quantized
+from megadistill.common.locate import SPARE_WEIGHTS, local
 from megadistill.common.utils.model_files import ADAPTER_CONFIG, ADAPTER_WEIGHTS, read_settings
 from megadistill.common.utils.text_config import text_config
 from megadistill.common.utils.training_outputs import enclosing_problem
@@ -50,6 +50,7 @@ from megadistill.models.convert.weight_files import (
     resave_advice,
     stored_tensors,
 )
+from megadistill.models.resolve import looks_quantized
 
 log = logging.getLogger(__name__)
 

@@ -7,7 +7,6 @@ from pathlib import Path
 
 import torch
 
-from megadistill.common.locate import resolve
 from megadistill.config.schema import MAX_COPIES, ModelConfig, Precision, RunConfig, TeacherConfig
 from megadistill.data.batching.packing import PackingRules
 from megadistill.launch.rundir import RunDir
@@ -23,6 +22,7 @@ from megadistill.models.megatron.layers.model import build_model, check_model, l
 from megadistill.models.megatron.offload import TeacherOffloader
 from megadistill.models.megatron.scoring import Scorable
 from megadistill.models.megatron.world import World
+from megadistill.models.resolve import resolve_model
 
 CP_MULTIPLE = 1024
 """With context parallelism on GPUs, sequences are padded to a multiple of this."""
@@ -97,7 +97,7 @@ def weights_gib(scorables: Iterable[Scorable]) -> tuple[float, float]:
 def _directory(config: RunConfig, model: ModelConfig) -> Path:
     if isinstance(model, TeacherConfig):
         return scoring_teacher(config, model)
-    return resolve("model", model.path)
+    return resolve_model(model.path)
 
 
 def _identity(config: RunConfig, model: ModelConfig) -> tuple[Path, Precision]:

@@ -17,7 +17,7 @@ from megatron.core.tensor_parallel.random import model_parallel_cuda_manual_seed
 from megadistill.common.utils.processor import multiplies_bf16
 from megadistill.common.utils.rendezvous import await_first, open_store
 from megadistill.config.schema import ParallelConfig
-from megadistill.models.convert.mixtures import check_ep
+from megadistill.launch.layout import check_ep
 from megadistill.models.megatron.compat.cpu import multiply_bf16_in_fp32
 from megadistill.models.megatron.compat.megatron_call import calls_megatron
 

@@ -17,22 +17,22 @@ from typing import Any, Self
 
 from pydantic import TypeAdapter
 
-from megadistill.common.locate import resolve
 from megadistill.common.utils.atomic import write_atomic
 from megadistill.common.utils.hashing import hash_of
 from megadistill.config.documents import QuestionsConfig
 from megadistill.inference.blocks import Row, read_blocks
 from megadistill.inference.model_argument import ModelArgument, model_hash
+from megadistill.inference.model_checks import check_model
 from megadistill.inference.staging import ShardMaker, begin, uses_gpu
 from megadistill.inference.templates import Template, load_template
 from megadistill.launch.workflow.shards import KnownFile, Shard
 from megadistill.launch.workflow.staged_work import StagedWork
 from megadistill.launch.workflow.stages import ShardedStage
+from megadistill.models.resolve import resolve_model
 from megadistill.prepare.documents import checking, writing
 from megadistill.prepare.documents.assembly import QUESTIONS, REJECTED, QuestionSummary, assemble
 from megadistill.prepare.documents.corpus import Corpus
 from megadistill.prepare.documents.entailment import has_checker
-from megadistill.trainer.preflight import check_model
 
 SHOWN_PASSAGES = 3
 
@@ -96,7 +96,7 @@ class QuestionWork:
 
 def run_questions(config: QuestionsConfig, *, wait: bool = False) -> str:
     """Run or submit the unfinished shards, and return a status message."""
-    check_model(resolve("model", config.model.path, key="model.path"))
+    check_model(resolve_model(config.model.path, key="model.path"))
     planned = QuestionWork.plan(config)
     return planned.work.run(lambda: _report(config, planned.finish()), wait=wait)
 

@@ -11,7 +11,7 @@ from transformers import PreTrainedTokenizerBase
 from megadistill.data.records import Record
 from megadistill.data.tokens.controls import UnreadableTextError
 from megadistill.data.tokens.thoughts import may_think, response_text
-from megadistill.data.tokens.tokenizer import chat_options, generation_ids, load_tokenizer
+from megadistill.data.tokens.tokenizer import chat_options, generation_ids
 from megadistill.inference.backend.model_files import read_model_config
 from megadistill.inference.backend.vllm_arguments import EngineSettings
 from megadistill.inference.blocks import KEY, Blocks, Row, RowNamer, part_of
@@ -25,6 +25,7 @@ from megadistill.inference.thought_limits import (
     with_thinking_context,
 )
 from megadistill.launch.workflow.shards import KnownFile, ShardArguments, shard_function
+from megadistill.models.tokenizers import load_tokenizer
 from megadistill.prepare.documents import grounding
 from megadistill.prepare.documents.corpus import Corpus, Task
 

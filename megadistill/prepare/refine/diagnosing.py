@@ -16,7 +16,6 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 import pandas as pd
 
-from megadistill.common.locate import resolve
 from megadistill.common.utils.json_files import read_json
 from megadistill.config.fields import added_setting
 from megadistill.config.inference import EngineConfig
@@ -26,7 +25,7 @@ from megadistill.data.split import stable_hash
 from megadistill.data.tokens.controls import UnreadableTextError
 from megadistill.data.tokens.targets import record_target
 from megadistill.data.tokens.thoughts import response_text, split_thought
-from megadistill.data.tokens.tokenizer import chat_options, generation_ids, load_tokenizer, text_ids
+from megadistill.data.tokens.tokenizer import chat_options, generation_ids, text_ids
 from megadistill.evaluate.report import stats
 from megadistill.inference.backend.vllm_arguments import EngineSettings
 from megadistill.inference.blocks import Row, read_rows_of, write_rows
@@ -35,6 +34,8 @@ from megadistill.inference.offline_model import Sampler
 from megadistill.inference.requests import BatchRequest, SamplingParams
 from megadistill.inference.rollout.seeds import seed_for
 from megadistill.launch.workflow.shards import FAILED, Runtime, shard_function
+from megadistill.models.resolve import resolve_model
+from megadistill.models.tokenizers import load_tokenizer
 from megadistill.prepare.refine import answer_measures
 from megadistill.prepare.refine.assembly import RefinedArguments, assemble, write_json
 from megadistill.prepare.refine.reasoning import without_reasoning
@@ -125,7 +126,7 @@ def ask_model(
     """Generate B, and compute the NLL of R and F under the base model."""
     settings = arguments.rewrite
     max_tokens = arguments.settings.base_max_tokens
-    path = resolve("model", settings.model)
+    path = resolve_model(settings.model)
     tokenizer = load_tokenizer(path)
     thinking = settings.enable_thinking
     options = [chat_options(record, thinking, arguments.date) for record in records]

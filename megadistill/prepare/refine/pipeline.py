@@ -20,7 +20,6 @@ from itertools import dropwhile
 from pathlib import Path
 from typing import Any
 
-from megadistill.common.locate import resolve
 from megadistill.common.utils.hashing import content_hash, fingerprint, sampled_fingerprints
 from megadistill.config import RefineConfig
 from megadistill.config.refine import DEFAULT_ENCODER, MULTILINGUAL_ENCODER
@@ -34,6 +33,7 @@ from megadistill.launch.workflow.shards import FAILED, KnownFile, Shard
 from megadistill.launch.workflow.staged_work import StagedWork
 from megadistill.launch.workflow.stages import ShardedStage
 from megadistill.migrations.files.stored_reading import source_as_begun
+from megadistill.models.resolve import resolve_model
 from megadistill.prepare.refine import assembly, diagnosing, fusing, rewriting, similarity
 from megadistill.prepare.refine.assembly import RefinedArguments
 from megadistill.prepare.refine.records import (
@@ -75,7 +75,7 @@ class Pipeline:
         has_other_scripts = similarity.has_other_scripts(records)
         default = MULTILINGUAL_ENCODER if has_other_scripts else DEFAULT_ENCODER
         encoder = self.config.filter.encoder or default
-        resolve("model", encoder, key="filter.encoder")
+        resolve_model(encoder, key="filter.encoder")
         settings = self.config.filter.model_copy(update={"encoder": encoder})
         config = self.config.model_copy(update={"filter": settings})
         return replace(self, config=config, has_other_scripts=has_other_scripts)

@@ -11,7 +11,6 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from megadistill.common.locate import resolve
 from megadistill.config.fields import added_setting
 from megadistill.config.inference import EngineConfig
 from megadistill.config.refine import RewriteConfig
@@ -22,7 +21,6 @@ from megadistill.data.tokens.thoughts import response_text, split_thought
 from megadistill.data.tokens.tokenizer import (
     chat_options,
     generation_ids,
-    load_tokenizer,
     prefill_ids,
     special_tokens,
 )
@@ -33,6 +31,8 @@ from megadistill.inference.requests import BatchRequest, BatchResponse, Sampling
 from megadistill.inference.rollout.seeds import seed_for
 from megadistill.inference.templates import Template, load_template
 from megadistill.launch.workflow.shards import Runtime, shard_function
+from megadistill.models.resolve import resolve_model
+from megadistill.models.tokenizers import load_tokenizer
 from megadistill.prepare.refine.checking import EMPTY, RewriteRules, rejection_reason
 from megadistill.prepare.refine.records import PartArguments, model_input
 from megadistill.prepare.refine.thinking import (
@@ -187,7 +187,7 @@ def rewrite(directory: Path, arguments: RewriteArguments) -> None:
     positions = blocks.missing()
     if not positions:
         return
-    model = resolve("model", settings.model)
+    model = resolve_model(settings.model)
     rewriter = Rewriter(
         settings=settings,
         template=load_template(settings.template, FIELDS),

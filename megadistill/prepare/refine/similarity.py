@@ -11,12 +11,12 @@ from typing import Any, Protocol, cast
 import numpy as np
 import numpy.typing as npt
 
-from megadistill.common.locate import resolve
 from megadistill.config.fields import added_setting
 from megadistill.config.refine import MULTILINGUAL_ENCODER, FilterConfig
 from megadistill.data.records import Record
 from megadistill.inference.blocks import KEY, Blocks, RowNamer, read_blocks
 from megadistill.launch.workflow.shards import Runtime, Upstream, shard_function
+from megadistill.models.resolve import resolve_model
 from megadistill.prepare.refine.records import PartArguments
 from megadistill.prepare.refine.scripts import LATIN, main_scripts, non_latin_text
 
@@ -162,7 +162,7 @@ class SentenceEncoder:
 
         if not gpu:
             torch.set_num_threads(threads)
-        path = str(resolve("model", config.encoder or MULTILINGUAL_ENCODER, key="filter.encoder"))
+        path = str(resolve_model(config.encoder or MULTILINGUAL_ENCODER, key="filter.encoder"))
         self._model = SentenceTransformer(
             path, device="cuda" if gpu else "cpu", model_kwargs={"use_safetensors": True}
         )

@@ -16,7 +16,6 @@ from megadistill.config.inference import ServedConfig
 from megadistill.config.intent import DEFAULT_INTENT, Intent
 from megadistill.config.matching import MatchConfig
 from megadistill.data.tokens.thoughts import may_think
-from megadistill.data.tokens.tokenizer import load_tokenizer
 from megadistill.evaluate.matching import choose_metric, metric_title
 from megadistill.evaluate.metric_check import blind_spot
 from megadistill.evaluate.protocol import Item
@@ -31,6 +30,7 @@ from megadistill.launch.workflow.shards import (
     ShardArguments,
     shard_function,
 )
+from megadistill.models.tokenizers import load_tokenizer
 from megadistill.recipes.checks.conversations import rules, sizes
 from megadistill.recipes.checks.conversations.items import reference_of
 from megadistill.recipes.checks.conversations.results import ConversationScores

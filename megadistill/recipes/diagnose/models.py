@@ -9,7 +9,6 @@ from typing import Any
 
 import psutil
 
-from megadistill.common.locate import resolve
 from megadistill.common.utils.model_files import read_settings
 from megadistill.common.utils.model_hashing import exact_hash
 from megadistill.config.diagnose import DiagnosisConfig
@@ -21,6 +20,7 @@ from megadistill.launch.workflow.shards import Shard
 from megadistill.launch.workflow.stages import ShardedStage
 from megadistill.models.convert.families import WRAPPERS, is_supported, read_spec
 from megadistill.models.convert.weight_files import read_header, weight_map
+from megadistill.models.resolve import resolve_model
 from megadistill.trainer.planning.gpus import local_gpu, requested_gpu
 from megadistill.trainer.preflight import engine_problems
 
@@ -45,12 +45,12 @@ START_S = {False: 30.0, True: 120.0}
 
 def weights_hash(model: str) -> str:
     """Identify the files that a model's name stands for now."""
-    return exact_hash(resolve("model", model))
+    return exact_hash(resolve_model(model))
 
 
 def max_positions(model: str) -> int:
     """Return the length of a model's context."""
-    directory = resolve("model", model)
+    directory = resolve_model(model)
     config = read_model_config(directory)
     if wrapper := WRAPPERS.get(read_settings(directory / "config.json").get("model_type", "")):
         config = {**wrapper.defaults, **config}  # Gemma 3's published configs omit the context.
@@ -89,7 +89,7 @@ class EnginePlan:
 
 def plan_engines(config: DiagnosisConfig, context: int) -> EnginePlan:
     """Size the engines so that the models run side by side if the machine has room for both."""
-    models = [resolve("model", name) for name in (config.base, config.model)]
+    models = [resolve_model(name) for name in (config.base, config.model)]
     parameters = max(map(_count_parameters, models))
     cluster = config.cluster
     if config.on_gpu:

@@ -20,7 +20,6 @@ from megadistill.config.inference import ServedConfig
 from megadistill.data.tokens.controls import UnreadableTextError
 from megadistill.data.tokens.template import SYSTEM, TOOLS, template_of
 from megadistill.data.tokens.thoughts import split_thought
-from megadistill.data.tokens.tokenizer import load_tokenizer
 from megadistill.evaluate import generating
 from megadistill.evaluate.benchmarks import get_benchmark, read_items
 from megadistill.evaluate.local_models import prompt_ids
@@ -36,6 +35,7 @@ from megadistill.inference.requests import SamplingParams
 from megadistill.inference.rollout.seeds import seed_for
 from megadistill.inference.staging import FORMAT
 from megadistill.launch.workflow.shards import Runtime, ShardArguments, shard_function
+from megadistill.models.tokenizers import load_tokenizer
 from megadistill.recipes.diagnose.examples import prompt_text
 from megadistill.recipes.diagnose.models import weights_hash
 from megadistill.recipes.diagnose.results import ProbeScores, ScoredAnswer, write_scores

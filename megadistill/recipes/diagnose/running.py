@@ -6,7 +6,6 @@ from collections.abc import Callable, Generator, Iterator
 from dataclasses import replace
 from pathlib import Path
 
-from megadistill.common.locate import resolve
 from megadistill.common.utils.atomic import write_atomic
 from megadistill.common.utils.extensions import extension_problems
 from megadistill.common.utils.user_files import contents
@@ -15,6 +14,7 @@ from megadistill.config.diagnose import DiagnosisConfig
 from megadistill.config.inference import ServedConfig
 from megadistill.data.tokens.tokenizer_files import DEFAULT, MissingTemplateError, chat_templates
 from megadistill.evaluate.abilities import ABILITIES
+from megadistill.inference.model_checks import check_model
 from megadistill.launch.allowed_paths import check_root
 from megadistill.launch.node_checks import count_gpus
 from megadistill.launch.workflow.phase_records import PipelineRecord
@@ -23,6 +23,7 @@ from megadistill.migrations.files.migration import migrate
 from megadistill.migrations.settings.formats import check_format
 from megadistill.models.convert.lineage import base_warnings, chat_notes, template_advice
 from megadistill.models.convert.same_weights import is_unchanged, unchanged_problem
+from megadistill.models.resolve import resolve_model
 from megadistill.recipes.checks.conversations.items import system_prompt_of
 from megadistill.recipes.checks.conversations.scope_hints import NO_SYSTEM_PROMPT, scope_hint
 from megadistill.recipes.diagnose import report
@@ -33,7 +34,6 @@ from megadistill.recipes.diagnose.models import DEFAULT_POSITIONS, max_positions
 from megadistill.recipes.diagnose.results import Diagnosis, ModelScores, read_scores
 from megadistill.recipes.diagnose.suite import ProbeSuite
 from megadistill.recipes.scheduler.phases import Driver, Phase
-from megadistill.trainer.preflight import check_model
 
 log = logging.getLogger(__name__)
 
@@ -114,9 +114,9 @@ def model_problems(
     problems = []
     for flag, name in (("MODEL", config.model), ("--base", config.base)):
         try:
-            directory = resolve("model", name, key=flag, download=download)
+            directory = resolve_model(name, key=flag, download=download)
             if flag == "MODEL" and DEFAULT not in chat_templates(directory):
-                directory = resolve("model", as_trained(config).model)
+                directory = resolve_model(as_trained(config).model)
             check_model(directory)
         except MissingTemplateError as error:
             problems.append(f"{flag}: {template_advice(error, is_base=flag == '--base')}")
@@ -130,14 +130,14 @@ def model_problems(
 
 def _pair_problems(config: DiagnosisConfig) -> list[str]:
     """Reject a copy of the base model. Naming one model twice remains a way to run a control."""
-    base, model = (resolve("model", name, download=False) for name in (config.base, config.model))
+    base, model = (resolve_model(name, download=False) for name in (config.base, config.model))
     if model.samefile(base) or not is_unchanged(model, base):
         return []
     return [f"MODEL: {unchanged_problem(config.model, f'--base {config.base}')}"]
 
 
 def _model_notes(config: DiagnosisConfig) -> tuple[str, ...]:
-    base, model = (resolve("model", name, download=False) for name in (config.base, config.model))
+    base, model = (resolve_model(name, download=False) for name in (config.base, config.model))
     name = "the fine-tuned model"
     return (*base_warnings(base, {name: model}), *chat_notes(name, model, base))
 

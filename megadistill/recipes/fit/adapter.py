@@ -19,7 +19,6 @@ import torch
 from safetensors.torch import load_file
 from torch import Tensor
 
-from megadistill.common.locate import resolve
 from megadistill.common.utils.atomic import atomic_directory, remove_incomplete
 from megadistill.common.utils.model_files import ADAPTER_CONFIG, ADAPTER_WEIGHTS, read_settings
 from megadistill.common.utils.progress import ShardProgress
@@ -35,6 +34,7 @@ from megadistill.models.convert.model_set import ModelSet
 from megadistill.models.convert.peft_files import write_adapter
 from megadistill.models.convert.shapes import EMBEDDING
 from megadistill.models.convert.tensor_names import plain_name
+from megadistill.models.resolve import resolve_model
 from megadistill.recipes.fit.adapter_checks import adapted_modules, adapter_shapes
 from megadistill.recipes.fit.batches import embed_rows
 from megadistill.recipes.fit.block_fit import BlockFit
@@ -171,7 +171,7 @@ class AdapterFit:
         with atomic_directory(self.target) as staging:
             modules = {name.rpartition(".")[2] for name in shapes}
             write_adapter(staging, tensors, lora, self.base, modules)
-            BaseRecord.of(resolve("model", self.base), with_weights=True).write(staging)
+            BaseRecord.of(resolve_model(self.base), with_weights=True).write(staging)
             copy_auxiliary_files(directory, staging)
             pin_tokenizer_class(staging, directory)
             (staging / CARD_FILE).write_text(model_card(origin), encoding="utf-8")

@@ -2,7 +2,7 @@
 
 from pathlib import Path
 
-from megadistill.common.locate import TOKENIZER_FILES, locate, resolve
+from megadistill.common.locate import TOKENIZER_FILES, locate
 from megadistill.common.utils.model_files import ADAPTER_CONFIG
 from megadistill.config.lora import ATTENTION, DELTA_NET, MLP
 from megadistill.data.tokens.vocabularies import Vocabulary, describe_tokens
@@ -10,6 +10,7 @@ from megadistill.models.convert.computation import computation_problem
 from megadistill.models.convert.families import read_spec
 from megadistill.models.convert.model_spec import ModelSpec
 from megadistill.models.convert.shapes import Shape, tensor_shapes
+from megadistill.models.resolve import resolve_model
 from megadistill.recipes.fit.supported import architecture_problem
 
 ADAPTER_DIR = "adapter"
@@ -65,4 +66,4 @@ def adapter_problem(specialist: str, base: str) -> str | None:
 
 def _without_weights(name: str) -> Path:
     is_adapter = (locate("model", name, files=TOKENIZER_FILES) / ADAPTER_CONFIG).is_file()
-    return resolve("model", name, files=None if is_adapter else TOKENIZER_FILES)
+    return resolve_model(name, files=None if is_adapter else TOKENIZER_FILES)

@@ -10,11 +10,9 @@ from itertools import islice
 from pathlib import Path
 from typing import Any
 
-from megadistill.common.locate import resolve
 from megadistill.common.utils.atomic import write_atomic
 from megadistill.config.inference import EngineConfig, ServedConfig
 from megadistill.data.tokens.thoughts import OPENING_TOKENS, response_text, split_thought
-from megadistill.data.tokens.tokenizer import load_tokenizer
 from megadistill.inference.backend.vllm_arguments import EngineSettings
 from megadistill.inference.model_argument import ModelArgument
 from megadistill.inference.offline_model import Sampler
@@ -29,6 +27,8 @@ from megadistill.launch.workflow.shards import (
     shard_function,
 )
 from megadistill.models.convert.families import read_spec
+from megadistill.models.resolve import resolve_model
+from megadistill.models.tokenizers import load_tokenizer
 from megadistill.recipes.fit.calibration import GROUP_SPARE_TOKENS, Calibration, CalibrationRows
 from megadistill.recipes.fit.decisions import thought_bounds, with_decisions
 from megadistill.recipes.fit.rows import TokenRow
@@ -114,7 +114,7 @@ def _shards(
 
 def _with_cache(engine: EngineConfig, path: str, context: int) -> EngineConfig:
     """Give a CPU engine a KV cache that holds its longest sequence in fp32."""
-    needed = math.ceil(4 * context * read_spec(resolve("model", path)).cached_values() / 2**30)
+    needed = math.ceil(4 * context * read_spec(resolve_model(path)).cached_values() / 2**30)
     return engine.model_copy(update={"kv_cache_gib": max(engine.kv_cache_gib, needed)})
 
 

@@ -20,7 +20,7 @@ from typing import Annotated, Self
 
 from pydantic import Field, TypeAdapter
 
-from megadistill.common.locate import resolve
+from megadistill.common.locate import locate
 from megadistill.common.utils.atomic import write_atomic
 from megadistill.common.utils.json_files import read_as
 from megadistill.config.data import DataConfig, FileSource, PoolConfig, Source
@@ -31,9 +31,10 @@ from megadistill.data.records import Record
 from megadistill.data.sources import read_pool
 from megadistill.data.split import stable_hash
 from megadistill.data.tokens.template import template_of
-from megadistill.data.tokens.tokenizer import load_tokenizer
 from megadistill.inference.call_format import with_written_calls
 from megadistill.models.convert.families import read_spec
+from megadistill.models.resolve import resolve_model
+from megadistill.models.tokenizers import load_tokenizer
 from megadistill.recipes.fit.decisions import with_decisions
 from megadistill.recipes.fit.estimate import ADDED_SHARE
 from megadistill.recipes.fit.pools import Pool
@@ -344,7 +345,7 @@ class _Chooser:
         self, config: FitConfig, *, keep_thinking: bool = False, is_length_sample: bool = False
     ) -> None:
         first = config.specialists[0].path
-        spec = read_spec(resolve("model", first))
+        spec = read_spec(resolve_model(first))
         on_gpu = config.gpus > 0
         room = spec.max_positions // 2
         self._needed_tokens = default_tokens(spec)
@@ -650,7 +651,7 @@ def sample_records(source: Source, key: str, seed: int, count: int = MAX_RECORDS
 
 def general_records(own: Source | None, seed: int) -> list[Record]:
     """Alternate the user's general prompts with the packaged ones, both in random order."""
-    packaged = FileSource(path=str(resolve("data", PACKAGED_PROMPTS)), ignore=("kind",))
+    packaged = FileSource(path=str(locate("data", PACKAGED_PROMPTS)), ignore=("kind",))
     records = [] if own is None else sample_records(own, "general", seed)
     return _alternated(records, sample_records(packaged, "packaged", seed))
 

@@ -5,12 +5,13 @@ import os
 import shutil
 from pathlib import Path
 
-from megadistill.common.locate import locate, resolve
+from megadistill.common.locate import locate
 from megadistill.common.utils.user_files import is_real_directory
 from megadistill.config.fit import FitConfig
 from megadistill.data.readers.files import files_of
 from megadistill.data.tokens.tokenizer_files import MissingTemplateError
 from megadistill.data.tokens.vocabularies import Vocabulary, describe_added_tokens, describe_tokens
+from megadistill.inference.model_checks import check_model
 from megadistill.launch.allowed_paths import check_root
 from megadistill.models.convert.families import read_spec
 from megadistill.models.convert.lineage import (
@@ -23,12 +24,12 @@ from megadistill.models.convert.merging import open_compatible
 from megadistill.models.convert.same_weights import check_changed
 from megadistill.models.convert.standard_form import describe_borrowing
 from megadistill.models.convert.weight_checks import check_before_download, check_model_weights
+from megadistill.models.resolve import resolve_model
 from megadistill.recipes.fit.adapter_checks import adapter_problem
 from megadistill.recipes.fit.estimate import disk_bytes
 from megadistill.recipes.fit.scratch import activation_limit, usable_memory
 from megadistill.recipes.fit.supported import architecture_problem
 from megadistill.trainer.planning.estimate import GIB
-from megadistill.trainer.preflight import check_model
 
 log = logging.getLogger(__name__)
 
@@ -41,7 +42,7 @@ def check_inputs(config: FitConfig, *, download: bool = True) -> None:
     directories: list[Path] = []
     for key, path in config.models.items():
         check_before_download(path, key, download=download)
-        directory = resolve("model", path, key=key, download=download)
+        directory = resolve_model(path, key=key, download=download)
         try:
             _check_weights(directory)
             # Only the first model's chat template is used.
@@ -96,7 +97,7 @@ def check_target(target: Path) -> None:
 
 def check_space(config: FitConfig) -> None:
     """Raise `ValueError` if the file system of the target has no room for a new fit."""
-    first = resolve("model", config.specialists[0].path)
+    first = resolve_model(config.specialists[0].path)
     model_bytes = sum(file.stat().st_size for file in first.glob("model*.safetensors"))
     needed = disk_bytes(config, model_bytes)
     parent = next(filter(os.path.exists, Path(config.target).absolute().parents))

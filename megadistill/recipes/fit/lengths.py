@@ -5,9 +5,9 @@ import statistics
 from collections.abc import Sequence
 from pathlib import Path
 
-from megadistill.common.locate import resolve
 from megadistill.config.fit import FitConfig
 from megadistill.models.convert.families import read_spec
+from megadistill.models.resolve import resolve_model
 from megadistill.recipes.fit.answers import read_lengths, wordy_limit
 from megadistill.recipes.fit.calibration import Calibration, choose_rows
 from megadistill.recipes.fit.estimate import tokens_in_memory
@@ -53,7 +53,7 @@ def choose_sized_rows(
             specialists[number] = specialists[number].model_copy(update={"sample_answers": True})
         response_tokens = max(response_tokens, statistics.fmean(lengths))
     room = round(ROOM_FACTOR * reasoning_tokens)
-    spec = read_spec(resolve("model", specialists[0].path))
+    spec = read_spec(resolve_model(specialists[0].path))
     in_memory = tokens_in_memory(config, spec, activation_limit(usable_memory()))
     wanted = wanted_tokens(
         spec, gpu=gpu, thought_room=room, response_tokens=response_tokens, in_memory=in_memory

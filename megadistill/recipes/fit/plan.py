@@ -7,7 +7,7 @@ from datetime import timedelta
 from statistics import fmean
 from typing import Self
 
-from megadistill.common.locate import local, resolve
+from megadistill.common.locate import local
 from megadistill.common.utils.model_files import ADAPTER_CONFIG
 from megadistill.config.fit import FitConfig
 from megadistill.config.inference import EngineConfig
@@ -15,6 +15,7 @@ from megadistill.launch.node_checks import count_gpus
 from megadistill.models.convert.computation import computation_problem
 from megadistill.models.convert.families import read_spec
 from megadistill.models.convert.model_spec import ModelSpec
+from megadistill.models.resolve import resolve_model
 from megadistill.recipes.fit import estimate
 from megadistill.recipes.fit.adapter_checks import adapter_problem
 from megadistill.recipes.fit.calibration import ANSWERED_SHARE, PromptSurvey
@@ -86,7 +87,7 @@ def describe_plan(
 
     `name` defaults to H100s if the fit has GPUs. `price` is that of one GPU-hour.
     """
-    spec = read_spec(resolve("model", config.base, key="base", files=["config.json"]))
+    spec = read_spec(resolve_model(config.base, key="base", files=["config.json"]))
     yield from _mismatches(config)
     name = name or ("h100" if config.gpus else "cpu")
     hardware = measured_cpu(spec, "fp32", CHUNK_TOKENS["cpu"]) if name == "cpu" else GPUS[name]

@@ -9,7 +9,6 @@ from typing import Any
 import psutil
 import torch
 
-from megadistill.common.locate import resolve
 from megadistill.config.fit import FitConfig
 from megadistill.config.inference import EngineConfig
 from megadistill.config.work import LimitsConfig
@@ -20,6 +19,7 @@ from megadistill.models.convert.families import read_spec
 from megadistill.models.convert.merging import weighted_mean, write_merged
 from megadistill.models.convert.model_card import Origin
 from megadistill.models.convert.model_set import ModelSet
+from megadistill.models.resolve import resolve_model
 from megadistill.recipes.fit.adapter import AdapterFit, adapter_rows
 from megadistill.recipes.fit.adapter_checks import ADAPTER_DIR
 from megadistill.recipes.fit.answers import answer_shards, length_shards, with_answers
@@ -186,7 +186,7 @@ def _run_shards(root: Path, shards: Sequence[Shard[Any]], engines: int) -> Seque
 
 def _engines(config: FitConfig) -> tuple[EngineConfig, int]:
     """Size the engines that sample the answers, and count those that this machine runs at once."""
-    spec = read_spec(resolve("model", config.base))
+    spec = read_spec(resolve_model(config.base))
     if not config.gpus:
         cores = torch.get_num_threads()
         fitting = int(psutil.virtual_memory().available // cpu_engine_bytes(spec))

@@ -21,7 +21,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Self
 
-from megadistill.common.locate import resolve
+from megadistill.common.locate import locate
 from megadistill.common.utils.atomic import write_atomic
 from megadistill.common.utils.hashing import content_hash, fingerprint
 from megadistill.common.utils.json_files import read_json
@@ -30,6 +30,7 @@ from megadistill.common.utils.user_files import discard, is_real_directory, stam
 from megadistill.config.data import PoolConfig
 from megadistill.config.fit import FitConfig
 from megadistill.data.sources import pool_fingerprints
+from megadistill.models.resolve import resolve_model
 from megadistill.recipes.fit.calibration import PACKAGED_PROMPTS
 from megadistill.recipes.fit.solver import drop_saved_blocks
 from megadistill.recipes.fit.summary import SUMMARY_FILE
@@ -64,12 +65,12 @@ class Work:
     @classmethod
     def of(cls, config: FitConfig) -> Self:
         """Hash the settings and the inputs. Raises `ValueError` if an input is missing."""
-        models = [fingerprint(resolve("model", path)) for path in config.models.values()]
+        models = [fingerprint(resolve_model(path)) for path in config.models.values()]
         rows = [
             pool_fingerprints(PoolConfig(sources=[source]), key)
             for key, source in config.sources.items()
         ]
-        packaged = fingerprint(resolve("data", PACKAGED_PROMPTS))
+        packaged = fingerprint(locate("data", PACKAGED_PROMPTS))
         settings = config.model_dump(mode="json", exclude={"target", "gpus", "adapter_rank"})
         key = content_hash([WORK_VERSION, settings, config.gpus > 0, models, rows, packaged])
         return cls(target=Path(config.target).absolute(), key=key, rounds=config.rounds)

@@ -12,10 +12,10 @@ from megadistill.config.data import FileSource
 from megadistill.config.domain import DomainConfig
 from megadistill.config.pipelines import RecoverConfig
 from megadistill.config.prompts import PromptsConfig
-from megadistill.data.tokens.tokenizer import load_tokenizer
 from megadistill.evaluate.matching import choose_metric
 from megadistill.inference.model_argument import ModelArgument
 from megadistill.launch.workflow.shards import KnownFile
+from megadistill.models.tokenizers import load_tokenizer
 from megadistill.prepare.magpie import prompt_stages
 from megadistill.recipes.pipeline.choosing.comparison import sample_shard
 from megadistill.recipes.pipeline.hardware.machine import MERGE_S, Machine

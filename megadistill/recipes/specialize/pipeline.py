@@ -4,9 +4,9 @@ from collections.abc import Generator
 from pathlib import Path
 
 from megadistill.config.pipelines import SpecializeConfig
-from megadistill.data.tokens.tokenizer import load_tokenizer
 from megadistill.launch.runtime.processes import say
 from megadistill.migrations.directories.format_5_pipelines import EarlierWork
+from megadistill.models.tokenizers import load_tokenizer
 from megadistill.recipes.pipeline.hardware.machine import detect_hardware
 from megadistill.recipes.pipeline.hardware.sites import current_machine, needs_plan
 from megadistill.recipes.pipeline.inputs.domain import Domain, prepare_domain

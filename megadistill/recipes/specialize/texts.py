@@ -10,7 +10,8 @@ from megadistill.data.records import Record
 from megadistill.data.sources import source_records
 from megadistill.data.tokens.controls import UnreadableTextError
 from megadistill.data.tokens.direct_answers import direct_text, thinking_off
-from megadistill.data.tokens.tokenizer import chat_options, generation_ids, load_tokenizer
+from megadistill.data.tokens.tokenizer import chat_options, generation_ids
+from megadistill.models.tokenizers import load_tokenizer
 from megadistill.recipes.pipeline.mixture.sizes import contexts_per_step
 from megadistill.recipes.pipeline.plain_runs.settings import (
     answered_count,

@@ -7,7 +7,6 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any, Literal
 
-from megadistill.common.locate import resolve
 from megadistill.common.utils.escaping import yaml_value
 from megadistill.common.utils.hashing import content_hash
 from megadistill.config import RunConfig, parse
@@ -23,6 +22,7 @@ from megadistill.data.split import is_heldout, record_key
 from megadistill.models.convert.families import read_spec
 from megadistill.models.convert.model_card import render
 from megadistill.models.convert.model_spec import ModelSpec
+from megadistill.models.resolve import resolve_model
 from megadistill.trainer.planning.estimate import PlannedJob
 from megadistill.trainer.planning.hardware import HardwareName
 from megadistill.trainer.planning.learning_rate import default_rate
@@ -142,7 +142,7 @@ def fitted_layout(job: PlannedJob) -> dict[str, Any]:
 
 def _template_values(wishes: NewRunOptions) -> dict[str, Any]:
     """Choose the template's values from the model's size and, on GPUs, the paper's settings."""
-    spec = read_spec(resolve("model", wishes.student, key="--student", files=["config.json"]))
+    spec = read_spec(resolve_model(wishes.student, key="--student", files=["config.json"]))
     is_supervised = wishes.kind in ("sft", "raft", "anchored")
     replays = wishes.kind in REPLAY_RATES
     general = wishes.general or wishes.student
@@ -166,7 +166,7 @@ def _template_values(wishes: NewRunOptions) -> dict[str, Any]:
     heldout = {name: pool.held_out(fraction) for name, pool in pools.items()}
     longest = 128 if not has_gpus else 2048 if replays else 8192
     response_tokens = min(longest, spec.max_positions // 2)
-    teacher_spec = read_spec(resolve("model", general, key="--general", files=["config.json"]))
+    teacher_spec = read_spec(resolve_model(general, key="--general", files=["config.json"]))
     if wishes.kind != "sft" and not _may_share_ids(spec, teacher_spec):
         raise ValueError(
             f"--general: {general} has {teacher_spec.vocab_size} token ids, expected the "

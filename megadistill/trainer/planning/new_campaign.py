@@ -10,7 +10,6 @@ from typing import Any
 import numpy as np
 from transformers import PreTrainedTokenizerBase
 
-from megadistill.common.locate import resolve, with_tokenizer
 from megadistill.config import RunConfig, parse
 from megadistill.config.core_yaml import read_yaml
 from megadistill.config.data import FileSource
@@ -25,10 +24,12 @@ from megadistill.data.sources import source_rows
 from megadistill.data.tokens.controls import UnreadableTextError
 from megadistill.data.tokens.targets import record_target
 from megadistill.data.tokens.thoughts import leading_thought, may_think
-from megadistill.data.tokens.tokenizer import chat_options, load_tokenizer
+from megadistill.data.tokens.tokenizer import chat_options
 from megadistill.models.convert.families import read_spec
 from megadistill.models.convert.model_card import render
 from megadistill.models.convert.model_spec import ModelSpec
+from megadistill.models.resolve import resolve_model, with_tokenizer
+from megadistill.models.tokenizers import load_tokenizer
 from megadistill.trainer.planning import new
 from megadistill.trainer.planning.estimate import GIB
 from megadistill.trainer.planning.hardware import GPUS
@@ -71,7 +72,7 @@ class Limits:
 def new_campaign(options: new.NewRunOptions, fuser: str | None = None) -> str:
     """Return a campaign as YAML. Raises `ValueError` for bad inputs, or if no layout fits."""
     _check_options(options)
-    spec = read_spec(resolve("model", options.student, key="--student", files=["config.json"]))
+    spec = read_spec(resolve_model(options.student, key="--student", files=["config.json"]))
     tokenizer = load_tokenizer(with_tokenizer(options.student, key="--student"))
     domain = new.read_prompts("--domain-prompts", options.domain_prompts, needs_answers=True)
     is_direct = may_think(tokenizer) and not any(map(_has_reasoning, domain.records))
@@ -225,7 +226,7 @@ def _limits(
 
 def _fuser(path: str, limits: Limits, options: new.NewRunOptions) -> dict[str, Any]:
     """Size the model that fuses and judges. It reads two answers and writes a third."""
-    spec = read_spec(resolve("model", path, key="--fuser", files=["config.json"]))
+    spec = read_spec(resolve_model(path, key="--fuser", files=["config.json"]))
     max_tokens = 2 * limits.rewrite
     context = min(limits.context + max_tokens + JUDGE_TOKENS, spec.max_positions)
     engine = new.flow_style(_engine(spec, context, options))

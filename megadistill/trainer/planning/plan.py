@@ -10,20 +10,21 @@ from pathlib import Path
 
 from rich.table import Table
 
-from megadistill.common.locate import resolve
 from megadistill.common.metrics import read_metrics
 from megadistill.common.utils.terminal import plain_console
 from megadistill.config import RunConfig
 from megadistill.data.pools import answer_ids, make_pools
-from megadistill.data.tokens.tokenizer import load_tokenizer
 from megadistill.evaluate.report.ledger import allocated_gpus
 from megadistill.launch.layout import layout
+from megadistill.launch.run_inputs import trainer_model_paths
 from megadistill.launch.rundir import RunDir
 from megadistill.launch.runtime.node import gpus_per_node
 from megadistill.models.convert.families import read_spec
 from megadistill.models.convert.model_spec import ModelSpec
 from megadistill.models.convert.parallel_checks import parallel_problems
 from megadistill.models.convert.quantization import declared_quantization
+from megadistill.models.resolve import resolve_model
+from megadistill.models.tokenizers import load_tokenizer
 from megadistill.trainer.planning.estimate import GIB, PlannedJob, step_seconds, trainer_memory
 from megadistill.trainer.planning.gpus import requested_gpu
 from megadistill.trainer.planning.hardware import GPUS, HardwareName, measured_cpu
@@ -33,7 +34,7 @@ from megadistill.trainer.planning.lengths import Lengths
 from megadistill.trainer.planning.measured import measured_gpu
 from megadistill.trainer.planning.served import describe_scorers
 from megadistill.trainer.planning.suggest import best_fit, differences, problems
-from megadistill.trainer.preflight import data_problems, setting_problems, trainer_model_paths
+from megadistill.trainer.preflight import data_problems, setting_problems
 
 log = logging.getLogger(__name__)
 
@@ -65,7 +66,7 @@ def make_job(
     Raises `ValueError` for an invalid model or layout.
     """
     specs = {
-        key: read_spec(resolve("model", path, key=f"{key}.path", files=["config.json"]))
+        key: read_spec(resolve_model(path, key=f"{key}.path", files=["config.json"]))
         for key, path in trainer_model_paths(config).items()
     }
     if conflicts := setting_problems(config):
@@ -107,7 +108,7 @@ def _served_specs(config: RunConfig) -> dict[str, ModelSpec]:
     specs = {}
     for name in dict(config.teacher_servers):
         key = f"teachers.{name}.path"
-        directory = resolve("model", config.teachers[name].path, key=key, files=["config.json"])
+        directory = resolve_model(config.teachers[name].path, key=key, files=["config.json"])
         with suppress(ValueError):
             if not declared_quantization(directory):  # A spec would imply 16-bit weights.
                 specs[name] = read_spec(directory)
@@ -200,7 +201,7 @@ def _lengths_in_data(config: RunConfig) -> tuple[float, float, int]:
     if data_problems(config):
         return DEFAULT_PROMPT_TOKENS, DEFAULT_PROMPT_TOKENS, 0
     try:
-        tokenizer = load_tokenizer(resolve("model", config.student.path, download=False))
+        tokenizer = load_tokenizer(resolve_model(config.student.path, download=False))
         names = set(config.algorithm.pools.values())
         pools = make_pools(
             RunDir.of(config).as_begun(config).data,

@@ -18,11 +18,11 @@ from collections.abc import Sequence
 
 import torch
 
-from megadistill.common.locate import resolve
 from megadistill.config import RunConfig
 from megadistill.data.batching.packing import num_inputs
 from megadistill.data.batching.prefixes import num_repeated
 from megadistill.models.convert.families import read_spec
+from megadistill.models.resolve import resolve_model
 from megadistill.trainer.planning.estimate import forward_flops
 from megadistill.trainer.planning.hardware import product_rate
 from megadistill.types import Sample
@@ -63,7 +63,7 @@ class Utilisation:
         bandwidth while they train.
         """
         student = config.student
-        self._spec = read_spec(resolve("model", student.path))
+        self._spec = read_spec(resolve_model(student.path))
         precision = student.precision or config.precision
         # More rows than a micro-batch has would take memory that the plan does not reserve.
         tokens = min(32 * MAX_TOKENS if gpu else MAX_TOKENS, config.batch.micro_batch_tokens)

@@ -15,7 +15,7 @@ from transformers.utils import _LazyModule
 
 from megadistill.commands import cli
 from megadistill.common.utils.imports import explained_imports, quick_imports
-from megadistill.data.tokens.tokenizer import load_tokenizer
+from megadistill.models.tokenizers import load_tokenizer
 from tests.helpers.broken_packages import write_package
 from tests.helpers.tiny import make_tokenizer
 

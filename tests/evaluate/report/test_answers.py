@@ -8,10 +8,10 @@ import pytest
 
 from megadistill.commands.api import answers
 from megadistill.commands.cli import runs
-from megadistill.data.tokens.tokenizer import load_tokenizer
 from megadistill.evaluate.report import writing
 from megadistill.evaluate.report.answers import read_answers
 from megadistill.inference.requests import BatchResponse
+from megadistill.models.tokenizers import load_tokenizer
 from megadistill.trainer.pools import read_pools
 from tests.evaluate.report.runs import make_run, write_rows
 from tests.helpers.tiny import camopd_tree, make_tokenizer, write_model_config

@@ -14,7 +14,6 @@ from transformers.models.auto import modeling_auto
 
 from megadistill.commands.cli.check import problem_of
 from megadistill.commands.verify.hugging_face import read_model
-from megadistill.common.locate import resolve
 from megadistill.common.utils.hashing import fingerprint, weights_fingerprint
 from megadistill.common.utils.model_files import read_settings
 from megadistill.common.utils.model_hashing import exact_hash
@@ -25,6 +24,7 @@ from megadistill.models.convert.merging import merge_linear
 from megadistill.models.convert.standard_config import CLASS_NAMES, standard_config
 from megadistill.models.convert.transformers_checks import construction_errors, reading_differences
 from megadistill.models.convert.weight_checks import check_model_weights, check_served_weights
+from megadistill.models.resolve import resolve_model
 from tests.helpers.tiny import camopd_tree, write_model
 from tests.models.convert.test_families import config
 from tests.models.megatron import oracle
@@ -215,8 +215,8 @@ def test_only_other_names_of_the_same_model_are_corrected(model_type, given, exp
 def test_a_class_name_is_corrected_in_a_copy_that_stored_runs_still_recognize(tmp_path):
     model = write_model(tmp_path / "model")
     (name,) = read_settings(model / "config.json")["architectures"]
-    assert resolve("model", str(model)) == model
-    standard = resolve("model", str(edit_config(model, architectures=[f"FSDP{name}"])))
+    assert resolve_model(str(model)) == model
+    standard = resolve_model(str(edit_config(model, architectures=[f"FSDP{name}"])))
     assert read_settings(standard / "config.json")["architectures"] == [name]
     assert read_settings(model / "config.json")["architectures"] == [f"FSDP{name}"]
     assert weights_fingerprint(standard) == weights_fingerprint(model)
@@ -230,7 +230,7 @@ def test_a_class_name_is_corrected_in_a_copy_that_stored_runs_still_recognize(tm
 def test_a_wrapper_that_is_tied_only_in_its_text_config_keeps_its_lm_head(tmp_path):
     model = oracle.write_model(CASES["qwen3_5"], tmp_path)
     expected = read_model(model).lm_head.weight.clone()
-    standard = resolve("model", str(edit_config(model, tie_word_embeddings=DELETED)))
+    standard = resolve_model(str(edit_config(model, tie_word_embeddings=DELETED)))
     check(standard)
     assert torch.equal(read_model(standard).lm_head.weight, expected)
 
@@ -310,6 +310,6 @@ def test_vllm_generates_with_a_model_whose_class_name_was_corrected(tmp_path):
     model = write_model(tmp_path / "model")
     (name,) = read_settings(model / "config.json")["architectures"]
     for given in ([f"FSDP{name}"], DELETED):
-        standard = resolve("model", str(edit_config(model, architectures=given)))
+        standard = resolve_model(str(edit_config(model, architectures=given)))
         theirs = ModelConfig(model=str(standard), skip_tokenizer_init=True)
         assert (theirs.architecture, theirs.runner_type) == (name, "generate")

@@ -6,12 +6,12 @@ import torch
 from safetensors.torch import load_file
 from transformers import AutoConfig
 
-from megadistill.common.locate import resolve
 from megadistill.models.convert.hf_files import (
     SafetensorsReader,
     writing_model,
 )
 from megadistill.models.convert.weight_files import INDEX_FILE, SINGLE_FILE
+from megadistill.models.resolve import resolve_model
 from tests.models.convert.conftest import assert_same, read_all
 
 TENSORS = {
@@ -159,12 +159,12 @@ def test_models_are_found_by_path_and_by_cache_name(
 ) -> None:
     monkeypatch.setenv("MEGADISTILL_CACHE", str(tmp_path))
     (tmp_path / "small").mkdir()
-    assert resolve("model", str(tmp_path / "small")) == tmp_path / "small"
-    assert resolve("model", "cache:small") == tmp_path / "small"
+    assert resolve_model(str(tmp_path / "small")) == tmp_path / "small"
+    assert resolve_model("cache:small") == tmp_path / "small"
 
 
 def test_a_missing_model_error_suggests_the_download_command(tmp_path: Path) -> None:
     with pytest.raises(ValueError, match=r"model: .*absent'"):
-        resolve("model", str(tmp_path / "absent"))
+        resolve_model(str(tmp_path / "absent"))
     with pytest.raises(ValueError, match="`hf download no-such-org/no-such-model`"):
-        resolve("model", "no-such-org/no-such-model")
+        resolve_model("no-such-org/no-such-model")

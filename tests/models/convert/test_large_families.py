@@ -9,7 +9,6 @@ import transformers
 from safetensors.torch import load_file, save_file
 from transformers.integrations.mxfp4 import convert_moe_packed_tensors
 
-from megadistill.common.locate import looks_quantized, resolve
 from megadistill.config.lora import LoraConfig
 from megadistill.config.schema import ParallelConfig
 from megadistill.models.convert.conversion import hf_to_megatron, megatron_to_hf
@@ -23,6 +22,7 @@ from megadistill.models.convert.source_tensors import model_tensors
 from megadistill.models.convert.tensor_names import is_encoder
 from megadistill.models.convert.text_model import TextModelReader
 from megadistill.models.convert.weight_checks import check_model_weights, check_served_weights
+from megadistill.models.resolve import looks_quantized, resolve_model
 from megadistill.recipes.fit.supported import architecture_problem
 from tests.helpers.published_sizes import PUBLISHED
 from tests.models.convert.conftest import assert_same, read_all
@@ -96,7 +96,7 @@ def test_an_adapter_is_merged_into_the_copy_of_the_release(saved, tmp_path):
     lora = LoraConfig(rank=1, alpha=1, targets="o_proj")
     (tmp_path / "adapter").mkdir()
     write_adapter(tmp_path / "adapter", tensors.items(), lora, str(tmp_path / "release"))
-    merged = read_all(resolve("model", str(tmp_path / "adapter")))
+    merged = read_all(resolve_model(str(tmp_path / "adapter")))
     assert merged.keys() == expected.keys()
     assert merged[f"{stem}.weight"].equal(expected[f"{stem}.weight"] + 1)
 

@@ -16,14 +16,14 @@ import torch.distributed.checkpoint as dcp
 from safetensors.torch import load_file, save_file
 from torch.distributed.checkpoint.format_utils import torch_save_to_dcp
 
-from megadistill.common.locate import resolve
 from megadistill.common.utils.model_files import ADAPTER_CONFIG, ADAPTER_WEIGHTS
 from megadistill.common.utils.tokenizer_location import tokenizer_home
+from megadistill.inference.model_checks import check_model
 from megadistill.models.convert.conversion import megatron_to_hf
 from megadistill.models.convert.peft_files import merge_adapter
 from megadistill.models.convert.weight_checks import check_model_weights
 from megadistill.models.convert.weight_files import SINGLE_FILE
-from megadistill.trainer.preflight import check_model
+from megadistill.models.resolve import resolve_model
 from tests.helpers.specialists import write_base, write_specialist
 from tests.models.convert.conftest import assert_same, read_all
 from tests.models.convert.test_peft_files import adapter, edit_settings, loaded, logits
@@ -73,7 +73,7 @@ def rewrite(file, change):
 
 def refusal(path):
     with pytest.raises(ValueError, match=r".") as caught:
-        check_model(resolve("model", str(path)))
+        check_model(resolve_model(str(path)))
     return str(caught.value)
 
 
@@ -216,7 +216,7 @@ def test_the_names_of_training_wrappers_are_removed(originals, tuned, prefix, la
         names |= dict.fromkeys(load_file(file), file.name)
     edit_settings(tuned / f"{SINGLE_FILE}.index.json", weight_map=names)
     edit_settings(tuned / "config.json", tie_word_embeddings=True)  # Its head still differs.
-    model = resolve("model", str(tuned))
+    model = resolve_model(str(tuned))
     check_model(model)
     assert_logits(model, logits(loaded(originals / "tuned")))
 

@@ -13,11 +13,9 @@ import torch
 from safetensors.torch import load_file, save_file
 from transformers import AutoModelForCausalLM, PreTrainedModel
 
-from megadistill.common.locate import resolve
 from megadistill.common.utils.model_files import ADAPTER_CONFIG, ADAPTER_WEIGHTS
 from megadistill.config.lora import LoraConfig
 from megadistill.config.schema import StudentConfig
-from megadistill.data.tokens.tokenizer import load_tokenizer
 from megadistill.inference.model_argument import model_hash
 from megadistill.inference.weight_sync.files import publish_adapter
 from megadistill.models.convert.adapters import adapted_linears
@@ -25,6 +23,8 @@ from megadistill.models.convert.families import read_spec
 from megadistill.models.convert.model_spec import AdapterSpec
 from megadistill.models.convert.peft_files import merge_adapter, write_adapter
 from megadistill.models.convert.weight_files import StoredTensor
+from megadistill.models.resolve import resolve_model
+from megadistill.models.tokenizers import load_tokenizer
 from tests.helpers.tiny import CHAT_TEMPLATE, make_tokenizer
 from tests.models.convert.conftest import assert_same, read_all
 
@@ -141,8 +141,8 @@ def test_exported_adapters_load_in_peft_and_in_megadistill(base: Path, tmp_path:
     adapted = peft.PeftModel.from_pretrained(loaded(base), str(tmp_path / "ours"))
     expected = logits(adapted)
     assert (expected - logits(loaded(base))).abs().max() > 0.01
-    merged = resolve("model", f"{tmp_path / 'ours'}::{base}")
-    assert merged == resolve("model", str(tmp_path / "ours"))
+    merged = resolve_model(f"{tmp_path / 'ours'}::{base}")
+    assert merged == resolve_model(str(tmp_path / "ours"))
     torch.testing.assert_close(logits(loaded(merged)), expected, atol=1e-5, rtol=1e-5)
 
 
@@ -293,7 +293,7 @@ def test_a_qlora_adapter_is_merged_into_the_base_that_the_user_names(
     assert_same(read_all(merge_adapter(f"{directory}::{base}", tmp_path / "name")), expected)
     assert model_hash(f"{directory}::{base}") != model_hash(f"{directory}::{quantized}")
     with pytest.raises(ValueError, match=ADAPTER_CONFIG):
-        resolve("model", f"{base}::{base}")
+        resolve_model(f"{base}::{base}")
 
 
 def test_an_unsupported_lora_target_lists_the_valid_targets(

@@ -148,7 +148,7 @@ def test_an_adapter_that_an_earlier_release_merged_to_its_base_is_rejected(monke
     Path("adapter", ADAPTER_CONFIG).write_text("{}")
     edit_json(Path("adapter", ADAPTER_CONFIG), base_model_name_or_path="./base", lora_alpha=0)
     monkeypatch.setattr(
-        "megadistill.common.locate._merged_adapter", lambda *_, **__: Path("base_copy")
+        "megadistill.models.resolve._merged_adapter", lambda *_, **__: Path("base_copy")
     )
     (problem,) = model_problems(run_config("adapter", "tuned", algorithm=one_branch()))
     assert problem.startswith("student.path: ")

@@ -15,11 +15,11 @@ from transformers import (
 )
 
 from megadistill.commands.verify.hugging_face import read_model
-from megadistill.common.locate import resolve
 from megadistill.common.utils.model_files import read_settings
 from megadistill.config.lora import LoraConfig
-from megadistill.data.tokens.tokenizer import load_tokenizer, with_content_as_text
+from megadistill.data.tokens.tokenizer import with_content_as_text
 from megadistill.data.tokens.vocabularies import Vocabulary
+from megadistill.inference.model_checks import check_model
 from megadistill.models.convert import peft_files
 from megadistill.models.convert.embedding_rows import with_common_rows
 from megadistill.models.convert.families import read_spec
@@ -28,7 +28,8 @@ from megadistill.models.convert.peft_files import merge_adapter
 from megadistill.models.convert.pruning import prune_change
 from megadistill.models.convert.shapes import EMBEDDING, HEAD
 from megadistill.models.convert.weight_checks import check_model_weights
-from megadistill.trainer.preflight import check_model
+from megadistill.models.resolve import resolve_model
+from megadistill.models.tokenizers import load_tokenizer
 from tests.helpers.specialists import (
     CHATML,
     TIED_FORMS,
@@ -64,7 +65,7 @@ def test_every_form_of_tied_weights_is_read_and_merged_as_transformers_loads_it(
     before = contents(tmp_path)
     ours, theirs = weights_of(specialist), weights_of(base)
     is_tied = torch.equal(ours[HEAD], ours[EMBEDDING])
-    standard = resolve("model", str(specialist))
+    standard = resolve_model(str(specialist))
     check_model(standard)
     assert read_spec(standard).tied_embeddings == is_tied
     assert EMBEDDING in read_all(standard)
@@ -102,7 +103,7 @@ def test_the_tied_weights_of_a_wrapper_are_read_as_transformers_loads_them(tmp_p
     model = oracle.write_model(CASES["gemma3_wrapped"], tmp_path)
     (embedding,) = (name for name in read_all(model) if "embed_tokens" in name)
     store_tied(model, form, embedding, "language_model.lm_head.weight")
-    standard = resolve("model", str(model))
+    standard = resolve_model(str(model))
     check_model_weights(standard)
     assert read_spec(standard).tied_embeddings == (form == "only the head")
     torch.testing.assert_close(read_model(standard).state_dict(), read_model(model).state_dict())
@@ -174,7 +175,7 @@ def test_a_resized_copy_has_the_rows_that_transformers_gives_it(tmp_path, edit, 
     names = [str(specialist), str(base)]
     same, copy = with_common_rows(names)
     assert (same, with_common_rows(names)[1]) == (str(specialist), copy)
-    directory = resolve("model", copy)
+    directory = resolve_model(copy)
     check_model(directory)
     assert {file.is_symlink() for file in directory.glob("*.safetensors")} == {True, False}
     expected = AutoModelForCausalLM.from_pretrained(base)
@@ -208,7 +209,7 @@ def test_gemma_4s_per_layer_embeddings_are_resized_and_merged_too(tmp_path):
     merged = merge_linear([base, tmp_path / "specialist"], tmp_path / "merged")
     torch.testing.assert_close(read_model(merged).state_dict(), model.state_dict())
     _, copy = with_common_rows([str(tmp_path / "specialist"), str(base)])
-    check_model_weights(resolve("model", copy))
+    check_model_weights(resolve_model(copy))
     assert read_spec(copy) == read_spec(merged)
 
 
@@ -222,9 +223,9 @@ def test_a_trainer_checkpoint_uses_the_tokenizer_of_its_run_or_of_the_named_base
     checkpoint = tmp_path / "run" / "checkpoint-1"
     before = contents(checkpoint)
     with pytest.raises(ValueError, match=r"no tokenizer\.json.*MODEL::BASE"):
-        check_model(resolve("model", str(checkpoint)))
+        check_model(resolve_model(str(checkpoint)))
     tokenizer = AutoTokenizer.from_pretrained(base)
-    assert check_model(resolve("model", f"{checkpoint}::{base}")) == tokenizer.get_vocab()
+    assert check_model(resolve_model(f"{checkpoint}::{base}")) == tokenizer.get_vocab()
     assert check_model(merge_linear([checkpoint, base], tmp_path / "mean")) == tokenizer.get_vocab()
     tokenizer.chat_template = CHATML
     tokenizer.save_pretrained(tmp_path / "run")
@@ -237,7 +238,7 @@ def test_the_bases_tokenizer_is_not_used_for_a_model_with_more_rows(tmp_path):
     specialist = remove_tokenizer(write_specialist(base, tmp_path / "specialist", add_labels))
     rows = read_spec(specialist).vocab_size
     with pytest.raises(ValueError, match=rf"no tokenizer\.json.* {rows} rows"):
-        resolve("model", f"{specialist}::{base}")
+        resolve_model(f"{specialist}::{base}")
 
 
 def test_labels_that_were_added_as_special_tokens_stay_in_a_decoded_answer(tmp_path):
@@ -409,7 +410,7 @@ def test_an_adapter_checkpoint_is_merged_again_after_its_runs_template_changes(t
     checkpoint = tmp_path / "run" / "checkpoint-5"
     write_adapter(base, checkpoint, add_pad, {})
     AutoTokenizer.from_pretrained(checkpoint).save_pretrained(checkpoint.parent)
-    resolve("model", str(remove_tokenizer(checkpoint)))
+    resolve_model(str(remove_tokenizer(checkpoint)))
     (checkpoint.parent / "chat_template.jinja").write_text(CHATML)
     assert load_tokenizer(checkpoint).chat_template == CHATML
 

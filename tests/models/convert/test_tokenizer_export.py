@@ -8,10 +8,10 @@ import pytest
 from transformers import AutoTokenizer, ProcessorMixin
 
 from megadistill.common.utils.model_files import read_settings
-from megadistill.data.tokens.tokenizer import load_tokenizer
 from megadistill.models.convert.conversion import hf_to_megatron, megatron_to_hf
 from megadistill.models.convert.hf_files import copy_auxiliary_files, writing_model
 from megadistill.models.convert.merging import merge_linear
+from megadistill.models.tokenizers import load_tokenizer
 from megadistill.recipes.pipeline.report.model_directory import place_model
 from tests.helpers.tiny import write_model
 

@@ -9,7 +9,8 @@ import torch
 from transformers import AutoModelForCausalLM
 
 from megadistill.config import RefineConfig, load
-from megadistill.data.tokens.tokenizer import chat_ids, load_tokenizer
+from megadistill.data.tokens.tokenizer import chat_ids
+from megadistill.models.tokenizers import load_tokenizer
 from megadistill.prepare.refine.pipeline import Pipeline
 from megadistill.prepare.refine.records import load_records
 

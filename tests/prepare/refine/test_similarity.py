@@ -5,9 +5,9 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from megadistill.common.locate import resolve
 from megadistill.config.refine import DEFAULT_ENCODER, MULTILINGUAL_ENCODER, FilterConfig
 from megadistill.data.records import Record
+from megadistill.models.resolve import resolve_model
 from megadistill.prepare.refine import pipeline
 from megadistill.prepare.refine.similarity import (
     SentenceEncoder,
@@ -116,7 +116,7 @@ def test_the_english_encoder_is_found_not_to_read_other_scripts(small_models: li
 @pytest.mark.integration
 def test_the_multilingual_encoder_separates_the_texts_that_it_reads() -> None:
     try:
-        path = resolve("model", MULTILINGUAL_ENCODER, download=False)
+        path = resolve_model(MULTILINGUAL_ENCODER, download=False)
     except ValueError as error:
         pytest.skip(str(error))
     encoder = SentenceEncoder(FilterConfig(encoder=str(path)), gpu=False)
@@ -139,7 +139,7 @@ def test_the_default_encoder_follows_the_script(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, answer: str, encoder: str
 ) -> None:
     config = make_world(tmp_path, monkeypatch).config(filter={"encoder": None})
-    monkeypatch.setattr(pipeline, "resolve", lambda *_, **__: tmp_path)
+    monkeypatch.setattr(pipeline, "resolve_model", lambda *_, **__: tmp_path)
     records = [Record(id=text, prompt="Why?", answer=text) for text in ("Rest.", answer)]
     assert pipeline.Pipeline(config, False).for_answers(records).config.filter.encoder == encoder
 

@@ -10,7 +10,7 @@ from itertools import islice
 import pytest
 import yaml
 
-from megadistill.common.locate import resolve
+from megadistill.common.locate import locate
 from megadistill.config.matching import MatchConfig
 from megadistill.evaluate.abilities import ABILITIES, MAX_ITEMS
 from megadistill.evaluate.benchmarks import get_benchmark
@@ -123,7 +123,7 @@ def test_a_style_is_recognized_in_new_answers_but_not_in_ordinary_ones(name):
 
 
 def test_free_prose_flags_only_repeats_and_says_so():
-    rows = read_rows(resolve("data", "packaged:health_answers"))
+    rows = read_rows(locate("data", "packaged:health_answers"))
     references = [row.reference for row in rows]
     assert [text for text in ORDINARY if fault_of(text, references)] == []
     assert fault_of(min(references[:2], key=len)[:70], references[:2]) == "repeat"
@@ -303,7 +303,7 @@ def texts_of(source):
         return strings_in([one.messages for items in probes for one in islice(items, MAX_ITEMS)])
     chats = [r["messages"] for n in ABILITIES for r in ability_prompts(n, 300, context_tokens=400)]
     for name in ("calibration_prompts", "general_prompts"):
-        chats += [row.messages for row in read_rows(resolve("data", f"packaged:{name}"))]
+        chats += [row.messages for row in read_rows(locate("data", f"packaged:{name}"))]
     templates = (files("megadistill.recipes.prompts.abilities") / "templates").iterdir()
     return strings_in([chats, [yaml.safe_load(file.read_text()) for file in templates]])
 

@@ -21,10 +21,10 @@ from megadistill.common.utils import model_hashing
 from megadistill.common.utils.hashing import WHOLE_BYTES, fingerprint
 from megadistill.config import DiagnosisConfig
 from megadistill.config.diagnose import ProbesConfig
-from megadistill.data.tokens.tokenizer import load_tokenizer
 from megadistill.evaluate.abilities import ABILITIES
 from megadistill.evaluate.local_models import prompt_ids
 from megadistill.launch.workflow.phase_records import PipelineRecord
+from megadistill.models.tokenizers import load_tokenizer
 from megadistill.recipes.diagnose import models, running
 from megadistill.recipes.diagnose.suite import ProbeSuite
 from megadistill.recipes.pipeline.inputs.request import PipelineRequest

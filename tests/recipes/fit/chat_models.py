@@ -9,7 +9,7 @@ import torch
 from transformers import AutoModelForCausalLM, AutoTokenizer
 
 from megadistill.commands.verify.small_run import WORDS, make_model, make_tokenizer
-from megadistill.common.locate import resolve
+from megadistill.common.locate import locate
 from megadistill.recipes.fit.calibration import PACKAGED_PROMPTS
 from tests.recipes.fit.models import fine_tuned, kl
 
@@ -35,7 +35,7 @@ class ChatModels:
 
 
 def packaged_rows():
-    lines = resolve("data", PACKAGED_PROMPTS).read_text(encoding="utf-8").splitlines()
+    lines = locate("data", PACKAGED_PROMPTS).read_text(encoding="utf-8").splitlines()
     return [json.loads(line) for line in lines]
 
 

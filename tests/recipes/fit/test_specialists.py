@@ -7,6 +7,7 @@ import torch
 from transformers import AutoModelForCausalLM, AutoTokenizer
 
 from megadistill.commands.api.fitting import fit_config, with_inputs
+from megadistill.inference.model_checks import check_model
 from megadistill.models.convert.families import read_spec
 from megadistill.models.convert.merging import merge_linear
 from megadistill.models.convert.shapes import EMBEDDING, HEAD
@@ -14,7 +15,6 @@ from megadistill.recipes.fit.chunks import FIRST_TOKEN_WEIGHT
 from megadistill.recipes.fit.embeddings import PRIOR_COUNT
 from megadistill.recipes.fit.least_squares import RIDGE
 from megadistill.recipes.fit.rows import Teacher
-from megadistill.trainer.preflight import check_model
 from tests.commands.test_cli import run_cli
 from tests.helpers.specialists import (
     TIED_FORMS,

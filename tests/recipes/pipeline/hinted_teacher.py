@@ -3,9 +3,9 @@
 import re
 from dataclasses import dataclass, replace
 
-from megadistill.data.tokens.tokenizer import load_tokenizer
 from megadistill.evaluate.respondent import Respondent
 from megadistill.inference.requests import BatchResponse
+from megadistill.models.tokenizers import load_tokenizer
 from megadistill.recipes.pipeline.mixture import answers
 from tests.recipes.pipeline.simulation import write_base_answers
 

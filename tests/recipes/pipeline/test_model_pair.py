@@ -5,9 +5,10 @@ from pathlib import Path
 
 import pytest
 
-from megadistill.common.locate import resolve
 from megadistill.config.pipelines import RecoverConfig
+from megadistill.inference.model_checks import check_model
 from megadistill.models.convert.families import read_spec
+from megadistill.models.resolve import resolve_model
 from megadistill.recipes.pipeline.inputs.checks import input_problems
 from megadistill.recipes.pipeline.inputs.model_pair import fit_problem, with_comparable_models
 from megadistill.recipes.pipeline.inputs.request import PipelineRequest, pipeline_config
@@ -15,7 +16,6 @@ from megadistill.recipes.pipeline.inputs.tokenizer_checks import tokenizer_notes
 from megadistill.recipes.pipeline.report.model_directory import place_model
 from megadistill.recipes.pipeline.stages import averages
 from megadistill.recipes.pipeline.workspace.directory import Workspace
-from megadistill.trainer.preflight import check_model
 from tests.helpers.specialists import (
     TIED_FORMS,
     add_labels,
@@ -49,7 +49,7 @@ def assert_recoverable(specialist, base):
     config = config_of(specialist, base)
     assert input_problems(config) == []
     pair = with_comparable_models(Workspace(config)).config
-    specs = [read_spec(resolve("model", name)) for name in (pair.specialist, pair.base)]
+    specs = [read_spec(resolve_model(name)) for name in (pair.specialist, pair.base)]
     assert pair.specialist == config.specialist
     assert specs[0].vocab_size == specs[1].vocab_size
     assert pair.base == config.base or Path(pair.base).is_relative_to(config.root)
@@ -61,7 +61,7 @@ def assert_recoverable(specialist, base):
     )
     averages.average(config.root, arguments)
     assert averages.problem_of(config.root) is None
-    for number, source in enumerate((target, resolve("model", pair.specialist))):
+    for number, source in enumerate((target, resolve_model(pair.specialist))):
         place_model(source, config.root / f"model-{number}", "A card.")
         assert check_model(config.root / f"model-{number}") == check_model(target)
         assert read_spec(config.root / f"model-{number}") == specs[0]

@@ -12,7 +12,7 @@ from megadistill.commands.api.diagnosis import diagnose
 from megadistill.commands.api.fitting import fit_config, with_inputs
 from megadistill.config import dump, load
 from megadistill.config.pipelines import RecoverConfig
-from megadistill.data.tokens.tokenizer import load_tokenizer
+from megadistill.models.tokenizers import load_tokenizer
 from megadistill.recipes.fit.calibration import choose_rows
 from megadistill.recipes.pipeline.inputs.base_model import with_adapter_base
 from megadistill.recipes.pipeline.inputs.checks import input_problems

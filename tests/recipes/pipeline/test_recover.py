@@ -8,9 +8,9 @@ from scipy import stats
 from megadistill.config import RunConfig, load
 from megadistill.config.pipelines import RecoverConfig
 from megadistill.data.sources import read_pool
-from megadistill.data.tokens.tokenizer import load_tokenizer
 from megadistill.launch.layout import layout
 from megadistill.launch.rundir import RunDir
+from megadistill.models.tokenizers import load_tokenizer
 from megadistill.recipes.fit.calibration import Calibration
 from megadistill.recipes.pipeline.choosing.scorers import kept_interval
 from tests.recipes.pipeline.simulation import SMALL, make_inputs, returned_path

@@ -12,8 +12,8 @@ from megadistill.commands.api.checks import check_run
 from megadistill.config import RefineConfig, RunConfig, SpecializeConfig, load, parse
 from megadistill.data.sources import read_pool
 from megadistill.data.tokens.targets import answered_ids
-from megadistill.data.tokens.tokenizer import load_tokenizer
 from megadistill.launch.rundir import RunDir
+from megadistill.models.tokenizers import load_tokenizer
 from megadistill.recipes.fit.calibration import Calibration
 from megadistill.recipes.pipeline.hardware.machine import DetectedHardware, detect_hardware
 from megadistill.recipes.pipeline.hardware.sites import PLAN

@@ -86,7 +86,7 @@ def test_only_auto_and_mixed_use_train_on_the_mixture(changes, plain, start, mix
 
 
 def test_only_a_large_base_model_rewrites_its_own_answers(monkeypatch):
-    monkeypatch.setattr(specialize_refining, "resolve", lambda *_, **__: None)
+    monkeypatch.setattr(specialize_refining, "resolve_model", lambda *_, **__: None)
     assert choose_rewriter(settings(), F1, 1_700_000_000).path == "org/base"
     assert choose_rewriter(settings(refine=False), F1, 1_700_000_000).path is None
     assert choose_rewriter(settings(rewriter="org/large"), F1, 135_000_000).path == "org/large"

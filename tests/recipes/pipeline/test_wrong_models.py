@@ -11,7 +11,6 @@ from transformers import AutoTokenizer, GenerationConfig
 
 from megadistill.commands.api.diagnosis import diagnose_config
 from megadistill.commands.api.fitting import fit_config
-from megadistill.common.locate import looks_quantized, resolve
 from megadistill.config.inference import ServedConfig
 from megadistill.config.pipelines import SpecializeConfig
 from megadistill.data.tokens.tokenizer_files import turn_end
@@ -21,6 +20,7 @@ from megadistill.models.convert.adjusted import stopping_at_turn_end
 from megadistill.models.convert.lineage import base_warnings, chat_notes, weight_correlation
 from megadistill.models.convert.merging import merge_linear, merge_ties
 from megadistill.models.convert.pruning import prune_change
+from megadistill.models.resolve import looks_quantized, resolve_model
 from megadistill.recipes.diagnose.running import model_problems
 from megadistill.recipes.fit.checks import check_inputs
 from megadistill.recipes.fit.plan import describe_plan
@@ -233,7 +233,7 @@ def test_a_missing_template_comes_with_advice(name):
 def test_the_latest_complete_and_the_best_checkpoint_of_a_folder_are_named(name, run):
     for step in (80, 900, 1000):
         shutil.copytree(BASE, TUNED / run / f"checkpoint-{step}")
-    assert resolve("model", "tuned") == TUNED
+    assert resolve_model("tuned") == TUNED
     (TUNED / "model.safetensors").rename(TUNED / "training_args.bin")
     (TUNED / run / "checkpoint-1100").mkdir()
     state = json.dumps({"best_model_checkpoint": "/elsewhere/checkpoint-80"})

@@ -3,9 +3,8 @@
 import logging
 from unittest import TestCase
 
-from megadistill.data.tokens.teacher_view import TeacherViews
-from megadistill.data.tokens.tokenizer import load_tokenizer
 from megadistill.evaluate.heldout import answer_texts
+from megadistill.models.tokenizers import load_teacher_views, load_tokenizer
 from megadistill.trainer.pools import read_pools
 from megadistill.trainer.preflight import check_heldout_sizes
 from megadistill.trainer.template_check import check_templates
@@ -16,7 +15,7 @@ def trainer_pools(config):
     tokenizer = load_tokenizer(config.student.path)
     with TestCase().assertNoLogs("megadistill", logging.WARNING):
         pools = read_pools(config, tokenizer)
-    views = TeacherViews.of(config, tokenizer)
+    views = load_teacher_views(config, tokenizer)
     check_templates(config, tokenizer, pools, views)
     check_heldout_sizes(config, {name: len(pool.heldout) for name, pool in pools.items()})
     heldout = answer_texts(config.evaluate.answers, pools, tokenizer, views)

@@ -10,7 +10,7 @@ import jsonschema
 import py3langid
 import pytest
 
-from megadistill.common.locate import resolve
+from megadistill.common.locate import locate
 from megadistill.config.data import FileSource, PoolConfig
 from megadistill.data.sources import read_pool
 from megadistill.data.tokens.template import render
@@ -181,6 +181,6 @@ def test_the_probes_share_no_phrase_with_the_packaged_general_prompts(probe_rows
     rows = [
         {"messages": record.messages}
         for name in ("calibration_prompts", "general_prompts")
-        for record in read_records(resolve("data", f"packaged:{name}"))
+        for record in read_records(locate("data", f"packaged:{name}"))
     ]
     assert sorted(phrases_of(rows) & phrases_of(probe_rows)) == []

@@ -10,8 +10,8 @@ from megadistill.config import EvaluateConfig, RefineConfig, parse
 from megadistill.data.pools import make_pools
 from megadistill.data.sources import read_pool
 from megadistill.data.split import is_heldout, record_key
-from megadistill.data.tokens.tokenizer import load_tokenizer
 from megadistill.launch.workflow.campaign import Campaign
+from megadistill.models.tokenizers import load_tokenizer
 from megadistill.prepare.refine.assembly import refined_row
 from megadistill.prepare.refine.records import read_records
 from megadistill.trainer.planning.new import NewRunOptions, read_prompts

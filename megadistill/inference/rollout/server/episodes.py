@@ -15,7 +15,6 @@ import numpy as np
 from megadistill.config import RunConfig
 from megadistill.config.environments import EnvironmentConfig
 from megadistill.data.tokens.prefills import with_prefill
-from megadistill.data.tokens.tokenizer import load_tokenizer
 from megadistill.inference.environments.checks import columns_of
 from megadistill.inference.environments.pool import EnvironmentPool, Episode
 from megadistill.inference.environments.protocol import EpisodeResult, Opening, Reply
@@ -23,6 +22,7 @@ from megadistill.inference.environments.trajectory import TokenLimits, Trajector
 from megadistill.inference.rollout import wire
 from megadistill.inference.rollout.pool.notes import note_of, prompt_of
 from megadistill.inference.rollout.pool.responses import played_of
+from megadistill.models.tokenizers import load_tokenizer
 from megadistill.types import EpisodeSummary
 
 

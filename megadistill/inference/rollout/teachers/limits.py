@@ -1,11 +1,11 @@
 """The context lengths and top-K sizes of teachers, including served ones of any architecture."""
 
-from megadistill.common.locate import teacher_directory
 from megadistill.config import RunConfig
 from megadistill.config.algorithm import DistillationConfig, RaftConfig
 from megadistill.config.distillation import AcceptedTokens, TopKLoss
 from megadistill.inference.backend.model_files import read_model_config
 from megadistill.models.convert.families import read_spec
+from megadistill.models.resolve import teacher_directory
 
 UNLIMITED = 1 << 30
 """The context of a model whose config states none."""

@@ -8,7 +8,6 @@ from functools import cached_property, lru_cache
 from pathlib import Path
 from typing import Any, Self
 
-from megadistill.common.locate import resolve
 from megadistill.common.utils.processor import multiplies_bf16
 from megadistill.config import RunConfig, parse
 from megadistill.config.inference import EngineConfig, ServedConfig
@@ -22,6 +21,7 @@ from megadistill.models.convert.families import read_spec
 from megadistill.models.convert.model_spec import ModelSpec
 from megadistill.models.convert.quantization import declared_quantization
 from megadistill.models.convert.shapes import lora_targets
+from megadistill.models.resolve import resolve_model
 from megadistill.recipes.fit.scratch import usable_memory
 from megadistill.recipes.pipeline.hardware.defaults import CPU_DEFAULTS, GPU_DEFAULTS, Defaults
 from megadistill.trainer.planning.estimate import (
@@ -105,7 +105,7 @@ class TrainingLayout:
 
 def spec_of(path: str) -> ModelSpec:
     """Read a model's architecture."""
-    return read_spec(resolve("model", path, files=["config.json"]))
+    return read_spec(resolve_model(path, files=["config.json"]))
 
 
 def gpu_of(config: PipelineConfig) -> Gpu:
@@ -421,9 +421,9 @@ def machine_for(machine: Machine, model: str) -> Machine:
     """Return the machine with another model as its only one."""
     spec = None
     with suppress(ValueError):  # vLLM serves more architectures than we can read.
-        if not declared_quantization(resolve("model", model, files=["config.json"])):
+        if not declared_quantization(resolve_model(model, files=["config.json"])):
             spec = spec_of(model)
-    spec = spec or _of_same_size(machine.base, resolve("model", model))
+    spec = spec or _of_same_size(machine.base, resolve_model(model))
     return replace(machine, student=spec, base=spec)
 
 

@@ -14,8 +14,6 @@ from megadistill.common.locate import (
     BASE_SEPARATOR,
     local,
     locate,
-    looks_quantized,
-    resolve,
     skips_weights,
     split_adapter_name,
     split_hub_name,
@@ -30,6 +28,7 @@ from megadistill.config import cache_dir, read_tree
 from megadistill.models.convert.model_card import CARD_FILE, read_front_matter, shown
 from megadistill.models.convert.same_weights import have_same_weights
 from megadistill.models.convert.weight_checks import check_model_weights
+from megadistill.models.resolve import looks_quantized, resolve_model
 
 log = logging.getLogger(__name__)
 
@@ -110,7 +109,7 @@ def with_adapter_base(specialist: str, base: str) -> str:
     try:
         own_directory = locate("model", own)
         if not (skips_weights() or (own_directory / ADAPTER_CONFIG).is_file()):
-            check_model_weights(resolve("model", own))
+            check_model_weights(resolve_model(own))
     except ValueError as error:
         if own != base:
             log.warning("Merging the adapter into %s, as its own base is unusable: %s", base, error)
@@ -127,7 +126,7 @@ def other_base_note(specialist: str, base: str) -> str | None:
     if own is None or own == base:
         return None
     with suppress(ValueError):  # Without both models here, their names must do.
-        first, second = (resolve("model", name, download=False) for name in (own, base))
+        first, second = (resolve_model(name, download=False) for name in (own, base))
         if have_same_weights(first, second, sampled=True):
             return None
     return (
@@ -140,7 +139,7 @@ def other_base_note(specialist: str, base: str) -> str | None:
 def _has_tokenizer(base: str) -> bool:
     """Return whether a model has a tokenizer. The checks report why it has none."""
     try:
-        return has_tokenizer(resolve("model", base))
+        return has_tokenizer(resolve_model(base))
     except ValueError:
         return False
 

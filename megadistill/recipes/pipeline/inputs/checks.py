@@ -6,7 +6,7 @@ from collections.abc import Iterator
 from itertools import islice
 from pathlib import Path
 
-from megadistill.common.locate import locate, resolve
+from megadistill.common.locate import locate
 from megadistill.config.data import FileSource, Source
 from megadistill.config.pipelines import PipelineConfig, RecoverConfig
 from megadistill.data.readers.files import files_of
@@ -19,11 +19,13 @@ from megadistill.data.tokens.tokenizer_files import (
     chat_templates,
     end_token,
 )
+from megadistill.inference.model_checks import check_model
 from megadistill.launch.node_checks import count_gpus
 from megadistill.launch.runtime.processes import say
 from megadistill.models.convert.lineage import check_related, template_advice
 from megadistill.models.convert.same_weights import have_same_weights
 from megadistill.models.convert.weight_checks import check_before_download, check_model_weights
+from megadistill.models.resolve import resolve_model
 from megadistill.prepare.documents.corpus import Corpus
 from megadistill.prepare.documents.entailment import has_checker
 from megadistill.recipes.pipeline.inputs.domain_documents import (
@@ -45,7 +47,6 @@ from megadistill.recipes.pipeline.inputs.tokenizer_checks import (
     tokenizer_notes,
     tokenizer_problems,
 )
-from megadistill.trainer.preflight import check_model
 
 IFEVAL_MODULES = ("eval_framework", "langdetect", "nltk", "punkt")
 TRAINED = ("base", "specialist")
@@ -89,10 +90,10 @@ def input_problems(config: PipelineConfig, *, download: bool = True) -> list[str
         try:
             if key in TRAINED:
                 check_before_download(name, flag, download=download)
-            directory = resolve("model", name, key=flag, download=download)
+            directory = resolve_model(name, key=flag, download=download)
             if key == "specialist" and DEFAULT not in chat_templates(directory) and not problems:
                 assert isinstance(config, RecoverConfig)
-                directory = resolve("model", choose_prompting(config).model(name))
+                directory = resolve_model(choose_prompting(config).model(name))
             _check_model(key, directory)
             directories[key] = directory
         except ValueError as error:

@@ -6,7 +6,7 @@ from functools import partial
 from itertools import chain, zip_longest
 
 from megadistill.common.utils.atomic import write_atomic
-from megadistill.data.tokens.tokenizer import load_tokenizer
+from megadistill.models.tokenizers import load_tokenizer
 from megadistill.recipes.pipeline.inputs.domain import WANTED_ROWS, Domain, Rows, prepare_general
 from megadistill.recipes.pipeline.workspace.directory import Workspace
 

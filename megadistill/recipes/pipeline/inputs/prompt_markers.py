@@ -5,14 +5,15 @@ from collections.abc import Iterable
 from contextlib import suppress
 from itertools import islice
 
-from megadistill.common.locate import locate, resolve
+from megadistill.common.locate import locate
 from megadistill.common.utils.tokenizer_location import TOKENIZER, tokenizer_home
 from megadistill.config.data import RowsSource
 from megadistill.data.sources import source_records
 from megadistill.data.tokens.controls import any_of
 from megadistill.data.tokens.template import template_of
-from megadistill.data.tokens.tokenizer import load_tokenizer
 from megadistill.data.tokens.vocabularies import Vocabulary
+from megadistill.models.resolve import resolve_model
+from megadistill.models.tokenizers import load_tokenizer
 
 NUM_ROWS = 2000
 MIN_SHARE = 0.05
@@ -29,7 +30,7 @@ def prompt_markers(model: str, base: str, source: RowsSource) -> tuple[str, ...]
         added = Vocabulary(directory=home, ids={}).added if home else {}
         if shares := _shares(source, added):
             tokens = set(template_of(load_tokenizer(model)).content_tokens.values())
-            new = tokens - Vocabulary.read(resolve("model", base, files=[TOKENIZER])).ids.keys()
+            new = tokens - Vocabulary.read(resolve_model(base, files=[TOKENIZER])).ids.keys()
             common = {token for token in tokens if shares.get(token, 0) >= MIN_SHARE}
             return tuple(sorted(common if new.isdisjoint(shares) else common | new))
     return ()

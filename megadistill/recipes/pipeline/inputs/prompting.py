@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, TypeVar
 
 import jinja2
 
-from megadistill.common.locate import locate, resolve
+from megadistill.common.locate import locate
 from megadistill.common.utils.atomic import write_atomic
 from megadistill.common.utils.hashing import content_hash
 from megadistill.common.utils.locks import held_lock
@@ -34,11 +34,13 @@ from megadistill.data.shared_text import FIELD
 from megadistill.data.sources import for_split, source_rows
 from megadistill.data.tokens.controls import PROMPT_MARKERS
 from megadistill.data.tokens.format_template import added_bos, format_template
-from megadistill.data.tokens.tokenizer import load_tokenizer, thinking_variables
+from megadistill.data.tokens.tokenizer import thinking_variables
 from megadistill.data.tokens.tokenizer_files import DEFAULT, chat_templates
 from megadistill.data.tokens.vocabularies import describe_tokens
 from megadistill.launch.runtime.processes import say
 from megadistill.models.convert.adjusted import SOURCE_FILE, Adjustment, adjusted_model
+from megadistill.models.resolve import resolve_model
+from megadistill.models.tokenizers import load_tokenizer
 from megadistill.recipes.pipeline.inputs.domain_sources import names_fields, with_fields
 from megadistill.recipes.pipeline.inputs.prompt_markers import prompt_markers
 from megadistill.recipes.pipeline.inputs.shown_format import ShownFormat, shown_format
@@ -84,7 +86,7 @@ class Prompting:
         """Return a model, or its copy with these changes, in `parent` or else in the cache."""
         if self.template is None and not self.markers:
             return name
-        directory = resolve("model", name)
+        directory = resolve_model(name)
         if (directory / SOURCE_FILE).is_file():
             name = (directory / SOURCE_FILE).read_text(encoding="utf-8")
         settings = dict(read_settings(directory / "tokenizer_config.json"))
@@ -320,7 +322,7 @@ class _Templates:
         if setting == "own":
             return Prompting()
         if setting == "base":
-            setting = chat_templates(resolve("model", self.base)).get(DEFAULT, "")
+            setting = chat_templates(resolve_model(self.base)).get(DEFAULT, "")
             if not setting:
                 raise ValueError(f"--prompt-format: found 'base', but {self.base} has no template")
         elif not _is_jinja(setting):

@@ -3,12 +3,13 @@
 from collections.abc import Iterator
 from pathlib import Path
 
-from megadistill.common.locate import locate, resolve
+from megadistill.common.locate import locate
 from megadistill.config.pipelines import PipelineConfig, RecoverConfig
 from megadistill.data.tokens.tokenizer_files import end_token
 from megadistill.data.tokens.vocabularies import Vocabulary, can_stop_at, describe_added_tokens
 from megadistill.models.convert.lineage import base_warnings, chat_notes
 from megadistill.models.convert.standard_form import describe_borrowing
+from megadistill.models.resolve import resolve_model
 from megadistill.recipes.pipeline.inputs.base_model import other_base_note
 
 
@@ -35,11 +36,11 @@ def tokenizer_problems(base: Path, specialist: Path) -> Iterator[str]:
 
 def tokenizer_notes(config: PipelineConfig) -> Iterator[str]:
     """Yield any doubts about the base model, and how the specialist's tokenizer differs."""
-    base = resolve("model", config.base, download=False)
+    base = resolve_model(config.base, download=False)
     if not isinstance(config, RecoverConfig):
         yield from (f"Warning: {text}" for text in base_warnings(base, {}))
         return
-    specialist = resolve("model", config.specialist, download=False)
+    specialist = resolve_model(config.specialist, download=False)
     yield from (f"Warning: {text}" for text in base_warnings(base, {"the specialist": specialist}))
     if note := other_base_note(config.specialist, config.base):
         yield f"Warning: {note}"

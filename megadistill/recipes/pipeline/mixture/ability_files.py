@@ -15,9 +15,9 @@ from megadistill.data.examples import PROMPT_TOO_LONG, RecordExamples, Settings,
 from megadistill.data.records import last_question
 from megadistill.data.sources import source_records
 from megadistill.data.tokens.template import ChatTemplate, template_of
-from megadistill.data.tokens.tokenizer import load_tokenizer
 from megadistill.evaluate.abilities import ABILITIES
 from megadistill.evaluate.protocol import Item
+from megadistill.models.tokenizers import load_tokenizer
 from megadistill.recipes.fit.sizes import PROMPT_TOKENS
 from megadistill.recipes.pipeline.hardware.machine import Machine
 from megadistill.recipes.pipeline.inputs.domain_items import TokenCounts

@@ -10,7 +10,6 @@ from functools import partial
 from operator import itemgetter
 from pathlib import Path
 
-from megadistill.common.locate import resolve
 from megadistill.common.utils.hashing import content_hash
 from megadistill.common.utils.progress import ShardProgress
 from megadistill.config.data import FileSource
@@ -27,6 +26,7 @@ from megadistill.launch.workflow.shards import (
 )
 from megadistill.launch.workflow.stages import ShardedStage
 from megadistill.models.convert.families import read_spec
+from megadistill.models.resolve import resolve_model
 from megadistill.recipes.fit.answers import with_answers
 from megadistill.recipes.fit.calibration import Calibration, take_rows
 from megadistill.recipes.fit.estimate import (
@@ -83,7 +83,7 @@ def fit_round(directory: Path, arguments: FitArguments) -> None:
         work=directory,
         on_block=partial(ShardProgress.write, output=directory),
     )
-    spec = read_spec(resolve("model", start.calibration.teachers[0].path))
+    spec = read_spec(resolve_model(start.calibration.teachers[0].path))
     on_all_ranks(work.run, arguments.gpus, cpu_ranks(spec))
 
 

@@ -10,7 +10,7 @@ from megadistill.common.utils.atomic import atomic_file
 from megadistill.data.records import last_question
 from megadistill.data.rows.document_rows import PASSAGE
 from megadistill.data.tokens.teacher_prompt import UNFRAMED_PROMPT
-from megadistill.data.tokens.tokenizer import load_tokenizer
+from megadistill.models.tokenizers import load_tokenizer
 from megadistill.recipes.pipeline.plain_runs.settings import POOL
 from megadistill.recipes.pipeline.setup.context import Context
 

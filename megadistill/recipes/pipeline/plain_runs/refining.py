@@ -8,7 +8,6 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
-from megadistill.common.locate import resolve
 from megadistill.common.utils.atomic import write_atomic
 from megadistill.common.utils.json_files import read_json
 from megadistill.config import RefineConfig
@@ -22,6 +21,7 @@ from megadistill.evaluate.matching import metric_title, rules_of
 from megadistill.launch.rundir import RunDir
 from megadistill.launch.workflow.records import write_plan
 from megadistill.launch.workflow.stages import ShardedStage
+from megadistill.models.resolve import resolve_model
 from megadistill.prepare.refine.pipeline import Pipeline
 from megadistill.prepare.refine.records import read_records
 from megadistill.prepare.refine.similarity import has_other_scripts
@@ -115,7 +115,7 @@ def _choice(config: SpecializeConfig, metric: MatchConfig, parameters: int) -> R
             "with --rewriter.",
         )
     try:
-        resolve("model", DEFAULT_ENCODER)
+        resolve_model(DEFAULT_ENCODER)
     except ValueError:
         return RewriterChoice(
             None,
@@ -163,7 +163,7 @@ def plan_refinement(context: Context, rewriter: str, rows: Path, count: int) -> 
     if has_moved_since(workspace, NAME):  # These settings are in no shard's key.
         config = _with_engines_of(tree, config)
     try:
-        resolve("model", config.filter.encoder or encoder, key="filter.encoder")
+        resolve_model(config.filter.encoder or encoder, key="filter.encoder")
     except ValueError as error:
         raise ValueError(
             f"{error}\nRefinement checks its rewrites with this encoder. Download it, name another "

@@ -6,12 +6,12 @@ from dataclasses import replace
 from itertools import chain
 from pathlib import Path
 
-from megadistill.common.locate import resolve
 from megadistill.common.utils.atomic import write_atomic
 from megadistill.common.utils.user_files import set_aside
 from megadistill.config.credentials import hide_in_text
 from megadistill.models.convert.adjusted import stopping_at_turn_end
 from megadistill.models.convert.model_card import CARD_FILE, TEXT_ONLY, is_multimodal
+from megadistill.models.resolve import resolve_model
 from megadistill.recipes.fit.adapter_checks import ADAPTER_DIR
 from megadistill.recipes.pipeline.inputs.prompting import PROMPTING, Prompting
 from megadistill.recipes.pipeline.inputs.tokenizer_checks import tokenizer_notes
@@ -59,7 +59,7 @@ def deliver(workspace: Workspace, findings: Findings) -> Outcome:
     if findings.returned is None:
         remove_model(root / MODEL_DIR)
     else:
-        source = resolve("model", findings.tested[findings.returned].path)
+        source = resolve_model(findings.tested[findings.returned].path)
         source = stopping_at_turn_end(source, workspace.models)
         card = results_card(workspace.config, outcome)
         _place(workspace, source, root / MODEL_DIR, card)

@@ -6,9 +6,9 @@ import shutil
 from dataclasses import dataclass, replace
 from pathlib import Path
 
-from megadistill.common.locate import resolve
 from megadistill.config.lora import LoraConfig
 from megadistill.config.pipelines import RecoverConfig
+from megadistill.models.resolve import resolve_model
 from megadistill.recipes.fit import estimate
 from megadistill.recipes.fit.scratch import scratch_problem
 from megadistill.recipes.fit.supported import architecture_problem
@@ -226,7 +226,7 @@ def _model_bytes(machine: Machine) -> float:
     """Return a model's size on disk. Its files may have wider dtypes or extra tensors."""
     config = machine.config
     name = config.specialist if isinstance(config, RecoverConfig) else config.base
-    files = resolve("model", name, files=["config.json"]).glob("*.safetensors")
+    files = resolve_model(name, files=["config.json"]).glob("*.safetensors")
     return max(sum(file.stat().st_size for file in files), _weight_bytes(machine))
 
 

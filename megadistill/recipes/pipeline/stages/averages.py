@@ -2,9 +2,9 @@
 
 from pathlib import Path
 
-from megadistill.common.locate import resolve
 from megadistill.common.utils.atomic import write_atomic
 from megadistill.launch.workflow.shards import Runtime, ShardArguments, shard_function
+from megadistill.models.resolve import resolve_model
 
 PROBLEM = "problem.txt"
 
@@ -26,7 +26,7 @@ def average(directory: Path, arguments: AverageArguments) -> None:
 
     if arguments.target.exists():  # It is written atomically.
         return
-    models = [resolve("model", name) for name in (arguments.first, arguments.second)]
+    models = [resolve_model(name) for name in (arguments.first, arguments.second)]
     weights = [arguments.share, 1 - arguments.share]
     try:
         merge_linear(models, arguments.target, weights, first_tokenizer=True)
@@ -46,7 +46,7 @@ def check_pair(directory: Path, arguments: PairArguments) -> None:
     """Check that two models can be merged, and record the reason if not."""
     from megadistill.models.convert.merging import open_compatible  # noqa: PLC0415 - it imports torch
 
-    models = [resolve("model", name) for name in (arguments.first, arguments.second)]
+    models = [resolve_model(name) for name in (arguments.first, arguments.second)]
     try:
         open_compatible(models)
     except ValueError as error:

@@ -14,10 +14,10 @@ from megadistill.config.data import FileSource
 from megadistill.config.pipelines import RecoverConfig
 from megadistill.data.sources import source_records
 from megadistill.data.tokens.thoughts import split_thought
-from megadistill.data.tokens.tokenizer import load_tokenizer
 from megadistill.inference.model_argument import ModelArgument
 from megadistill.launch.runtime.processes import say
 from megadistill.launch.workflow.shards import KnownFile, Shard
+from megadistill.models.tokenizers import load_tokenizer
 from megadistill.recipes.fit.sizes import ROOM_FACTOR, reasoning_style, wordy_tokens
 from megadistill.recipes.pipeline.hardware.machine import Machine, shard_maker
 from megadistill.recipes.pipeline.hardware.sites import PLANS

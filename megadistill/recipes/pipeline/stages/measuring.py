@@ -21,7 +21,6 @@ from megadistill.config.fields import added_setting
 from megadistill.config.inference import ServedConfig
 from megadistill.config.matching import MatchConfig
 from megadistill.data.tokens.thoughts import response_text, split_thought
-from megadistill.data.tokens.tokenizer import load_tokenizer
 from megadistill.evaluate.answers.calls import text_with_calls
 from megadistill.evaluate.local_models import prompt_ids, within_limit
 from megadistill.evaluate.matching import Reference, reference_text, score_answer
@@ -40,6 +39,7 @@ from megadistill.launch.workflow.shards import (
     Upstream,
     shard_function,
 )
+from megadistill.models.tokenizers import load_tokenizer
 from megadistill.recipes.checks.conversations.items import read_rows
 from megadistill.recipes.checks.runner import run_checks
 from megadistill.recipes.checks.suite import CheckPlan, Suite
