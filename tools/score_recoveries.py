@@ -21,7 +21,7 @@ from megadistill.evaluate.benchmarks.key_terms import score_key_terms
 from megadistill.evaluate.protocol import Item
 from megadistill.evaluate.respondent import Reply, Respondent
 from megadistill.inference.backend.vllm_arguments import EngineSettings
-from megadistill.inference.offline_model import Sampler
+from megadistill.inference.offline_model import OfflineModel
 from megadistill.recipes.checks.ability_items import IN_CONVERSATIONS, validation_items
 from megadistill.recipes.checks.conversations import Split
 from megadistill.recipes.checks.conversations.items import build_items
@@ -125,11 +125,11 @@ def main() -> None:
         settings[name] = EngineSettings.of(served, gpu=False).with_prefix_cache()
     answers = Path(study.runs_dir) / "recipe_answers"
     answers.mkdir(parents=True, exist_ok=True)
-    with Sampler(next(iter(settings.values())), reloadable=True) as sampler:
+    with OfflineModel(next(iter(settings.values())), reloadable=True) as offline:
         for name, one in settings.items():
-            sampler.load(one)
+            offline.load(one)
             log = answers / f"{arguments.domain}-{arguments.split}-{name}.jsonl"
-            scores = score(Respondent.of(sampler, None, None), sections, log)
+            scores = score(Respondent.of(offline, None, None), sections, log)
             result = {"model": name, "split": arguments.split, "scores": packed(scores)}
             with arguments.output.open("a", encoding="utf-8") as file:
                 print(json.dumps(result), file=file)

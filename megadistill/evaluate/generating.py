@@ -34,7 +34,7 @@ from megadistill.inference.chat import (
     run_each,
 )
 from megadistill.inference.model_argument import ModelArgument
-from megadistill.inference.offline_model import Sampler
+from megadistill.inference.offline_model import OfflineModel
 from megadistill.inference.requests import (
     BatchRequest,
     BatchResponse,
@@ -202,8 +202,8 @@ def write_all(
     max_tokens = min(arguments.sampling.max_tokens, model.max_model_len)
     sampling = replace(arguments.sampling, max_tokens=max_tokens)
     longest = min(arguments.thinking_limit, model.max_model_len)
-    with Sampler(EngineSettings.of(model, gpu=arguments.gpu), tokenizer) as sampler:
-        for prompt, response in sampler.stream(requests(), sampling, longest):
+    with OfflineModel(EngineSettings.of(model, gpu=arguments.gpu), tokenizer) as offline:
+        for prompt, response in offline.stream(requests(), sampling, longest):
             item = draws[response.key].item
             blocks.add(response.key, response_row(item, prompt, response, tokenizer, parse))
 

@@ -34,7 +34,7 @@ from megadistill.evaluate.scoring import COLUMNS
 from megadistill.inference.backend.vllm_arguments import EngineSettings
 from megadistill.inference.blocks import Row, read_rows_of, write_rows
 from megadistill.inference.model_argument import ModelArgument
-from megadistill.inference.offline_model import Sampler
+from megadistill.inference.offline_model import OfflineModel
 from megadistill.inference.requests import BatchRequest, SamplingParams
 from megadistill.inference.rollout.seeds import seed_for
 from megadistill.launch.workflow.shards import Runtime, ShardArguments, Upstream, shard_function
@@ -170,8 +170,10 @@ def sample(arguments: TextsArguments, prompts: Sequence[Prompt]) -> list[list[in
         for number, (prompt, seed) in enumerate(zip(prompts, seeds, strict=True))
     ]
     sampling = SamplingParams(temperature=1.0, max_tokens=max_tokens)
-    with Sampler(EngineSettings.of(model, gpu=arguments.gpu, max_model_len=context)) as sampler:
-        return [list(response.token_ids) for response in sampler.sample(requests, sampling)]
+    with OfflineModel(
+        EngineSettings.of(model, gpu=arguments.gpu, max_model_len=context)
+    ) as offline:
+        return [list(response.token_ids) for response in offline.sample(requests, sampling)]
 
 
 @shard_function("evaluate.heldout_metrics:measure")

@@ -1,4 +1,4 @@
-"""The chat-level sampler, which turns conversations into an offline engine's requests."""
+"""Turns conversations into an offline engine's requests."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from megadistill.evaluate.local_models import prompt_ids, within_limit
 from megadistill.evaluate.protocol import Item
 from megadistill.inference.backend.vllm_arguments import EngineSettings
 from megadistill.inference.engine import BatchEngine
-from megadistill.inference.offline_model import Sampler
+from megadistill.inference.offline_model import OfflineModel
 from megadistill.inference.requests import BatchRequest, BatchResponse, SamplingParams
 from megadistill.inference.thought_limits import generate_with_thoughts
 
@@ -58,12 +58,14 @@ class Respondent:
     date: datetime.date | None = None
 
     @classmethod
-    def of(cls, sampler: Sampler, enable_thinking: bool | None, date: datetime.date | None) -> Self:
-        """Wrap a sampler's current model, with these options for its chat template."""
+    def of(
+        cls, offline: OfflineModel, enable_thinking: bool | None, date: datetime.date | None
+    ) -> Self:
+        """Wrap an offline model, with these options for its chat template."""
         return cls(
-            engine=sampler.engine,
-            tokenizer=sampler.tokenizer,
-            context=sampler.settings.max_model_len,
+            engine=offline.engine,
+            tokenizer=offline.tokenizer,
+            context=offline.settings.max_model_len,
             enable_thinking=enable_thinking,
             date=date,
         )
@@ -125,6 +127,6 @@ class Respondent:
 
 @contextmanager
 def open_respondent(model: ServedConfig, *, gpu: bool) -> Iterator[Respondent]:
-    """Start a sampler that caches prefixes, with the chat template's default options."""
-    with Sampler(EngineSettings.of(model, gpu=gpu).with_prefix_cache()) as sampler:
-        yield Respondent.of(sampler, None, None)
+    """Start an engine that caches prefixes, with the chat template's default options."""
+    with OfflineModel(EngineSettings.of(model, gpu=gpu).with_prefix_cache()) as offline:
+        yield Respondent.of(offline, None, None)

@@ -42,7 +42,7 @@ class BatchEngine(Protocol):
 
 
 def start_batch_engine(settings: EngineSettings, *, reloadable: bool = False) -> BatchEngine:
-    """Prepare the process's environment for vLLM, then import and start it for a `Sampler`."""
+    """Prepare the environment for vLLM, then import and start it for an `OfflineModel`."""
     check_before_serving(settings.model)
     os.environ.update(vllm_environment(settings.limits.threads, gpu=settings.gpu))
     os.environ["HF_HUB_OFFLINE"] = "1"  # The model has already been resolved to a directory.

@@ -24,10 +24,10 @@ IGNORED_KEYS = {"_name_or_path", "dtype", "pad_token_id", "transformers_version"
 """The keys of `config.json` that fine-tuning often changes, and that do not affect an engine."""
 
 
-class Sampler:
+class OfflineModel:
     """A running engine and its model's tokenizer. Leaving a `with` block stops the engine.
 
-    A `reloadable` sampler can serve, in turn, several models that differ only in their weights.
+    A `reloadable` one can serve, in turn, several models that differ only in their weights.
     """
 
     def __init__(

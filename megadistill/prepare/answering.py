@@ -30,7 +30,7 @@ from megadistill.data.tokens.tokenizer import chat_options, generation_ids
 from megadistill.inference.backend.model_files import read_model_config
 from megadistill.inference.backend.vllm_arguments import EngineSettings
 from megadistill.inference.call_format import verbatim
-from megadistill.inference.offline_model import Sampler
+from megadistill.inference.offline_model import OfflineModel
 from megadistill.inference.requests import BatchRequest, BatchResponse, SamplingParams
 from megadistill.inference.rollout.seeds import seed_for
 from megadistill.inference.thought_limits import (
@@ -94,8 +94,8 @@ def write_answers(  # noqa: PLR0913 - one per option of the command
         BatchRequest(key=key, token_ids=ids, seed=seed_for(seed, 0, records[key].id, key))
         for key, ids in token_ids.items()
     )
-    with Sampler(settings, tokenizer) as sampler:
-        generated = sampler.stream(requests, sampling, thinking_max_tokens)
+    with OfflineModel(settings, tokenizer) as offline:
+        generated = offline.stream(requests, sampling, thinking_max_tokens)
         responses = sorted((response for _, response in generated), key=lambda one: one.key)
     rows = []
     for response in responses:

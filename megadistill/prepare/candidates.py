@@ -130,7 +130,7 @@ def draw_token(logprobs: Mapping[int, float], temperature: float, rng: random.Ra
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class CandidateSampler:
+class CandidateWriter:
     """Samples prompts, and the answers to the usable ones, on one engine."""
 
     arguments: CandidateSampleArguments
@@ -227,7 +227,7 @@ def sample(directory: Path, arguments: CandidateSampleArguments) -> None:
     # A prompt is saved only with its answer, so this is the most that an interruption can lose.
     wave = max(arguments.block, 4 * model.engine.max_num_seqs)
     with EngineSampler(_engine_settings(arguments, context)) as sampler, blocks:
-        candidates = CandidateSampler(
+        candidates = CandidateWriter(
             arguments=arguments,
             turn=turn,
             engine=sampler.engine,

@@ -57,7 +57,7 @@ class ScriptedEngine:
 
 
 def use_engines(monkeypatch, start):
-    """Have every sampler get its engine from `start(settings)` instead of from vLLM."""
+    """Have every offline model get its engine from `start(settings)` instead of from vLLM."""
     monkeypatch.setattr(
         "megadistill.inference.offline_model.start_batch_engine",
         lambda settings, **_: start(settings),

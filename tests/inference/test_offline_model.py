@@ -1,4 +1,4 @@
-"""A sampler's engine and tokenizer, and the joining of several engines' results."""
+"""An offline model's engine and tokenizer, and the joining of several engines' results."""
 
 from unittest import mock
 
@@ -6,7 +6,7 @@ import pytest
 
 from megadistill.config.inference import ServedConfig
 from megadistill.inference.backend.vllm_arguments import EngineSettings
-from megadistill.inference.offline_model import Sampler
+from megadistill.inference.offline_model import OfflineModel
 from megadistill.inference.parts import join_parts
 from megadistill.recipes.checks.mixed_use.results import MixedScores
 from tests.helpers.tiny import write_model
@@ -20,7 +20,7 @@ def settings_of(directory):
 def test_an_interruption_stops_the_engine(tmp_path, monkeypatch):
     engine = mock.Mock()
     use_engines(monkeypatch, lambda _: engine)
-    with pytest.raises(Killed), Sampler(settings_of(tmp_path)):
+    with pytest.raises(Killed), OfflineModel(settings_of(tmp_path)):
         raise Killed
     engine.close.assert_called_once()
 
@@ -28,11 +28,11 @@ def test_an_interruption_stops_the_engine(tmp_path, monkeypatch):
 def test_each_loaded_model_has_its_own_tokenizer(tmp_path, monkeypatch):
     use_engines(monkeypatch, lambda _: mock.Mock())
     first, second = (settings_of(tmp_path / name) for name in ("first", "second"))
-    with Sampler(first, reloadable=True) as sampler:
+    with OfflineModel(first, reloadable=True) as offline:
         for settings in (first, second):
-            sampler.load(settings)
-            assert sampler.tokenizer.name_or_path == str(settings.model)
-    sampler.engine.load_weights.assert_called_once_with(second.model)
+            offline.load(settings)
+            assert offline.tokenizer.name_or_path == str(settings.model)
+    offline.engine.load_weights.assert_called_once_with(second.model)
 
 
 def test_joined_parts_keep_every_result_but_each_note_once():

@@ -47,7 +47,8 @@ REPLIES = {
 
 def engine_starter(module):
     """Name the function that starts a module's engine. Before 0.6, each module imported it."""
-    owner = module.Sampler.__module__ if hasattr(module, "Sampler") else module.__name__
+    starter = getattr(module, "OfflineModel", None) or getattr(module, "Sampler", None)
+    owner = starter.__module__ if starter else module.__name__
     return f"{owner}.start_batch_engine"
 
 

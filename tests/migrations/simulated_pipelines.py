@@ -239,7 +239,8 @@ def run_shard(simulation, shard, output, *, is_recorded):
         write_taught_answers(shard.arguments, output, simulation.thoughts)
     elif is_recorded and shard.function.__module__ == "megadistill.recipes.fit.answers":
         # A later version may read the stored answers, which the simulation leaves empty.
-        starter = shard.function.__globals__.get("Sampler", shard.function)  # New in 0.6.
+        names = shard.function.__globals__  # It was `Sampler` in 0.6 and 0.7.
+        starter = names.get("OfflineModel") or names.get("Sampler") or shard.function
         with mock.patch(f"{starter.__module__}.start_batch_engine", start_engine):
             shard.function(output, shard.arguments)
     else:

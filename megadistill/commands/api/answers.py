@@ -24,7 +24,7 @@ from megadistill.evaluate.report.answers import (
 from megadistill.evaluate.report.samples import prompt_text
 from megadistill.inference.backend.model_files import read_model_config
 from megadistill.inference.backend.vllm_arguments import EngineSettings
-from megadistill.inference.offline_model import Sampler
+from megadistill.inference.offline_model import OfflineModel
 from megadistill.inference.requests import BatchRequest, BatchResponse, SamplingParams
 from megadistill.launch.rundir import RunDir
 from megadistill.models.resolve import resolve_model
@@ -185,5 +185,5 @@ def generate(
 ) -> list[BatchResponse]:
     """Return one model's greedy responses, in the order of `prompts`."""
     requests = [BatchRequest(key=key, token_ids=ids, seed=0) for key, ids in enumerate(prompts)]
-    with Sampler(settings) as sampler:
-        return sampler.sample(requests, SamplingParams(max_tokens=max_tokens))
+    with OfflineModel(settings) as offline:
+        return offline.sample(requests, SamplingParams(max_tokens=max_tokens))

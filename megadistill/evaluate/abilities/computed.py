@@ -4,7 +4,7 @@ import re
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 
-from megadistill.evaluate.abilities.tasks import Sampler, Task, Template
+from megadistill.evaluate.abilities.tasks import Task, TaskRandom, Template
 from megadistill.evaluate.abilities.template_files import Slots
 from megadistill.evaluate.protocol import user
 
@@ -18,10 +18,10 @@ class Problem:
     operands: Sequence[range]
     solve: Callable[..., int]
 
-    def __call__(self, sampler: Sampler) -> Task:
-        wording = Slots("shared", sampler).fill(sampler.draw(self.wordings[0], self.wordings))
+    def __call__(self, rng: TaskRandom) -> Task:
+        wording = Slots("shared", rng).fill(rng.draw(self.wordings[0], self.wordings))
         while True:
-            operands = [sampler.choice(values) for values in self.operands]
+            operands = [rng.choice(values) for values in self.operands]
             question = wording.format(*operands)
             result = self.solve(*operands)
             given = re.findall(r"\d+", question)

@@ -31,7 +31,7 @@ class Task:
     """The text to show instead of the last user turn."""
 
 
-class Sampler(random.Random):
+class TaskRandom(random.Random):
     """A random generator that can also draw without replacement across calls."""
 
     def __init__(self, seed: str) -> None:
@@ -45,17 +45,17 @@ class Sampler(random.Random):
         return values[self._remaining[key].pop()]
 
 
-Template = Callable[[Sampler], Task]
+Template = Callable[[TaskRandom], Task]
 
 
 def balanced_tasks(
-    templates: Mapping[str, Template], sampler: Sampler
+    templates: Mapping[str, Template], rng: TaskRandom
 ) -> Iterator[tuple[str, Task]]:
     """Yield distinct tasks with their template's name, in turn, until a template is exhausted."""
     seen = set()
     for name, template in cycle(templates.items()):
         for _ in range(MAX_ATTEMPTS):
-            task = template(sampler)
+            task = template(rng)
             prompt = json.dumps([task.messages, task.tools])
             if prompt not in seen:
                 break

@@ -20,7 +20,7 @@ from typing import Any
 
 from megadistill.config.core_yaml import read_yaml
 from megadistill.config.rows import Message, Tool
-from megadistill.evaluate.abilities.tasks import Sampler, Task, Template
+from megadistill.evaluate.abilities.tasks import Task, TaskRandom, Template
 
 _SLOT = re.compile(r"<(?P<slot>[a-z_]+)(?P<number>\d?)(?:\.(?P<field>key|example))?>")
 _CALL_ID = "call00001"
@@ -38,9 +38,9 @@ def read_file(name: str) -> Mapping[str, Any]:
 class Slots:
     """The values of a file's slots in one task. Each is drawn when it is first used."""
 
-    def __init__(self, file: str, sampler: Sampler) -> None:
+    def __init__(self, file: str, rng: TaskRandom) -> None:
         self._slots = read_file("shared")["slots"] | read_file(file).get("slots", {})
-        self._sampler = sampler
+        self._rng = rng
         self._drawn: dict[str, dict[str, Any]] = {}
 
     def fill(self, tree: Any) -> Any:
@@ -72,8 +72,8 @@ class Slots:
     def _draw(self, name: str) -> Any:
         slot = self._slots[name]
         if isinstance(slot, dict) and slot.keys() == {"min", "max"}:
-            return self._sampler.randint(slot["min"], slot["max"])
-        return self._sampler.draw(name, slot.split(", ") if isinstance(slot, str) else list(slot))
+            return self._rng.randint(slot["min"], slot["max"])
+        return self._rng.draw(name, slot.split(", ") if isinstance(slot, str) else list(slot))
 
 
 def read_templates(file: str) -> dict[str, Template]:
@@ -82,8 +82,8 @@ def read_templates(file: str) -> dict[str, Template]:
     return {name: partial(_task, file, template) for name, template in templates.items()}
 
 
-def _task(file: str, template: Mapping[str, Any], sampler: Sampler) -> Task:
-    filled = Slots(file, sampler).fill({**template, "ask": _wording(template["ask"], sampler)})
+def _task(file: str, template: Mapping[str, Any], rng: TaskRandom) -> Task:
+    filled = Slots(file, rng).fill({**template, "ask": _wording(template["ask"], rng)})
     messages: list[Message] = []
     if "system" in filled:
         messages.append({"role": "system", "content": filled["system"]})
@@ -102,8 +102,8 @@ def _task(file: str, template: Mapping[str, Any], sampler: Sampler) -> Task:
     )
 
 
-def _wording(ask: str | list[str], sampler: Sampler) -> str:
-    return ask if isinstance(ask, str) else sampler.draw(ask[0], ask)
+def _wording(ask: str | list[str], rng: TaskRandom) -> str:
+    return ask if isinstance(ask, str) else rng.draw(ask[0], ask)
 
 
 def _tools(name: str) -> tuple[Tool, ...]:

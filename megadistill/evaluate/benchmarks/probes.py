@@ -14,7 +14,7 @@ from megadistill.evaluate.abilities import (
     scorers,
 )
 from megadistill.evaluate.abilities.documents import document_tasks
-from megadistill.evaluate.abilities.tasks import Sampler, Task, Template, balanced_tasks
+from megadistill.evaluate.abilities.tasks import Task, TaskRandom, Template, balanced_tasks
 from megadistill.evaluate.abilities.template_files import read_templates
 from megadistill.evaluate.protocol import Benchmark, Item, ItemOptions
 from megadistill.inference.requests import SamplingParams
@@ -36,15 +36,15 @@ def _templates(name: str) -> dict[str, Template]:
 
 
 def _items(ability: Ability, options: ItemOptions) -> Iterator[Item]:
-    sampler = Sampler(f"{ability.name}/{options.seed}")
+    rng = TaskRandom(f"{ability.name}/{options.seed}")
     # The IDs include the options, so that results on different items are never paired.
     prefix = f"{ability.name}-{options.seed}"
     if ability.name == "long_context":
         num_tokens = options.context_tokens or CONTEXT_TOKENS
         prefix += f"-{num_tokens}"
-        tasks = document_tasks(sampler, num_tokens)
+        tasks = document_tasks(rng, num_tokens)
     else:
-        tasks = balanced_tasks(_templates(ability.name), sampler)
+        tasks = balanced_tasks(_templates(ability.name), rng)
     for number, (template, task) in enumerate(islice(tasks, MAX_ITEMS)):
         yield task_item(ability, f"{prefix}-{number:03}", template, task)
 

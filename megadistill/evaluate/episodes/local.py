@@ -32,7 +32,7 @@ from megadistill.inference.environments.trajectory import (
     Trajectory,
     TurnFormat,
 )
-from megadistill.inference.offline_model import Sampler
+from megadistill.inference.offline_model import OfflineModel
 from megadistill.inference.requests import BatchRequest, SamplingParams
 from megadistill.inference.rollout.seeds import seed_for
 from megadistill.models.tokenizers import load_tokenizer
@@ -107,9 +107,9 @@ def play_locally(
         )
         blocks.add(position, scored_row(item, transcript), failed=result.error is not None)
 
-    with Sampler(settings) as sampler:
+    with OfflineModel(settings) as offline:
         max_open = OPEN_EPISODES * settings.limits.max_num_seqs
-        Scheduler(map(play, blocks.missing())).run(sampler.engine, sampling, max_open)
+        Scheduler(map(play, blocks.missing())).run(offline.engine, sampling, max_open)
 
 
 class Scheduler(Iterator[BatchRequest]):

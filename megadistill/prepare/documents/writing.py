@@ -16,7 +16,7 @@ from megadistill.inference.backend.model_files import read_model_config
 from megadistill.inference.backend.vllm_arguments import EngineSettings
 from megadistill.inference.blocks import KEY, Blocks, Row, RowNamer, part_of
 from megadistill.inference.model_argument import ModelArgument
-from megadistill.inference.offline_model import Sampler
+from megadistill.inference.offline_model import OfflineModel
 from megadistill.inference.requests import BatchRequest, SamplingParams, without_thinking
 from megadistill.inference.rollout.seeds import seed_for
 from megadistill.inference.templates import Template
@@ -69,8 +69,8 @@ def write(directory: Path, arguments: WriteArguments) -> None:
     settings = _engine_settings(arguments, corpus, tokenizer)
     # A question is saved only with its answer, so this is the most that an interruption can lose.
     wave = max(arguments.block, 2 * settings.limits.max_num_seqs)
-    with Sampler(settings, tokenizer) as sampler, blocks:
-        writer = Writer(arguments, corpus, sampler)
+    with OfflineModel(settings, tokenizer) as offline, blocks:
+        writer = Writer(arguments, corpus, offline)
         for start in range(0, len(missing), wave):
             for position, row in writer.rows({p: tasks[p] for p in missing[start : start + wave]}):
                 blocks.add(position, row)
@@ -109,7 +109,7 @@ class Writer:
 
     arguments: WriteArguments
     corpus: Corpus
-    sampler: Sampler
+    offline: OfflineModel
 
     def rows(self, tasks: Mapping[int, Task]) -> Iterator[tuple[int, Row]]:
         """Yield each task's key and row, in the order in which they finish."""
@@ -142,7 +142,7 @@ class Writer:
     ) -> Iterator[tuple[int, str, str | None]]:
         """Yield each prompt's key, its reply without any thought, and why that is incomplete."""
         arguments = self.arguments
-        tokenizer = self.sampler.tokenizer
+        tokenizer = self.offline.tokenizer
         thinking = bool(arguments.model.served.thinking)
         options = chat_options(Record(id="", prompt=""), thinking, arguments.date)
         greedy = SamplingParams(max_tokens=arguments.max_tokens)
@@ -154,13 +154,13 @@ class Writer:
             except UnreadableTextError:
                 yield key, "", UNREADABLE
                 continue
-            if len(ids) + arguments.max_tokens > self.sampler.settings.max_model_len:
+            if len(ids) + arguments.max_tokens > self.offline.settings.max_model_len:
                 yield key, "", TOO_LONG
                 continue
             attempt = attempts.get(key, 0)
             seed = seed_for(arguments.seed, 0, values[key]["sentence"], attempt)
             sampling = varied if attempt else None
             requests.append(BatchRequest(key=key, token_ids=ids, seed=seed, sampling=sampling))
-        for prompt, response in self.sampler.stream(requests, greedy, THINKING_MAX_TOKENS):
+        for prompt, response in self.offline.stream(requests, greedy, THINKING_MAX_TOKENS):
             text = without_thinking(response_text(tokenizer, prompt, response.token_ids))
             yield response.key, text, TRUNCATED if response.finish_reason == "length" else None

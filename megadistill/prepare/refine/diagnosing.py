@@ -30,7 +30,7 @@ from megadistill.evaluate.report import stats
 from megadistill.inference.backend.vllm_arguments import EngineSettings
 from megadistill.inference.blocks import Row, read_rows_of, write_rows
 from megadistill.inference.engine import BatchEngine
-from megadistill.inference.offline_model import Sampler
+from megadistill.inference.offline_model import OfflineModel
 from megadistill.inference.requests import BatchRequest, SamplingParams
 from megadistill.inference.rollout.seeds import seed_for
 from megadistill.launch.workflow.shards import FAILED, Runtime, shard_function
@@ -152,10 +152,10 @@ def ask_model(
     )
     longest = limit_of(arguments.settings, "base_max_tokens", arguments.thinking_max_tokens)
     engine_settings = rewriter_engine(usual, tokenizer, settings, arguments.thinking_max_tokens)
-    with Sampler(engine_settings, tokenizer) as sampler:
+    with OfflineModel(engine_settings, tokenizer) as offline:
         base = {
             response.key: split_thought(response_text(tokenizer, prompt, response.token_ids)).answer
-            for prompt, response in sampler.stream(requests, sampling, longest)
+            for prompt, response in offline.stream(requests, sampling, longest)
         }
         nll = {}
         for name in texts:
@@ -164,7 +164,7 @@ def ask_model(
                 for record, row, record_options in zip(records, rows, options, strict=True)
             ]
             before, targets = zip(*pairs, strict=True)
-            nll[name] = answer_nlls(sampler.engine, before, targets, context)
+            nll[name] = answer_nlls(offline.engine, before, targets, context)
     return [
         {
             "id": row["id"],

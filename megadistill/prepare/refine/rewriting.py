@@ -26,7 +26,7 @@ from megadistill.data.tokens.tokenizer import (
 )
 from megadistill.inference.backend.vllm_arguments import EngineSettings
 from megadistill.inference.blocks import KEY, Blocks, Row, RowNamer, read_blocks
-from megadistill.inference.offline_model import Sampler
+from megadistill.inference.offline_model import OfflineModel
 from megadistill.inference.requests import BatchRequest, BatchResponse, SamplingParams
 from megadistill.inference.rollout.seeds import seed_for
 from megadistill.inference.templates import Template, load_template
@@ -208,9 +208,9 @@ def rewrite(directory: Path, arguments: RewriteArguments) -> None:
     sampling = SamplingParams(
         temperature=settings.temperature, top_p=settings.top_p, max_tokens=settings.max_tokens
     )
-    with Sampler(engine, rewriter.tokenizer) as sampler, blocks:
+    with OfflineModel(engine, rewriter.tokenizer) as offline, blocks:
         stats = rewrite_all(
-            rewriter, records, positions, blocks, sampler=sampler, sampling=sampling
+            rewriter, records, positions, blocks, offline=offline, sampling=sampling
         )
     log.info("rewriting: %s", json.dumps(stats))
 
@@ -221,7 +221,7 @@ def rewrite_all(
     positions: Sequence[int],
     blocks: Blocks,
     *,
-    sampler: Sampler,
+    offline: OfflineModel,
     sampling: SamplingParams,
 ) -> dict[str, float]:
     """Rewrite the records at `positions` into `blocks`. Return counts and elapsed seconds."""
@@ -230,7 +230,7 @@ def rewrite_all(
     requests = rewriter.prompts(records, positions, blocks)
     longest = limit_of(rewriter.settings, "max_tokens", rewriter.thinking_max_tokens)
     thoughts = CutThoughts(rewriter.settings, rewriter.thinking_max_tokens)
-    for prompt, response in sampler.stream(requests, sampling, longest):
+    for prompt, response in offline.stream(requests, sampling, longest):
         finished = rewriter.finish(records[response.key], prompt, response)
         num_tokens += len(response.token_ids)
         blocks.add(response.key, finished)

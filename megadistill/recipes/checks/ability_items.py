@@ -10,7 +10,7 @@ from itertools import islice
 from pathlib import Path
 
 from megadistill.evaluate.abilities import ABILITIES
-from megadistill.evaluate.abilities.tasks import Sampler, Task, balanced_tasks
+from megadistill.evaluate.abilities.tasks import Task, TaskRandom, balanced_tasks
 from megadistill.evaluate.abilities.template_files import Slots, read_templates
 from megadistill.evaluate.benchmarks.probes import PROBES, task_item
 from megadistill.evaluate.generating import response_row
@@ -31,13 +31,13 @@ _FILE = "validation"
 
 def validation_items(ability: str, count: int) -> list[Item]:
     """Return up to `count` items that the scorer of the ability's probe can score."""
-    sampler = Sampler(f"{_FILE}/{ability}")
+    rng = TaskRandom(f"{_FILE}/{ability}")
     if ability == "long_context":
-        tasks = _ledger_tasks(sampler, count)
+        tasks = _ledger_tasks(rng, count)
     else:
         templates = read_templates(_FILE)
         own = {name: one for name, one in templates.items() if name.startswith(f"{ability}.")}
-        tasks = balanced_tasks(own, sampler)
+        tasks = balanced_tasks(own, rng)
     return [
         task_item(ABILITIES[ability], f"{_FILE}-{ability}-{number}", template, task)
         for number, (template, task) in enumerate(islice(tasks, count))
@@ -68,11 +68,11 @@ def check_abilities(model: Respondent, suite: Suite) -> dict[str, tuple[float, .
     return zeros | run_cases(model, cases, plan.sizes.thinking_tokens, suite.part)
 
 
-def _ledger_tasks(sampler: Sampler, count: int) -> Iterator[tuple[str, Task]]:
-    numbers = sampler.sample(range(100, 1000), 10 * count)
-    crates = {number: Slots(_FILE, sampler).fill("<beast>") for number in numbers}
+def _ledger_tasks(rng: TaskRandom, count: int) -> Iterator[tuple[str, Task]]:
+    numbers = rng.sample(range(100, 1000), 10 * count)
+    crates = {number: Slots(_FILE, rng).fill("<beast>") for number in numbers}
     ledger = " ".join(f"Crate {number} holds a carved {one}." for number, one in crates.items())
-    for number in sampler.sample(numbers, count):
+    for number in rng.sample(numbers, count):
         question = f"Which carving went into crate {number}?"
         checks = {"says": [crates[number]]}
         messages = user(f"{ledger}\n\n{question}")

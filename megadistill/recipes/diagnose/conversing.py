@@ -21,7 +21,7 @@ from megadistill.evaluate.metric_check import blind_spot
 from megadistill.evaluate.protocol import Item
 from megadistill.evaluate.respondent import Respondent
 from megadistill.inference.backend.vllm_arguments import EngineSettings
-from megadistill.inference.offline_model import Sampler
+from megadistill.inference.offline_model import OfflineModel
 from megadistill.inference.staging import ShardMaker
 from megadistill.launch.workflow.shards import (
     KnownFile,
@@ -174,8 +174,8 @@ def _started(arguments: ConversationArguments) -> Iterator[Respondent]:
     if weights_hash(model.path) != arguments.weights:
         raise ValueError(f"{model.path}: changed after the work was planned.")
     settings = EngineSettings.of(model, gpu=arguments.gpu, max_model_len=arguments.context)
-    with Sampler(settings.with_prefix_cache()) as sampler:
-        yield Respondent.of(sampler, arguments.enable_thinking, arguments.date)
+    with OfflineModel(settings.with_prefix_cache()) as offline:
+        yield Respondent.of(offline, arguments.enable_thinking, arguments.date)
 
 
 def _mixed_sizes(config: DiagnosisConfig, domain: DomainRows, checks: CheckSizes) -> MixedSizes:

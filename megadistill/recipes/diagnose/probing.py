@@ -29,7 +29,7 @@ from megadistill.evaluate.scoring import rule_score
 from megadistill.inference.backend.vllm_arguments import EngineSettings
 from megadistill.inference.blocks import KEY, PROGRESS_S, Blocks, Row, read_blocks
 from megadistill.inference.call_format import CallParser, call_parser, shows_tools
-from megadistill.inference.offline_model import Sampler
+from megadistill.inference.offline_model import OfflineModel
 from megadistill.inference.parts import WHOLE, Part
 from megadistill.inference.requests import SamplingParams
 from megadistill.inference.rollout.seeds import seed_for
@@ -219,9 +219,9 @@ def _answer(
     context = max(question.max_length(arguments) for question in questions)
     settings = EngineSettings.of(arguments.model, gpu=arguments.gpu, max_model_len=context)
     unanswered = [questions[position] for position in missing]
-    with Sampler(settings.with_prefix_cache(), tokenizer) as sampler:
+    with OfflineModel(settings.with_prefix_cache(), tokenizer) as offline:
         log.info("the engine has started, and has %d prompts to answer", len(missing))
-        model = Respondent.of(sampler, arguments.enable_thinking, arguments.date)
+        model = Respondent.of(offline, arguments.enable_thinking, arguments.date)
         responses = model.stream(
             (Question(one.item, one.probe.sampling, one.seed) for one in unanswered),
             arguments.thought_tokens,

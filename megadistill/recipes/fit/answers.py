@@ -15,7 +15,7 @@ from megadistill.config.inference import EngineConfig, ServedConfig
 from megadistill.data.tokens.thoughts import OPENING_TOKENS, response_text, split_thought
 from megadistill.inference.backend.vllm_arguments import EngineSettings
 from megadistill.inference.model_argument import ModelArgument
-from megadistill.inference.offline_model import Sampler
+from megadistill.inference.offline_model import OfflineModel
 from megadistill.inference.requests import BatchRequest, SamplingParams
 from megadistill.inference.rollout.seeds import seed_for
 from megadistill.inference.staging import ShardMaker
@@ -127,16 +127,16 @@ def answer(directory: Path, arguments: AnswerArguments) -> None:
     whole = {key: row for key, row in rows if key < len(teacher.unanswered)}
     spare = dict(rows[len(whole) :])
     limit, seed = calibration.answer_tokens, calibration.seed
-    with Sampler(EngineSettings.of(arguments.model.served, gpu=arguments.gpu)) as sampler:
-        answers = _sample(sampler, whole, limit, seed)
-        answers |= _sample(sampler, spare, min(GROUP_SPARE_TOKENS, limit), seed)
-        pooled = _answer_pools(sampler, calibration, arguments) if teacher.pools else []
+    with OfflineModel(EngineSettings.of(arguments.model.served, gpu=arguments.gpu)) as offline:
+        answers = _sample(offline, whole, limit, seed)
+        answers |= _sample(offline, spare, min(GROUP_SPARE_TOKENS, limit), seed)
+        pooled = _answer_pools(offline, calibration, arguments) if teacher.pools else []
     result = {"teacher": arguments.teacher, "answers": list(answers.items()), "pooled": pooled}
     write_atomic(directory / RESULT, json.dumps(result))
 
 
 def _answer_pools(
-    sampler: Sampler, calibration: Calibration, arguments: AnswerArguments
+    offline: OfflineModel, calibration: Calibration, arguments: AnswerArguments
 ) -> list[tuple[int, int, Sequence[int], Sequence[int]]]:
     """Fill a shard's part of the pools. List each answer's pool, row, tokens and decisions."""
     pools = calibration.teachers[arguments.teacher].pools
@@ -150,7 +150,7 @@ def _answer_pools(
             for index, pool in enumerate(pools)
             for number in pool.next_wave(answered[index], limit, arguments.part, arguments.parts)
         }
-        for key, token_ids in sorted(_sample(sampler, wave, limit, calibration.seed).items()):
+        for key, token_ids in sorted(_sample(offline, wave, limit, calibration.seed).items()):
             number, index = divmod(key, len(pools))
             row = answered[index][number] = with_decisions(tokenizer, wave[key], token_ids)
             results.append((index, number, token_ids, row.decisions))
@@ -195,21 +195,21 @@ def probe(directory: Path, arguments: AnswerArguments) -> None:
     can_be_wordy = 0 < wordy < sample.answer_tokens
     first_tokens = wordy + 1 if can_be_wordy else min(OPENING_TOKENS, sample.answer_tokens)
 
-    def measured(sampler: Sampler, keys: Iterable[int], limit: int) -> dict[int, AnswerLength]:
+    def measured(offline: OfflineModel, keys: Iterable[int], limit: int) -> dict[int, AnswerLength]:
         answers = {}
-        for key, ids in _sample(sampler, {n: rows[n] for n in keys}, limit, sample.seed).items():
+        for key, ids in _sample(offline, {n: rows[n] for n in keys}, limit, sample.seed).items():
             bounds = thought_bounds(tokenizer, rows[key].token_ids, ids)
             end = bounds[1] if len(bounds) > 1 else len(ids)
             parts = split_thought(response_text(tokenizer, rows[key].token_ids, ids))
             answers[key] = AnswerLength(len(ids), end if parts.is_thinking else 0)
         return answers
 
-    with Sampler(EngineSettings.of(arguments.model.served, gpu=arguments.gpu)) as sampler:
-        answers = measured(sampler, range(len(rows)), first_tokens)
+    with OfflineModel(EngineSettings.of(arguments.model.served, gpu=arguments.gpu)) as offline:
+        answers = measured(offline, range(len(rows)), first_tokens)
         truncated = [key for key, one in answers.items() if one.tokens == first_tokens]
         is_wordy = can_be_wordy and 2 * len(truncated) >= len(rows)
         reasoning = [key for key in sorted(truncated) if is_wordy or answers[key].thinks]
-        answers |= measured(sampler, reasoning, sample.answer_tokens)
+        answers |= measured(offline, reasoning, sample.answer_tokens)
     lengths = [astuple(answers[key]) for key in sorted(answers)]
     write_atomic(directory / RESULT, json.dumps({"teacher": arguments.teacher, "lengths": lengths}))
 
@@ -227,7 +227,7 @@ def wordy_limit(teacher: CalibrationRows) -> int:
 
 
 def _sample(
-    sampler: Sampler, rows: Mapping[int, TokenRow], max_tokens: int, seed: int
+    offline: OfflineModel, rows: Mapping[int, TokenRow], max_tokens: int, seed: int
 ) -> dict[int, list[int]]:
     """Sample one answer to each row, with a seed that follows from its key."""
     if not rows:
@@ -237,7 +237,7 @@ def _sample(
         for key, row in rows.items()
     ]
     sampling = SamplingParams(temperature=TEMPERATURE, max_tokens=max_tokens)
-    return {one.key: list(one.token_ids) for one in sampler.engine.generate(requests, sampling)}
+    return {one.key: list(one.token_ids) for one in offline.engine.generate(requests, sampling)}
 
 
 def _read(output: Path) -> Any:

@@ -28,7 +28,7 @@ from megadistill.evaluate.protocol import Item
 from megadistill.evaluate.respondent import Question, Reply, Respondent
 from megadistill.inference.backend.vllm_arguments import EngineSettings
 from megadistill.inference.model_argument import ModelArgument
-from megadistill.inference.offline_model import Sampler
+from megadistill.inference.offline_model import OfflineModel
 from megadistill.inference.parts import WHOLE, Part, join_groups
 from megadistill.inference.requests import SamplingParams
 from megadistill.inference.rollout.seeds import seed_for
@@ -184,11 +184,11 @@ def run_on_engine(
     """Start an engine for this shard, and then reuse it for compatible pending shards."""
 
     def run(output: Path, current: Arguments) -> None:
-        sampler.load(current.engine_settings)
-        work(output, current, Respondent.of(sampler, current.model.served.thinking, current.date))
+        offline.load(current.engine_settings)
+        work(output, current, Respondent.of(offline, current.model.served.thinking, current.date))
 
-    with Sampler(arguments.engine_settings, reloadable=may_continue()) as sampler:
-        run_group(directory, arguments, run, lambda other: sampler.can_load(other.engine_settings))
+    with OfflineModel(arguments.engine_settings, reloadable=may_continue()) as offline:
+        run_group(directory, arguments, run, lambda other: offline.can_load(other.engine_settings))
 
 
 def as_response(
@@ -227,7 +227,7 @@ def _greedy_responses(
 ) -> list[SampledResponse]:
     """Answer each item, and again with the longer limit if a response that thinks is truncated.
 
-    Unlike with the sampler's `thinking_tokens`, an empty thought counts, and the prompt makes room.
+    Unlike with `thinking_tokens` in `stream`, an empty thought counts, and the prompt makes room.
     """
     answers = _respond(model, items, max_tokens)
     if thinking_max_tokens > max_tokens:
