@@ -24,9 +24,7 @@ from megadistill.inference.backend.vllm_arguments import EngineSettings
 from megadistill.inference.blocks import KEY, Blocks, Row, RowNamer, part_of, read_blocks
 from megadistill.inference.engine import BatchEngine
 from megadistill.inference.model_argument import ModelArgument
-from megadistill.inference.offline_model import (
-    Sampler as EngineSampler,  # `Sampler` is an alias here.
-)
+from megadistill.inference.offline_model import OfflineModel
 from megadistill.inference.requests import BatchRequest, BatchResponse, SamplingParams
 from megadistill.inference.rollout.seeds import seed_for
 from megadistill.launch.workflow.shards import ShardArguments, Upstream, shard_function
@@ -226,13 +224,13 @@ def sample(directory: Path, arguments: CandidateSampleArguments) -> None:
     context += SLACK_TOKENS
     # A prompt is saved only with its answer, so this is the most that an interruption can lose.
     wave = max(arguments.block, 4 * model.engine.max_num_seqs)
-    with EngineSampler(_engine_settings(arguments, context)) as sampler, blocks:
+    with OfflineModel(_engine_settings(arguments, context)) as offline, blocks:
         candidates = CandidateWriter(
             arguments=arguments,
             turn=turn,
-            engine=sampler.engine,
+            engine=offline.engine,
             context=context,
-            first_tokens=opening_tokens(sampler.engine, turn),
+            first_tokens=opening_tokens(offline.engine, turn),
         )
         for start in range(0, len(missing), wave):
             for index, row in candidates.rows(missing[start : start + wave]):
@@ -261,10 +259,10 @@ def score(directory: Path, arguments: CandidateScoreArguments) -> None:
         before = turn.chat_ids(row["prompt"]) if is_answer else turn.prefix
         sequences[position] = ([*before, *row["span"]], len(row["span"]))
     context = 1 + max(len(tokens) for tokens, _ in sequences.values())
-    with EngineSampler(_engine_settings(arguments, context)) as sampler, blocks:
+    with OfflineModel(_engine_settings(arguments, context)) as offline, blocks:
         for start in range(0, len(missing), arguments.block):
             positions = missing[start : start + arguments.block]
-            nlls = sampler.engine.mean_nll([sequences[position] for position in positions])
+            nlls = offline.engine.mean_nll([sequences[position] for position in positions])
             for position, nll in zip(positions, nlls, strict=True):
                 length = sequences[position][1]
                 log_ratio = rows[position]["logprob"] + nll * length

@@ -28,14 +28,14 @@ import sys
 import tests.site.sitecustomize
 shard = sys.orig_argv[-1] if sys.orig_argv[-2:-1] == ["shard"] else ""
 if any(f"/stages/{name}/" in shard for name in ("rewrite", "filter", "diagnose")):
-    from megadistill.data.tokens.tokenizer import load_tokenizer
-    from megadistill.inference import sampler
+    from megadistill.models.tokenizers import load_tokenizer
+    from megadistill.inference import offline_model
     from megadistill.prepare.refine import diagnosing, similarity
     from tests.inference.scripted import ScriptedEngine
     from tests.prepare.refine.world import WordEncoder, echo_or_stray
     def start(given, **_):
         return ScriptedEngine(load_tokenizer(given.model), echo_or_stray)
-    sampler.start_batch_engine = start
+    offline_model.start_batch_engine = start
     diagnosing.SentenceEncoder = similarity.SentenceEncoder = WordEncoder
 """
 

@@ -12,6 +12,7 @@ from megadistill.data.sources import source_records
 from megadistill.data.split import record_key
 from megadistill.data.tokens.targets import record_target
 from megadistill.data.tokens.tokenizer import chat_options
+from megadistill.inference import offline_model
 from megadistill.inference.requests import BatchResponse, SamplingParams
 from megadistill.models.tokenizers import load_tokenizer
 from megadistill.prepare import answering
@@ -128,7 +129,7 @@ def test_a_link_to_a_missing_file_is_not_replaced(answer, tmp_path):
 
 def test_a_file_that_appears_during_sampling_is_kept(answer, tmp_path):
     output = tmp_path / "answers.jsonl"
-    sampler.start_batch_engine(None).close = lambda: output.write_text("mine")
+    offline_model.start_batch_engine(None).close = lambda: output.write_text("mine")
     answer(output)
     assert len(read(output)) == 3
     assert (tmp_path / "answers.jsonl.kept-1").read_text() == "mine"

@@ -7,7 +7,7 @@ from functools import partial
 from megadistill.common.locate import NotCachedError
 from megadistill.config import RunConfig
 from megadistill.data.readers.files import files_of
-from megadistill.models.resolve import teacher_directory
+from megadistill.models.resolve import resolve_model, teacher_directory
 from megadistill.trainer.preflight import used_pools
 
 log = logging.getLogger(__name__)
@@ -30,7 +30,7 @@ def download_missing(config: RunConfig) -> bool:
 
 def _inputs(config: RunConfig) -> Iterator[Callable[..., object]]:
     """Yield a function with the keyword `download` for each model and source."""
-    yield partial(resolve, "model", config.student.path, key="student.path")
+    yield partial(resolve_model, config.student.path, key="student.path")
     for name, teacher in config.teachers.items():
         yield partial(teacher_directory, teacher, key=f"teachers.{name}.path")
     for name in sorted(config.data.pools.keys() & used_pools(config)):

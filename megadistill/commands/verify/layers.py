@@ -19,7 +19,7 @@ from megadistill.commands.verify.parity import (
     Layout,
     ParityValues,
     measure_all,
-    measure_engine,
+    measure_trainer,
     random_samples,
     run_config,
 )
@@ -77,19 +77,19 @@ def findings(context: StageContext) -> Iterator[Finding]:
     precision: Literal["fp32", "bf16"] = "bf16" if context.gpu else "fp32"
     cases = {family: make_case(context, family, precision) for family in get_args(Family)}
     for case in cases.values():
-        yield from case.judged(measure_engine(case.config({}), case.samples))
+        yield from case.judged(measure_trainer(case.config({}), case.samples))
     yield from delta_rule_findings(context)
     main_case = cases["qwen3"]
     if not context.gpu:
         main_case = make_case(context, "qwen3", "bf16")
-        yield from main_case.judged(measure_engine(main_case.config({}), main_case.samples))
+        yield from main_case.judged(measure_trainer(main_case.config({}), main_case.samples))
         yield needs_gpu("layers of Transformer Engine")
     elif not context.quick:
         large = make_case(context, "qwen3", precision, **QWEN3_0_6B)
-        yield from large.judged(measure_engine(large.config({}), large.samples), "0.6B alone")
+        yield from large.judged(measure_trainer(large.config({}), large.samples), "0.6B alone")
     for name, layout in {} if context.quick else RECOMPUTED.items():
         yield from main_case.judged(
-            measure_engine(main_case.config(layout), main_case.samples), name
+            measure_trainer(main_case.config(layout), main_case.samples), name
         )
     if context.gpu:
         yield training_speed(context)

@@ -1,8 +1,8 @@
 """Puts a model that another tool saved into the form that vLLM and transformers read alike.
 
-`resolve` calls this for every model, so the rest of megadistill sees only that form: the config
-names a known class and says whether the LM head is tied, a tied model stores its embedding, and the
-tokenizer is present.
+`resolve_model` calls this for every model, so the rest of megadistill sees only that form: the
+config names a known class and says whether the LM head is tied, a tied model stores its embedding,
+and the tokenizer is present.
 """
 
 from functools import cache

@@ -224,7 +224,7 @@ def _check_head(
     """Check that the LM head agrees with `tie_word_embeddings`.
 
     If a tied model stores an LM head that differs from its embedding, transformers would use the
-    head but vLLM the embedding. `resolve` unties such a model, unless the shapes differ.
+    head but vLLM the embedding. `resolve_model` unties such a model, unless the shapes differ.
     """
     config = directory / "config.json"
     declared = text_config(read_settings(config)).get("tie_word_embeddings")

@@ -25,7 +25,7 @@ from megadistill.commands.verify import (
 from megadistill.commands.verify.doctor import supported_ranges
 from megadistill.commands.verify.findings import StageContext
 from megadistill.commands.verify.head_rows import Problem
-from megadistill.commands.verify.parity import measure_engine, random_spans
+from megadistill.commands.verify.parity import measure_trainer, random_spans
 from megadistill.commands.verify.served_teacher import TOP_K, score_errors
 from megadistill.commands.verify.small_run import QWEN3_0_6B, make_model, save_model, write_run
 from megadistill.commands.verify.stages import (
@@ -68,10 +68,10 @@ def test_a_wrong_version_is_reported_with_the_expected_one(
 def test_logprobs_that_differ_from_transformers_fail(context: StageContext) -> None:
     case = layers.make_case(context, "llama", "fp32")
     other = replace(case, directory=save_model(make_model("llama", seed=1), context.folder / "o"))
-    assert {one.verdict for one in case.judged(measure_engine(case.config({}), case.samples))} == {
+    assert {one.verdict for one in case.judged(measure_trainer(case.config({}), case.samples))} == {
         "pass"
     }
-    found = list(case.judged(measure_engine(other.config({}), case.samples)))
+    found = list(case.judged(measure_trainer(other.config({}), case.samples)))
     assert [one.check for one in found if one.verdict == "fail"] == [
         f"llama fp32, alone: {what}" for what in ("log-probs", "loss", "gradient")
     ]

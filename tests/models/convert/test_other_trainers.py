@@ -85,7 +85,7 @@ def test_the_output_of_verls_merger_is_the_fine_tuned_model_only_with_its_adapte
     edit_settings(inner / ADAPTER_CONFIG, base_model_name_or_path=None, lora_alpha=0)
     assert f"{inner}::{merged}" in refusal(merged)
     check_model_weights(merged, resuming=True)
-    # Another class name makes `resolve` return an adjusted copy.
+    # Another class name makes `resolve_model` return an adjusted copy.
     edit_settings(merged / "config.json", architectures=["FSDPLlamaForCausalLM"])
     assert f"{inner}::{merged}" in refusal(merged)
     with pytest.raises(ValueError, match="lora_alpha: found 0"):
