@@ -16,10 +16,11 @@ import torch
 from transformers import AutoModelForCausalLM
 from transformers.utils.logging import disable_progress_bar
 
-from megadistill.data.tokens.tokenizer import chat_ids
+from megadistill.data.tokens.tokenizer import generation_ids
 from megadistill.models.resolve import resolve_model
 from megadistill.models.tokenizers import load_tokenizer
 from megadistill.recipes.checks.conversations.items import read_rows, reference_of
+from megadistill.types import ChatOptions
 
 GREETING = "Hello! I have an exam tomorrow. Can you help me study?"
 GENERAL_REQUEST = "Enough medicine. What is the largest planet?"
@@ -34,7 +35,7 @@ def converse(path: str, requests: Sequence[str]) -> Iterator[tuple[str, str]]:
     messages = []
     for request in requests:
         messages.append({"role": "user", "content": request})
-        prompt = torch.tensor([chat_ids(messages, tokenizer, None, None)])
+        prompt = torch.tensor([generation_ids(messages, tokenizer, ChatOptions())])
         output = model.generate(
             prompt,
             attention_mask=torch.ones_like(prompt),

@@ -86,19 +86,6 @@ class PromptTable(Sequence[Prompt]):
     def __iter__(self) -> Iterator[Prompt]:
         return (self[index] for index in range(len(self)))
 
-    # Pools used to hold lists, which programs may compare and concatenate.
-
-    def __eq__(self, other: object) -> bool:
-        return isinstance(other, Sequence) and list(self) == list(other)
-
-    __hash__ = None  # type: ignore[assignment]
-
-    def __add__(self, other: Sequence[Prompt]) -> list[Prompt]:
-        return [*self, *other]
-
-    def __radd__(self, other: Sequence[Prompt]) -> list[Prompt]:
-        return [*other, *self]
-
 
 class TableBuilder:
     """Collects examples, and converts them to Arrow batch by batch."""

@@ -77,30 +77,14 @@ def compare_gradients(parts: TrainerParts, steps_taken: int) -> dict[str, float]
     return metrics if len(metrics) > 1 else {}
 
 
-def measure(
-    trainer: MegatronTrainer,
-    algorithm: Mopd,
-    scored: Sequence[Scored],
-    *,
-    exact: bool = False,
-    views: TeacherViews | None = None,
-    teachers: Teachers | None = None,
-) -> dict[str, float]:
-    """Run `measure_shard` on responses that every rank holds."""
-    shard = dict(enumerate(scored))
-    return measure_shard(
-        trainer.whole_batch, algorithm, shard, exact=exact, views=views, teachers=teachers
-    )
-
-
 def measure_shard(
     replica: Replica,
     algorithm: Mopd,
     shard: Mapping[int, Scored],
     *,
     exact: bool = False,
-    views: TeacherViews | None = None,
-    teachers: Teachers | None = None,
+    views: TeacherViews,
+    teachers: Teachers,
 ) -> dict[str, float]:
     """Compute the `probe/...` metrics of each branch, branch pair and teacher pair.
 
@@ -134,8 +118,7 @@ def measure_shard(
             error = dot_error(gradients[first], gradients[second])
             metrics[f"probe/{first}_{second}_dot_error"] = error
     scored = list(shard.values())
-    views = views or TeacherViews(student=algorithm.tokenizer)
-    return metrics | _conflicts(replica, algorithm, scored, views, teachers or Teachers())
+    return metrics | _conflicts(replica, algorithm, scored, views, teachers)
 
 
 def _conflicts(
@@ -195,9 +178,9 @@ def measure_checkpoint(
     scorer = RolloutScorer(
         algorithm=algorithm, trainer=trainer, replica=replica, views=views, teachers=teachers
     )
-    scored = list(scorer.score_shared(rollouts).values())
-    metrics = measure(
-        trainer, algorithm, scored, exact=arguments.exact, views=views, teachers=teachers
+    shard = scorer.score_shared(rollouts)
+    metrics = measure_shard(
+        replica, algorithm, shard, exact=arguments.exact, views=views, teachers=teachers
     )
     trainer.close()
     return {"step": arguments.step} | metrics

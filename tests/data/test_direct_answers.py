@@ -83,7 +83,7 @@ def test_nothing_changes_outside_a_thinking_mode(template, thinking):
     tokenizer = with_template(template)
     rows = [[*QUESTION, assistant("at noon")]]
     kept = build(rows, tokenizer, enable_thinking=thinking, keep_thinking=True)
-    assert kept.train == build(rows, tokenizer, enable_thinking=thinking).train
+    assert list(kept.train) == list(build(rows, tokenizer, enable_thinking=thinking).train)
 
 
 @pytest.mark.parametrize("keep_thinking", [False, True])

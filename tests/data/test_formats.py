@@ -14,7 +14,8 @@ from megadistill.config.data import RowsSource
 from megadistill.config.rows import RowConfig
 from megadistill.data.readers.files import BadRowError, Row, read_rows
 from megadistill.data.records import Record
-from megadistill.data.rows.conversion import read_options, to_record
+from megadistill.data.rows.choices import read_options
+from megadistill.data.rows.conversion import to_record
 
 USER = {"role": "user", "content": "Why?"}
 ANSWER = {"role": "assistant", "content": "Because."}

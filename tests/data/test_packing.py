@@ -11,10 +11,10 @@ from megadistill.data.batching.packing import (
     PackingRules,
     assign,
     empty_micro_batch,
-    micro_batches,
     pack,
 )
 from megadistill.types import MicroBatch, Sample, TokenSpan, TopK
+from tests.helpers.packing import micro_batches
 
 Lengths = st.lists(st.integers(1, 60), max_size=30)
 

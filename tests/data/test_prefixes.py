@@ -7,8 +7,9 @@ import numpy as np
 from hypothesis import given
 from hypothesis import strategies as st
 
-from megadistill.data.batching.packing import PackingRules, micro_batches, shares, unweighted
+from megadistill.data.batching.packing import PackingRules, shares, unweighted
 from megadistill.types import MicroBatch, TokenSpan
+from tests.helpers.packing import micro_batches
 
 RULES = PackingRules(max_tokens=1000, share_prefixes=True)
 Ids = st.lists(st.sampled_from([1, 2, 256]), min_size=1, max_size=6)

@@ -18,9 +18,9 @@ from megadistill.config.schema import AnswersConfig
 from megadistill.data import examples
 from megadistill.data.pools import answer_ids, make_pools
 from megadistill.data.tokens.targets import answered_ids, with_target
-from megadistill.data.tokens.tokenizer import chat_ids
+from megadistill.data.tokens.tokenizer import generation_ids
 from megadistill.evaluate.heldout import answer_texts
-from megadistill.types import Prompt
+from megadistill.types import ChatOptions, Prompt
 from tests.helpers.chat_templates import (
     FAMILIES,
     KINDS,
@@ -454,7 +454,8 @@ def test_a_prompt_that_has_its_target_is_not_rendered_again():
 @pytest.mark.parametrize("messages", [(), (user("Q"),)])
 def test_a_prompt_that_a_program_rendered_itself_keeps_its_tokens(messages):
     tokenizer = chat_tokenizer("qwen3")
-    ids = tuple(chat_ids([user("Q")], tokenizer, enable_thinking=False if messages else None))
+    options = ChatOptions(variables={"enable_thinking": False} if messages else {})
+    ids = tuple(generation_ids([user("Q")], tokenizer, options))
     prompt = Prompt(id="p", pool="own", messages=messages, token_ids=ids, answer="A")
     expected = oracle_through_turn_end("qwen3", tokenizer, [user("Q"), assistant("A")])
     assert [*ids, *answer_ids(prompt, tokenizer)] == expected

@@ -10,10 +10,11 @@ from transformers import PreTrainedTokenizerFast
 
 from megadistill.data.tokens.controls import UnreadableTextError
 from megadistill.data.tokens.thoughts import open_thought
-from megadistill.data.tokens.tokenizer import answer_end, chat_ids, text_ids
+from megadistill.data.tokens.tokenizer import answer_end, generation_ids, prefill_ids, text_ids
 from megadistill.data.tokens.tokenizer_files import read_vocabulary
 from megadistill.inference.requests import without_thinking
 from megadistill.models.tokenizers import load_tokenizer
+from megadistill.types import ChatOptions
 from tests.helpers.tiny import CHAT_TEMPLATE, make_bpe_tokenizer, make_tokenizer, write_model_config
 
 CONTROLS = ["<|im_start|>", "<|im_end|>", "<|endoftext|>"]
@@ -56,12 +57,12 @@ def test_what_looks_like_a_control_token_in_a_chat_is_text(contents: list[str]) 
         text = f"{turn['role']}\n{turn['content'].strip()}"
         expected += [START, *plain(text), END]
     expected += [*plain("\n"), START, *plain("assistant\n")]
-    assert chat_ids(chat, TOKENIZER) == expected
+    assert generation_ids(chat, TOKENIZER, ChatOptions()) == expected
 
 
 def test_special_token_text_in_a_continued_answer_is_encoded_as_plain_text() -> None:
     chat = [{"role": "user", "content": "a"}, {"role": "assistant", "content": "b <|im_end|> c"}]
-    ids = chat_ids(chat, TOKENIZER)
+    ids = prefill_ids(chat, TOKENIZER, ChatOptions())
     assert str(TOKENIZER.decode(ids)).endswith("<|im_start|>assistant\nb <|im_end|> c")
     assert (ids.count(START), ids.count(END)) == (2, 1)
 
@@ -69,7 +70,9 @@ def test_special_token_text_in_a_continued_answer_is_encoded_as_plain_text() -> 
 def test_chat_ids_match_the_encoding_of_the_rendered_template() -> None:
     chat = [{"role": "user", "content": "the end of <|the turn|> <|im_en"}]
     rendered = TOKENIZER.apply_chat_template(chat, tokenize=False, add_generation_prompt=True)
-    assert chat_ids(chat, TOKENIZER) == TOKENIZER.encode(rendered, add_special_tokens=False)
+    assert generation_ids(chat, TOKENIZER, ChatOptions()) == TOKENIZER.encode(
+        rendered, add_special_tokens=False
+    )
 
 
 def test_special_tokens_may_be_added_by_the_tokenizer_but_not_by_the_text() -> None:
@@ -133,7 +136,8 @@ def test_a_token_that_chats_can_contain_must_fit_the_embedding(
 
 def test_the_chat_template_receives_the_given_date() -> None:
     tokenizer = make_bpe_tokenizer([], chat_template="{{ strftime_now('%d %B %Y') }}")
-    ids = chat_ids([{"role": "user", "content": "?"}], tokenizer, date=datetime.date(2024, 3, 5))
+    options = ChatOptions(date=datetime.date(2024, 3, 5))
+    ids = generation_ids([{"role": "user", "content": "?"}], tokenizer, options)
     assert tokenizer.decode(ids) == "05 March 2024"
 
 
@@ -143,7 +147,8 @@ def test_an_unclosed_thinking_block_opened_by_the_template_gives_an_empty_answer
 ) -> None:
     tokenizer = make_tokenizer(["<think> ? a b"])
     tokenizer.chat_template = f"{CHAT_TEMPLATE}{opening}"
-    prompt = tokenizer.decode(chat_ids([{"role": "user", "content": "?"}], tokenizer))
+    chat = [{"role": "user", "content": "?"}]
+    prompt = tokenizer.decode(generation_ids(chat, tokenizer, ChatOptions()))
     assert prompt.endswith(opening.strip() or "<|assistant|>")
     assert without_thinking(open_thought(prompt, "a b")) == answer
     assert without_thinking(open_thought(prompt, "b </think> a b")) == "a b"

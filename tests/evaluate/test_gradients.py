@@ -10,12 +10,14 @@ import pytest
 from megadistill.commands.verify.small_run import make_models, write_run
 from megadistill.config import RunConfig, load
 from megadistill.config.algorithm import CamopdConfig
+from megadistill.data.tokens.teacher_view import TeacherViews
 from megadistill.evaluate.probe_runs import gradient_curves, measure_run
 from megadistill.launch.rundir import RunDir
 from megadistill.models.megatron.trainer import MegatronTrainer
 from megadistill.trainer import gradients
 from megadistill.trainer.collect import Batch
 from megadistill.trainer.state import RunState, save
+from megadistill.trainer.teachers import Teachers
 from megadistill.types import Sample, TokenSpan
 from tests.commands.test_cli import run_cli
 from tests.e2e.local_slurm import shared_cluster, used_here, wait_until
@@ -109,7 +111,10 @@ def test_a_branch_gradient_norm_matches_a_training_step_on_all_its_samples(run: 
     )
     spans = [rollout.span for rollout in gradients.latest_rollouts(run, "general", 1)]
     general, domain = (scored_by(trainer, name, name, spans) for name in ("general", "domain"))
-    found = gradients.measure(trainer, algorithm, [*general, *domain], exact=True)
+    shard = dict(enumerate([*general, *domain]))
+    found = gradients.measure_shard(
+        trainer.whole_batch, algorithm, shard, exact=True, views=TeacherViews(), teachers=Teachers()
+    )
     samples, loss = algorithm.select(general).samples, algorithm.loss(lambda _: {})
     result = trainer.whole_batch.step(samples, loss, learning_rate=0.0)
     trainer.close()

@@ -133,22 +133,13 @@ def shares(spans: Sequence[TokenSpan], num_ranks: int, rules: PackingRules) -> l
     return min(grouped, ungrouped, key=max_load)
 
 
-def micro_batches(
-    samples: Sequence[Sample], indices: Sequence[int], rules: PackingRules
-) -> list[MicroBatch]:
-    """Pack `samples[i]` for each i in `indices`. The micro-batches' `sample_ids` are these indices.
-
-    Samples without scored tokens are skipped. Raises `ValueError` if a sample scores its first
-    token or has more scored tokens than tokens.
-    """
-    plan = plan_micro_batches([sample.span for sample in samples], indices, rules)
-    return [micro_batch(samples, ids, rules) for ids in plan]
-
-
 def plan_micro_batches(
     spans: Sequence[TokenSpan], indices: Sequence[int], rules: PackingRules
 ) -> list[list[int]]:
-    """Return the indices that `micro_batches` puts into each micro-batch, without packing them."""
+    """Divide `indices` into micro-batches, skipping the spans without scored tokens.
+
+    Raises `ValueError` if a span scores its first token or has more scored tokens than tokens.
+    """
     for index in indices:
         check_span(spans[index])
     scored = [i for i in indices if spans[i].num_scored]

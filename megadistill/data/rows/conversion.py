@@ -13,38 +13,19 @@ from typing import Any, get_args
 from megadistill.config.data import RowsSource
 from megadistill.config.rows import Message, RowConfig, RowFormat, field_names
 from megadistill.data.readers.files import BadRowError, Row
-from megadistill.data.readers.literals import parsed
 from megadistill.data.records import Record, last_question
 from megadistill.data.rows import sidecars
-from megadistill.data.rows.cells import Cells, Values, is_blank, text_of
+from megadistill.data.rows.cells import Cells, Values, is_blank
 from megadistill.data.rows.chats import REASONING, Turns, read_turns, split_turns
-from megadistill.data.rows.choices import LETTERS, normalize_option_letters, read_options
 from megadistill.data.rows.drafts import Draft
 from megadistill.data.rows.field_names import standard_values
 from megadistill.data.rows.ground_truths import GROUND_TRUTHS
 from megadistill.data.rows.invisible import remove_hidden_messages
-from megadistill.data.rows.layouts import ANSWERS, CHOSEN, SHAREGPT, read_format, read_source
+from megadistill.data.rows.layouts import ANSWERS, CHOSEN, read_format, read_source
 from megadistill.data.rows.numbering import check_numbering
 from megadistill.data.rows.rendered import split_around
 from megadistill.data.rows.unused import UnusedFields
 from megadistill.data.split import SPLIT_KEY, row_key
-
-__all__ = [
-    "FORMATS",
-    "LETTERS",
-    "SHAREGPT",
-    "Parts",
-    "Turns",
-    "Values",
-    "extra_columns",
-    "normalize_option_letters",
-    "parsed",
-    "read_chat",
-    "read_options",
-    "split_chat",
-    "text_of",
-    "to_record",
-]
 
 Parts = tuple[str | Turns, Mapping[str, str] | None, str | None]
 """A row's (prompt, options, answer)."""
@@ -225,15 +206,6 @@ def read_chat(value: Any, name: str) -> tuple[list[Message], int]:
     """
     turns = read_turns(value, name, Cells({}))
     return list(turns), next((i for i, t in enumerate(turns) if "tool_calls" in t), len(turns))
-
-
-def split_chat(value: Any, name: str, *, is_open: bool = False) -> tuple[Turns, str | None]:
-    """Split a chat into its prompt and the text of its last unmasked assistant turn.
-
-    With `is_open`, a chat that ends with another turn has no answer. Raises `BadRowError`.
-    """
-    prompt, answer, _ = split_turns(read_turns(value, name, Cells({})), name, is_open=is_open)
-    return prompt, answer["content"] if answer else None
 
 
 def _read_parts(kind: RowFormat, values: Values, fields: RowConfig) -> Parts:

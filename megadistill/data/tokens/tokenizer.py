@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any
 
 from megadistill.common.utils.imports import explained_imports
 from megadistill.common.utils.own_process import importing_transformers
-from megadistill.config.rows import Message, Tool
+from megadistill.config.rows import Message
 from megadistill.data.records import Record
 from megadistill.data.tokens.controls import ONLY_CONTROL, UnreadableTextError, special_by_id
 from megadistill.data.tokens.encoding import Encoder
@@ -108,27 +108,6 @@ def prefill_ids(
 ) -> list[int]:
     """Tokenize a chat whose last turn the model continues. Raises `UnreadableTextError`."""
     return _chat_ids(messages, tokenizer, options, continue_final_message=True)
-
-
-def chat_ids(
-    messages: Sequence[Message],
-    tokenizer: PreTrainedTokenizerBase,
-    enable_thinking: bool | None = None,
-    date: datetime.date | None = None,
-    *,
-    tools: Sequence[Tool] = (),
-) -> list[int]:
-    """Apply the chat template and return the token IDs up to where generation starts.
-
-    A final assistant message is treated as a prefill. `date` overrides the current date in the
-    template. Raises `UnreadableTextError`.
-    """
-    options = ChatOptions(
-        tools=tuple(tools), variables=thinking_variables(enable_thinking), date=date
-    )
-    if messages[-1]["role"] == "assistant":
-        return _chat_ids(messages, tokenizer, options, continue_final_message=True)
-    return generation_ids(messages, tokenizer, options)
 
 
 def answer_end(tokenizer: PreTrainedTokenizerBase) -> tuple[int, ...]:

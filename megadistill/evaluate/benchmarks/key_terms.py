@@ -4,7 +4,7 @@ Overlap with a whole reference answer rewards its style and stock phrases, so a 
 another question scores well. Terms that are specific to the question do not have that problem.
 """
 
-from megadistill.data.rows.conversion import parsed
+from megadistill.data.readers.literals import parsed
 from megadistill.evaluate.answers.text import tokenize
 from megadistill.evaluate.protocol import Benchmark, Fields, Item, Score
 from megadistill.evaluate.rows import read_record

@@ -6,9 +6,11 @@ The paper's test questions are not public, so D-Acc uses the user's own question
 from megadistill.config.data import RowsSource
 from megadistill.config.rows import RowConfig
 from megadistill.data.readers.files import BadRowError
+from megadistill.data.readers.literals import parsed
 from megadistill.data.readers.raw_rows import match_fields
 from megadistill.data.rows.cells import is_blank
-from megadistill.data.rows.conversion import SHAREGPT, parsed, read_chat
+from megadistill.data.rows.conversion import read_chat
+from megadistill.data.rows.layouts import SHAREGPT
 from megadistill.evaluate.benchmarks.verified import judged_by
 from megadistill.evaluate.protocol import Benchmark, Fields, Item, user
 from megadistill.evaluate.rows import read_record

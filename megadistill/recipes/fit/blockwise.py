@@ -188,10 +188,10 @@ class BlockwiseModel:
         return states
 
     @contextmanager
-    def block(self, index: int, read: Read | None = None) -> Iterator[Block]:
-        """Load a block onto the device. `read` replaces the model's own weights."""
+    def block(self, index: int) -> Iterator[Block]:
+        """Load a block onto the device."""
         prefix = f"model.layers.{index}."
-        with self._loaded(self._blocks[index], prefix, read):
+        with self._loaded(self._blocks[index], prefix):
             yield Block(self._blocks[index], prefix, self._device, self.store)
 
     @contextmanager
@@ -201,12 +201,12 @@ class BlockwiseModel:
             yield self._model.norm
 
     @contextmanager
-    def _loaded(self, module: nn.Module, prefix: str, read: Read | None = None) -> Iterator[None]:
+    def _loaded(self, module: nn.Module, prefix: str) -> Iterator[None]:
         empty = module.state_dict()
         tensors = {}
         for key, like in empty.items():
             parts = [
-                (read or self.read)(name).to(self._device, like.dtype, copy=True)
+                self.read(name).to(self._device, like.dtype, copy=True)
                 for name in _plain_names(prefix + key, like)
             ]
             tensors[key] = torch.cat(parts).view(like.shape) if _is_stack(key) else parts[0]

@@ -32,9 +32,9 @@ class TokenRow:
     """The offsets of the answer's tokens that decide what follows, besides its first token."""
 
     @classmethod
-    def of(cls, prompt_ids: Sequence[int], answer_ids: Sequence[int] = ()) -> Self:
-        """Join a prompt and its answer. Nothing is predicted from the answer's last token."""
-        return cls((*prompt_ids, *answer_ids[:-1]), len(prompt_ids))
+    def of(cls, prompt_ids: Sequence[int]) -> Self:
+        """Create the row of a prompt that has no answer."""
+        return cls(tuple(prompt_ids), len(prompt_ids))
 
     @property
     def for_teacher(self) -> "TokenRow":

@@ -11,7 +11,7 @@ from safetensors.torch import save_file
 from transformers import AutoModelForCausalLM
 
 from megadistill.config.inference import EngineConfig
-from megadistill.data.tokens.tokenizer import chat_ids
+from megadistill.data.tokens.tokenizer import generation_ids
 from megadistill.inference.backend.model_files import eos_token_ids
 from megadistill.inference.backend.vllm_arguments import EngineSettings, vllm_arguments
 from megadistill.inference.model_checks import check_model
@@ -23,6 +23,7 @@ from megadistill.models.convert.shapes import tensor_shapes
 from megadistill.models.convert.weight_checks import check_before_serving, check_model_weights
 from megadistill.models.convert.weight_files import INDEX_FILE, SINGLE_FILE
 from megadistill.models.tokenizers import load_tokenizer
+from megadistill.types import ChatOptions
 from tests.helpers.tiny import CHAT_TEMPLATE, make_tokenizer
 from tests.models.convert.conftest import read_all
 
@@ -275,5 +276,5 @@ def test_unusual_but_valid_models_are_read_as_in_transformers(model: Path, tmp_p
     assert torch.equal(*logits)
     tokenizer = load_tokenizer(exported)
     assert tokenizer.chat_template == {"default": CHAT_TEMPLATE, "tool_use": "tools"}
-    chat = chat_ids([{"role": "user", "content": "a"}], tokenizer)
+    chat = generation_ids([{"role": "user", "content": "a"}], tokenizer, ChatOptions())
     assert tokenizer.decode(chat) == "<|user|> a <|end|> <|assistant|>"

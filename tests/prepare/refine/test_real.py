@@ -9,10 +9,11 @@ import torch
 from transformers import AutoModelForCausalLM
 
 from megadistill.config import RefineConfig, load
-from megadistill.data.tokens.tokenizer import chat_ids
+from megadistill.data.tokens.tokenizer import generation_ids
 from megadistill.models.tokenizers import load_tokenizer
 from megadistill.prepare.refine.pipeline import Pipeline
 from megadistill.prepare.refine.records import load_records
+from megadistill.types import ChatOptions
 
 pytestmark = [pytest.mark.vllm, pytest.mark.slow, pytest.mark.timeout(1200)]
 
@@ -52,7 +53,7 @@ def check_nll(pipeline: Pipeline, model: Path) -> None:
     oracle = AutoModelForCausalLM.from_pretrained(model, dtype=torch.float32)
     records = load_records(source / "records.parquet")
     for record in [record for record in records if record.id in rows][:2]:
-        prompt = chat_ids(record.messages, tokenizer)
+        prompt = generation_ids(record.messages, tokenizer, ChatOptions())
         whole = tokenizer.apply_chat_template(list(record.conversation), return_dict=False)
         answer = whole[len(prompt) : -1]  # A line break follows the end of the turn.
         assert answer[-1] == tokenizer.eos_token_id

@@ -7,12 +7,13 @@ import pytest
 from megadistill.config.data import DataConfig, PoolConfig
 from megadistill.config.domain import DomainConfig
 from megadistill.data.pools import make_pools
-from megadistill.data.tokens.tokenizer import chat_ids
+from megadistill.data.tokens.tokenizer import generation_ids
 from megadistill.evaluate.answers.calls import text_with_calls
 from megadistill.evaluate.matching import score_answer
 from megadistill.recipes.checks.conversations.items import read_rows
 from megadistill.recipes.pipeline.inputs.domain import prepare_domain
 from megadistill.recipes.pipeline.inputs.domain_sources import with_fields
+from megadistill.types import ChatOptions
 from tests.helpers.chat_templates import chat_tokenizer, make_chat_tokenizer
 from tests.inference.test_tool_parsers import PHI_4_MINI
 from tests.recipes.pipeline.test_domain import TOOL, chat, prepare, records, write
@@ -69,7 +70,7 @@ def test_phi_gets_the_tokens_that_its_template_gives_tools(tmp_path):
     turns = records(domain.train)[0].messages[:2]
     system = {"role": "system", "content": "Be brief.", "tools": json.dumps([TOOL["function"]])}
     expected = tokenizer.apply_chat_template([system, turns[1]], add_generation_prompt=True)
-    assert chat_ids(turns, tokenizer) == expected["input_ids"]
+    assert generation_ids(turns, tokenizer, ChatOptions()) == expected["input_ids"]
 
 
 def test_a_named_metric_reads_the_column_as_it_is(tmp_path):

@@ -4,7 +4,6 @@ from dataclasses import dataclass
 from typing import Any
 
 import torch
-import torch.distributed as dist
 from torch import Tensor
 
 from megadistill.algorithms.losses.head.projection import add_weight_gradient, hidden_gradient
@@ -90,11 +89,9 @@ class GradientSums:
         return cls(hidden_TD=hidden_TD, weight_VD=weight_VD)
 
     def hand_out(self, head: VocabularyHead) -> tuple[Tensor | None, Tensor | None]:
-        """Return both gradients for autograd. By default, the hidden one is a partial sum."""
+        """Return both gradients for autograd. The hidden one is this rank's partial sum."""
         hidden_TD = self.hidden_TD
         weight_VD = self.weight_VD
-        if hidden_TD is not None and head.reduce_hidden_gradient and head.group is not None:
-            dist.all_reduce(hidden_TD, group=head.group)
         if weight_VD is None:
             return hidden_TD, None
         if head.accumulate_into_main_grad:

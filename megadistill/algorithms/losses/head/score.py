@@ -27,8 +27,6 @@ class HeadScores:
 
     logprobs_TK: Tensor
     """Log-probs at the requested token IDs."""
-    logsumexp_T: Tensor
-    """Log-sum-exp of the logits divided by the temperature."""
     entropy_T: Tensor | None
     """Entropy in nats, or None if it was not requested."""
     top_ids_TK: Tensor | None
@@ -64,7 +62,6 @@ def score(
         top_logprobs_TK = total.logprobs(top_logits_TK)
     return HeadScores(
         logprobs_TK=total.logprobs(sweep.picked_TK),
-        logsumexp_T=total.maximum_C + total.log_sum,
         entropy_T=total.entropy if with_entropy else None,
         top_ids_TK=top_ids_TK,
         top_logprobs_TK=top_logprobs_TK,

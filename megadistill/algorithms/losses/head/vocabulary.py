@@ -39,8 +39,6 @@ class VocabularyHead:
     accumulate_into_main_grad: bool = False
     """Add the fp32 weight gradient to `weight_VD.main_grad` instead of returning it. One-pass
     losses do so during forward, so their upstream gradient in backward must be 1."""
-    reduce_hidden_gradient: bool = False
-    """All-reduce the hidden gradient over `group` instead of returning this rank's partial sum."""
     soft_cap: float | None = None
     """If set, the logits are `soft_cap * tanh(logits / soft_cap)`, before any temperature."""
 

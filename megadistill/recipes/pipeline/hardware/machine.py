@@ -339,19 +339,13 @@ class Machine:
         saved_s = reloads * (1 - RELOAD_SHARE) * self.defaults.engine_start_s
         return self.shards_s(count, work_s) - saved_s
 
-    def training_layout(
-        self, tree: Mapping[str, Any], lengths: Lengths, *, beside: int = 1, may_adapt: bool = False
-    ) -> TrainingLayout:
-        """Find the layout of a run that shares the machine's cores with `beside - 1` others.
+    def training_layout(self, tree: Mapping[str, Any], lengths: Lengths) -> TrainingLayout:
+        """Find the layout of a run, which trains LoRA adapters if all weights need too much memory.
 
-        With `may_adapt`, the run trains LoRA adapters if there is no memory for all weights. Raises
-        `ValueError` if no layout fits.
+        Raises `ValueError` if no layout fits.
         """
         hardware = self.hardware
-        if hardware.cores:
-            cores = hardware.cores // beside
-            hardware = replace(hardware, cores=cores, memory=hardware.memory / beside)
-        for group in self._alternatives("rollout" in tree, may_adapt=may_adapt):
+        for group in self._alternatives("rollout" in tree):
             layouts = []
             for settings in group:
                 config = parse(RunConfig, apply_overrides(tree, settings))
@@ -376,9 +370,7 @@ class Machine:
             f"{' '.join([*problems(job), advice])}"
         )
 
-    def _alternatives(
-        self, has_engines: bool, *, may_adapt: bool
-    ) -> Iterator[list[dict[str, Any]]]:
+    def _alternatives(self, has_engines: bool) -> Iterator[list[dict[str, Any]]]:
         """Yield groups of settings to compare. A group is tried if no earlier one fits."""
         cluster = self.config.cluster
         size = {
@@ -389,10 +381,10 @@ class Machine:
         placements: list[dict[str, Any]] = [{}]
         if has_engines and self.on_gpu:
             placements += (COLOCATED | {"rollout.memory_fraction": f} for f in COLOCATED_FRACTIONS)
-        students = [{}, ADAPTERS] if may_adapt else [{}]
-        if may_adapt and self.on_gpu and not has_engines:
+        students = [{}, ADAPTERS]
+        if self.on_gpu and not has_engines:
             students = [one | way for one in (*students, SMALL_ADAPTERS) for way in ({}, OFFLOAD)]
-        if may_adapt and self.config.train_lora:
+        if self.config.train_lora:
             students = [one for one in students if "student.lora" in one]
         for student in students:
             own = dict(student)

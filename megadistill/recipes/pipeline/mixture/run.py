@@ -80,7 +80,7 @@ class MixtureRun:
             limit = self._response_tokens
             response = min(0.7 * limit, self.context.lengths.general.mean + 600)
             lengths = replace(lengths, response=response, longest=max(limit, lengths.longest))
-        return self.context.machine.training_layout(tree, lengths, may_adapt=True)
+        return self.context.machine.training_layout(tree, lengths)
 
     def tree(self, files: Mapping[str, Path], heldout: Mapping[str, Path]) -> dict[str, Any]:
         """Return the config, given the training rows and the held-out rows of each part."""

@@ -95,7 +95,7 @@ def batch_and_steps(examples: float, rows: int, gpus: int) -> tuple[int, int]:
 def layout(method: PlainMethod, context: Context, batch_size: int) -> TrainingLayout:
     """Find the layout of a plain run. Raises `ValueError` if none fits in memory."""
     tree = method_tree(method, context, batch_size)
-    return context.machine.training_layout(tree, _lengths(context), may_adapt=True)
+    return context.machine.training_layout(tree, _lengths(context))
 
 
 def method_tree(method: PlainMethod, context: Context, batch_size: int) -> dict[str, Any]:

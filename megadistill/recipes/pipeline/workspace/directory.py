@@ -66,26 +66,18 @@ class Workspace:
     def models(self) -> Path:
         return self.root / "models"
 
-    def stage(
-        self,
-        name: str,
-        shards: Sequence[Shard[Any]],
-        *,
-        concurrency: int,
-        needs: Sequence[str] = (),
-    ) -> ShardedStage:
+    def stage(self, name: str, shards: Sequence[Shard[Any]], *, concurrency: int) -> ShardedStage:
         """Create a stage in `stages/NAME` that runs up to `concurrency` shards at a time."""
         return ShardedStage(
             name=name,
             root=self.root / "stages" / name,
             shards=shards,
             limits=LimitsConfig(concurrency=concurrency),
-            needs=needs,
             cluster=self.config.cluster,
             job_name=f"{self.root.name}-{name}",
         )
 
-    def training(self, run_config: RunConfig, *, needs: Sequence[str] = ()) -> Gang:
+    def training(self, run_config: RunConfig) -> Gang:
         """Create the stage of a training run, which has the run's name.
 
         Its `digest` covers the run's settings and the earlier runs whose files they name. Raises
@@ -106,7 +98,7 @@ class Workspace:
         gang = Gang(
             name=name,
             root=self.root / "stages" / name,
-            needs=needs,
+            needs=(),
             config=run_config,
             run=run,
             digest=self._digests[run.path],
