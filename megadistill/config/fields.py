@@ -61,7 +61,7 @@ def _relative(path: str, parent: Path) -> str:
     if not os.path.lexists(literal):
         return _expanded(path)
     if expand(split(path), os.environ) != path:
-        warn_once(f"{literal} exists under that very name, so {path} is not expanded.")
+        warn_once(f"Warning: {literal} exists under that very name, so {path} is not expanded.")
     return path
 
 

@@ -1,15 +1,16 @@
-"""Warnings about settings, each logged once although a command reads its config many times."""
+"""Warnings that are logged once, although a command reads its config, data and models often."""
 
 import logging
-from functools import cache
+from functools import lru_cache
 
 log = logging.getLogger(__name__)
+MAX_REMEMBERED = 1024
 
 
-@cache
+@lru_cache(MAX_REMEMBERED)
 def warn_once(message: str) -> None:
     """Log a warning, unless this process has already done so."""
-    log.warning("Warning: %s", message)
+    log.warning("%s", message)
 
 
 class _WarningFormatter(logging.Formatter):

@@ -32,6 +32,13 @@ FieldNames = str | tuple[str, ...]
 """The name of one field, or of several."""
 
 
+def define_tool(name: str, description: str, properties: Mapping[str, Any]) -> dict[str, Any]:
+    """Build the definition of a tool whose parameters, given as JSON schemas, are all required."""
+    schema = {"type": "object", "properties": properties, "required": list(properties)}
+    function = {"name": name, "description": description, "parameters": schema}
+    return {"type": "function", "function": function}
+
+
 def field_names(*settings: FieldNames | None) -> tuple[str, ...]:
     """List the fields that some settings name."""
     groups = ((one,) if isinstance(one, str) else one or () for one in settings)

@@ -158,7 +158,9 @@ def expand_name(name: str | None) -> str | None:
 
 def _expand_here(parts: list[Part], text: str) -> str:
     def undefined(variable: Variable) -> str:
-        warn_once(f"${variable.name} is not defined here, so it stays as written in {text!r}.")
+        warn_once(
+            f"Warning: ${variable.name} is not defined here, so it stays as written in {text!r}."
+        )
         return variable.written
 
     return expand(parts, os.environ, undefined)

@@ -2,16 +2,13 @@
 
 import gc
 import os
-import warnings
 from collections.abc import Iterable, Iterator, Sequence
 from pathlib import Path
 from typing import Protocol
 
-from megadistill.common.utils.imports import quick_imports
 from megadistill.inference.backend.vllm_arguments import (
     EngineSettings,
-    unused_by_vllm,
-    vllm_environment,
+    importing_vllm,
 )
 from megadistill.inference.requests import BatchRequest, BatchResponse, SamplingParams
 from megadistill.models.convert.weight_checks import check_before_serving
@@ -44,15 +41,9 @@ class BatchEngine(Protocol):
 def start_batch_engine(settings: EngineSettings, *, reloadable: bool = False) -> BatchEngine:
     """Prepare the environment for vLLM, then import and start it for an `OfflineModel`."""
     check_before_serving(settings.model)
-    os.environ.update(vllm_environment(settings.limits.threads, gpu=settings.gpu))
     os.environ["HF_HUB_OFFLINE"] = "1"  # The model has already been resolved to a directory.
-    warnings.simplefilter("ignore", FutureWarning)
-    with quick_imports(*unused_by_vllm(gpu=settings.gpu, model=settings.model)):
-        # Imported here because vLLM reads the environment on import.
-        from megadistill.inference.backend.cpu_cache import allocate_kv_cache_lazily  # noqa: PLC0415
+    with importing_vllm(settings.model, settings.limits.threads, gpu=settings.gpu):
         from megadistill.inference.vllm_batch import VllmBatch  # noqa: PLC0415
 
-        if not settings.gpu:
-            allocate_kv_cache_lazily()
         gc.freeze()  # vLLM collects garbage twice while it loads a model.
         return VllmBatch(settings, reloadable=reloadable)

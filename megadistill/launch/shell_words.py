@@ -41,11 +41,11 @@ def warn_of_shell_syntax(text: str, key: str) -> None:
     """Warn if a setting has a command or a kind of expansion that only a shell would evaluate."""
     unescaped = split_with_home(text.replace("\\$", ""))
     if advice := interpolation_advice(text):
-        warn_once(f"{key}: {text} stays as written. {advice}")
+        warn_once(f"Warning: {key}: {text} stays as written. {advice}")
     elif any(isinstance(part, str) and re.search(r"\$[({]|`", part) for part in unescaped):
         warn_once(
-            f"{key}: only $NAME, ${{NAME}}, ${{NAME:-TEXT}} and ${{NAME:+TEXT}} are expanded, and "
-            "other shell syntax stays as written. Put commands in cluster.setup."
+            f"Warning: {key}: only $NAME, ${{NAME}}, ${{NAME:-TEXT}} and ${{NAME:+TEXT}} are "
+            "expanded, and other shell syntax stays as written. Put commands in cluster.setup."
         )
 
 

@@ -15,10 +15,10 @@ from megadistill.common.utils.atomic import sync_tree, write_atomic
 from megadistill.config import RunConfig
 from megadistill.config.algorithm import DistillationConfig
 from megadistill.config.data import FileSource, PoolConfig
+from megadistill.config.notices import warn_once
 from megadistill.data.pools import PromptPool, make_pools
 from megadistill.data.prompt_table import PromptTable
 from megadistill.data.readers.files import files_of
-from megadistill.data.readers.notices import warn_once
 from megadistill.data.readers.splits import splits_of_paths
 from megadistill.launch.rundir import RunDir
 from megadistill.migrations.files.stored_reading import data_as_begun, defaults_of

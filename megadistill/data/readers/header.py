@@ -11,8 +11,8 @@ from pathlib import Path
 from statistics import median_high
 from typing import Any
 
+from megadistill.config.notices import warn_once
 from megadistill.data.readers import limits
-from megadistill.data.readers.notices import warn_once
 from megadistill.data.readers.raw_rows import BadRowError, Contents
 
 SAMPLE_ROWS = 100

@@ -9,9 +9,9 @@ from pathlib import Path
 from megadistill.common.locate import locate
 from megadistill.common.utils.model_files import check_content, read_settings
 from megadistill.config import resolve_path
+from megadistill.config.notices import warn_once
 from megadistill.config.rows import Location, Split
 from megadistill.data.readers.limits import DEFAULT
-from megadistill.data.readers.notices import warn_once
 from megadistill.data.readers.splits import best_split, files_of_split, split_named
 from megadistill.data.readers.text import COMPRESSED as _CODECS
 from megadistill.data.readers.text import open_text

@@ -12,9 +12,9 @@ from itertools import takewhile
 from pathlib import PurePath
 from typing import TypeVar
 
+from megadistill.config.notices import warn_once
 from megadistill.config.rows import Split
 from megadistill.data.readers.literals import parsed
-from megadistill.data.readers.notices import warn_once
 from megadistill.data.readers.raw_rows import Row
 
 File = TypeVar("File", bound=PurePath)

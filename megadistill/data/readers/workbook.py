@@ -11,9 +11,9 @@ from itertools import islice, zip_longest
 from pathlib import Path
 from typing import Any
 
+from megadistill.config.notices import warn_once
 from megadistill.data.readers import header, limits
 from megadistill.data.readers.limits import Longest
-from megadistill.data.readers.notices import warn_once
 from megadistill.data.readers.raw_rows import BadRowError, Contents
 from megadistill.data.readers.splits import is_split_column, split_named
 

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from statistics import median
 
 from megadistill.config.data import RowsSource, SourceConfig
-from megadistill.data.readers.notices import warn_once
+from megadistill.config.notices import warn_once
 from megadistill.data.readers.paths import DOCUMENTS_ADVICE
 from megadistill.data.readers.raw_rows import Row
 from megadistill.data.rows import layouts

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any
 
 import jinja2
 
-from megadistill.config.rows import Message
+from megadistill.config.rows import Message, define_tool
 from megadistill.data.tokens.channels import HEADER, channels_as_tags, channels_in
 from megadistill.data.tokens.controls import (
     NONCE,
@@ -360,10 +360,7 @@ def parts_in(
 
 def sample_tool(name: str) -> dict[str, Any]:
     """Define a tool with one string parameter, `x`, to see how a template renders it."""
-    properties = {"x": {"type": "string", "description": "."}}
-    parameters = {"type": "object", "properties": properties, "required": ["x"]}
-    function = {"name": name, "description": ".", "parameters": parameters}
-    return {"type": "function", "function": function}
+    return define_tool(name, ".", {"x": {"type": "string", "description": "."}})
 
 
 def _closes_thought(prompt: str) -> bool:

@@ -19,7 +19,7 @@ from itertools import cycle
 from typing import Any
 
 from megadistill.config.core_yaml import read_yaml
-from megadistill.config.rows import Message, Tool
+from megadistill.config.rows import Message, Tool, define_tool
 from megadistill.evaluate.abilities.tasks import Task, TaskRandom, Template
 
 _SLOT = re.compile(r"<(?P<slot>[a-z_]+)(?P<number>\d?)(?:\.(?P<field>key|example))?>")
@@ -107,10 +107,5 @@ def _wording(ask: str | list[str], rng: TaskRandom) -> str:
 
 
 def _tools(name: str) -> tuple[Tool, ...]:
-    tools = []
-    for function, tool in read_file("tools")[name].items():
-        properties = tool["parameters"]
-        schema = {"type": "object", "properties": properties, "required": list(properties)}
-        definition = {"name": function, "description": tool["description"], "parameters": schema}
-        tools.append({"type": "function", "function": definition})
-    return tuple(tools)
+    tools = read_file("tools")[name].items()
+    return tuple(define_tool(key, tool["description"], tool["parameters"]) for key, tool in tools)

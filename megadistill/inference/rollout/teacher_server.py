@@ -4,30 +4,23 @@ Like a rollout engine, it writes its address to the run directory and requires t
 scores one request at a time, so the results do not depend on what other replicas are asking.
 """
 
-import argparse
 import asyncio
 import gc
 import logging
 import os
 import queue
-import signal
-import socket
-import sys
-import warnings
 from collections.abc import AsyncIterator, Iterator, Sequence
-from pathlib import Path
 from typing import Protocol
 
 from fastapi import Request, Response
 from fastapi.responses import StreamingResponse
 from pydantic import TypeAdapter
 
-from megadistill.common.utils.atomic import write_atomic
-from megadistill.common.utils.imports import quick_imports
 from megadistill.common.utils.listening import listen_address
-from megadistill.common.utils.signal_mask import keep_sigterm_blocked
 from megadistill.config import RunConfig
-from megadistill.inference.backend.vllm_arguments import unused_by_vllm, vllm_environment
+from megadistill.inference.backend.vllm_arguments import (
+    importing_vllm,
+)
 from megadistill.inference.rollout import frames, wire
 from megadistill.inference.rollout.server.serve import (
     WAKE_EVERY_S,
@@ -36,7 +29,7 @@ from megadistill.inference.rollout.server.serve import (
     application,
     read_frame,
 )
-from megadistill.inference.rollout.vllm_server import LOCALHOST, follow_parent
+from megadistill.inference.rollout.vllm_server import LOCALHOST, announce, prepare_process
 from megadistill.launch.rundir import RunDir
 from megadistill.models.resolve import teacher_directory
 
@@ -126,36 +119,21 @@ async def _stream(job: QueuedRequest) -> AsyncIterator[bytes]:
 
 def main(arguments: Sequence[str] | None = None) -> None:
     """Run one server until it is stopped."""
-    parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("run_dir", help="Run directory that contains config.yaml.")
-    parser.add_argument("--index", type=int, default=0, help="Index among all teachers' servers.")
-    options = parser.parse_args(arguments)
-    logging.basicConfig(format=f"%(asctime)s teacher {options.index}: %(message)s")
-    logging.getLogger("megadistill").setLevel(logging.INFO)
-    logging.getLogger("vllm").setLevel(logging.ERROR)
-    keep_sigterm_blocked()
-    follow_parent()
-    signal.signal(signal.SIGTERM, lambda *_: sys.exit(128 + signal.SIGTERM))
-    serve(RunDir(Path(options.run_dir).absolute()), options.index)
+    serve(*prepare_process("teacher", arguments))
 
 
 def serve(run: RunDir, index: int) -> None:
     """Start the engine, announce its address or its startup error, and serve requests."""
     host = os.environ.get("MEGADISTILL_HOST", LOCALHOST)
-
-    def announce(port: int, error: str | None = None) -> None:
-        address = wire.EngineAddress(host=host, port=port, node=socket.gethostname(), error=error)
-        write_atomic(run.teacher_file(index), address.model_dump_json())
-
     try:
         config = run.load_config()
         name, settings = config.teacher_servers[index]
         engine = start_teacher(config, name)
         server = TeacherServer(engine, run.token(), listen_address(host))
     except Exception as error:
-        announce(0, f"{type(error).__name__}: {error}")
+        announce(run.teacher_file(index), host, 0, f"{type(error).__name__}: {error}")
         raise
-    announce(server.web.port)
+    announce(run.teacher_file(index), host, server.web.port)
     log.info("serving teachers.%s on %s:%d", name, host, server.web.port)
     try:
         server.work()
@@ -169,15 +147,9 @@ def start_teacher(config: RunConfig, name: str) -> ScoringEngine:
     """Prepare this process's environment for vLLM, then import it and start the engine."""
     teacher = config.teachers[name]
     assert teacher.serve is not None
-    os.environ.update(vllm_environment(teacher.serve.threads, gpu=config.on_gpu))
-    warnings.simplefilter("ignore", FutureWarning)
-    with quick_imports(*unused_by_vllm(gpu=config.on_gpu, model=teacher_directory(teacher))):
-        # vLLM reads the environment on import.
-        from megadistill.inference.backend.cpu_cache import allocate_kv_cache_lazily  # noqa: PLC0415
+    with importing_vllm(teacher_directory(teacher), teacher.serve.threads, gpu=config.on_gpu):
         from megadistill.inference.rollout.teachers.engine import TeacherEngine  # noqa: PLC0415
 
-        if not config.on_gpu:
-            allocate_kv_cache_lazily()
         gc.freeze()
         return TeacherEngine(config, name)
 

@@ -13,18 +13,18 @@ import socket
 import sys
 import threading
 import time
-import warnings
 from collections.abc import Sequence
 from pathlib import Path
 
 import psutil
 
 from megadistill.common.utils.atomic import write_atomic
-from megadistill.common.utils.imports import quick_imports
 from megadistill.common.utils.listening import listen_address
 from megadistill.common.utils.signal_mask import keep_sigterm_blocked
 from megadistill.config import RunConfig
-from megadistill.inference.backend.vllm_arguments import unused_by_vllm, vllm_environment
+from megadistill.inference.backend.vllm_arguments import (
+    importing_vllm,
+)
 from megadistill.inference.rollout import wire
 from megadistill.inference.rollout.server.serve import EngineServer, HostedEngine
 from megadistill.launch.rundir import RunDir
@@ -36,20 +36,24 @@ LOCALHOST = "127.0.0.1"
 PARENT_POLL_S = 1.0
 
 
-def main(arguments: Sequence[str] | None = None) -> int:
-    """Run one engine until it is stopped, and return the exit status."""
-    parser = argparse.ArgumentParser(description=__doc__)
+def main(arguments: Sequence[str] | None = None) -> None:
+    """Run one engine until it is stopped."""
+    serve(*prepare_process("engine", arguments))
+
+
+def prepare_process(role: str, arguments: Sequence[str] | None) -> tuple[RunDir, int]:
+    """Set up the logging and the signals of a server's process, and return its run and index."""
+    parser = argparse.ArgumentParser(description=f"Run one {role} server of a run.")
     parser.add_argument("run_dir", help="Run directory that contains config.yaml.")
-    parser.add_argument("--index", type=int, default=0, help="Index of this engine, from 0.")
+    parser.add_argument("--index", type=int, default=0, help=f"Index among all {role} servers.")
     options = parser.parse_args(arguments)
-    logging.basicConfig(format=f"%(asctime)s engine {options.index}: %(message)s")
+    logging.basicConfig(format=f"%(asctime)s {role} {options.index}: %(message)s")
     logging.getLogger("megadistill").setLevel(logging.INFO)
     logging.getLogger("vllm").setLevel(logging.ERROR)
     keep_sigterm_blocked()
     follow_parent()
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(128 + signal.SIGTERM))
-    serve(RunDir(Path(options.run_dir).absolute()), options.index)
-    return 0
+    return RunDir(Path(options.run_dir).absolute()), options.index
 
 
 def serve(run: RunDir, index: int) -> None:
@@ -62,9 +66,9 @@ def serve(run: RunDir, index: int) -> None:
         server = EngineServer(engine, run.token(), listen_address(host))
     except Exception as error:
         # The trainer waits for this file, so report the error there instead of letting it time out.
-        announce(run, index, host, 0, error=f"{type(error).__name__}: {error}")
+        announce(run.engine_file(index), host, 0, error=f"{type(error).__name__}: {error}")
         raise
-    announce(run, index, host, server.server_port)
+    announce(run.engine_file(index), host, server.server_port)
     log.info("listening on %s:%d after %.1f s", host, server.server_port, time.time() - start)
     try:
         server.work()
@@ -84,24 +88,17 @@ def start_engine(config: RunConfig) -> HostedEngine:
             "use a rollout engine."
         )
     threads = rollout.threads or int(os.environ.get("OMP_NUM_THREADS", "1"))
-    os.environ.update(vllm_environment(threads, gpu=config.on_gpu))
-    warnings.simplefilter("ignore", FutureWarning)
-    model = resolve_model(config.student.path)
-    with quick_imports(*unused_by_vllm(gpu=config.on_gpu, model=model)):
-        # vLLM reads the environment on import.
-        from megadistill.inference.backend.cpu_cache import allocate_kv_cache_lazily  # noqa: PLC0415
+    with importing_vllm(resolve_model(config.student.path), threads, gpu=config.on_gpu):
         from megadistill.inference.backend.vllm_engine import VllmEngine  # noqa: PLC0415
 
-        if not config.on_gpu:
-            allocate_kv_cache_lazily()
         gc.freeze()
         return VllmEngine(config, gpu=config.on_gpu)
 
 
-def announce(run: RunDir, index: int, host: str, port: int, error: str | None = None) -> None:
-    """Write the engine's address or startup error to `control/engine-INDEX.json`."""
+def announce(file: Path, host: str, port: int, error: str | None = None) -> None:
+    """Write a server's address or its startup error to the file that the trainer waits for."""
     address = wire.EngineAddress(host=host, port=port, node=socket.gethostname(), error=error)
-    write_atomic(run.engine_file(index), address.model_dump_json())
+    write_atomic(file, address.model_dump_json())
 
 
 def follow_parent(other: int | None = None) -> None:
@@ -120,7 +117,7 @@ def follow_parent(other: int | None = None) -> None:
 
 
 if __name__ == "__main__":
-    status = main()
+    main()
     # Skip interpreter shutdown: tearing down vLLM and torch takes five seconds and gains nothing.
     logging.shutdown()
-    os._exit(status)
+    os._exit(0)

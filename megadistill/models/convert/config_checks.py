@@ -4,24 +4,21 @@ These rules need no torch. `transformers_checks` adds a comparison with transfor
 """
 
 import json
-import logging
 import math
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
-from functools import cache
 from pathlib import Path
 from typing import Any
 
 from megadistill.common.utils.model_files import GIVEN_CONFIG, read_settings
 from megadistill.common.utils.text_config import TEXT_CONFIG, is_wrapper, text_config
+from megadistill.config.notices import warn_once
 from megadistill.models.convert.architectures.muse_glimmer import MUSE_GLIMMER, local_layers
 from megadistill.models.convert.families import FAMILIES, WRAPPERS, read_spec, text_family
 from megadistill.models.convert.model_spec import ModelSpec
 from megadistill.models.convert.positions import FULL, WINDOWED, Json, LongRopeScaling
 from megadistill.models.convert.standard_config import ARCHITECTURES, CLASS_NAMES, standard_config
-
-log = logging.getLogger(__name__)
 
 Comparison = Callable[[Path], Iterator[str]]
 """A function that yields the problems of the config in a supported model's directory."""
@@ -68,9 +65,9 @@ def check_config(directory: Path, *, resuming: bool = False) -> None:
         raise ValueError(_message(directory, problems))
     if problems:
         message = _message(directory, problems)
-        _warn_once(f"Resuming the run, although a new one would be rejected: {message}")
+        warn_once(f"Resuming the run, although a new one would be rejected: {message}")
     elif notes := [*_vllm_problems(config, spec)]:
-        _warn_once(_message(directory, notes))
+        warn_once(_message(directory, notes))
 
 
 def check_vllm_config(directory: Path) -> None:
@@ -91,11 +88,6 @@ def _message(directory: Path, problems: list[str]) -> str:
     given = directory / GIVEN_CONFIG
     file = given.readlink() if given.is_symlink() else directory / "config.json"
     return f"{file}: {' '.join(problems)}"
-
-
-@cache
-def _warn_once(message: str) -> None:
-    log.warning("%s", message)
 
 
 def _rope_conflicts(config: Json) -> Iterator[str]:

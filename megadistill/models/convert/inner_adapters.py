@@ -3,16 +3,13 @@
 verl's model merger saves a LoRA run in this way.
 """
 
-import logging
-from functools import cache
 from pathlib import Path
 
 from megadistill.common.locate import BASE_SEPARATOR, locate
 from megadistill.common.utils.model_files import ADAPTER_CONFIG, read_settings
 from megadistill.common.utils.training_outputs import VERL_ADAPTER, inner_adapters
+from megadistill.config.notices import warn_once
 from megadistill.models.convert.same_weights import have_same_weights
-
-log = logging.getLogger(__name__)
 
 
 def inner_adapter_problem(directory: Path) -> str | None:
@@ -33,7 +30,7 @@ def inner_adapter_problem(directory: Path) -> str | None:
                 f"weights beside it {'are' if base else 'may be'} only its base model's. {advice} "
                 f"For the base model, pass the original, or move {adapter.name}/ elsewhere."
             )
-        _warn_once(
+        warn_once(
             f"{adapter.parent}: using these weights as they are. If they lack the adapter in "
             f"{adapter.name}/, pass {adapter}{BASE_SEPARATOR}{adapter.parent} instead."
         )
@@ -47,8 +44,3 @@ def _located(name: object) -> Path | None:
     except ValueError:
         return None
     return base if any(base.glob("*.safetensors")) else None
-
-
-@cache  # A model is checked once for each of its roles.
-def _warn_once(message: str) -> None:
-    log.warning("%s", message)

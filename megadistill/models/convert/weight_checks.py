@@ -4,10 +4,8 @@ Each one is read, skipped with a warning because it is known to be harmless, or 
 read only headers, except to compare two tensors that should be copies of each other.
 """
 
-import logging
 from collections.abc import Collection, Mapping
 from fnmatch import fnmatch
-from functools import cache
 from pathlib import Path
 from typing import Self
 
@@ -15,6 +13,7 @@ from megadistill.common.locate import SPARE_WEIGHTS, local
 from megadistill.common.utils.model_files import ADAPTER_CONFIG, ADAPTER_WEIGHTS, read_settings
 from megadistill.common.utils.text_config import text_config
 from megadistill.common.utils.training_outputs import enclosing_problem
+from megadistill.config.notices import warn_once
 from megadistill.models.convert.config_checks import (
     check_config,
     check_rope_blocks,
@@ -51,8 +50,6 @@ from megadistill.models.convert.weight_files import (
     stored_tensors,
 )
 from megadistill.models.resolve import looks_quantized
-
-log = logging.getLogger(__name__)
 
 _WEIGHT_SUFFIXES = (
     *(".safetensors", ".bin", ".pt", ".pth", ".ckpt", ".distcp"),
@@ -131,7 +128,7 @@ def check_model_weights(directory: Path, *, resuming: bool = False) -> None:
     except UnreadWeightsError as error:
         if not resuming:
             raise
-        _warn_once(f"Resuming the run, although a new one would be rejected: {error}")
+        warn_once(f"Resuming the run, although a new one would be rejected: {error}")
     check_config(directory, resuming=resuming)
 
 
@@ -176,7 +173,7 @@ def check_other_files(directory: Path, read: Collection[str]) -> None:
         )
     others += sorted({f"{f.parent.name}/" for f in directory.glob("[!.]*/*") if _has_weights(f)})
     if others:
-        _warn_once(
+        warn_once(
             f"{directory}: skipping other formats, training state and subdirectories: "
             f"{_abridged(others)}"
         )
@@ -277,7 +274,7 @@ def _check_tensors(directory: Path, tensors: Mapping[str, StoredTensor], spec: M
             f"multi-token prediction layers, drop them: {resave_advice(directory)}",
         )
     if buffers := [name for name in tensors if is_buffer(name)]:
-        _warn_once(f"{directory}: skipping buffers that are recomputed: {_abridged(buffers)}")
+        warn_once(f"{directory}: skipping buffers that are recomputed: {_abridged(buffers)}")
 
 
 def _check_not_critic(directory: Path, tensors: Mapping[str, StoredTensor]) -> None:
@@ -318,7 +315,7 @@ def _check_leftovers(directory: Path, tensors: Tensors) -> None:
                 f"{other.file.name}. Download or save the model again, into an empty directory."
             )
     if repeated:
-        _warn_once(f"{directory}: skipping identical second copies of {_abridged([*repeated])}")
+        warn_once(f"{directory}: skipping identical second copies of {_abridged([*repeated])}")
     if not tensors:
         raise ValueError(f"{directory}: its weights have no tensors. Save the model again.")
     check_other_files(directory, {copy.file.name for copies in tensors.values() for copy in copies})
@@ -326,8 +323,3 @@ def _check_leftovers(directory: Path, tensors: Tensors) -> None:
 
 def _abridged(names: list[str], limit: int = 8) -> str:
     return ", ".join(names[:limit]) + (f" and {len(names) - limit} more" * (len(names) > limit))
-
-
-@cache  # A model is checked once for each of its roles.
-def _warn_once(message: str) -> None:
-    log.warning("%s", message)

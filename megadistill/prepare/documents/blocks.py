@@ -12,7 +12,7 @@ from markdown_it.rules_block import StateBlock, reference
 from markdown_it.token import Token
 from markdown_it.tree import SyntaxTreeNode
 
-from megadistill.data.readers.notices import warn_once
+from megadistill.config.notices import warn_once
 from megadistill.prepare.documents.html_display import remove_hidden
 from megadistill.prepare.documents.html_pages import parse_html, script_sign, to_markdown
 from megadistill.prepare.documents.sentences import is_finished

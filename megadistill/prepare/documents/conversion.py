@@ -3,7 +3,7 @@
 from pathlib import Path
 
 from megadistill.common.utils.model_files import check_content
-from megadistill.data.readers.notices import warn_once
+from megadistill.config.notices import warn_once
 from megadistill.data.readers.paths import suffix_of
 from megadistill.prepare.documents.html_pages import read_page
 from megadistill.prepare.documents.pdf_lines import restore_lines

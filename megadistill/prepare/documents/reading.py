@@ -13,8 +13,8 @@ from megadistill.common.utils.model_files import check_content
 from megadistill.config import resolve_path
 from megadistill.config.data import FileSource, RowsSource, Source
 from megadistill.config.documents import DocumentSettings
+from megadistill.config.notices import warn_once
 from megadistill.data.readers.files import DEFAULT
-from megadistill.data.readers.notices import warn_once
 from megadistill.data.readers.paths import HTML, MARKDOWN, TEXTS, count_types, stem_of, suffix_of
 from megadistill.data.readers.raw_rows import match_fields
 from megadistill.data.readers.text import open_text

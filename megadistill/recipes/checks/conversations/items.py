@@ -16,7 +16,7 @@ from pydantic import TypeAdapter
 
 from megadistill.config.core_yaml import read_yaml
 from megadistill.config.data import FileSource
-from megadistill.config.rows import Message, Tool
+from megadistill.config.rows import Message, Tool, define_tool
 from megadistill.data.records import Record
 from megadistill.data.rows.document_rows import PASSAGE
 from megadistill.data.sources import source_records
@@ -207,9 +207,7 @@ def _with_tool(item: Item, tool: Tool) -> Item:
 
 def _tool(name: str, description: str, parameter: str) -> Tool:
     properties = {parameter: {"type": "string", "description": f"The {parameter}."}}
-    schema = {"type": "object", "properties": properties, "required": [parameter]}
-    function = {"name": name, "description": description, "parameters": schema}
-    return {"type": "function", "function": function}
+    return define_tool(name, description, properties)
 
 
 def _variants(statements: Sequence[Statement]) -> Iterator[tuple[Statement, str, str]]:

@@ -8,7 +8,7 @@ from importlib.resources import files
 from pydantic import TypeAdapter
 
 from megadistill.config.core_yaml import read_yaml
-from megadistill.config.rows import Tool
+from megadistill.config.rows import Tool, define_tool
 from megadistill.evaluate.protocol import Item
 from megadistill.recipes.checks.conversations import Split
 from megadistill.recipes.checks.conversations.items import reference_of
@@ -34,9 +34,7 @@ class Delivery:
     def definition(self) -> Tool:
         names = [self.target, "text"]
         properties = {one: {"type": "string", "description": f"The {one}."} for one in names}
-        schema = {"type": "object", "properties": properties, "required": names}
-        function = {"name": self.name, "description": self.description, "parameters": schema}
-        return {"type": "function", "function": function}
+        return define_tool(self.name, self.description, properties)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

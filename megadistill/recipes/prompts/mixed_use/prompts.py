@@ -9,7 +9,7 @@ from itertools import cycle, islice
 from statistics import fmean
 from typing import Any
 
-from megadistill.config.rows import Message, Tool
+from megadistill.config.rows import Message, Tool, define_tool
 from megadistill.data.records import Record, last_question
 from megadistill.data.tokens.template import SYSTEM, TOOLS
 from megadistill.data.tokens.thoughts import split_thought
@@ -66,9 +66,7 @@ class Task:
     @property
     def tools(self) -> tuple[Tool, ...]:
         properties = {self.key: {"type": "string"}}
-        parameters = {"type": "object", "properties": properties, "required": [self.key]}
-        function = {"name": self.tool, "description": self.description, "parameters": parameters}
-        return ({"type": "function", "function": function},) if self.tool else ()
+        return (define_tool(self.tool, self.description, properties),) if self.tool else ()
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
