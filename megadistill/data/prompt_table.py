@@ -1,6 +1,5 @@
 """Compact storage of prompts in Arrow columns, which other processes can memory-map."""
 
-import datetime
 import json
 from collections.abc import Iterator, Sequence
 from pathlib import Path
@@ -10,9 +9,10 @@ import numpy as np
 import pyarrow as pa
 
 from megadistill.data.examples import TrainingExample
+from megadistill.data.prompt_json import decode_fields, encode_fields
 from megadistill.data.records import hashed_answer
 from megadistill.data.tokens.targets import Span, target_of
-from megadistill.types import ChatOptions, Int32Array, Int64Array, Prompt
+from megadistill.types import Int32Array, Int64Array, Prompt
 
 SCHEMA = pa.schema(
     {
@@ -99,22 +99,14 @@ class TableBuilder:
     def add(self, example: TrainingExample, *, with_target: bool) -> None:
         """Store an example as a prompt to sample from or, `with_target`, as one to train on."""
         record = example.record
-        options = example.options
         spans = example.spans if with_target else ()
         values: dict[str, Any] = {
             "id": record.id,
             "messages": record.messages,
             "answer": record.answer,
-            "answer_fields": dict(record.answer_fields),
-            "tools": options.tools,
-            "variables": options.variables,
-            "date": options.date and options.date.isoformat(),
+            **encode_fields(record, example.options),
             "spans": [(span.start, span.end, span.weight) for span in spans],
         }
-        if record.columns:
-            values["columns"] = dict(record.columns)
-        if record.teacher_prompts:
-            values["teacher_prompts"] = dict(record.teacher_prompts)
         if example.given_prompts and example.given_prompts != record.teacher_prompts:
             values["given_prompts"] = dict(example.given_prompts)
         if record.is_structured and not self._needs_answers:
@@ -151,16 +143,12 @@ def _hashed_values(record: str) -> dict[str, Any]:
 
 def _prompt(pool: str, values: dict[str, Any], token_ids: Int32Array) -> Prompt:
     spans = [Span(*span) for span in values["spans"]]
-    date = values["date"] and datetime.date.fromisoformat(values["date"])
     return Prompt(
         id=values["id"],
         pool=pool,
         messages=tuple(values["messages"]),
         token_ids=tuple(token_ids[: spans[0].start if spans else None].tolist()),
         answer=values["answer"],
-        answer_fields=values["answer_fields"],
-        chat=ChatOptions(tools=tuple(values["tools"]), variables=values["variables"], date=date),
         target=target_of(token_ids, spans) if spans else None,
-        columns=values.get("columns", {}),
-        teacher_prompts=values.get("teacher_prompts", {}),
+        **decode_fields(values),
     )

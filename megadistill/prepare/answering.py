@@ -1,6 +1,5 @@
 """`megadistill data answer`: stores a model's answers to a file of prompts, as training rows."""
 
-import json
 import os
 from collections import Counter
 from collections.abc import Sequence
@@ -10,7 +9,7 @@ from typing import Any
 
 from transformers import PreTrainedTokenizerBase
 
-from megadistill.common.utils.atomic import write_atomic
+from megadistill.common.utils.json_files import write_json_lines
 from megadistill.common.utils.user_files import set_aside
 from megadistill.config.data import FileSource
 from megadistill.config.inference import EngineConfig
@@ -113,7 +112,7 @@ def write_answers(  # noqa: PLR0913 - one per option of the command
     if not rows:
         raise ValueError(f"{prompts}: no prompt got an answer.{_describe(dropped)}")
     set_aside(output)  # A file may have appeared there while the model was answering.
-    write_atomic(output, "".join(json.dumps(row, ensure_ascii=False) + "\n" for row in rows))
+    write_json_lines(output, rows)
     summary = f"Wrote {len(rows)} of {len(records)} answers to {output}."
     return summary + _describe_truncated(rows) + _describe(dropped)
 

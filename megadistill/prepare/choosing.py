@@ -9,6 +9,7 @@ from statistics import fmean
 
 from megadistill.common.utils.atomic import write_atomic
 from megadistill.common.utils.hashing import content_hash
+from megadistill.common.utils.json_files import write_json_lines
 from megadistill.config.data import PoolConfig, RowsSource, Source
 from megadistill.config.prepare import ContaminationConfig, DuplicatesConfig
 from megadistill.data.sources import read_pool
@@ -94,8 +95,7 @@ def choose(directory: Path, arguments: ChooseArguments) -> None:
         benchmarks=filters.benchmarks.counts,
         content=content_hash(rows),
     )
-    lines = [json.dumps(row, ensure_ascii=False) + "\n" for row in rows]
-    write_atomic(directory / PROMPTS, "".join(lines))
+    write_json_lines(directory / PROMPTS, rows)
     write_atomic(directory / SUMMARY, json.dumps(asdict(summary), indent=1))
     publish(directory, arguments.root)
 

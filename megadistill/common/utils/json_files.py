@@ -1,8 +1,8 @@
-"""Readers for the JSON files that processes share, with errors that name a corrupt file."""
+"""Reads and writes the JSON files that processes share, with errors that name a corrupt file."""
 
 import errno
 import json
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from contextlib import suppress
 from functools import cache
 from itertools import chain
@@ -10,6 +10,8 @@ from pathlib import Path
 from typing import Any, TypeVar
 
 from pydantic import TypeAdapter, ValidationError
+
+from megadistill.common.utils.atomic import write_atomic
 
 Kind = TypeVar("Kind")
 MAX_DEPTH = 100
@@ -79,6 +81,11 @@ def read_json_lines(file: Path) -> list[dict[str, Any]]:
     if not file.exists():
         return []
     return parse_json_lines(file.read_bytes())
+
+
+def write_json_lines(file: Path, rows: Iterable[object]) -> None:
+    """Atomically write one JSON value per line, without escaping non-ASCII text."""
+    write_atomic(file, "".join(json.dumps(row, ensure_ascii=False) + "\n" for row in rows))
 
 
 def parse_json_lines(content: bytes) -> list[dict[str, Any]]:

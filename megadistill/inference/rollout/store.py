@@ -1,6 +1,5 @@
 """Lossless storage of rollouts in Parquet files."""
 
-import datetime
 import json
 import sys
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
@@ -13,7 +12,8 @@ import pyarrow as pa
 import pyarrow.compute as pc
 import pyarrow.parquet as pq
 
-from megadistill.types import ChatOptions, EpisodeSummary, Prompt, Rollout
+from megadistill.data.prompt_json import decode_fields, encode_fields
+from megadistill.types import EpisodeSummary, Prompt, Rollout
 
 Item = TypeVar("Item")
 
@@ -156,21 +156,13 @@ def _values(column: pa.Array) -> list[Any]:
 
 def _chat_column(prompt: Prompt) -> str:
     """Encode what the other columns lack as JSON, since tools and calls have no fixed type."""
-    chat = prompt.chat
     values = {
         "message_fields": [
             {key: value for key, value in message.items() if key not in ("role", "content")}
             for message in prompt.messages
         ],
-        "answer_fields": dict(prompt.answer_fields),
-        "tools": chat.tools,
-        "variables": dict(chat.variables),
-        "date": chat.date and chat.date.isoformat(),
+        **encode_fields(prompt, prompt.chat),
     }
-    if prompt.columns:
-        values["columns"] = dict(prompt.columns)
-    if prompt.teacher_prompts:
-        values["teacher_prompts"] = dict(prompt.teacher_prompts)
     return json.dumps(values)
 
 
@@ -178,14 +170,10 @@ def _with_chat(prompt: Prompt, column: str) -> Prompt:
     """Invert `_chat_column`."""
     values = json.loads(column)
     pairs = zip(prompt.messages, values["message_fields"], strict=True)
-    date = values["date"] and datetime.date.fromisoformat(values["date"])
     return replace(
         prompt,
         messages=tuple({**message, **others} for message, others in pairs),
-        answer_fields=values["answer_fields"],
-        chat=ChatOptions(tools=tuple(values["tools"]), variables=values["variables"], date=date),
-        columns=values.get("columns", {}),
-        teacher_prompts=values.get("teacher_prompts", {}),
+        **decode_fields(values),
     )
 
 

@@ -2,13 +2,13 @@
 
 import json
 from collections import Counter
-from collections.abc import Iterable, Sequence
+from collections.abc import Sequence
 from dataclasses import asdict, dataclass
 from pathlib import Path
 
 from megadistill.common.utils.atomic import write_atomic
 from megadistill.common.utils.hashing import content_hash
-from megadistill.common.utils.json_files import read_as
+from megadistill.common.utils.json_files import read_as, write_json_lines
 from megadistill.data.rows.document_rows import PASSAGE
 from megadistill.data.split import SPLIT_KEY
 from megadistill.inference.blocks import Row
@@ -88,15 +88,10 @@ def assemble(
     if read_as(QuestionSummary, root / SUMMARY) != summary or not (root / QUESTIONS).exists():
         if (root / QUESTIONS).exists():  # The user may have reviewed it.
             (root / QUESTIONS).replace(root / f"{QUESTIONS}.bak")
-        write_lines(root / QUESTIONS, kept)
-        write_lines(root / REJECTED, rejected)
+        write_json_lines(root / QUESTIONS, kept)
+        write_json_lines(root / REJECTED, rejected)
         write_atomic(root / SUMMARY, json.dumps(asdict(summary), indent=1))
     return summary
-
-
-def write_lines(file: Path, rows: Iterable[Row]) -> None:
-    """Atomically write a JSONL file."""
-    write_atomic(file, "".join(json.dumps(row, ensure_ascii=False) + "\n" for row in rows))
 
 
 def _verdict(support: float | None, min_support: float) -> str | None:

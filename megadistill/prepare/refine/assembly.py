@@ -12,6 +12,7 @@ import numpy as np
 import pyarrow as pa
 
 from megadistill.common.utils.atomic import atomic_file, write_atomic
+from megadistill.common.utils.json_files import write_json_lines
 from megadistill.config import RefineConfig
 from megadistill.data.records import Record
 from megadistill.data.rows.conversion import extra_columns
@@ -224,10 +225,10 @@ def _advice(causes: Iterable[str]) -> str:
 
 def write_result(root: Path, result: Result) -> None:
     """Write the refined dataset (JSONL and Parquet), its provenance and what was rejected."""
-    write_atomic(root / "refined.jsonl", _to_jsonl(result.refined))
+    write_json_lines(root / "refined.jsonl", result.refined)
     _write_parquet(root / "refined.parquet", result.refined)
     write_rows(root / "provenance.parquet", result.provenance, PROVENANCE_COLUMNS)
-    write_atomic(root / "rejected.jsonl", _to_jsonl([*result.rejected, *_unused(result)]))
+    write_json_lines(root / "rejected.jsonl", [*result.rejected, *_unused(result)])
 
 
 def _unused(result: Result) -> Iterator[Row]:
@@ -344,7 +345,3 @@ def copy_report(output: Path, report: Path) -> None:
 def write_json(file: Path, values: Any) -> None:
     """Write indented JSON atomically."""
     write_atomic(file, json.dumps(values, indent=2, ensure_ascii=False) + "\n")
-
-
-def _to_jsonl(rows: Iterable[Row]) -> str:
-    return "".join(json.dumps(row, ensure_ascii=False) + "\n" for row in rows)

@@ -1,6 +1,5 @@
 """Writes the prompts for lost abilities, without those that a model cannot read in full."""
 
-import json
 import random
 from collections import Counter
 from collections.abc import Sequence
@@ -8,7 +7,7 @@ from functools import lru_cache
 from pathlib import Path
 from typing import Any
 
-from megadistill.common.utils.atomic import write_atomic
+from megadistill.common.utils.json_files import write_json_lines
 from megadistill.config.data import DataConfig, FileSource
 from megadistill.config.pipelines import RecoverConfig
 from megadistill.data.examples import PROMPT_TOO_LONG, RecordExamples, Settings, read_examples
@@ -86,7 +85,7 @@ def write_prompts(
         # The probes turn thinking off, while a template may think by default. Cover both modes.
         rng = random.Random(config.seed)
         rows = [_in_mode(row, thinks=False) if rng.getrandbits(1) else row for row in rows]
-    _write(path, rows)
+    write_json_lines(path, rows)
     records = list(source_records(FileSource(path=str(path))))
     data = DataConfig(
         pools={}, max_prompt_tokens=limit, enable_thinking=config.enable_thinking, date=config.date
@@ -102,7 +101,7 @@ def write_prompts(
         else:
             kept.append(row)
             lengths.append(len(own.examples[0].prompt_ids))
-    _write(path, kept)
+    write_json_lines(path, kept)
     tokens = TokenCounts.of(lengths, [])
     return AbilityFile(name=name, path=path, count=len(kept), prompt_tokens=tokens), problems
 
@@ -140,7 +139,3 @@ def _problem(outcome: RecordExamples, model: str, limit: int) -> str | None:
     if outcome.is_shortened or PROMPT_TOO_LONG in outcome.dropped:
         return f"they have more than {limit:,} tokens"
     return None if outcome.examples else f"the {model}'s chat template rejects them"
-
-
-def _write(path: Path, rows: Sequence[dict[str, Any]]) -> None:
-    write_atomic(path, "".join(json.dumps(row, ensure_ascii=False) + "\n" for row in rows))

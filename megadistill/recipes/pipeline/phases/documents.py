@@ -11,6 +11,7 @@ from pathlib import Path
 from statistics import fmean
 from typing import Any, Self, TypeVar
 
+from megadistill.common.utils.json_files import write_json_lines
 from megadistill.config.data import FileSource, Source
 from megadistill.config.documents import DocumentsConfig, QuestionsConfig
 from megadistill.config.domain import DomainConfig
@@ -19,7 +20,7 @@ from megadistill.data.rows.document_rows import PASSAGE
 from megadistill.inference.thought_limits import THINKING_CONTEXT
 from megadistill.launch.runtime.processes import say
 from megadistill.launch.workflow.records import write_plan
-from megadistill.prepare.documents.assembly import QUESTIONS, REJECTED, QuestionSummary, write_lines
+from megadistill.prepare.documents.assembly import QUESTIONS, REJECTED, QuestionSummary
 from megadistill.prepare.documents.corpus import Corpus
 from megadistill.prepare.documents.entailment import WITHOUT_CHECKER
 from megadistill.prepare.documents.pipeline import QuestionWork, lacked_checker
@@ -227,7 +228,7 @@ def with_assumed_questions(config: Kind) -> Iterator[Kind]:
         remaining = max(config.minutes - seconds / 60, BUDGET_SHARE * config.minutes)
         config = config.model_copy(update={"minutes": remaining})
     with tempfile.TemporaryDirectory() as folder:
-        write_lines(Path(folder) / QUESTIONS, rows)
+        write_json_lines(Path(folder) / QUESTIONS, rows)
         yield _with_rows(config, Path(folder) / QUESTIONS)
 
 

@@ -1,12 +1,11 @@
 """Turns the hinted teacher's answers into training rows, and lists those that failed a check."""
 
-import json
 import random
 from collections.abc import Sequence
 from dataclasses import replace
 from pathlib import Path
 
-from megadistill.common.utils.atomic import write_atomic
+from megadistill.common.utils.json_files import write_json_lines
 from megadistill.data.records import Record
 from megadistill.data.tokens.template import ChatTemplate
 from megadistill.data.tokens.thoughts import THOUGHT, THOUGHT_END, split_thought
@@ -52,7 +51,7 @@ def write_rejected(file: Path, answers: Sequence[HintedAnswer]) -> None:
         for one in answers
         if one.fault
     )
-    write_atomic(file, "".join(json.dumps(row, ensure_ascii=False) + "\n" for row in rows))
+    write_json_lines(file, rows)
 
 
 def _answered(answer: HintedAnswer, template: ChatTemplate) -> Record:
