@@ -109,13 +109,13 @@ def response_weights(  # noqa: PLR0913 - all but two are keywords
     *,
     explores: bool,
     seed: int,
-    advantages: Sequence[FloatArray] | None = None,
-    positions: Sequence[int] | None = None,
+    advantages: Sequence[FloatArray],
+    positions: Sequence[int],
     peers: Replicas = ALONE,
 ) -> list[ResponseWeights]:
     """Compute the factors of every response of one branch.
 
-    `explores` is true during phase I of Relaxed OPD. `advantages` replaces the configured ones.
+    `explores` is true during phase I of Relaxed OPD. `advantages` has one entry per response.
     If the branch is sharded over `peers`, `positions` are the places of `group` within it.
     """
     rules = token_weights(
@@ -127,8 +127,6 @@ def response_weights(  # noqa: PLR0913 - all but two are keywords
         positions=positions,
         peers=peers,
     )
-    if advantages is None:
-        advantages = [response_advantage(config, item) for item in group]
     shortens = isinstance(config.tokens, EntropyTokens) and config.tokens.shorten
     weights = []
     for item, rule_R, advantage_R in zip(group, rules, advantages, strict=True):

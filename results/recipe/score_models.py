@@ -1,6 +1,6 @@
 """Score models of one shape on the items of results/recipe, and append the scores to a file.
 
-    python -m tools.score_recoveries labels validation scores.jsonl fit=runs/mine/models/fit-1234
+    python -m results.recipe.score_models labels validation scores.jsonl fit=runs/mine/models/fit-1234
 
 The items are those of `tools.compare_methods`, and its files must be in `data`. Validation also has
 refusals, recall and obedience, and more ability items. Long answers are scored by their key terms.

@@ -13,6 +13,7 @@ BENCHMARKS = {
     "passes": "the student's forward passes, and shared prefixes",
     "scale": "host time, host memory and simulated GPU idle time as the batch grows",
     "scale.idle_search": "the simulated GPU-hours of each rollout policy",
+    "scaling": "the modeled cost of the medical run on 8 to 128 GPUs",
     "step": "a training step, against TRL and a lower bound",
     "teachers": "served teachers, token alignment and rewards",
     "trajectories": "how busy an engine is with slow tools, and what it prefills again",

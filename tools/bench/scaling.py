@@ -1,12 +1,10 @@
 """Model CaMOPD for an 8B student on 8 to 128 H100s, and print the tables that the docs show.
 
-`python tools/scaling.py scaling.png` also writes a plot to the given file.
+`python -m tools.bench scaling scaling.png` also writes a plot to the given file.
 """
 
-import sys
+import argparse
 from pathlib import Path
-
-sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
 from megadistill.evaluate.report.plots import Columns, save_png
 from megadistill.trainer.planning.estimate import PlannedJob, step_seconds
@@ -45,6 +43,9 @@ def row(job: PlannedJob) -> str:
 
 def main() -> None:
     """Print the tables, and draw the plot if a file is given."""
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("plot", nargs="?", type=Path, help="a PNG file to write")
+    plot = parser.parse_args().plot
     panels = []
     for title, recipe, prompts in (
         ("strong scaling: 512 prompts per step", "medical", lambda nodes: 512),
@@ -58,9 +59,9 @@ def main() -> None:
         ]
         names = list(step_seconds(jobs[0]))
         panels.append(Columns(title=f"{title}, seconds", names=names, columns=columns, width=6.5))
-    if sys.argv[1:]:
+    if plot:
         title = "Modeled, not measured: seconds per step of an 8B student by number of GPUs"
-        save_png(Path(sys.argv[1]), panels, title)
+        save_png(plot, panels, title)
 
 
 if __name__ == "__main__":
