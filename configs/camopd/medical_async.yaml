@@ -4,7 +4,7 @@
 #
 #   sbatch slurm/camopd_medical.sh configs/camopd/medical_async.yaml
 #
-# The settings come from a simulation, and have not run on GPUs. See docs/performance.md#the-asynchronous-recipe.
+# The settings come from a simulation, and have not run on GPUs. See docs/performance.md#the-asynchronous-config.
 include: medical_dedicated.yaml
 name: camopd_medical_async
 algorithm:
