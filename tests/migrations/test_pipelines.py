@@ -16,8 +16,8 @@ import megadistill
 from megadistill.config import RecoverConfig, SpecializeConfig, load
 from megadistill.launch.rundir import RunDir
 from megadistill.migrations.directories.format_5_pipelines import EarlierWork
-from megadistill.migrations.directories.format_7_results import without_blank_models
 from megadistill.migrations.settings.formats import CURRENT_FORMAT, read_format
+from megadistill.migrations.settings.stored_results import without_blank_models
 from megadistill.recipes.pipeline.choosing import comparison
 from megadistill.recipes.pipeline.inputs.record import RECORD_FILE
 from megadistill.recipes.pipeline.presets import Preset, specialization_preset

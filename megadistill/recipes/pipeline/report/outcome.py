@@ -13,7 +13,7 @@ from megadistill.common.utils.atomic import write_atomic
 from megadistill.common.utils.escaping import single_line, terminal_text
 from megadistill.common.utils.json_files import as_kind, read_json
 from megadistill.evaluate.abilities import PROVENANCE
-from megadistill.migrations.directories.format_7_results import without_blank_models
+from megadistill.migrations.settings.stored_results import without_blank_models
 from megadistill.recipes.diagnose import table
 from megadistill.recipes.diagnose.conversation_table import ConversationTable
 from megadistill.recipes.diagnose.results import AbilityResult, Diagnosis
