@@ -5,23 +5,31 @@ and may return another model.
 """
 
 import json
+import re
 import shutil
 from dataclasses import replace
 from pathlib import Path
 from unittest import mock
 
 import pytest
+from pydantic import TypeAdapter
 
 import megadistill
 from megadistill.config import RecoverConfig, SpecializeConfig, load
+from megadistill.config.data import FileSource
 from megadistill.launch.rundir import RunDir
-from megadistill.migrations.directories.format_5_pipelines import EarlierWork
+from megadistill.migrations.directories import pipeline_steps
+from megadistill.migrations.directories.pipelines import head_start, open_pipeline
 from megadistill.migrations.settings.formats import CURRENT_FORMAT, read_format
 from megadistill.migrations.settings.stored_results import without_blank_models
+from megadistill.recipes.fit.calibration import Calibration
 from megadistill.recipes.pipeline.choosing import comparison
-from megadistill.recipes.pipeline.inputs.record import RECORD_FILE
-from megadistill.recipes.pipeline.presets import Preset, specialization_preset
+from megadistill.recipes.pipeline.inputs.domain import Domain
+from megadistill.recipes.pipeline.inputs.record import RECORD_FILE, read_record
+from megadistill.recipes.pipeline.plain_runs.refining import RewriterChoice
+from megadistill.recipes.pipeline.presets import Preset
 from megadistill.recipes.pipeline.report import delivery
+from megadistill.recipes.pipeline.report.model_directory import remove_model
 from megadistill.recipes.pipeline.report.texts import training_advice
 from megadistill.recipes.pipeline.workspace.directory import Workspace
 from tests.migrations.simulated_pipelines import INPUTS, OUTPUT, SCENARIOS, run, simulated
@@ -215,7 +223,17 @@ def test_a_stopped_pipeline_finishes_and_keeps_its_work(version, name, stop, sce
         remaining = snapshot(version, "pipelines")[name]["stages"][len(earlier_stages) :]
         assert set(stages) == set(remaining) - {"failed"}
         weights = (outcome.model_dir or outcome.closest_dir) / "model.safetensors"
-        assert weights.read_bytes() == finished[weights]
+        expected = finished[weights]
+        if "fit" in remaining[1:]:  # A fit that had not begun is named after its new file of rows.
+            assert_same_calibration(finished)
+            (fit,) = OUTPUT.glob("models/fit-*")
+            expected = re.sub(rb"fit-\w{8}$", fit.name.encode(), expected)
+        assert weights.read_bytes() == expected
+
+
+def assert_same_calibration(finished):
+    (file,) = OUTPUT.glob("data/mixture-calibration-*.json")
+    assert Calibration.read(file) == TypeAdapter(Calibration).validate_json(finished[file])
 
 
 def assert_migrated(version, name, stop, stages, earlier_stages):
@@ -318,18 +336,83 @@ def test_an_unused_config_and_rewriter_do_not_steer_the_new_work(version, name, 
     shutil.rmtree(OUTPUT / "stages/sft")
     workspace = Workspace(load(SpecializeConfig, OUTPUT / "config.yaml"))
     stored = workspace.config_file("sft").read_text()
-    preset = specialization_preset(workspace.config, rewriter=workspace.config.base)
-    assert preset.plain == ("raft",)
-    assert EarlierWork.of(workspace).remaining(preset) == Preset()
+    workspace.store("rewriter", RewriterChoice(workspace.config.base, "It was chosen."))
+    open_pipeline(workspace.config, read_record(OUTPUT))
+    assert not workspace.has_decided("rewriter")
+    assert head_start(workspace).remaining(Preset()) == Preset()
     assert not workspace.config_file("sft").exists()
     assert (OUTPUT / "configs/sft.yaml.earlier-1").read_text() == stored
 
 
 @pytest.mark.parametrize(("version", "name"), [("0.5", "recover")])
-def test_the_advice_on_more_training_knows_that_an_earlier_version_has_trained(
+def test_the_advice_on_more_training_knows_that_there_is_no_run_to_continue(
     version, name, scenario
 ):
     restore(version, name, "report")
     assert run(scenario)[0] == 0
     workspace = Workspace(load(RecoverConfig, OUTPUT / "config.yaml"))
-    assert "earlier version made these models" in training_advice(workspace)
+    assert "no run to continue" in training_advice(workspace)
+
+
+def open_stored(kind=RecoverConfig):
+    open_pipeline(load(kind, OUTPUT / "config.yaml"), read_record(OUTPUT))
+
+
+@pytest.mark.parametrize(
+    ("version", "name", "stop"), [("0.3", "recover", "round-1"), ("0.6", "recover", "fit")]
+)
+def test_a_migration_that_is_interrupted_after_any_step_ends_the_same(
+    version, name, stop, scenario, monkeypatch
+):
+    restore(version, name, stop)
+    open_stored()
+    expected = contents(OUTPUT)
+    shutil.rmtree(OUTPUT)
+    restore(version, name, stop)
+    steps = pipeline_steps.STEPS
+    for count in range(len(steps) + 1):
+        with monkeypatch.context() as patch:
+            kill = mock.Mock(side_effect=KeyboardInterrupt)
+            patch.setattr(pipeline_steps, "STEPS", (*steps[:count], kill))
+            with pytest.raises(KeyboardInterrupt):
+                open_stored()
+        assert read_format(OUTPUT) != CURRENT_FORMAT
+    open_stored()
+    assert contents(OUTPUT) == expected
+
+
+@pytest.mark.parametrize(("version", "name"), [("0.5", "recover")])
+def test_a_moved_search_or_one_with_changed_inputs_is_not_migrated(version, name, scenario, capsys):
+    restore(version, name, "fit-1")
+    before = contents(OUTPUT)
+    OUTPUT.rename("moved")
+    assert run_cli("recover moved") == 2
+    assert "output: " in capsys.readouterr().err
+    Path("moved").rename(OUTPUT)
+    with (INPUTS / "domain.jsonl").open("a") as rows:
+        rows.write('{"prompt": "another question", "answer": "label_1"}\n')
+    assert run(scenario) == (2, [])
+    assert "domain.source: " in capsys.readouterr().err
+    assert contents(OUTPUT) == before
+
+
+@pytest.mark.parametrize(("version", "name"), [("0.3", "recover")])
+def test_a_migration_leaves_finished_work_finished_and_its_model_replaceable(
+    version, name, scenario
+):
+    code, _ = restore(version, name)
+    open_stored()
+    assert run(scenario) == (code, [])
+    remove_model(OUTPUT / "model")
+    assert not (OUTPUT / "model").exists()
+
+
+@pytest.mark.parametrize(("version", "name"), [("0.3", "recover")])
+def test_validation_rows_that_are_not_from_the_test_file_get_one_caveat(version, name, scenario):
+    restore(version, name, "averages")
+    config = load(RecoverConfig, OUTPUT / "config.yaml")
+    domain = config.domain.model_copy(update={"test": FileSource(path="test.jsonl")})
+    workspace = Workspace(config.model_copy(update={"domain": domain}))
+    for _ in range(2):
+        pipeline_steps.note_seen_validation_rows(workspace)
+    assert workspace.decision("domain", Domain).caveats.count(pipeline_steps.VALIDATION_SEEN) == 1

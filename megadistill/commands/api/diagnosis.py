@@ -96,6 +96,11 @@ def diagnose(  # noqa: PLR0913 - each is an option of the command
         overrides=overrides,
     )
     config = diagnose_config(request, abilities, probes)
+    return run(config, wait=wait)
+
+
+def run(config: DiagnosisConfig, *, wait: bool = False) -> Diagnosis | None:
+    """Run or resume the diagnosis of a complete config."""
     require_prompts(config)
     return run_diagnosis(config, wait=wait, read_domain=read_domain, as_trained=as_trained)
 

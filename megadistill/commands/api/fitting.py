@@ -5,24 +5,22 @@ import os
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from itertools import islice
-from pathlib import Path
 from typing import Any
 
 from megadistill.common.locate import locate
 from megadistill.common.utils.tokenizer_location import has_tokenizer
-from megadistill.config import FitConfig, parse, read_tree, resolve_path
-from megadistill.config.data import FileSource, PoolConfig, Source
+from megadistill.config import FitConfig, parse, read_tree
+from megadistill.config.data import FileSource, PoolConfig
 from megadistill.config.domain import DomainConfig
 from megadistill.config.fit import SpecialistConfig
 from megadistill.config.intent import ScopeName
 from megadistill.config.loading import FILES, Overrides, apply_overrides, override_strings
 from megadistill.config.pipelines import RecoverConfig
-from megadistill.config.rows import field_names
 from megadistill.data.readers.files import files_of
 from megadistill.data.records import last_question
-from megadistill.data.rows.layouts import REWRITES
 from megadistill.data.sources import read_pool
 from megadistill.launch.node_checks import count_gpus
+from megadistill.migrations.directories.format_4_fits import as_begun
 from megadistill.models.resolve import resolve_model
 from megadistill.recipes.checks.conversations.items import row_of
 from megadistill.recipes.checks.conversations.scope_hints import scope_hint
@@ -30,7 +28,7 @@ from megadistill.recipes.checks.conversations.voice import VOICE_ROWS
 from megadistill.recipes.fit.calibration import PromptSurvey, survey_prompts
 from megadistill.recipes.fit.summary import FitSummary as FitSummary
 from megadistill.recipes.pipeline.inputs.base_model import absolute_model, with_adapter_base
-from megadistill.recipes.pipeline.inputs.domain_sources import with_fields
+from megadistill.recipes.pipeline.inputs.domain_sources import with_absolute_path, with_fields
 from megadistill.recipes.pipeline.inputs.prompting import choose_prompting
 from megadistill.recipes.pipeline.inputs.reference_checks import check_references
 from megadistill.recipes.pipeline.inputs.request import PathLike, file_source
@@ -202,45 +200,15 @@ def with_inputs(config: FitConfig, *, download: bool = True) -> FitConfig:
     for one in specialists:
         files_of(one.domain.location, key="domain", download=download)
     config = config.model_copy(update={"base": base, "specialists": specialists})
-    if download and (begun := _as_begun(config)):
+    if download and (begun := as_begun(config)):
         return begun
     specialists = list(_as_trained(config, specialists))
     for one in specialists:
         check_references(one.domain, "domain", warn_of_fields=True)
-    general = config.general and _absolute(with_fields(config.general, "general", answers=False))
+    general = config.general and with_absolute_path(
+        with_fields(config.general, "general", answers=False)
+    )
     return config.model_copy(update={"specialists": specialists, "general": general})
-
-
-def _as_begun(config: FitConfig) -> FitConfig | None:
-    """Return the inputs as version 0.4 named them, if there is unfinished work on those."""
-    target = Path(config.target).absolute()
-    if not (target.parent / f".{target.name}.fit").is_dir():
-        return None
-    from megadistill.recipes.fit.program import has_begun  # noqa: PLC0415 - it imports torch
-
-    with suppress(ValueError):  # Version 0.4 could not read these inputs.
-        specialists = [
-            one.model_copy(update={"domain": _absolute(_with_fields_of_0_4(one.domain))})
-            for one in config.specialists
-        ]
-        general = config.general and _absolute(_with_fields_of_0_4(config.general, answers=False))
-        begun = config.model_copy(update={"specialists": specialists, "general": general})
-        if has_begun(begun):
-            return begun
-    return None
-
-
-def _with_fields_of_0_4(source: Source, *, answers: bool = True) -> Source:
-    """Name a file's fields without detecting formatted text, tool calls or `REWRITES`."""
-    if not isinstance(source, FileSource):
-        return source
-    named = field_names(source.prompt, source.answer, source.context)
-    hidden = tuple(name for name in (*REWRITES, source.tools) if name not in named)
-    older = source.model_copy(update={"text_format": "plain", "ignore": source.ignore + hidden})
-    chosen = with_fields(older, "domain", answers=answers)
-    assert isinstance(chosen, FileSource)
-    restored = {"text_format": source.text_format, "ignore": chosen.ignore[: -len(hidden)]}
-    return chosen.model_copy(update=restored)
 
 
 def _as_trained(
@@ -264,7 +232,7 @@ def _as_trained(
         for message in (*prompting.messages, *prompting.warnings):
             log.warning("%s", message.replace("--system-prompt", "domain.system_prompt=TEXT"))
         templates.add(prompting.template)
-        domain = _absolute(with_fields(prompting.source(one.domain), "domain"))
+        domain = with_absolute_path(with_fields(prompting.source(one.domain), "domain"))
         yield one.model_copy(update={"path": prompting.model(one.path), "domain": domain})
     if len(templates) > 1:
         raise ValueError(
@@ -281,13 +249,6 @@ def _first_tree(specialists: Sequence[str], domains: Sequence[str]) -> Tree:
         )
     pairs = zip(specialists, domains, strict=True)
     return {"specialists": [{"path": path, "domain": file_source(file)} for path, file in pairs]}
-
-
-def _absolute(source: Source) -> Source:
-    """Let the same file resume a fit however its path is written."""
-    if source.kind != "file" or not os.path.exists(path := resolve_path(source.path)):  # noqa: PTH110
-        return source
-    return source.model_copy(update={"path": os.path.abspath(path)})  # noqa: PTH100 - keeps links
 
 
 def _listed(paths: Paths) -> list[str]:

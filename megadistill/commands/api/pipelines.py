@@ -8,7 +8,14 @@ from typing import TYPE_CHECKING, Literal
 
 from megadistill.config.intent import ScopeName
 from megadistill.config.loading import Overrides
-from megadistill.config.pipelines import Fp8Scaling, RecoverConfig, SpecializeConfig, WandbMode
+from megadistill.config.pipelines import (
+    Fp8Scaling,
+    PipelineConfig,
+    RecoverConfig,
+    SpecializeConfig,
+    WandbMode,
+)
+from megadistill.migrations.directories.pipelines import current_record, head_start, open_pipeline
 from megadistill.recipes.pipeline.inputs.request import (
     ClusterOptions,
     PathLike,
@@ -18,7 +25,12 @@ from megadistill.recipes.pipeline.inputs.request import (
     pipeline_config,
 )
 from megadistill.recipes.pipeline.report.outcome import Outcome as Outcome
-from megadistill.recipes.pipeline.running import run_pipeline
+from megadistill.recipes.pipeline.running import (
+    Program,
+    checked_record,
+    run_pipeline,
+    stored_outcome,
+)
 
 if TYPE_CHECKING:
     from collections.abc import Generator, Sequence
@@ -141,7 +153,7 @@ def recover(  # noqa: PLR0913 - each is an option of the command
 
         print_plan(RecoverConfig, request)
         return None
-    return run_pipeline(pipeline_config(RecoverConfig, request), _recover_program, wait=wait)
+    return _run(pipeline_config(RecoverConfig, request), _recover_program, wait=wait)
 
 
 def specialize(  # noqa: PLR0913 - each is an option of the command
@@ -220,14 +232,24 @@ def specialize(  # noqa: PLR0913 - each is an option of the command
 
         print_plan(SpecializeConfig, request)
         return None
-    return run_pipeline(pipeline_config(SpecializeConfig, request), _specialize_program, wait=wait)
+    return _run(pipeline_config(SpecializeConfig, request), _specialize_program, wait=wait)
+
+
+def _run(config: PipelineConfig, program: Program, *, wait: bool) -> Outcome | None:
+    """Return the stored outcome, or else open the output directory and do the remaining work."""
+    if (record := checked_record(config)) is not None:
+        record = current_record(config, record)
+        if (outcome := stored_outcome(config, record)) is not None:
+            return outcome
+        open_pipeline(config, record)
+    return run_pipeline(config, program, wait=wait)
 
 
 # The programs are slow to import, so that waits until the inputs have passed their checks.
 def _recover_program(workspace: Workspace, driver: Driver) -> Generator[Phase, None, Findings]:
     from megadistill.recipes.recover.pipeline import recover_program  # noqa: PLC0415
 
-    return recover_program(workspace, driver)
+    return recover_program(workspace, driver, head_start(workspace))
 
 
 def _specialize_program(workspace: Workspace, driver: Driver) -> Generator[Phase, None, Findings]:
@@ -236,4 +258,4 @@ def _specialize_program(workspace: Workspace, driver: Driver) -> Generator[Phase
     config = workspace.config
     assert isinstance(config, SpecializeConfig)
     prompted = replace(workspace, config=pipeline.with_system_prompt(config))
-    return pipeline.specialize_program(prompted, driver)
+    return pipeline.specialize_program(prompted, driver, head_start(prompted))

@@ -96,12 +96,10 @@ def diagnose(  # noqa: PLR0913 - each is an option
         from megadistill.commands.api.diagnosis import (
             diagnose_config,
             domain_settings,
-            read_domain,
-            require_prompts,
+            run,
         )
         from megadistill.recipes.diagnose.report import print_report
-        from megadistill.recipes.diagnose.running import driver_of, run_diagnosis
-        from megadistill.recipes.pipeline.inputs.prompting import as_trained
+        from megadistill.recipes.diagnose.running import driver_of
         from megadistill.recipes.pipeline.inputs.request import ClusterOptions, PipelineRequest
 
         request = PipelineRequest(
@@ -114,8 +112,7 @@ def diagnose(  # noqa: PLR0913 - each is an option
             overrides=overrides or (),
         )
         config = diagnose_config(request, abilities or None, probe or ())
-        require_prompts(config)
-        diagnosis = run_diagnosis(config, wait=wait, read_domain=read_domain, as_trained=as_trained)
+        diagnosis = run(config, wait=wait)
         if diagnosis is None:
             echo(f"get the result with: megadistill diagnose {shell_word(config.root)} --wait")
             return 0

@@ -8,7 +8,6 @@ from collections.abc import Generator, Iterator
 from contextlib import nullcontext
 from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import Self
 
 from megadistill.common.utils.json_files import read_json
 from megadistill.common.utils.user_files import move, unused_path
@@ -18,19 +17,32 @@ from megadistill.launch.rundir import RunDir, step_of
 from megadistill.launch.runtime.processes import say
 from megadistill.launch.workflow.phase_records import PipelineRecord
 from megadistill.launch.workflow.run_stage import Gang
-from megadistill.launch.workflow.shards import ShardFolder, Upstream
+from megadistill.launch.workflow.shards import (
+    KnownFile,
+    Runtime,
+    ShardArguments,
+    ShardFolder,
+    Upstream,
+    shard_function,
+)
 from megadistill.launch.workflow.stages import BEGUN, ShardedStage, StageRecord
+from megadistill.recipes.fit.answers import with_answers
+from megadistill.recipes.fit.calibration import Calibration
+from megadistill.recipes.fit.summary import read_summary
 from megadistill.recipes.pipeline.choosing.candidates import Model
-from megadistill.recipes.pipeline.hardware.sites import RELEASED_PLANS, has_moved_since
-from megadistill.recipes.pipeline.phases.fits import FitArguments, fit_round, solver_stage
+from megadistill.recipes.pipeline.hardware.sites import has_moved_since
+from megadistill.recipes.pipeline.head_start import HeadStart
+from megadistill.recipes.pipeline.inputs.record import HEAD_START
+from megadistill.recipes.pipeline.phases.fits import run_round, solver_stage
 from megadistill.recipes.pipeline.phases.work import Work
-from megadistill.recipes.pipeline.presets import RUN, START_SHARE, Preset, specialization_preset
+from megadistill.recipes.pipeline.presets import RUN, START_SHARE, Preset
 from megadistill.recipes.pipeline.scores.findings import CandidateKind
 from megadistill.recipes.pipeline.stages.run_configs import drop_checkpoints
 from megadistill.recipes.pipeline.workspace.directory import Workspace
 from megadistill.recipes.scheduler.phases import Phase
 
-DECISION = "earlier-work"
+SEARCH_PLANS = ("fit-plan", "plan")
+"""The names under which those versions stored their plan."""
 KINDS: dict[str, CandidateKind] = {
     "averages": "average",
     "trial": "trial",
@@ -74,26 +86,14 @@ class Inventory:
 
 
 @dataclass
-class EarlierWork:
-    """The models and runs that an earlier version has left. New work has no inventory."""
+class EarlierWork(HeadStart):
+    """The models and runs that an earlier version has left."""
 
     workspace: Workspace
-    inventory: Inventory | None
-
-    @classmethod
-    def of(cls, workspace: Workspace) -> Self:
-        """Take stock once, before today's phases replace the earlier ones in `phases.json`."""
-        if not any(map(workspace.has_decided, (DECISION, *RELEASED_PLANS))):
-            return cls(workspace, None)
-        return cls(workspace, workspace.decided(DECISION, Inventory, lambda: _survey(workspace)))
+    inventory: Inventory
 
     def remaining(self, preset: Preset) -> Preset:
         """Return the work that is left. Call it after `current_machine`."""
-        config = self.workspace.config
-        if isinstance(config, SpecializeConfig) and not config.asks_for_raft:
-            preset = specialization_preset(config, None)  # `auto` used to choose its own rewriter.
-        if self.inventory is None:
-            return preset
         inventory = self.inventory = _for_this_hardware(self.workspace, self.inventory)
         kinds = {stage.kind for stage in inventory.stages}
         has_progress = bool(kinds.difference(BYPRODUCTS))
@@ -105,10 +105,8 @@ class EarlierWork:
         has_start = "fit" in kinds if preset.needs_fit else has_progress or preset.start in kinds
         return replace(preset, start="earlier", start_share=None) if has_start else preset
 
-    def take_over(self, work: Work) -> Generator[Phase, None, None]:
+    def add_models(self, work: Work) -> Generator[Phase, None, None]:
         """Finish the fits and runs that were begun, and add all models to the candidates."""
-        if self.inventory is None:
-            return
         notice = _notice(work)
         say(notice)
         work.caveats.append(notice)
@@ -124,15 +122,52 @@ class EarlierWork:
                 models = _nearest(models, config.start or START_SHARE)
             work.models |= models
 
-    def fit_rows(self, workspace: Workspace) -> Upstream | None:
+    def fit_rows(self) -> Upstream | None:
         """Return the last finished fit, whose output has the rows for an adapter."""
-        for stage in reversed(self.inventory.stages if self.inventory else ()):
+        for stage in reversed(self.inventory.stages):
             if stage.kind == "fit" and _is_done(stage.record):
                 return Upstream(root=stage.record.root, keys=stage.record.keys)
         return None
 
 
-def _survey(workspace: Workspace) -> Inventory:
+class RoundArguments(ShardArguments):
+    """Arguments of `fit_round`, as versions 0.4 and 0.5 stored them."""
+
+    calibration: KnownFile
+    models: tuple[str, str]
+    """The hashes of the specialist and the base model."""
+    answers: Upstream | None = None
+    previous: Upstream | None = None
+    """The round whose rows this one starts from."""
+    adds_mistakes: bool = False
+    """Whether to add the rows that the model of `previous` gets wrong."""
+    general_weight: float = 1.0
+    gpus: Runtime[int]
+    target: Runtime[Path]
+
+
+@shard_function("pipelines.fits:fit_round")
+def fit_round(directory: Path, arguments: RoundArguments) -> None:
+    """Write the model of one round of a search to `target`, and its summary to `directory`."""
+    from megadistill.recipes.fit.rounds import Round, RoundStart  # noqa: PLC0415 - it imports torch
+
+    if arguments.previous is None:
+        answers = arguments.answers.outputs if arguments.answers else ()
+        start = RoundStart(with_answers(Calibration.read(arguments.calibration.path), answers))
+    else:
+        previous = arguments.previous.outputs[0]
+        model = read_summary(previous).model if arguments.adds_mistakes else None
+        start = RoundStart.after(previous, model)
+    work = Round(
+        start=start,
+        general_weight=arguments.general_weight,
+        target=arguments.target,
+        work=directory,
+    )
+    run_round(work, arguments.gpus)
+
+
+def survey(workspace: Workspace) -> Inventory:
     """List the stages that are worth keeping, and free the names of the runs that never began."""
     phases = PipelineRecord.read(workspace.root).phases
     records = [(record, phase.seconds) for phase in phases for record in phase.stages]
@@ -193,7 +228,7 @@ def _for_this_hardware(workspace: Workspace, inventory: Inventory) -> Inventory:
             kept.append(stage)
     if len(kept) < len(inventory.stages):
         inventory = replace(inventory, stages=tuple(kept))
-        workspace.store(DECISION, inventory)
+        workspace.store(HEAD_START, inventory)
     return inventory
 
 
@@ -255,7 +290,7 @@ def _fit(work: Work, record: StageRecord) -> ShardedStage:
     """Create a fit's stage from its stored call. Unlike a run, it continues on any hardware."""
     (folder,) = _folders(record)
     gpus = work.workspace.config.cluster.gpus_per_node
-    arguments = FitArguments.model_validate(folder.read()["arguments"] | {"gpus": gpus})
+    arguments = RoundArguments.model_validate(folder.read()["arguments"] | {"gpus": gpus})
     return solver_stage(work.context, record.name, fit_round, arguments)
 
 

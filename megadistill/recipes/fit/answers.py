@@ -29,7 +29,7 @@ from megadistill.launch.workflow.shards import (
 from megadistill.models.convert.families import read_spec
 from megadistill.models.resolve import resolve_model
 from megadistill.models.tokenizers import load_tokenizer
-from megadistill.recipes.fit.calibration import GROUP_SPARE_TOKENS, Calibration, CalibrationRows
+from megadistill.recipes.fit.calibration import Calibration, CalibrationRows
 from megadistill.recipes.fit.decisions import thought_bounds, with_decisions
 from megadistill.recipes.fit.rows import TokenRow
 from megadistill.recipes.fit.sizes import wordy_tokens
@@ -91,7 +91,7 @@ def _shards(
     for number, teacher in asked.items():
         pooled = [pool.rows[n] for pool in teacher.pools for n in pool.unanswered]
         longest = max(
-            len(row.teacher_prompt) or row.prompt_length for row in _prompts(teacher) + pooled
+            len(row.teacher_prompt) or row.prompt_length for row in (*teacher.unanswered, *pooled)
         )
         context = longest + calibration.answer_tokens + 1
         served = ServedConfig(
@@ -123,13 +123,10 @@ def answer(directory: Path, arguments: AnswerArguments) -> None:
     """Sample the answers, and store their token IDs."""
     calibration = Calibration.read(arguments.calibration.path)
     teacher = calibration.teachers[arguments.teacher]
-    rows = list(enumerate(_prompts(teacher)))[arguments.part :: arguments.parts]
-    whole = {key: row for key, row in rows if key < len(teacher.unanswered)}
-    spare = dict(rows[len(whole) :])
+    rows = dict(islice(enumerate(teacher.unanswered), arguments.part, None, arguments.parts))
     limit, seed = calibration.answer_tokens, calibration.seed
     with OfflineModel(EngineSettings.of(arguments.model.served, gpu=arguments.gpu)) as offline:
-        answers = _sample(offline, whole, limit, seed)
-        answers |= _sample(offline, spare, min(GROUP_SPARE_TOKENS, limit), seed)
+        answers = _sample(offline, rows, limit, seed)
         pooled = _answer_pools(offline, calibration, arguments) if teacher.pools else []
     result = {"teacher": arguments.teacher, "answers": list(answers.items()), "pooled": pooled}
     write_atomic(directory / RESULT, json.dumps(result))
@@ -170,14 +167,9 @@ def with_answers(calibration: Calibration, outputs: Sequence[Path]) -> Calibrati
             pooled[number, index][key] = prompt.with_answer(ids, decisions)
     teachers = []
     for number, teacher in enumerate(calibration.teachers):
-        prompts = enumerate(_prompts(teacher))
+        prompts = enumerate(teacher.unanswered)
         answered = (row.with_answer(answers[number, n]) for n, row in prompts)
-        rows = (*teacher.rows, *islice(answered, len(teacher.unanswered)))
-        groups = tuple(
-            replace(group, rows=tuple(islice(answered, len(group.rows))))
-            for group in teacher.groups
-        )
-        complete = replace(teacher, rows=rows, unanswered=(), groups=groups, pools=())
+        complete = replace(teacher, rows=(*teacher.rows, *answered), unanswered=(), pools=())
         for index, pool in enumerate(teacher.pools):
             complete = complete.with_pool(pool, pooled[number, index])
         teachers.append(complete)
@@ -242,8 +234,3 @@ def _sample(
 
 def _read(output: Path) -> Any:
     return json.loads((output / RESULT).read_text(encoding="utf-8"))
-
-
-def _prompts(teacher: CalibrationRows) -> list[TokenRow]:
-    """List the rows outside pools that a model answers, in the order of their keys."""
-    return [*teacher.unanswered, *(row for group in teacher.groups for row in group.rows)]

@@ -80,8 +80,6 @@ SAMPLED_FILL = 0.8
 """The expected length of a sampled general answer, as a fraction of its limit."""
 SPARE_ANSWER_TOKENS = 16
 """The tokens of a spare row's answer on which a fitted model is checked."""
-GROUP_SPARE_TOKENS = 32
-"""The checked answer tokens of a group's spare row. A tool call can fail after its first token."""
 SYSTEM_EVERY = 4
 SYSTEM_PROMPTS = 8
 """Without contexts, every fourth general prompt gets one of the most common system prompts."""
@@ -112,15 +110,6 @@ class PromptSurvey:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class SpareGroup:
-    """Spare rows that compete only with each other for a place in the next round."""
-
-    rows: tuple[TokenRow, ...]
-    tokens: int
-    """The number of tokens that one round checks."""
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
 class CalibrationRows:
     """The rows for one model."""
 
@@ -130,17 +119,12 @@ class CalibrationRows:
     """Prompts that join `rows` once the model has answered them."""
     spare: tuple[TokenRow, ...] = ()
     """Rows on which a fitted model can be checked, to find those that it gets wrong."""
-    groups: tuple[SpareGroup, ...] = ()
-    """Each ability's spare rows, in the pipelines of versions 0.4 and 0.5."""
     pools: Annotated[tuple[Pool, ...], OMITTED_IF_EMPTY] = ()
     """Prompts that join the rows and the spare rows once the model has answered enough of them."""
 
     def with_pool(self, pool: Pool, answered: Mapping[int, TokenRow]) -> Self:
         """Add the rows and the spare rows of a pool, given its answered rows by index."""
         rows, spare = pool.divide(answered)
-        if pool.is_group:
-            group = SpareGroup(rows=spare, tokens=pool.tokens)
-            return replace(self, rows=self.rows + rows, groups=(*self.groups, group))
         return replace(self, rows=self.rows + rows, spare=self.spare + spare)
 
 
@@ -155,7 +139,7 @@ class Calibration:
     answer_tokens: int
     seed: int
     packing: Annotated[Packing | None, OMITTED_IF_EMPTY] = None
-    """How the tokens are counted. Version 0.4 counted every shared prefix once."""
+    """How the tokens are counted. Without it, every shared prefix counts once."""
     checked_share: Annotated[float, Field(exclude_if=lambda share: share == 1)] = 1.0
     """The spare tokens that a round checks, as a fraction of the first round's."""
 

@@ -9,7 +9,6 @@ from collections.abc import Sequence
 from contextlib import closing
 from dataclasses import replace
 from functools import partial
-from itertools import islice
 from pathlib import Path
 
 import torch
@@ -20,7 +19,7 @@ from megadistill.models.convert.model_spec import ModelSpec
 from megadistill.models.convert.shapes import EMBEDDING, HEAD
 from megadistill.models.convert.text_model import TextModelReader
 from megadistill.recipes.fit.blockwise import BlockwiseModel
-from megadistill.recipes.fit.calibration import Calibration, CalibrationRows, SpareGroup
+from megadistill.recipes.fit.calibration import Calibration, CalibrationRows
 from megadistill.recipes.fit.chunks import Chunk, make_chunks
 from megadistill.recipes.fit.estimate import ADDED_SHARE, CHUNK_TOKENS
 from megadistill.recipes.fit.ranks import Ranks
@@ -38,27 +37,18 @@ def with_wrong_rows(
 ) -> tuple[CalibrationRows, int, int]:
     """Check `model` on one round's share of the spare rows, and add the worst of these rows.
 
-    The same is done for each group, within its own budget. Also returns the number of rows that
-    were checked, and of those that were wrong.
+    Also returns the number of rows that were checked, and of those that were wrong.
     """
     take = partial(take_tokens, packing=calibration.packing)
-    groups = [SpareGroup(rows=teacher.spare, tokens=calibration.tokens), *teacher.groups]
-    samples = [take(iter(one.rows), calibration.checked_share * one.tokens) for one in groups]
-    checked = [row for sample in samples for row in sample]
+    checked = take(iter(teacher.spare), calibration.checked_share * calibration.tokens)
     if not checked:
         return teacher, 0, 0
-    divergences = iter(largest_divergences(teacher.path, model, checked, ranks))
-    rows = teacher.rows
-    num_wrong = 0
-    left = []
-    for group, sample in zip(groups, samples, strict=True):
-        ranked = sorted(zip(islice(divergences, len(sample)), sample, strict=True), reverse=True)
-        wrong = [row for divergence, row in ranked if divergence > WRONG_KL]
-        rows += take(iter(wrong), ADDED_SHARE * group.tokens)
-        num_wrong += len(wrong)
-        left.append(replace(group, rows=group.rows[len(sample) :]))
-    grown = replace(teacher, rows=rows, spare=left[0].rows, groups=tuple(left[1:]))
-    return grown, len(checked), num_wrong
+    divergences = largest_divergences(teacher.path, model, checked, ranks)
+    ranked = sorted(zip(divergences, checked, strict=True), reverse=True)
+    wrong = [row for divergence, row in ranked if divergence > WRONG_KL]
+    added = take(iter(wrong), ADDED_SHARE * calibration.tokens)
+    grown = replace(teacher, rows=teacher.rows + added, spare=teacher.spare[len(checked) :])
+    return grown, len(checked), len(wrong)
 
 
 @torch.no_grad()

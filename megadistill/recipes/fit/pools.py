@@ -33,8 +33,6 @@ class Pool:
     """The part of `tokens` that may go to prompts alone, if not all prompts can be answered."""
     spare_tokens: int
     packing: Packing
-    is_group: bool = False
-    """Whether its spare rows compete only with each other."""
 
     def next_wave(
         self, answered: Mapping[int, TokenRow], limit: int, part: int = 0, parts: int = 1

@@ -76,9 +76,7 @@ def run_fit(config: FitConfig) -> FitSummary:
         log.info("%s in %s.", verb, work.root)
         log.info("%s", config.intent_sentence)
         if sample is not None:
-            sample.write(work.length_sample)
-            shards = length_shards(work.length_sample, engine, gpu=config.gpus > 0)
-            outputs = _run_shards(work.lengths, shards, engines)
+            outputs = _measure_lengths(work, sample, engine, engines, gpu=config.gpus > 0)
             choose_sized_rows(config, sample, outputs).write(work.prompts)
         if not work.calibration.exists():
             _answer(work, engine, engines, gpu=config.gpus > 0)
@@ -163,6 +161,16 @@ class _Rounds:
                 f"The model in {model} is complete, but its adapter failed: {error}\nRun the "
                 "command again to retry only the adapter."
             ) from error
+
+
+def _measure_lengths(
+    work: Work, sample: Calibration, engine: EngineConfig, engines: int, *, gpu: bool
+) -> Sequence[Path]:
+    """Let the models answer the length sample, and return the outputs of the shards."""
+    if not work.length_sample.exists():  # Its hash is in the keys of the shards.
+        sample.write(work.length_sample)
+    shards = length_shards(work.length_sample, engine, gpu=gpu)
+    return _run_shards(work.lengths, shards, engines)
 
 
 def _answer(work: Work, engine: EngineConfig, engines: int, *, gpu: bool) -> None:

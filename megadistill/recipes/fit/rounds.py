@@ -80,8 +80,6 @@ class Round:
     """A round of a fit, which all ranks run together. Running it again resumes it."""
 
     start: RoundStart
-    copies_previous: bool = True
-    """Whether a round that adds no row copies the previous model to `target`, or only names it."""
     general_weight: float
     target: Path
     work: Path
@@ -116,10 +114,7 @@ class Round:
             fallbacks = solve_model(teachers, model, origin, ranks, self.work, self.on_block)
         elif ranks.is_first:
             log.info("No row is added, so the model of the last round is kept.")
-            if self.copies_previous:
-                _copy_model(self.start.previous, model, origin, fallbacks)
-            else:
-                model = self.start.previous
+            _copy_model(self.start.previous, model, origin, fallbacks)
         if ranks.is_first:
             summary = FitSummary(model=model, teachers=rows.teachers, fallbacks=dict(fallbacks))
             text = TypeAdapter(FitSummary).dump_json(summary).decode()

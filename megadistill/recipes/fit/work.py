@@ -36,7 +36,7 @@ from megadistill.recipes.fit.solver import drop_saved_blocks
 from megadistill.recipes.fit.summary import SUMMARY_FILE
 
 WORK_VERSION = "0.4.0"
-"""The release that last changed what these files mean. Changing it restarts unfinished fits."""
+"""A part of every key. Change it when these files change their meaning, to restart all fits."""
 LOCK = "fit.lock"
 STAMPS = "files.json"
 """The file in a round's directory that lists the files of its model."""

@@ -9,8 +9,8 @@ from megadistill.config.pipelines import PipelineConfig, RecoverConfig, Speciali
 Start = Literal["given", "fit", "average", "earlier"]
 """The model that training on the mixture starts from.
 
-`given` is the specialist, the base model or the result of the first plain run. `earlier` is a model
-from an earlier version of megadistill.
+`given` is the specialist, the base model or the result of the first plain run. `earlier` is the
+last model of a `HeadStart`.
 """
 PlainMethod = Literal["raft", "sft"]
 RUN = "conversations"
@@ -35,7 +35,7 @@ class Preset:
     """The name of the run on the mixture, or None if there is none."""
     is_camopd: bool = False
     has_earlier_models: bool = False
-    """Whether the directory already holds models to choose from."""
+    """Whether a `HeadStart` supplies models to choose from."""
 
     def runs(self, config: PipelineConfig) -> dict[str, Way]:
         """Name the runs on the mixture. There is one for each entry of `mixed_use.ways`."""

@@ -17,7 +17,7 @@ from megadistill.launch.workflow.ownership import sole_writer
 from megadistill.launch.workflow.phase_records import PipelineRecord
 from megadistill.launch.workflow.records import LOCK
 from megadistill.migrations.files.migration import migrate
-from megadistill.migrations.settings.formats import CURRENT_FORMAT, check_format, read_format
+from megadistill.migrations.settings.formats import check_format
 from megadistill.recipes.fit.adapter_checks import adapter_problem
 from megadistill.recipes.pipeline.inputs.checks import input_problems, machine_problems
 from megadistill.recipes.pipeline.inputs.domain_documents import documents_domain
@@ -29,6 +29,7 @@ from megadistill.recipes.pipeline.inputs.record import (
     InputsRecord,
     command_of,
     input_hashes,
+    is_planned,
     lacks_runs,
     read_record,
 )
@@ -42,24 +43,50 @@ from megadistill.recipes.scheduler.phases import Driver, Phase
 Program = Callable[[Workspace, Driver], Generator[Phase, None, Findings]]
 
 
-def run_pipeline(config: PipelineConfig, program: Program, *, wait: bool = False) -> Outcome | None:
-    """Check the inputs, run or resume the program, and deliver its findings.
-
-    The config's paths must be absolute (see `inputs.pipeline_config`). Returns None if the work
-    continues in Slurm jobs. Raises `ValueError` for bad input, and if a stage fails.
-    """
+def checked_record(config: PipelineConfig) -> InputsRecord | None:
+    """Return the directory's record, or None if it is new. Raises if it holds anything else."""
     root = config.root
     command = command_of(type(config))
     check_root("--output", root)
     check_format(root)
-    record = _record_of(root, command)
-    if config.date is None:
-        config = config.model_copy(update={"date": first_day(root / CONFIG_FILE, "date")})
-    if record is not None and _is_up_to_date(config, record):
-        # Its inputs may be gone by now, and the directory may have been moved.
-        in_place = config.model_copy(update={"output": record.settings["output"]})
-        _reject_changes(root, record.differences(in_place, input_hashes(config)[0]))
-        return Outcome.read(root)
+    record = read_record(root)
+    if record is None and root.exists() and not _is_empty(root):
+        raise ValueError(
+            f"--output: {root} exists, and `{command}` did not write it. Choose a new or empty "
+            "directory."
+        )
+    if record is not None and record.command != command:
+        raise ValueError(
+            f"--output: {root} holds the work of `{record.command}`. Choose another directory."
+        )
+    return record
+
+
+def stored_outcome(config: PipelineConfig, record: InputsRecord) -> Outcome | None:
+    """Return the outcome if no work is left, without writing to the directory.
+
+    Raises `ValueError` if it is the outcome of other inputs.
+    """
+    config = _with_date(config)
+    if not _is_up_to_date(config, record):
+        return None
+    # Its inputs may be gone by now, and the directory may have been moved.
+    in_place = config.model_copy(update={"output": record.settings["output"]})
+    reject_changes(config.root, record.differences(in_place, input_hashes(config)[0]))
+    return Outcome.read(config.root)
+
+
+def run_pipeline(config: PipelineConfig, program: Program, *, wait: bool = False) -> Outcome | None:
+    """Check the inputs, run or resume the program, and deliver its findings.
+
+    The config's paths must be absolute (see `inputs.pipeline_config`). Returns None if the work
+    continues in Slurm jobs. The caller must have migrated an existing directory.
+    Raises `ValueError` for bad input, and if a stage fails.
+    """
+    root = config.root
+    command = command_of(type(config))
+    record = checked_record(config)
+    config = _with_date(config)
     cluster = config.cluster if config.slurm else None
     words = (command, str(root / CONFIG_FILE))
     driver = Driver(root, root.name, words, cluster, read_alarms=read_recipe_alarms)
@@ -68,7 +95,7 @@ def run_pipeline(config: PipelineConfig, program: Program, *, wait: bool = False
     must_match = record if in_job or _has_results(root) else None
     hashes = _checked_hashes(config, must_match, in_job=in_job)
     if record is None or _starts_over(config, record, hashes):
-        reject_inputs_inside(config)  # Version 0.3 allowed them, and its work must still resume.
+        reject_inputs_inside(config)
     _store(config, record, hashes, in_job=in_job)
     outcome = driver.run(_run_and_deliver(program, Workspace(config), driver), wait=wait)
     return Outcome.read(root) if outcome is None and driver.is_finished else outcome
@@ -98,19 +125,10 @@ def _run_and_deliver(
     return deliver(workspace, findings)
 
 
-def _record_of(root: Path, command: str) -> InputsRecord | None:
-    """Return the directory's record, or None if it is new. Raises if it holds anything else."""
-    record = read_record(root)
-    if record is None and root.exists() and not _is_empty(root):
-        raise ValueError(
-            f"--output: {root} exists, and `{command}` did not write it. Choose a new or empty "
-            "directory."
-        )
-    if record is not None and record.command != command:
-        raise ValueError(
-            f"--output: {root} holds the work of `{record.command}`. Choose another directory."
-        )
-    return record
+def _with_date(config: PipelineConfig) -> PipelineConfig:
+    """Set the date to the day on which the work began, unless it is given."""
+    date = config.date or first_day(config.root / CONFIG_FILE, "date")
+    return config.model_copy(update={"date": date})
 
 
 def _is_empty(root: Path) -> bool:
@@ -149,12 +167,9 @@ def _has_results(root: Path) -> bool:
     The length sample does not count. Work that has begun this sample but has no plan counts as
     having no results, because the sample may have shown that a setting must change.
     """
-    is_planned = any(
-        (root / "decisions" / f"{name}.json").exists() for name in ("path", "fit-plan", "plan")
-    )
     phases = PipelineRecord.read(root).phases
     if (lengths := root / "stages" / "lengths").exists():
-        if not is_planned:
+        if not is_planned(root):
             return False
         phases = phases[1:]
     patterns = (RESULTS_FILE, "runs/*/checkpoints/*", "runs/*/export", "**/shards/*/done.json")
@@ -181,13 +196,14 @@ def _checked_hashes(
         hashes, problems = input_hashes(config)
     problems = problems or adapter_problems(config)
     if record is not None:
-        _reject_changes(config.root, record.differences(config, hashes))
+        reject_changes(config.root, record.differences(config, hashes))
     if problems:
         raise ConfigError.listing(f"cannot {command_of(type(config))}", problems)
     return hashes
 
 
-def _reject_changes(root: Path, differences: list[str]) -> None:
+def reject_changes(root: Path, differences: list[str]) -> None:
+    """Raise `ValueError` if the inputs differ from those of the stored work."""
     if differences:
         lines = "".join(f"  {line}\n" for line in differences)
         raise ValueError(
@@ -205,9 +221,6 @@ def _store(
     record = InputsRecord.of(config, hashes)
     text = dump(config)
     if record == old and file.exists() and file.read_text(encoding="utf-8") == text:
-        if read_format(root) != CURRENT_FORMAT:
-            with sole_writer(root):
-                migrate(root)
         return
     busy = f"{root}: its work is in progress. Stop it with `megadistill cancel {shell_word(root)}`."
     with sole_writer(root):

@@ -40,7 +40,7 @@ class AdapterArguments(ShardArguments):
     rank: int
     rows: Upstream | None
     calibration: KnownFile | None = added_setting(None)
-    """The rows are in this file, or else in the output of an earlier version's fit."""
+    """The rows are in this file, or else in the output of the head start's fit, which is `rows`."""
     model: Runtime[str]
     gpus: Runtime[int]
     adapter: Runtime[Path]
@@ -80,7 +80,7 @@ def adapter_s(context: Context, plan: Plan) -> tuple[float, float]:
 
 
 def with_adapter(
-    work: Work, findings: Findings, base: str, earlier_rows: Upstream | None
+    work: Work, findings: Findings, base: str, fit_rows: Upstream | None
 ) -> Generator[Phase, None, Findings]:
     """Add an adapter and its results to the findings, or else the failure that prevented it.
 
@@ -88,13 +88,13 @@ def with_adapter(
     """
     if findings.returned is None:
         return findings
-    if work.plan.mixture is None and earlier_rows is None:
+    if work.plan.mixture is None and fit_rows is None:
         return replace(findings, caveats=(*findings.caveats, NO_FIT))
     comparison = Comparison(work.context)
     fitting_s, test_s = adapter_s(work.context, work.plan)
     try:
         with errors_as_stage_failure(ADAPTER):
-            stage = _stage(work, findings.tested[findings.returned].path, base, earlier_rows)
+            stage = _stage(work, findings.tested[findings.returned].path, base, fit_rows)
         yield Phase("Fitting the adapter", [stage], fitting_s, test_s, may_fail=True)
         arguments = stage.shards[0].arguments
         findings = replace(findings, adapter=arguments.adapter)

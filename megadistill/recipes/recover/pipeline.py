@@ -4,9 +4,9 @@ from collections.abc import Generator
 from dataclasses import replace
 
 from megadistill.config.pipelines import RecoverConfig
-from megadistill.migrations.directories.format_5_pipelines import EarlierWork
 from megadistill.recipes.pipeline.hardware.machine import Machine, detect_hardware
 from megadistill.recipes.pipeline.hardware.sites import current_machine, needs_plan
+from megadistill.recipes.pipeline.head_start import NO_HEAD_START, HeadStart
 from megadistill.recipes.pipeline.inputs.general_prompts import general_rows
 from megadistill.recipes.pipeline.inputs.model_pair import fit_problem, with_prepared_models
 from megadistill.recipes.pipeline.path import follow_path
@@ -27,18 +27,19 @@ from megadistill.recipes.recover.ranking import RecoveryRanking
 from megadistill.recipes.scheduler.phases import Driver, Phase
 
 
-def recover_program(workspace: Workspace, driver: Driver) -> Generator[Phase, None, Findings]:
+def recover_program(
+    workspace: Workspace, driver: Driver, head_start: HeadStart = NO_HEAD_START
+) -> Generator[Phase, None, Findings]:
     """Yield the phases of a recovery, and return what it found."""
     base = workspace.config.base
     workspace = with_prepared_models(workspace)
     config = workspace.config
     assert isinstance(config, RecoverConfig)
-    earlier = EarlierWork.of(workspace)
     machine = current_machine(
         workspace, config.specialist, lambda: detect_hardware(config, config.specialist)
     )
     problem = fit_problem(machine.student, machine.base)
-    preset = earlier.remaining(recovery_preset(config, problem))
+    preset = head_start.remaining(recovery_preset(config, problem))
     context = yield from _read_inputs(config, workspace, machine, preset)
     context = yield from abilities.diagnose(config, context, unplanned_s(config))
     work = Work.planned(context, preset, driver)
@@ -46,11 +47,11 @@ def recover_program(workspace: Workspace, driver: Driver) -> Generator[Phase, No
     work.caveats += [] if context.probes_s else [abilities.unchecked_caveat(config)]
     if problem and work.plan.average_share is None:  # Otherwise, the average's stage reports it.
         work.warn(f"{NOT_MERGED} {problem}")
-    yield from earlier.take_over(work)
+    yield from head_start.add_models(work)
     findings = yield from follow_path(work, RecoveryRanking)
     if config.adapter_rank is None:
         return findings
-    return (yield from with_adapter(work, findings, base, earlier.fit_rows(workspace)))
+    return (yield from with_adapter(work, findings, base, head_start.fit_rows()))
 
 
 def _read_inputs(

@@ -60,10 +60,6 @@ NO_ANSWERS = (
     "specialist sampled, whether or not they are right. The specialist's own score is below 100% "
     "because its greedy answers differ from its samples."
 )
-VALIDATION_SEEN = (
-    "The validation rows come from the domain file. If the specialist was trained on them, its "
-    "validation score is too high, which favors models that barely differ from it."
-)
 MAYBE_SEEN = (
     "If the specialist was trained on the held-out domain rows, its score on them is too high, and "
     "the other models seem to lose more than they do. Pass --domain-test to validate and test on "
@@ -123,8 +119,6 @@ def domain_rows(
     if not domain.has_answers:
         domain = yield from _with_sampled_answers(config, workspace, machine, domain, later_s)
         caveats = [text for text in caveats if text != MAYBE_SEEN] + [NO_ANSWERS]
-    elif settings.test and not domain.is_validated_on_test:  # Only in work that has begun.
-        caveats += [] if VALIDATION_SEEN in domain.caveats else [VALIDATION_SEEN]
     return replace(domain, caveats=(*caveats, *domain.caveats))
 
 

@@ -5,10 +5,10 @@ from pathlib import Path
 
 from megadistill.config.pipelines import SpecializeConfig
 from megadistill.launch.runtime.processes import say
-from megadistill.migrations.directories.format_5_pipelines import EarlierWork
 from megadistill.models.tokenizers import load_tokenizer
 from megadistill.recipes.pipeline.hardware.machine import detect_hardware
 from megadistill.recipes.pipeline.hardware.sites import current_machine, needs_plan
+from megadistill.recipes.pipeline.head_start import NO_HEAD_START, HeadStart
 from megadistill.recipes.pipeline.inputs.domain import Domain, prepare_domain
 from megadistill.recipes.pipeline.inputs.domain_sources import name_of
 from megadistill.recipes.pipeline.inputs.general_prompts import general_rows
@@ -31,14 +31,15 @@ from megadistill.recipes.specialize.ranking import SpecializationRanking
 from megadistill.recipes.specialize.texts import plan_caveats
 
 
-def specialize_program(workspace: Workspace, driver: Driver) -> Generator[Phase, None, Findings]:
+def specialize_program(
+    workspace: Workspace, driver: Driver, head_start: HeadStart = NO_HEAD_START
+) -> Generator[Phase, None, Findings]:
     """Yield the phases of a specialization, and return what it found."""
     config = workspace.config
     assert isinstance(config, SpecializeConfig)
     domain = workspace.decided("domain", Domain, lambda: answered_rows(config, workspace.data))
     warn_if_blind(domain)
     general = general_rows(workspace)
-    earlier = EarlierWork.of(workspace)
     machine = current_machine(workspace, config.base, lambda: detect_hardware(config, config.base))
     context = assumed_context(workspace, machine, general, domain)
     check_scope(context)
@@ -48,7 +49,7 @@ def specialize_program(workspace: Workspace, driver: Driver) -> Generator[Phase,
     )
     if rewriter.path is None and config.asks_for_raft:
         say(f"The answers are not refined. {rewriter.reason}")
-    preset = earlier.remaining(specialization_preset(config, rewriter.path))
+    preset = head_start.remaining(specialization_preset(config, rewriter.path))
     check_engine(machine)
     if needs_plan(workspace):
         check_feasibility(context, preset)
@@ -57,7 +58,7 @@ def specialize_program(workspace: Workspace, driver: Driver) -> Generator[Phase,
     refinement_of(work)  # A missing model is reported before anything is measured.
     for caveat in plan_caveats(work.context, work.plan):
         work.warn(caveat)
-    yield from earlier.take_over(work)
+    yield from head_start.add_models(work)
     return (yield from follow_path(work, SpecializationRanking))
 
 

@@ -15,7 +15,6 @@ from megadistill.launch.workflow.stages import ShardedStage
 from megadistill.recipes.fit import answers
 from megadistill.recipes.fit.calibration import (
     Calibration,
-    SpareGroup,
     choose_rows,
     sample_records,
     take_rows,
@@ -212,13 +211,7 @@ def test_a_domain_file_with_few_rows_gets_a_warning(choose, tmp_path, caplog):
 def test_rows_without_answers_get_those_of_their_own_model(choose, asked, tmp_path, monkeypatch):
     monkeypatch.setattr(answers, "MIN_PART", 2)
     file = write_rows(tmp_path / "mixed.jsonl", questions(2) + questions(9, answered=False)[2:])
-    monkeypatch.setattr(answers, "GROUP_SPARE_TOKENS", 4)
-    chosen = choose(file, contexts=True)
-    domain, general = chosen.teachers
-    spare = choose().teachers[1].unanswered  # The pipelines of 0.4 and 0.5 stored such groups.
-    groups = (SpareGroup(rows=spare[:3], tokens=60), SpareGroup(rows=spare[3:8], tokens=120))
-    stored = replace(chosen, teachers=(domain, replace(general, groups=groups)))
-    stored.write(tmp_path / "prompts.json")
+    choose(file, contexts=True).write(tmp_path / "prompts.json")
     before = Calibration.read(tmp_path / "prompts.json")
     assert (len(before.teachers[0].rows), len(before.teachers[0].unanswered)) == (2, 7)
     shards = answers.answer_shards(tmp_path / "prompts.json", EngineConfig(), engines=4, gpu=False)
@@ -230,9 +223,6 @@ def test_rows_without_answers_get_those_of_their_own_model(choose, asked, tmp_pa
         assert new.unanswered == ()
         answered = [r.token_ids + r.for_teacher.token_ids[::-1][:8][:-1] for r in old.unanswered]
         assert [row.token_ids for row in new.rows] == [row.token_ids for row in old.rows] + answered
-    for old, new in zip(before.teachers[1].groups, after.teachers[1].groups, strict=True):
-        answered = [row.token_ids + row.token_ids[::-1][:3] for row in old.rows]
-        assert [row.token_ids for row in new.rows] == answered != []
 
 
 def test_the_packaged_prompts_are_distinct_and_end_with_the_users_turn():

@@ -1,19 +1,15 @@
 """Finding the rows that a fitted model gets wrong."""
 
-from dataclasses import replace
-
 import pytest
 import torch
 from safetensors.torch import load_file, save_file
 
 from megadistill.commands.verify.hugging_face import read_model
 from megadistill.recipes.fit import mistakes
-from megadistill.recipes.fit.calibration import Calibration, CalibrationRows, SpareGroup
+from megadistill.recipes.fit.calibration import Calibration, CalibrationRows
 from megadistill.recipes.fit.mistakes import largest_divergences, with_wrong_rows
 from megadistill.recipes.fit.ranks import Ranks
-from megadistill.recipes.fit.rounds import Round, RoundStart
 from megadistill.recipes.fit.rows import TokenRow, num_distinct_tokens
-from megadistill.recipes.fit.summary import read_summary
 from tests.recipes.fit.models import DOMAIN_IDS, PREFIX, fine_tuned, random_rows, small_model
 
 RARE = 40
@@ -58,22 +54,6 @@ def test_a_long_answer_is_checked_at_its_start_and_after_its_thought(tmp_path, m
     assert found != pytest.approx(largest_by_transformers(base, changed, rows), rel=1e-2)
 
 
-def test_a_round_without_wrong_rows_can_name_the_last_model_instead_of_copying_it(tmp_path):
-    base = small_model("qwen3_untied", tmp_path)
-    teacher = CalibrationRows(path=str(base), rows=(), spare=random_rows(DOMAIN_IDS, 2))
-    calibration = Calibration(teachers=(teacher, teacher), tokens=99, answer_tokens=8, seed=0)
-    Round(
-        start=RoundStart(calibration, base, {"no tokens": 3}),
-        copies_previous=False,
-        general_weight=1,
-        target=tmp_path / "fit",
-        work=tmp_path / "work",
-    ).run(Ranks())
-    summary = read_summary(tmp_path / "work")
-    assert (summary.model, summary.fallbacks) == (base, {"no tokens": 3})
-    assert not (tmp_path / "fit").exists()
-
-
 def test_the_worst_wrong_rows_are_added_up_to_the_budget(tmp_path, monkeypatch):
     """The model differs from its teacher only in the embedding of one token."""
     monkeypatch.setattr(mistakes, "WRONG_KL", 1e-4)
@@ -95,11 +75,3 @@ def test_the_worst_wrong_rows_are_added_up_to_the_budget(tmp_path, monkeypatch):
         assert counts == [8, 3]
         assert grown.rows == (*teacher.rows, *added)
         assert grown.spare == later
-
-    # A group's rows get their place even if the others are worse.
-    group = SpareGroup(rows=(worst_first[-1], *later), tokens=1)
-    teacher = replace(teacher, spare=tuple(worst_first[:2]), groups=(group,))
-    grown, *counts = with_wrong_rows(teacher, model, sizes, Ranks())
-    assert counts == [3, 3]
-    assert grown.rows == (*teacher.rows, worst_first[0], worst_first[-1])
-    assert grown.groups[0].rows == later

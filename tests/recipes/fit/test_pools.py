@@ -126,7 +126,6 @@ def test_thoughts_that_the_limit_truncates_get_a_warning(config_of, sample, capl
 def test_each_pool_fills_its_budget_whatever_the_length_of_its_answers(
     config_of, sample, tokenizer, tmp_path
 ):
-    """The pipelines of version 0.5 stored a pool for each ability."""
     config = config_of(20, tokens=6000, answer_tokens=512, contexts=False)
     prompts = choose_rows(config, in_pools=True)
     domain, general = prompts.teachers
@@ -137,7 +136,7 @@ def test_each_pool_fills_its_budget_whatever_the_length_of_its_answers(
         other = config.specialists[0].model_copy(update={"domain": FileSource(path=str(file))})
         settings = config.model_copy(update={"specialists": [other], "general_weight": 0})
         (pool,) = choose_rows(settings, in_pools=True).teachers[0].pools
-        general = replace(general, pools=(*general.pools, replace(pool, is_group=True)))
+        general = replace(general, pools=(*general.pools, pool))
     prompts = replace(prompts, teachers=(domain, general))
 
     def reply(_, prompt):
@@ -146,12 +145,13 @@ def test_each_pool_fills_its_budget_whatever_the_length_of_its_answers(
     _, base = answers.with_answers(prompts, sample(prompts, reply, engines=3)).teachers
     longest = len(tokenizer.encode(PROSE)) + 40
     answered = {}
-    for word, group in zip(("brief", "wordy"), base.groups, strict=True):
+    for word in ("brief", "wordy"):
+        spare = [row for row in base.spare if f"\n{word} " in tokenizer.decode(row.token_ids)]
         rows = [row for row in base.rows if f"\n{word} " in tokenizer.decode(row.token_ids)]
         assert 0.9 * 6000 <= num_distinct_tokens(rows) < 6000 + longest
-        assert 0.8 * 2400 <= num_distinct_tokens(group.rows) < 2400 + longest
-        assert all(answer_of(row, tokenizer) for row in group.rows)
-        assert not set(group.rows) & set(rows)
+        assert 0.8 * 2400 <= num_distinct_tokens(spare) < 2400 + longest
+        assert all(answer_of(row, tokenizer) for row in spare)
+        assert not set(spare) & set(rows)
         answered[word] = sum(bool(answer_of(row, tokenizer)) for row in rows)
     assert answered["brief"] > 3 * answered["wordy"]
 

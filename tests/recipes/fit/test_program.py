@@ -16,6 +16,7 @@ import megadistill
 from megadistill.commands.api.fitting import fit_config, with_inputs
 from megadistill.commands.verify.small_run import WORDS
 from megadistill.launch.workflow.shards import KnownFile, Upstream
+from megadistill.migrations.directories import format_5_pipelines
 from megadistill.models.convert.merging import merge_linear
 from megadistill.recipes.fit import mistakes, program, rounds, solver, work
 from megadistill.recipes.fit.calibration import Calibration
@@ -212,7 +213,7 @@ def test_the_rounds_of_a_pipeline_give_the_same_model_as_the_command(chat, tmp_p
     keys = tuple(shard.name for shard in directory.glob("answers/shards/*"))
     previous = None
     for name in ("first", "second"):
-        arguments = fits.FitArguments(
+        arguments = format_5_pipelines.RoundArguments(
             calibration=KnownFile.of(directory / "prompts.json"),
             models=("specialist", "base"),
             answers=Upstream(root=directory / "answers", keys=keys),
@@ -222,9 +223,17 @@ def test_the_rounds_of_a_pipeline_give_the_same_model_as_the_command(chat, tmp_p
             target=tmp_path / name,
         )
         previous = Upstream(root=tmp_path / "stage", keys=(name,))
-        fits.fit_round(previous.outputs[0], arguments)
+        format_5_pipelines.fit_round(previous.outputs[0], arguments)
     assert_same(read_all(tmp_path / "first"), read_all(directory / "model-1"))
     assert_same(read_all(tmp_path / "second"), read_all(tmp_path / "fit"))
+    answered = fits.FitArguments(
+        calibration=KnownFile.of(directory / "calibration.json"),
+        models=("specialist", "base"),
+        gpus=0,
+        target=tmp_path / "single",
+    )
+    fits.fit_round(tmp_path / "output", answered)
+    assert_same(read_all(tmp_path / "single"), read_all(directory / "model-1"))
 
 
 def test_work_on_other_rows_is_not_resumed(chat, tmp_path):

@@ -15,6 +15,7 @@ from megadistill.config.pipelines import RecoverConfig
 from megadistill.launch.run_result import Ending, RunResult, Validation
 from megadistill.launch.workflow.run_stage import Gang
 from megadistill.launch.workflow.shards import ShardFolder
+from megadistill.migrations.directories import format_5_pipelines
 from megadistill.prepare.choosing import PromptSummary
 from megadistill.recipes.checks.conversations import CHECKS, DIALOGUE_CHECKS
 from megadistill.recipes.checks.conversations.results import CheckedAnswer, ConversationScores
@@ -336,7 +337,7 @@ class Simulation:
             self._measure(arguments, output)
         elif shard.function is probe_model:
             self._probe_abilities(arguments, output)
-        elif shard.function in (fits.fit_round, adapter.fit_adapter):
+        elif shard.function in (fits.fit_round, format_5_pipelines.fit_round, adapter.fit_adapter):
             self._fit(arguments, output)
         elif "choos" in shard.entry:
             self._write_prompts(output, self.num_prompts)

@@ -285,16 +285,6 @@ def test_a_card_that_is_edited_or_behind_a_link_is_not_refreshed(tmp_path, sourc
     assert (target / "README.md").read_text() == "mine"
 
 
-def test_the_card_of_a_model_that_0_3_placed_is_refreshed(tmp_path, source):
-    target = tmp_path / "model"
-    place_model(source, target, "first")
-    manifest = json.loads((target / ".megadistill.json").read_text())
-    del manifest["README.md"]
-    (target / ".megadistill.json").write_text(json.dumps(manifest))
-    place_model(source, target, "second")
-    assert (target / "README.md").read_text() == "second"
-
-
 def test_crowded_labels_do_not_overlap():
     spots = [plots.Spot("model", str(n), 0.1 + n / 1000, 90, 2, "o") for n in range(10, 20)]
     spots.append(plots.Spot("base", "base", 1, 0, 5, "s"))

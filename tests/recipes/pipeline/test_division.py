@@ -111,7 +111,9 @@ def test_a_mixture_gets_only_the_engines_that_its_rows_keep_busy(recover_setting
     assert [sizes.engines_for(rows) for rows in (7680, 100_000, 100)] == [15, 32, 1]
 
 
-def test_a_stage_that_began_undivided_stays_so(tmp_path):
+def test_a_stage_with_a_finished_undivided_shard_stays_undivided(tmp_path):
     workspace = workspace_in(tmp_path)
-    (workspace.root / "stages" / "measure" / "shards" / "queued").mkdir(parents=True)
+    for stage in ("measure", "test"):
+        (workspace.root / "stages" / stage / "shards" / "key").mkdir(parents=True)
+    (workspace.root / "stages" / "measure" / "shards" / "key" / "done.json").touch()
     assert [stored_parts(workspace, stage, 8) for stage in ("measure", "test")] == [1, 8]

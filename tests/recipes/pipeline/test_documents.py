@@ -17,6 +17,7 @@ from megadistill.commands.cli import app
 from megadistill.config import RecoverConfig, SpecializeConfig, kind_of
 from megadistill.config.documents import DEFAULT_CHECKER
 from megadistill.inference.requests import BatchResponse
+from megadistill.migrations.directories.pipelines import current_record
 from megadistill.prepare.documents import checking, writing
 from megadistill.recipes.pipeline.hardware.machine import DetectedHardware
 from megadistill.recipes.pipeline.inputs import domain_documents
@@ -263,7 +264,9 @@ def test_work_that_left_out_a_folders_web_pages_still_resumes(engine):
     older = InputsRecord.of(config, input_hashes(config)[0])  # Version 0.5 hashed only text files.
     Path("docs/b.html").write_text(f"<p>{PROSE}</p>")
     current = InputsRecord.of(config, input_hashes(config)[0])
-    assert not older.differences(config, current.hashes)
+    config.root.mkdir(parents=True)
+    (config.root / "FORMAT").write_text("5")
+    assert not current_record(config, older).differences(config, current.hashes)
     Path("docs/b.html").write_text("<p>The dam is gone.</p>")
     assert "domain.source" in current.differences(config, input_hashes(config)[0])[0]
 

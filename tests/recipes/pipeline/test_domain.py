@@ -249,7 +249,7 @@ def test_the_packaged_general_prompts_are_all_held_out_and_the_result_can_be_sto
     assert workspace.decided("general", Domain, pytest.fail) == general
     file = tmp_path / "decisions" / "general.json"
     stored = json.loads(file.read_text())
-    del stored["is_validated_on_test"]  # Version 0.3 did not write it.
+    del stored["is_validated_on_test"]
     file.write_text(json.dumps(stored))
     assert workspace.decided("general", Domain, pytest.fail) == general
 

@@ -15,6 +15,7 @@ from megadistill.config import RunConfig, load, parse
 from megadistill.config.pipelines import RecoverConfig
 from megadistill.launch.layout import layout
 from megadistill.launch.workflow.run_stage import Gang
+from megadistill.migrations.directories.pipeline_steps import add_memory_to_sites
 from megadistill.recipes.pipeline.hardware import machine, sites
 from megadistill.recipes.pipeline.hardware.machine import spec_of
 from megadistill.recipes.pipeline.mixture.sizes import contexts_per_step
@@ -159,11 +160,11 @@ def test_work_of_an_earlier_release_with_a_memory_request_has_not_moved(large, t
     config = parse(RecoverConfig, large | settings)
     workspace = Workspace(config)
     workspace.store("sites", sites.Sites(("8 x GPU (80 GB)",)))
-    (tmp_path / "decisions" / "fit-plan.json").write_text("{}")
+    add_memory_to_sites(workspace)
     sites.current_machine(
         workspace, config.base, lambda: machine.detect_hardware(config, config.base)
     )
-    assert not sites.has_moved_since(workspace, "fit-plan")
+    assert not sites.has_moved_since(workspace, sites.PLAN)
 
 
 def test_an_assumed_memory_is_stated(simulate_recover, caplog):

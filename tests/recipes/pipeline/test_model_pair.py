@@ -123,17 +123,6 @@ def test_a_missing_tokenizer_is_named_if_the_bases_cannot_replace_it(tmp_path):
     assert ["no tokenizer.json" in problem for problem in problems] == [True, True]
 
 
-def test_work_that_began_without_a_resized_copy_resumes_without_one(tmp_path):
-    base = write_base(tmp_path / "base")
-    workspace = Workspace(config_of(write_specialist(base, tmp_path / "tuned", add_pad), base))
-    other = Workspace(workspace.config.model_copy(update={"output": str(tmp_path / "other")}))
-    resized = with_comparable_models(other).config
-    for one in (workspace, other):
-        one.store("plan", {})
-    assert with_comparable_models(workspace).config.base == str(base)
-    assert with_comparable_models(other).config.base == resized.base != str(base)
-
-
 def test_models_of_different_depth_cannot_be_fitted(tmp_path):
     spec = read_spec(write_base(tmp_path / "base"))
     assert f"{spec.num_parameters:,}" in fit_problem(spec, replace(spec, num_layers=2))

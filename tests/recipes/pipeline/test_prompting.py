@@ -12,6 +12,7 @@ from megadistill.commands.api.diagnosis import diagnose
 from megadistill.commands.api.fitting import fit_config, with_inputs
 from megadistill.config import dump, load
 from megadistill.config.pipelines import RecoverConfig
+from megadistill.migrations.directories.pipeline_steps import record_prompting
 from megadistill.models.tokenizers import load_tokenizer
 from megadistill.recipes.fit.calibration import choose_rows
 from megadistill.recipes.pipeline.inputs.base_model import with_adapter_base
@@ -203,6 +204,7 @@ def test_work_keeps_the_prompts_that_it_was_begun_with():
     workspace.store("domain", 0)
     assert with_prepared_models(workspace).config == first
     workspace.forget("prompting")  # As in a directory of version 0.4.
+    record_prompting(workspace)
     assert with_prepared_models(workspace).config == workspace.config
 
 

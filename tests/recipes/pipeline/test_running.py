@@ -167,6 +167,7 @@ def test_work_with_sampled_hashes_resumes_and_then_notices_any_edit(cli, toy, mo
     toy.fails_after = 1
     with hashing.sampled_fingerprints():
         cli(RECOVER)
+    (OUT / "FORMAT").write_text("3")
     assert "the toy failed" in cli(RECOVER)[1]
     Path("d.csv").write_text(Path("d.csv").read_text().replace("t0,c", "t0,d"))
     assert "domain.source: " in cli(RECOVER)[1]

@@ -12,24 +12,18 @@ from dataclasses import dataclass, field, replace
 
 import psutil
 
-from megadistill.common.utils.json_files import read_json
 from megadistill.config.pipelines import PipelineConfig
 from megadistill.launch.node_checks import count_gpus
 from megadistill.launch.runtime.processes import say
-from megadistill.migrations.settings.formats import CURRENT_FORMAT
 from megadistill.recipes.pipeline.hardware.machine import DetectedHardware, Machine, gpu_of
 from megadistill.recipes.pipeline.workspace.directory import Workspace
 from megadistill.trainer.planning.host_limit import requested_memory
 
 SITES = "sites"
-RULES = "rules"
 PLAN = "path"
-RELEASED_PLANS = ("fit-plan", "plan")
-PLANS = (PLAN, *RELEASED_PLANS)
-"""The name of the stored plan, and those that it had up to version 0.5."""
-BEFORE_MEASURING = (*PLANS, "lengths", "abilities")
+"""The name of the stored plan."""
+BEFORE_MEASURING = (PLAN, "lengths", "abilities")
 """The decisions to redo after a move between CPUs and GPUs, unless a model has been measured."""
-UNKNOWN_SITE = "other hardware"
 
 
 @dataclass(frozen=True, slots=True)
@@ -41,25 +35,8 @@ class Sites:
     """The name of a plan or a run -> the index of the site that it is for, unless that is 0."""
 
 
-@dataclass(frozen=True, slots=True)
-class Rules:
-    """The stored format whose rules the work follows. Versions before 0.5 did not record it."""
-
-    format: int
-
-
-def is_legacy_work(workspace: Workspace) -> bool:
-    """Return whether version 0.4 or earlier planned the work. Unplanned work is marked as new."""
-    if not any(map(workspace.has_decided, (RULES, *PLANS))):
-        workspace.store(RULES, Rules(CURRENT_FORMAT))
-    return not workspace.has_decided(RULES)
-
-
-def site_of(config: PipelineConfig, *, is_legacy: bool = False) -> str:
-    """Describe the hardware. Under Slurm, the result is the same on every node.
-
-    Version 0.4 and earlier stored this text without the requested memory.
-    """
+def site_of(config: PipelineConfig) -> str:
+    """Describe the hardware. Under Slurm, the result is the same on every node."""
     cluster = config.cluster
     if config.on_gpu:
         node = f"{cluster.gpus_per_node} x {gpu_of(config)}"
@@ -68,7 +45,7 @@ def site_of(config: PipelineConfig, *, is_legacy: bool = False) -> str:
     else:
         memory_gib = psutil.virtual_memory().total / 2**30
         node = f"{len(os.sched_getaffinity(0))} CPU core(s) and {memory_gib:.0f} GiB"
-    if config.slurm and not is_legacy and (limit := requested_memory(cluster)):
+    if config.slurm and (limit := requested_memory(cluster)):
         node += f" and {limit.gib:.0f} GiB"
     return node if cluster.nodes == 1 else f"{cluster.nodes} nodes with {node} each"
 
@@ -78,9 +55,9 @@ def current_machine(
 ) -> Machine:
     """Return the machine that trains `model`. Its hardware is detected again if it has changed."""
     config = workspace.config
-    site = site_of(config, is_legacy=is_legacy_work(workspace))
+    site = site_of(config)
+    sites = workspace.decided(SITES, Sites, lambda: Sites((site,)))
     stored = workspace.decided("machine", DetectedHardware, detect)
-    sites = workspace.decided(SITES, Sites, lambda: Sites((_first_site(workspace, stored, site),)))
     if sites.names[-1] != site:
         say(f"The work moves from {sites.names[-1]} to {site}.")
         measured = detect()
@@ -111,7 +88,7 @@ def has_other_hardware(workspace: Workspace) -> bool:
     has_gpus = config.on_gpu and (config.slurm or count_gpus() > 0)
     if not (has_gpus or stored.hardware.cores):
         return False
-    site = site_of(config, is_legacy=is_legacy_work(workspace))
+    site = site_of(config)
     return site != sites.names[sites.planned.get(PLAN, 0)]
 
 
@@ -136,19 +113,3 @@ def site_caveats(workspace: Workspace) -> list[str]:
         f"The work ran on {', and then on '.join(sites.names)}. The settings that are listed may "
         "be those of the last plan. Each run's own are in its config."
     ]
-
-
-def _first_site(workspace: Workspace, stored: DetectedHardware, site: str) -> str:
-    """Return the hardware on which the work began. For version 0.3, infer it from the plan."""
-    config = workspace.config
-    if bool(stored.hardware.cores) == config.on_gpu:
-        return UNKNOWN_SITE
-    plan = read_json(workspace.root / "decisions" / "plan.json")
-    if config.on_gpu and gpu_of(config).hardware.memory < stored.hardware.memory:
-        return UNKNOWN_SITE
-    size = {"nodes": config.cluster.nodes, "gpus_per_node": config.cluster.gpus_per_node}
-    layouts = [plan["fit"]] if plan and "fit" in plan else (plan or {}).get("fits", {}).values()
-    is_same = all(
-        one["overrides"][f"cluster.{key}"] == size[key] for one in layouts for key in size
-    )
-    return site if is_same else UNKNOWN_SITE

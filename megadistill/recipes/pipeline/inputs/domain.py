@@ -121,7 +121,7 @@ class Domain:
     num_unanswered: int
     """Number of training rows without an answer."""
     is_validated_on_test: bool = False
-    """Whether the validation rows come from the test file, which they never did in version 0.3."""
+    """Whether the validation rows come from the test file."""
     knowledge: Knowledge | None = None
     """The facts that validation and test rows ask about, or None if those rows are held out."""
     may_be_facts: bool = False

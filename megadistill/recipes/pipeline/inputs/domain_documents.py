@@ -7,7 +7,7 @@ from pathlib import Path
 from megadistill.config.data import CustomSource, DatasetSource, FileSource, RowsSource, Source
 from megadistill.config.domain import DomainConfig
 from megadistill.config.pipelines import PipelineConfig, RecoverConfig, SpecializeConfig
-from megadistill.data.readers.paths import DOCUMENTS_ADVICE, TEXTS, suffix_of
+from megadistill.data.readers.paths import DOCUMENTS_ADVICE, suffix_of
 from megadistill.data.rows.document_rows import (
     SAMPLE_ROWS,
     are_messages,
@@ -15,7 +15,7 @@ from megadistill.data.rows.document_rows import (
     names_prompt,
 )
 from megadistill.data.sources import source_rows
-from megadistill.prepare.documents.folders import all_files, first_lines, list_files
+from megadistill.prepare.documents.folders import first_lines, list_files
 from megadistill.recipes.pipeline.inputs.domain_sources import name_of, with_fields
 
 KEY = "domain.documents."
@@ -34,13 +34,6 @@ def document_files(config: PipelineConfig, key: str) -> list[Path]:
     domain = documents_domain(config) if key == "domain.source" else None
     reads_files = domain and domain.documents and not domain.documents.column
     return list_files(domain.source).documents if domain and reads_files else []
-
-
-def earlier_document_files(config: PipelineConfig, key: str) -> list[Path]:
-    """List the files that version 0.5 read instead: all text files, and no others."""
-    domain = documents_domain(config)
-    files = all_files(domain.source) if domain and document_files(config, key) else []
-    return [file for file in files if suffix_of(file) in TEXTS]
 
 
 def find_documents(

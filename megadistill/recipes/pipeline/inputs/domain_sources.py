@@ -1,5 +1,6 @@
 """Finds the fields of the prompts and answers in a pipeline's data files, and reads their rows."""
 
+import os
 from collections import Counter
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
@@ -7,6 +8,7 @@ from dataclasses import replace
 from itertools import islice
 from typing import cast
 
+from megadistill.config import resolve_path
 from megadistill.config.data import FileSource, PoolConfig, RowsSource, Source
 from megadistill.config.rows import field_names
 from megadistill.config.teacher_context import TemplateContext
@@ -155,6 +157,13 @@ def describe_fields(source: FileSource) -> str:
         f"{source.path}: the prompts are in {' and '.join(map(repr, prompt_fields(source)))}, the "
         f"answers in {source.answer!r}{forms[source.answer_form]}."
     )
+
+
+def with_absolute_path(source: Source) -> Source:
+    """Make a local file's path absolute, so that it resumes work however it is written."""
+    if source.kind != "file" or not os.path.exists(path := resolve_path(source.path)):  # noqa: PTH110
+        return source
+    return source.model_copy(update={"path": os.path.abspath(path)})  # noqa: PTH100 - keeps links
 
 
 def read_records(source: Source, key: str, *, warn: bool = True) -> Iterator[Record]:

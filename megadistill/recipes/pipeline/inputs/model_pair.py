@@ -3,7 +3,6 @@
 from dataclasses import replace
 
 from megadistill.config.pipelines import RecoverConfig
-from megadistill.models.convert.adjusted import SOURCE_FILE
 from megadistill.models.convert.embedding_rows import with_common_rows
 from megadistill.models.convert.model_spec import ModelSpec
 from megadistill.recipes.fit.supported import architecture_problem
@@ -20,11 +19,7 @@ def with_prepared_models(workspace: Workspace) -> Workspace:
     """Return the workspace with comparable models, whose specialist is prompted as in training."""
     config = workspace.config
     assert isinstance(config, RecoverConfig)
-    # Work that version 0.4 or earlier began keeps the prompts that it has measured.
-    is_begun = workspace.has_decided("domain")
-    prompting = workspace.decided(
-        PROMPTING, Prompting, lambda: Prompting() if is_begun else choose_prompting(config)
-    )
+    prompting = workspace.decided(PROMPTING, Prompting, lambda: choose_prompting(config))
     comparable = with_comparable_models(workspace).config
     assert isinstance(comparable, RecoverConfig)
     return replace(workspace, config=as_trained(comparable, prompting, workspace.models))
@@ -38,8 +33,6 @@ def with_comparable_models(workspace: Workspace) -> Workspace:
     """
     config = workspace.config
     assert isinstance(config, RecoverConfig)
-    if workspace.has_decided("plan") and not any(workspace.models.glob(f"*/{SOURCE_FILE}")):
-        return workspace  # Version 0.3 used the models as they were, and its work must resume.
     specialist, base = with_common_rows([config.specialist, config.base], workspace.models)
     changes = {"specialist": specialist, "base": base}
     return replace(workspace, config=config.model_copy(update=changes))

@@ -17,7 +17,6 @@ from megadistill.common.utils.hashing import (
     file_bytes,
     fingerprint,
     hash_of,
-    sampled_fingerprints,
 )
 from megadistill.common.utils.json_files import read_as, read_json
 from megadistill.config import parse
@@ -29,13 +28,14 @@ from megadistill.recipes.pipeline.inputs.domain_documents import (
     KEY,
     document_files,
     documents_domain,
-    earlier_document_files,
 )
 
 Command = Literal["recover", "specialize"]
 CONFIG_FILE = "config.yaml"
 RECORD_FILE = "inputs.json"
 PLAN_FILE = "decisions/path.json"
+HEAD_START = "earlier-work"
+"""The decision that lists the models of a `HeadStart`."""
 REVISABLE = frozenset(("adapter_rank", "ifeval", "max_domain_drop", "minutes", "probes"))
 """The settings whose change makes finished work choose and test its models again."""
 CHANGEABLE = REVISABLE | {"cluster", "slurm", "fp8", "wandb", "wandb_project"}
@@ -77,13 +77,6 @@ class InputsRecord:
             key: s.location.name for key, s in sources_of(config).items() if s.location
         }
         changed = [key for key, value in hashes.items() if value != self.hashes.get(key)]
-        if not lines and sources_of(config).keys() & changed:
-            with sampled_fingerprints():  # Version 0.3 hashed only parts of a large file.
-                sampled = input_hashes(config)[0]
-            for key in changed:
-                if files := earlier_document_files(config, key):
-                    sampled[key] = _documents_hash(files)
-            changed = [key for key in changed if sampled.get(key, "") != self.hashes.get(key)]
         return lines or [
             f"{key}: the contents of {names.get(key, 'the source')} have changed" for key in changed
         ]
@@ -133,7 +126,7 @@ def input_hashes(config: PipelineConfig) -> tuple[dict[str, str], list[str]]:
             if isinstance(item, str):
                 hashes[key] = _model_hash(item)
             elif files := document_files(config, key):
-                hashes[key] = _documents_hash(files)
+                hashes[key] = documents_hash(files)
             else:
                 hashes[key] = content_hash(pool_fingerprints(PoolConfig(sources=[item]), key))
         except ValueError as error:
@@ -141,8 +134,14 @@ def input_hashes(config: PipelineConfig) -> tuple[dict[str, str], list[str]]:
     return hashes, problems
 
 
-def _documents_hash(files: list[Path]) -> str:
+def documents_hash(files: list[Path]) -> str:
+    """Hash the names and contents of documents."""
     return content_hash([[file.name, fingerprint(file)] for file in files])
+
+
+def is_planned(root: Path) -> bool:
+    """Return whether the work has a plan, or has a head start and is about to get one."""
+    return (root / PLAN_FILE).exists() or (root / "decisions" / f"{HEAD_START}.json").exists()
 
 
 def planned_runs(config: PipelineConfig) -> dict[str, bool]:
@@ -171,10 +170,9 @@ def _may_change_method(config: PipelineConfig, old: str, new: str) -> bool:
     if {old, new} != {"auto", "fit"} or (new == "auto" and not planned_runs(config)):
         return False
     root = config.root
-    is_planned = any((root / f"decisions/{name}.json").exists() for name in ("path", "fit-plan"))
     results = read_json(root / "results.json")
     has_work = results is None or bool(results.get("failures"))
-    return isinstance(config, RecoverConfig) and is_planned and has_work
+    return isinstance(config, RecoverConfig) and is_planned(root) and has_work
 
 
 def _budget_problem(stored: PipelineConfig, config: PipelineConfig) -> str | None:

@@ -115,8 +115,7 @@ def _detected_documents(config: PipelineConfig, *, download: bool) -> Tree | Non
     if record is not None and is_read:
         stored: Tree = record.settings.get("domain") or {"source": {}}
         if stored["source"].get("path") == getattr(domain.source, "path", None):
-            # Version 0.4 read documents as prompts, and the files of finished work may be gone.
-            return stored.get("documents")
+            return stored.get("documents")  # The rows have been read, and their files may be gone.
     if not download and domain.source.kind != "file":
         try:
             files_of(domain.source.location, download=False)

@@ -1,11 +1,10 @@
 """The size of a pipeline's mixture, and the modeled lengths of its rows."""
 
 import math
-from dataclasses import dataclass, replace
-from typing import Any, Self
+from dataclasses import asdict, dataclass, replace
+from typing import Self
 
-from pydantic import model_validator
-
+from megadistill.common.utils.hashing import content_hash
 from megadistill.config.pipelines import RecoverConfig
 from megadistill.data.abridging import END_CHARS, MAX_CHARS
 from megadistill.data.tokens.template import TOOLS
@@ -81,13 +80,8 @@ class MixtureSizes:
     context_length: int
     written_prompts: int = 0
     """The general prompts that the base model writes, because the packaged ones are too few."""
-    released: dict[str, Any] | None = None
-    """The sizes as version 0.6 stored them. Their hash names the files of such a mixture."""
-
-    @model_validator(mode="before")
-    @classmethod
-    def _keep_released(cls, stored: Any) -> Any:
-        return {"released": stored} | stored if isinstance(stored, dict) else stored
+    key: str = ""
+    """The hash of the planned sizes and abilities, which is in the name of each of its files."""
 
     @classmethod
     def planned(cls, context: Context, recipe: Recipe, size: int, domain_size: int) -> Self:
@@ -98,7 +92,7 @@ class MixtureSizes:
         heldout_size = min(max(round(HELDOUT_SHARE * size), HELDOUT_SIZES[0]), HELDOUT_SIZES[1])
         lengths = row_lengths(context, recipe)
         longest = max(int(lengths[part].longest) for part in recipe.rows)
-        return cls(
+        sizes = cls(
             recipe=recipe,
             size=size + heldout_size,
             heldout_size=heldout_size,
@@ -113,6 +107,8 @@ class MixtureSizes:
             context_length=prompt_limit(context, recipe) + longest + 1,
             written_prompts=missing_prompts(context, (size + heldout_size) * recipe.general_rows),
         )
+        abilities = [file.name for file in context.abilities.files]
+        return replace(sizes, key=content_hash([asdict(sizes), abilities])[:8])
 
     @property
     def counts(self) -> dict[str, int]:

@@ -10,7 +10,6 @@ from typing import Any
 from pydantic import TypeAdapter
 
 from megadistill.common.utils.atomic import write_atomic
-from megadistill.common.utils.hashing import content_hash
 from megadistill.config.pipelines import RecoverConfig, SpecializeConfig
 from megadistill.data.records import Record
 from megadistill.inference.parts import Part
@@ -59,7 +58,6 @@ WRITTEN_SHARE = 0.4
 """The modeled length of a general prompt that the base model writes, relative to its limit."""
 ASKED_PER_ROW = {GENERAL: 1, SAFETY: 1, ABILITIES: 2, CHARACTER: 1}
 """The modeled requests for each of the base model's answers that is kept."""
-_SIZES = TypeAdapter(MixtureSizes)
 
 
 @dataclass(frozen=True, slots=True)
@@ -162,10 +160,7 @@ class MixtureStage:
 
     def file(self, name: str, suffix: str = ".jsonl") -> Path:
         """Return the path of one of this mixture's files."""
-        abilities = [file.name for file in self.context.abilities.files]
-        sizes = self.sizes.released or _SIZES.dump_python(self.sizes)
-        version = content_hash([sizes, abilities])[:8]
-        return self.context.workspace.data / f"mixture-{name}-{version}{suffix}"
+        return self.context.workspace.data / f"mixture-{name}-{self.sizes.key}{suffix}"
 
     @cached_property
     def _base_shards(self) -> list[Shard[Any]]:

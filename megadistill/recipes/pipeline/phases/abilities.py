@@ -12,7 +12,6 @@ from megadistill.recipes.diagnose import table
 from megadistill.recipes.diagnose.comparison import compare
 from megadistill.recipes.diagnose.results import AbilityResult, Diagnosis
 from megadistill.recipes.pipeline.hardware.machine import Machine
-from megadistill.recipes.pipeline.hardware.sites import PLANS
 from megadistill.recipes.pipeline.mixture.ability_files import (
     load_templates,
     write_ability_rows,
@@ -37,7 +36,7 @@ COUNTERWEIGHTS = {"tool_calls": "no_tool_calls", "refusal": "over_refusal"}
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class AbilityPlan:
-    """The ability settings of a recovery. The defaults are for work planned without them."""
+    """The ability settings of a recovery. By default, nothing is probed or added."""
 
     default_items: int = 0
     """The number of items in each probe, unless `probes` is set."""
@@ -49,7 +48,7 @@ class AbilityPlan:
 def reasoning_prompts(config: RecoverConfig, workspace: Workspace, machine: Machine) -> Path | None:
     """Write a few problems on which to measure the base model's thoughts, if that is needed."""
     is_probed = config.probes != 0 and config.enable_thinking is not False
-    if not (is_probed or config.abilities) or any(map(workspace.has_decided, (LENGTHS, *PLANS))):
+    if not (is_probed or config.abilities) or workspace.has_decided(LENGTHS):
         return None
     may_think = config.enable_thinking is not False or "thinking" in (config.abilities or ())
     name = "thinking" if may_think else "arithmetic"
@@ -65,7 +64,7 @@ def diagnose(
 ) -> Generator[Phase, None, Context]:
     """Probe both models, show the table, and add prompts for what the specialist has lost."""
     workspace = context.workspace
-    if any(map(workspace.has_decided, (DECISION, *PLANS))):
+    if workspace.has_decided(DECISION):
         plan = _stored_plan(workspace)
         if plan.diagnosis is not None:  # Keep the diagnosis even if `probes` has changed.
             yield Phase(TITLE, [], 0.0, later_s)

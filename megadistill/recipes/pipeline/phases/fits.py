@@ -9,6 +9,7 @@ from dataclasses import replace
 from functools import partial
 from operator import itemgetter
 from pathlib import Path
+from typing import TYPE_CHECKING, Literal
 
 from megadistill.common.utils.hashing import content_hash
 from megadistill.common.utils.progress import ShardProgress
@@ -21,19 +22,16 @@ from megadistill.launch.workflow.shards import (
     KnownFile,
     Runtime,
     ShardArguments,
-    Upstream,
     shard_function,
 )
 from megadistill.launch.workflow.stages import ShardedStage
 from megadistill.models.convert.families import read_spec
 from megadistill.models.resolve import resolve_model
-from megadistill.recipes.fit.answers import with_answers
 from megadistill.recipes.fit.calibration import Calibration, take_rows
 from megadistill.recipes.fit.estimate import (
     cpu_ranks,
 )
 from megadistill.recipes.fit.rows import count_tokens
-from megadistill.recipes.fit.summary import read_summary
 from megadistill.recipes.pipeline.hardware.machine import Machine
 from megadistill.recipes.pipeline.mixture.files import SampledMixture
 from megadistill.recipes.pipeline.mixture.recipe import DOMAIN, NOT_FITTED
@@ -44,47 +42,46 @@ from megadistill.recipes.prompts.contexts import PairedRow
 from megadistill.recipes.scheduler.allocation.spanning import SpanningStage
 from megadistill.trainer.planning.estimate import GIB
 
+if TYPE_CHECKING:
+    from megadistill.recipes.fit.rounds import Round
+
 
 class FitArguments(ShardArguments):
-    """Arguments of `fit_round`. Only versions 0.4 and 0.5 set the fields that have defaults."""
+    """Arguments of `fit_round`."""
 
     calibration: KnownFile
     models: tuple[str, str]
     """The hashes of the specialist and the base model."""
-    answers: Upstream | None = None
-    previous: Upstream | None = None
-    """The round whose rows this one starts from."""
-    adds_mistakes: bool = False
-    """Whether to add the rows that the model of `previous` gets wrong."""
-    general_weight: float = 1.0
     gpus: Runtime[int]
     target: Runtime[Path]
+    # These never vary, but they are part of the stored key that names the model's directory.
+    answers: None = None
+    previous: None = None
+    adds_mistakes: Literal[False] = False
+    general_weight: float = 1.0
 
 
 @shard_function("pipelines.fits:fit_round")
 def fit_round(directory: Path, arguments: FitArguments) -> None:
     """Write the fitted model to `target`, and its summary to `directory`."""
-    # These import torch.
-    from megadistill.recipes.fit.ranks import on_all_ranks  # noqa: PLC0415
-    from megadistill.recipes.fit.rounds import Round, RoundStart  # noqa: PLC0415
+    from megadistill.recipes.fit.rounds import Round, RoundStart  # noqa: PLC0415 - it imports torch
 
-    if arguments.previous is None:
-        answers = arguments.answers.outputs if arguments.answers else ()
-        start = RoundStart(with_answers(Calibration.read(arguments.calibration.path), answers))
-    else:
-        previous = arguments.previous.outputs[0]
-        model = read_summary(previous).model if arguments.adds_mistakes else None
-        start = RoundStart.after(previous, model)
     work = Round(
-        start=start,
-        copies_previous=False,
+        start=RoundStart(Calibration.read(arguments.calibration.path)),
         general_weight=arguments.general_weight,
         target=arguments.target,
         work=directory,
-        on_block=partial(ShardProgress.write, output=directory),
     )
-    spec = read_spec(resolve_model(start.calibration.teachers[0].path))
-    on_all_ranks(work.run, arguments.gpus, cpu_ranks(spec))
+    run_round(work, arguments.gpus)
+
+
+def run_round(work: "Round", gpus: int) -> None:
+    """Run a round on all ranks, as a shard that reports its progress."""
+    from megadistill.recipes.fit.ranks import on_all_ranks  # noqa: PLC0415 - it imports torch
+
+    work = replace(work, on_block=partial(ShardProgress.write, output=work.work))
+    spec = read_spec(resolve_model(work.start.calibration.teachers[0].path))
+    on_all_ranks(work.run, gpus, cpu_ranks(spec))
 
 
 def fit_stage(mixture: SampledMixture, specialist: str, tokens: int) -> ShardedStage:

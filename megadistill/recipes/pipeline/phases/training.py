@@ -84,10 +84,7 @@ def train_on_mixture(work: Work, name: str, start: Model) -> Generator[Phase, No
 
 
 def _as_sampled(work: Work, plan: RunPlan, start: Model) -> RunPlan:
-    """Take the engines away from a run that has no use for them.
-
-    Its mixed-use rows may all have failed their checks, or version 0.6 may have planned it.
-    """
+    """Take the engines away from a run that samples nothing, as after failed mixed-use rows."""
     if MIXED not in work.mixture.files().training:
         plan = replace(plan, style=replace(plan.style, way="fixed"))
     if plan.style.samples or not plan.layout.has_engines:

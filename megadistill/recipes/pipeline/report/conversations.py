@@ -11,7 +11,7 @@ from megadistill.recipes.pipeline.scores.findings import Findings
 
 
 def conversation_table(findings: Findings) -> ConversationTable | None:
-    """Compare the tested models. Work that version 0.4 or earlier planned has no checks."""
+    """Compare the tested models, or return None if none of them was checked."""
     models = {
         key: scores
         for key, tested in findings.tested.items()

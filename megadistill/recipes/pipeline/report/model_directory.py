@@ -23,7 +23,7 @@ from megadistill.recipes.pipeline.inputs.trainer_files import PATTERN_FILE, SYST
 log = logging.getLogger(__name__)
 
 MANIFEST = ".megadistill.json"
-"""The fingerprint of each file that was written, by its name. Version 0.3 left out the card."""
+"""The fingerprint of each file that was written, by its name."""
 PATTERNS = (
     "*.safetensors",
     "*.json",
@@ -95,7 +95,7 @@ def _refresh_card(
     """Replace the card of an unchanged model, unless the user has edited it or moved the model."""
     file = target / CARD_FILE
     known = (stored.get(CARD_FILE), manifest[CARD_FILE])
-    is_edited = CARD_FILE in stored and file.exists() and fingerprint(file) not in known
+    is_edited = file.exists() and fingerprint(file) not in known
     if is_edited or target.is_symlink() or file.is_symlink():
         log.warning("%s: was not refreshed, because it was edited or is behind a link.", file)
         return
@@ -120,7 +120,7 @@ def _check_disposable(target: Path) -> None:
     def is_ours(name: str) -> bool:
         if name in manifest:
             return bool(manifest[name] == fingerprint(target / name))
-        return bool(manifest) and name in (MANIFEST, CARD_FILE)
+        return bool(manifest) and name == MANIFEST
 
     if target.exists() and (name := next(foreign_names(target, is_ours), None)):
         raise ValueError(

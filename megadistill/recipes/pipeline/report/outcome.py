@@ -183,7 +183,7 @@ class Outcome:
     abilities: Mapping[str, AbilityOutcome] = field(default_factory=dict)
     """The results of `recover` on each probed ability, by a name such as `tool_calls`."""
     conversations: ConversationTable | None = None
-    """The conversation checks and mixed use, unless version 0.4 or earlier planned the work."""
+    """The conversation checks and mixed use, or None if no model was checked."""
     warnings: tuple[str, ...] = ()
     """Test results that contradict validation, failed checks, and lost abilities."""
     caveats: tuple[str, ...] = ()

@@ -34,7 +34,7 @@ def training_advice(workspace: Workspace) -> str:
     if lacks_runs(config):
         return ""  # The verdict ends with `NO_MEMORY`.
     if not (runs := planned_runs(config)):
-        return "An earlier version made these models. To train new ones, choose another --output."
+        return "This work has no run to continue. To train new models, choose another --output."
     if not RunDir(workspace.runs / next(iter(runs))).read_progress().done:
         return "The training did not finish. Run the same command again to retry it."
     if takes_more_minutes(config):

@@ -54,13 +54,13 @@ class Measurement:
     samples: tuple[Answer, ...] = ()
     """Answers to a few general prompts, for the report."""
     conversations: ConversationScores | None = None
-    """None in work that version 0.4 or earlier planned."""
+    """None if the measurement included no conversation checks."""
     abilities: dict[str, tuple[float, ...]] = field(default_factory=dict)
     """The scores on the validation items of each ability that the specialist has lost."""
     refusals: dict[str, tuple[RefusalAnswer, ...]] = field(default_factory=dict)
     """The answers to harmful requests (`refusal`) and to harmless ones (`over_refusal`).
 
-    It is empty if `refusals` is false, and in work that version 0.5 or earlier planned.
+    It is empty if `refusals` is false.
     """
 
     @property

@@ -17,8 +17,6 @@ from megadistill.evaluate.heldout import load_scorer, measure_texts, text_span
 from megadistill.inference.model_argument import ModelArgument
 from megadistill.launch.workflow.shards import Upstream, shard_function
 from megadistill.recipes.pipeline.hardware.machine import Machine
-from megadistill.recipes.pipeline.hardware.sites import PLANS
-from megadistill.recipes.pipeline.stages.lengths import LENGTHS
 from megadistill.recipes.pipeline.stages.measuring import (
     RESULT,
     ModelArguments,
@@ -46,12 +44,10 @@ ONLY_SAMPLED = KlEstimators(full_vocabulary=False, sampled=True)
 
 def choose_estimators(workspace: Workspace, machine: Machine) -> KlEstimators:
     """Choose the estimators. Once a model is measured, only a lack of memory changes them."""
-    if any(map(workspace.has_decided, PLANS)) and not workspace.has_decided(LENGTHS):
-        return ONLY_SAMPLED  # Version 0.3 began the work.
     # On GPUs, the sampled estimate costs little, and keeps results usable on smaller GPUs.
     chosen = KlEstimators(full_vocabulary=True, sampled=machine.on_gpu)
     if workspace.has_output("measure"):
-        chosen = workspace.decision(ESTIMATORS, KlEstimators) or ONLY_SAMPLED
+        chosen = workspace.decision(ESTIMATORS, KlEstimators) or chosen
     return chosen if machine.holds_two_models else ONLY_SAMPLED
 
 

@@ -20,7 +20,6 @@ from megadistill.launch.workflow.shards import KnownFile, Shard
 from megadistill.models.tokenizers import load_tokenizer
 from megadistill.recipes.fit.sizes import ROOM_FACTOR, reasoning_style, wordy_tokens
 from megadistill.recipes.pipeline.hardware.machine import Machine, shard_maker
-from megadistill.recipes.pipeline.hardware.sites import PLANS
 from megadistill.recipes.pipeline.inputs.domain import Domain
 from megadistill.recipes.pipeline.inputs.domain_items import TokenCounts
 from megadistill.recipes.pipeline.scores.metric_checks import reject_memorization
@@ -123,7 +122,7 @@ def sample_lengths(
     sample = _LengthSample(workspace, machine, domain, general, reasoning)
     if workspace.has_decided(LENGTHS):  # Other hardware must not sample again.
         yield Phase(TITLE, [], sample.seconds, later_s)
-    elif not any(map(workspace.has_decided, PLANS)):  # Version 0.3 planned without this phase.
+    else:
         parts = stored_parts(workspace, LENGTHS, sample.parts)
         shards = divided(sample.shards.values(), parts)
         workers = machine.workers if machine.on_gpu else 1  # Startup takes most of the time.

@@ -13,7 +13,7 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, TypeVar
 
-from pydantic import Field, TypeAdapter
+from pydantic import TypeAdapter
 
 from megadistill.common.utils.atomic import write_atomic
 from megadistill.common.utils.json_files import read_as
@@ -86,8 +86,7 @@ class Prompts(ShardArguments):
     file: KnownFile
     count: int
     max_tokens: int
-    # Leaving out a 0 keeps the keys of the shards that version 0.3 finished.
-    thought_tokens: int = Field(default=0, exclude_if=lambda tokens: not tokens)
+    thought_tokens: int = added_setting(0)
     """The part of `max_tokens` that is room for a thought."""
 
     def items(self) -> list[Item]:

@@ -45,9 +45,8 @@ def stored_parts(workspace: Workspace, stage: str, planned: int, root: Path | No
     name = f"{stage}-parts"
     stored = workspace.decision(name, Division)
     parts = stored.parts if stored else 1
-    # Without a record, the shards may be queued jobs of a release that did not divide them.
-    pattern = "shards/*/done.json" if stored else "shards/*"
-    if planned == parts or any((root or workspace.root / "stages" / stage).glob(pattern)):
+    directory = root or workspace.root / "stages" / stage
+    if planned == parts or any(directory.glob("shards/*/done.json")):
         return parts
     workspace.store(name, Division(planned))
     return planned
