@@ -1,10 +1,10 @@
 """Algorithms from the user's own package (`algorithm.kind: custom`)."""
 
+from __future__ import annotations
+
 import inspect
 from collections.abc import Mapping
-from typing import Any
-
-from transformers import PreTrainedTokenizerBase
+from typing import TYPE_CHECKING, Any
 
 from megadistill.algorithms.mopd import Mopd
 from megadistill.algorithms.sft import Sft
@@ -19,6 +19,9 @@ from megadistill.common.utils.extensions import (
 from megadistill.config.algorithm import CustomMopdConfig, CustomSftConfig
 from megadistill.config.custom import CustomConfig
 from megadistill.config.schema import RunConfig
+
+if TYPE_CHECKING:
+    from transformers import PreTrainedTokenizerBase
 
 # The base classes' constructor arguments. Subclasses must accept them; `kwargs` cannot set them.
 _MOPD_ARGUMENTS = (

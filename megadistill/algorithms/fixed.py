@@ -7,12 +7,14 @@ with the trainer's at the first step that samples, unless that step's responses 
 Shape suffixes: R answer tokens.
 """
 
+from __future__ import annotations
+
 import math
 from collections.abc import Mapping, Sequence
 from functools import partial
+from typing import TYPE_CHECKING
 
 import numpy as np
-from transformers import PreTrainedTokenizerBase
 
 from megadistill.algorithms import losses
 from megadistill.algorithms.losses import Loss
@@ -29,6 +31,9 @@ from megadistill.config.distillation import (
 from megadistill.data.split import stable_hash
 from megadistill.data.tokens.targets import answered_ids
 from megadistill.types import FIXED_VERSION, Prompt, Rollout, Sample, Scored, ScoreRequest, TopK
+
+if TYPE_CHECKING:
+    from transformers import PreTrainedTokenizerBase
 
 SUFFIX = "/fixed"
 """Follows a branch's name in the metrics of its fixed answers. No branch's name has a slash."""

@@ -8,6 +8,8 @@ to its advantages, and may train on fixed answers (see `fixed.py`).
 Equation numbers refer to CaMOPD, arXiv:2605.27115. Shape suffixes: R response tokens.
 """
 
+from __future__ import annotations
+
 import copy
 import logging
 import math
@@ -15,10 +17,9 @@ from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial
-from typing import Any, ClassVar, Self, TypeGuard
+from typing import TYPE_CHECKING, Any, ClassVar, Self, TypeGuard
 
 import numpy as np
-from transformers import PreTrainedTokenizerBase
 
 from megadistill.algorithms import fixed, losses
 from megadistill.algorithms.diagnostics import branch_metrics, choice_metrics, token_means
@@ -68,6 +69,9 @@ from megadistill.types import (
     TokenSpan,
     TopK,
 )
+
+if TYPE_CHECKING:
+    from transformers import PreTrainedTokenizerBase
 
 log = logging.getLogger(__name__)
 

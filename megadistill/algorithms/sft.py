@@ -1,11 +1,12 @@
 """Supervised fine-tuning: cross-entropy on the answers, averaged per sequence, then per batch."""
 
+from __future__ import annotations
+
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
-from typing import ClassVar
+from typing import TYPE_CHECKING, ClassVar
 
 import numpy as np
-from transformers import PreTrainedTokenizerBase
 
 from megadistill.algorithms.diagnostics import token_means
 from megadistill.algorithms.losses import Loss, masked_cross_entropy
@@ -13,6 +14,9 @@ from megadistill.algorithms.peers import ALONE, Replicas, Total, means
 from megadistill.algorithms.protocol import Measure, Selection
 from megadistill.config.schema import RunConfig
 from megadistill.types import Prompt, Sample, StepResult, TokenSpan
+
+if TYPE_CHECKING:
+    from transformers import PreTrainedTokenizerBase
 
 
 @dataclass(frozen=True)

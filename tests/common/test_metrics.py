@@ -181,7 +181,7 @@ def wandb_environment(tmp_path):
 
 ONLINE_RUN = """
 import logging, os, pathlib, signal, sys
-from megadistill import metrics
+from megadistill.common import metrics
 from megadistill.config.schema import LogConfig
 
 logging.basicConfig(format="%(message)s")
@@ -243,7 +243,7 @@ def test_without_a_login_a_run_and_its_settings_are_recorded_offline(
 ):
     code = (
         "import sys, pathlib\n"
-        "from megadistill import metrics\n"
+        "from megadistill.common import metrics\n"
         "from megadistill.config import RunConfig, load\n"
         "metrics.START_WAIT_S = metrics.FINISH_WAIT_S = 600\n"
         "config = load(RunConfig, sys.argv[2], sys.argv[3:])\n"
@@ -291,7 +291,7 @@ def test_offline_runs_are_recorded_for_a_later_upload(file: Path, wandb_environm
     code = (
         "import sys, pathlib\n"
         "from megadistill.config.schema import LogConfig\n"
-        "from megadistill import metrics\n"
+        "from megadistill.common import metrics\n"
         "metrics.START_WAIT_S = metrics.FINISH_WAIT_S = 600\n"
         "file = pathlib.Path(sys.argv[1])\n"
         "writer = metrics.MetricWriter(file, LogConfig(wandb='offline', project='p'), 'tiny', 0)\n"
