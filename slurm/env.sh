@@ -251,29 +251,32 @@ own_job() {
   echo "${SLURM_ARRAY_JOB_ID:-$SLURM_JOB_ID}${SLURM_ARRAY_TASK_ID:+_$SLURM_ARRAY_TASK_ID}"
 }
 
-# Save the resolved config next to the log, so that later edits do not affect a requeued job.
-keep_config() {
-  local log kept name=${SLURM_JOB_NAME:-job}
+# Print the file next to the log that keeps this job's resolved config, if the job has a log.
+kept_config_file() {
+  local log name=${SLURM_JOB_NAME:-job}
   log=$(scontrol show job "$(own_job)" | sed -n 's/^ *StdOut=//p') || true
   log=${log%%$'\n'*} log=${log//%j/$SLURM_JOB_ID} log=${log//%x/$name}
   log=${log//%A/${SLURM_ARRAY_JOB_ID:-}} log=${log//%a/${SLURM_ARRAY_TASK_ID:-}}
-  [[ -f $log ]] || return 0
-  kept=${log%/*}/${name//\//-}-$SLURM_JOB_ID.yaml # Several jobs may share a log.
-  if ((${SLURM_RESTART_COUNT:-0} == 0)) || [[ ! -s $kept ]]; then
-    rm -f "$kept" # Only its owner may read it, like the run directory.
-    (umask 077 && "$python" -u -m megadistill job-config "$config" ${overrides[@]+"${overrides[@]}"} >"$kept") ||
-      { rm "$kept"; exit 2; }
-  fi
-  config=$kept overrides=()
+  [[ ! -f $log ]] || echo "${log%/*}/${name//\//-}-$SLURM_JOB_ID.yaml" # Several jobs may share a log.
 }
 
-# Apply the config's modules, environment, scratch, setup and container, with the same code as
-# `megadistill submit`. That code also replaces `task` and `has_container`.
-apply_cluster_settings() {
-  local _code
-  _code=$("$python" -u -m megadistill job-setup "$config" ${overrides[@]+"${overrides[@]}"}) || exit 2
+# Resolve the config and keep it, so that later edits do not affect a requeued job. Then apply its
+# modules, environment, scratch, setup and container, with the same code as `megadistill submit`.
+# That code also replaces `task` and `has_container`.
+apply_config() {
+  local _kept='' _output _end=$'\n...\n'
+  [[ -d $config ]] || _kept=$(kept_config_file) # A run directory already has its config.
+  if ((${SLURM_RESTART_COUNT:-0} > 0)) && [[ -s $_kept ]]; then
+    config=$_kept overrides=() _kept=
+  fi
+  [[ -z $_kept ]] || rm -f "$_kept"
+  _output=$("$python" -u -m megadistill job-config --setup "$config" ${overrides[@]+"${overrides[@]}"}) || exit 2
+  if [[ -n $_kept ]]; then # Only its owner may read it, like the run directory.
+    (umask 077 && printf '%s\n' "${_output%%"$_end"*}" >"$_kept") || { rm -f "$_kept"; exit 2; }
+    config=$_kept overrides=()
+  fi
   set +eu +o pipefail
-  eval "$_code"
+  eval "${_output#*"$_end"}"
   set -eu -o pipefail
 }
 
@@ -287,8 +290,7 @@ run_nodes() {
   if in_container; then # Its Python may not exist out here, so the tasks apply the config's settings.
     has_container=yes
   else
-    [[ -d $config ]] || keep_config # A run directory already has its config.
-    apply_cluster_settings
+    apply_config
   fi
   MEGADISTILL_LAUNCH=$(date +%s%N) # Unique for each start of the job.
   export MEGADISTILL_LAUNCH

@@ -39,7 +39,7 @@ ROOT_COMMAND = typer.main.get_command(app)
 LINES = [[name] for name in ROOT_COMMAND.commands]
 LINES += [[name, verb] for name in FAMILIES for verb in FAMILIES[name]]
 HIDDEN = {
-    "": {"node", "job-config", "job-setup", "shard"},
+    "": {"node", "job-config", "check-words", "shard"},
 }
 
 

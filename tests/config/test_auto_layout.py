@@ -147,6 +147,10 @@ def test_a_batch_job_stores_the_layout_for_its_own_nodes(monkeypatch, capsys):
     monkeypatch.setenv("SLURM_JOB_NUM_NODES", "3")
     assert run_cli("job-config", str(MEDICAL)) == 0
     assert capsys.readouterr().out == dump(medical("cluster.nodes=3"))
+    assert run_cli("job-config", "--setup", str(MEDICAL)) == 0
+    resolved, _, code = capsys.readouterr().out.partition("\n...\n")
+    assert f"{resolved}\n" == dump(medical("cluster.nodes=3"))
+    assert "task=(" in code
     assert with_job_shape(RELEASED, ["steps=3"], 3, 0) == ["steps=3"]
 
 

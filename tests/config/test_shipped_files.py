@@ -172,9 +172,11 @@ def test_jobs_that_share_a_log_resume_with_their_own_configs(tmp_path: Path) -> 
     log.parent.mkdir()
     log.touch()
     make_command(tmp_path, "scontrol", f'echo "   StdOut={log}"')
-    make_command(tmp_path, "python", 'echo "${@: -1}"')
+    make_command(
+        tmp_path, "python", 'cat "${@: -1}" 2>/dev/null || echo "${@: -1}"; echo ...; echo :'
+    )
     shell = f"source {ROOT}/slurm/env.sh; python=python config=$1 overrides=()"
-    shell += "; keep_config; cat $config"
+    shell += "; apply_config; cat $config"
 
     def kept(job: str, config: str, restarts: str) -> str:
         environment = {

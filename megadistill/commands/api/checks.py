@@ -2,6 +2,8 @@
 
 import logging
 import os
+import subprocess
+import sys
 from collections.abc import Callable, Iterable, Iterator
 from functools import partial
 
@@ -130,11 +132,15 @@ def check_on_export(config: RunConfig) -> None:
     """Raise `ValueError` if `checkpoint.on_export` is not a valid command line."""
     if (work := config.checkpoint.on_export) is None:
         return
-    # Only the CLI's own parser can tell, and the CLI imports this module.
-    from megadistill.commands.cli.application import check_words  # noqa: PLC0415
-
     config_file = [] if work.config is None else [work.config_name]
-    check_words("checkpoint.on_export", [work.command, *config_file, *work.args])
+    # Only the command itself knows its options, so ask it in a process of its own.
+    command = [sys.executable, "-m", "megadistill", "check-words", "checkpoint.on_export", "--"]
+    command += [work.command, *config_file, *work.args]
+    result = subprocess.run(command, capture_output=True, text=True, check=False)
+    if result.returncode == 2:
+        raise ValueError(f"\n{result.stderr}".rpartition("\nmegadistill: ")[2].strip())
+    if result.returncode:
+        raise RuntimeError(f"checkpoint.on_export could not be checked:\n{result.stderr}")
 
 
 def custom_problems(config: RunConfig, *, models: bool = False) -> list[str]:

@@ -1,13 +1,13 @@
-"""Commands that job scripts call. They are hidden from the list of commands."""
+"""Commands that job scripts and the API call. They are hidden from the list of commands."""
 
 import os
 from pathlib import Path
 from typing import Annotated
 
-from typer import Argument
+from typer import Argument, Option
 
-from megadistill.commands.cli.application import app, command
-from megadistill.commands.cli.arguments import Overrides, RunOrSource, Source
+from megadistill.commands.cli.application import app, check_words, command
+from megadistill.commands.cli.arguments import Overrides, RunOrSource
 
 
 @command(app, hidden=True, example="node configs/camopd/medical.yaml")
@@ -30,26 +30,36 @@ def node(config: RunOrSource, overrides: Overrides = None) -> int:
     return run_node(config, changes, context=context)
 
 
-@command(app, "job-setup", hidden=True, example="job-setup configs/camopd/medical.yaml")
-def job_setup(config: RunOrSource, overrides: Overrides = None) -> None:
-    """Print the shell code with which this batch job applies a run's `cluster` settings."""
+@command(app, "job-config", hidden=True, example="job-config configs/camopd/medical.yaml --setup")
+def job_config(
+    config: RunOrSource,
+    overrides: Overrides = None,
+    setup: Annotated[
+        bool,
+        Option("--setup", help="After a line `...`, add shell code that applies its `cluster`."),
+    ] = False,
+) -> None:
+    """Print a run's resolved config for the nodes of this batch job."""
     from megadistill.commands.api.inputs import load_run
+    from megadistill.config import dump
     from megadistill.launch.foreign_jobs import script_setup
     from megadistill.launch.job_shape import batch_shape, with_job_shape
 
     nodes, second_component = batch_shape(os.environ)
-    changes = with_job_shape(config, overrides or (), nodes, second_component)
-    print(script_setup(load_run(config, changes)[0].cluster.model_copy(update={"nodes": nodes})))
+    resolved, _ = load_run(config, with_job_shape(config, overrides or (), nodes, second_component))
+    print(dump(resolved), end="")
+    if setup:
+        print("...")  # The end of a YAML document.
+        print(script_setup(resolved.cluster.model_copy(update={"nodes": nodes})))
 
 
-@command(app, "job-config", hidden=True, example="job-config configs/camopd/medical.yaml")
-def job_config(config: Source, overrides: Overrides = None) -> None:
-    """Print a run's resolved config for the nodes of this batch job."""
-    from megadistill.config import RunConfig, dump, load
-    from megadistill.launch.job_shape import batch_shape, with_job_shape
-
-    changes = with_job_shape(config, overrides or (), *batch_shape(os.environ))
-    print(dump(load(RunConfig, config, changes)), end="")
+@command(app, "check-words", hidden=True, example="check-words KEY -- eval eval.yaml")
+def check_command_line(
+    key: Annotated[str, Argument(metavar="KEY", help="The setting that holds the command line.")],
+    words: Annotated[list[str], Argument(metavar="WORDS", help="The command line, after `--`.")],
+) -> None:
+    """Parse a command line without running it."""
+    check_words(key, words)
 
 
 @command(app, hidden=True, example="shard runs/NAME/stages/STAGE/shards/KEY")
