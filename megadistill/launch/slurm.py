@@ -18,7 +18,7 @@ import submitit
 from submitit.core.utils import FailedJobError
 
 from megadistill.common.utils.hub_pins import exported_pins
-from megadistill.config import shipped as recipes
+from megadistill.config import shipped
 from megadistill.config.cluster import ClusterConfig
 from megadistill.launch.job_variables import SITE_VARIABLES, UNINHERITED_PREFIXES
 from megadistill.launch.placement import SBATCH_CHOICES, Placement
@@ -32,7 +32,7 @@ from megadistill.launch.site_policy import read_policy, slurm_settings
 
 log = logging.getLogger(__name__)
 
-NO_ACCOUNTING = recipes.FOLDER / "slurm" / "no_accounting"
+NO_ACCOUNTING = shipped.FOLDER / "slurm" / "no_accounting"
 """The folder with the sacct replacement for clusters without accounting."""
 JOBS = "jobs.json"
 """The file in a stage's directory that records the jobs submitted for it."""

@@ -1,4 +1,4 @@
-"""Recipes are copied with the files they need, and copied job scripts find their environment."""
+"""Configs are copied with the files they need, and copied job scripts find their environment."""
 
 import os
 import subprocess
@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from megadistill.commands.cli.check import problem_of
-from megadistill.config import shipped as recipes
+from megadistill.config import shipped
 from tests.commands.test_cli import run_cli
 from tests.launch.test_submit import make_command
 
@@ -17,11 +17,11 @@ ROOT = Path(__file__).parents[2]
 
 def test_the_folder_holds_the_files_of_the_checkout() -> None:
     for name in ("configs/camopd/medical.yaml", "slurm/no_accounting/sacct"):
-        assert (recipes.FOLDER / name).samefile(ROOT / name)
+        assert (shipped.FOLDER / name).samefile(ROOT / name)
 
 
-def test_every_recipe_has_a_description() -> None:
-    found = recipes.recipes()
+def test_every_shipped_file_has_a_description() -> None:
+    found = shipped.descriptions()
     assert {"configs/embedded/raft.yaml", "configs/clusters/_generic.yaml", "slurm/raft.sh"} <= {
         *found
     }
@@ -31,11 +31,11 @@ def test_every_recipe_has_a_description() -> None:
 def test_the_list_shows_whole_names(capsys: pytest.CaptureFixture[str]) -> None:
     assert run_cli("recipes", "list") == 0
     words = capsys.readouterr().out.split()
-    assert [name for name in recipes.recipes() if name not in words] == []
+    assert [name for name in shipped.descriptions() if name not in words] == []
 
 
 def test_a_campaign_is_copied_with_all_that_its_stages_name_and_include(tmp_path: Path) -> None:
-    made = recipes.copy("campaign/embedded_table", tmp_path)
+    made = shipped.copy("campaign/embedded_table", tmp_path)
     assert {str(path.relative_to(tmp_path / "configs")) for path in made} == {
         "campaign/embedded_table.yaml",
         "clusters/_local.yaml",
@@ -52,34 +52,34 @@ def test_a_campaign_is_copied_with_all_that_its_stages_name_and_include(tmp_path
     }
 
 
-@pytest.mark.parametrize("name", recipes.recipes())
+@pytest.mark.parametrize("name", shipped.descriptions())
 @pytest.mark.integration  # Checking an import path starts a process.
 def test_every_copied_configuration_is_valid_where_it_was_copied_to(
     name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.chdir(tmp_path)
-    for path in recipes.copy(name, Path()):
+    for path in shipped.copy(name, Path()):
         if path.suffix == ".yaml" and not path.name.startswith("_"):
             assert problem_of(str(path), with_models=False) is None
 
 
-def test_copying_a_recipe_onto_itself_is_a_no_op(tmp_path: Path) -> None:
+def test_copying_a_shipped_file_onto_itself_is_a_no_op(tmp_path: Path) -> None:
     """As in a checkout, whose configurations the package links to."""
-    (tmp_path / "configs").symlink_to(recipes.FOLDER / "configs")
-    assert tmp_path / "configs/camopd/medical.yaml" in recipes.copy("camopd/medical", tmp_path)
+    (tmp_path / "configs").symlink_to(shipped.FOLDER / "configs")
+    assert tmp_path / "configs/camopd/medical.yaml" in shipped.copy("camopd/medical", tmp_path)
 
 
 def test_an_edited_file_is_not_overwritten(tmp_path: Path) -> None:
-    recipes.copy("mopd/medical", tmp_path)
-    recipes.copy("mopd/medical", tmp_path)
+    shipped.copy("mopd/medical", tmp_path)
+    shipped.copy("mopd/medical", tmp_path)
     edited = tmp_path / "configs/camopd/medical.yaml"
     edited.write_text("name: mine\n")
     with pytest.raises(ValueError, match=r"camopd/medical\.yaml: .*differs"):
-        recipes.copy("mopd/medical", tmp_path)
+        shipped.copy("mopd/medical", tmp_path)
     assert edited.read_text() == "name: mine\n"
 
 
-def test_an_unknown_recipe_suggests_similar_names(
+def test_an_unknown_shipped_file_suggests_similar_names(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     assert run_cli("recipes", "copy", "camopd/medicl", str(tmp_path)) == 2
@@ -88,9 +88,9 @@ def test_an_unknown_recipe_suggests_similar_names(
     assert "configs/camopd/medical.yaml" in said
 
 
-def test_a_recipe_outside_the_folder_is_unknown(tmp_path: Path) -> None:
-    with pytest.raises(ValueError, match="recipe: found"):
-        recipes.copy("../../pyproject.toml", tmp_path)
+def test_a_shipped_file_outside_the_folder_is_unknown(tmp_path: Path) -> None:
+    with pytest.raises(ValueError, match="NAME: found"):
+        shipped.copy("../../pyproject.toml", tmp_path)
 
 
 def chosen(folder: Path, environment: dict[str, str]) -> subprocess.CompletedProcess[str]:
@@ -107,7 +107,7 @@ def chosen(folder: Path, environment: dict[str, str]) -> subprocess.CompletedPro
 def test_a_copied_job_script_takes_python_from_the_environment_that_is_active(
     tmp_path: Path,
 ) -> None:
-    recipes.copy("slurm/raft", tmp_path)
+    shipped.copy("slurm/raft", tmp_path)
     scripts = tmp_path / "active/bin"
     scripts.mkdir(parents=True)
     (scripts / "python").symlink_to(sys.executable)
@@ -128,7 +128,7 @@ def test_a_copied_job_script_takes_python_from_the_environment_that_is_active(
 
 @pytest.mark.integration
 def test_a_copied_job_script_starts_the_nodes_with_its_own_configuration(tmp_path: Path) -> None:
-    recipes.copy("slurm/camopd_medical", tmp_path / "mine")
+    shipped.copy("slurm/camopd_medical", tmp_path / "mine")
     script = tmp_path / "mine/slurm/camopd_medical.sh"
     for name, text in (
         ("scontrol", f'echo "   Command={script} batch.size=8"'),  # as for a job that was submitted
@@ -159,7 +159,7 @@ def test_a_copied_job_script_starts_the_nodes_with_its_own_configuration(tmp_pat
 
 @pytest.mark.integration
 def test_a_job_script_without_an_environment_says_what_to_do(tmp_path: Path) -> None:
-    recipes.copy("slurm/raft", tmp_path)
+    shipped.copy("slurm/raft", tmp_path)
     found = chosen(tmp_path, {"PATH": "/usr/bin:/bin"})
     assert found.returncode == 2
     assert f"{tmp_path}/.venv/bin/python" in found.stderr

@@ -19,7 +19,7 @@ config = command_group(
     "Show or validate a config, or print the config schema.",
     example="config show configs/camopd/medical.yaml",
 )
-recipes = command_group(
+shipped_files = command_group(
     "recipes", "List or copy the packaged configs and job scripts.", example="recipes list"
 )
 
@@ -96,8 +96,8 @@ def schema(
             (Path(write) / f"{name}.json").write_text(text, encoding="utf-8")
 
 
-@command(recipes, "list", example="recipes list")
-def list_recipes() -> None:
+@command(shipped_files, "list", example="recipes list")
+def list_shipped() -> None:
     """List the packaged configs and job scripts."""
     from rich.console import Console
     from rich.table import Table
@@ -105,20 +105,20 @@ def list_recipes() -> None:
     table = Table(box=None, show_header=False, pad_edge=False)
     table.add_column(no_wrap=True, overflow="ignore")  # keep names whole, so they can be copied
     table.add_column(overflow="fold")
-    for name, sentence in shipped.recipes().items():
+    for name, sentence in shipped.descriptions().items():
         table.add_row(name, sentence)
     Console().print(table)
 
 
-@command(recipes, "copy", example="recipes copy camopd/medical .")
-def copy_recipe(
+@command(shipped_files, "copy", example="recipes copy camopd/medical .")
+def copy_shipped(
     name: Annotated[
-        str, Argument(metavar="NAME", help="A name from `recipes list`, or a folder of recipes.")
+        str, Argument(metavar="NAME", help="A name from `recipes list`, or a folder of them.")
     ],
     directory: Annotated[
         str, Argument(metavar="DIR", help="The directory in which to create configs/ and slurm/.")
     ],
 ) -> None:
-    """Copy a recipe and all the files that it refers to."""
+    """Copy a config or job script, and all the files that it refers to."""
     for path in shipped.copy(name, Path(directory)):
         print(path)

@@ -21,8 +21,8 @@ _SCHEMA = re.compile(r"^# yaml-language-server: \$schema=(\S+)$", re.MULTILINE)
 """The comment that tells editors where a file's schema is."""
 
 
-def recipes() -> dict[str, str]:
-    """Return the first sentence of each recipe by its path, skipping include-only files."""
+def descriptions() -> dict[str, str]:
+    """Return the first sentence of each file by its path, skipping include-only files."""
     paths = sorted(
         path
         for pattern in ("configs/*/[!_]*.yaml", "configs/clusters/*.yaml", "slurm/*.sh")
@@ -33,7 +33,7 @@ def recipes() -> dict[str, str]:
 
 
 def copy(name: str, target: Path) -> list[Path]:
-    """Copy a recipe or a folder of recipes with every file it refers to, and return the copies.
+    """Copy a shipped file or folder with every file it refers to, and return the copies.
 
     Raises `ValueError` if the name is unknown, or if a target file exists with different content.
     """
@@ -47,7 +47,7 @@ def copy(name: str, target: Path) -> list[Path]:
     for path, destination in copies.items():
         if destination.exists() and destination.read_bytes() != path.read_bytes():
             raise ValueError(
-                f"{destination}: this file already exists and differs from the recipe. "
+                f"{destination}: this file already exists and differs from the shipped one. "
                 "Move it, or choose another directory."
             )
     for path, destination in copies.items():
@@ -63,10 +63,10 @@ def _find(name: str) -> Path:
             path = Path(os.path.normpath(folder / f"{name}{suffix}"))
             if path.exists() and FOLDER in path.parents:
                 return path
-    known = [*recipes()]
+    known = [*descriptions()]
     similar = difflib.get_close_matches(name, known, n=3, cutoff=0.4)
     raise ValueError(
-        f"recipe: found {name!r}, expected a name from `megadistill recipes list`"
+        f"NAME: found {name!r}, expected a name from `megadistill recipes list`"
         + (f", such as {', '.join(similar)}" if similar else "")
     )
 
@@ -77,7 +77,7 @@ def _files(path: Path) -> Iterator[Path]:
 
 
 def _dependencies(path: Path) -> Iterator[Path]:
-    """Yield the files that a recipe refers to, relative to itself or to the working directory."""
+    """Yield the files that a file refers to, relative to itself or to the working directory."""
     text = path.read_text(encoding="utf-8")
     names: Iterable[str] = []
     if path.suffix == ".yaml":
