@@ -110,6 +110,7 @@ def test_the_api_is_imported_lazily_and_without_torch():
 
 @pytest.mark.parametrize("start", [submit, run_here])
 @pytest.mark.parametrize("as_file", [False, True])
+@pytest.mark.integration
 def test_preflight_reports_what_the_cli_does_before_anything_is_written(
     start, as_file, config, tmp_path, capsys
 ):

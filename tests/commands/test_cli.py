@@ -217,6 +217,7 @@ def test_missing_models_are_found_before_anything_starts(
     assert not (tmp_path / "runs").exists()
 
 
+@pytest.mark.integration
 def test_an_invalid_on_export_command_is_reported_before_anything_starts(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
