@@ -36,8 +36,8 @@ from megadistill.launch.workflow.shards import (
     shard_function,
 )
 from megadistill.launch.workflow.staged_work import StagedWork
-from megadistill.models.convert.families import read_spec
-from megadistill.models.convert.parallel_checks import parallel_problems
+from megadistill.models.architectures.families import read_spec
+from megadistill.models.architectures.parallel_checks import parallel_problems
 from megadistill.models.resolve import resolve_model
 
 FOUND = "probe.json"

@@ -11,7 +11,7 @@ from megadistill.inference.backend.vllm_arguments import (
     importing_vllm,
 )
 from megadistill.inference.requests import BatchRequest, BatchResponse, SamplingParams
-from megadistill.models.convert.weight_checks import check_before_serving
+from megadistill.models.weight_checks import check_before_serving
 
 
 class BatchEngine(Protocol):

@@ -4,7 +4,7 @@ from pathlib import Path
 
 from megadistill.data.tokens.tokenizer_files import check_chat_template, read_vocabulary
 from megadistill.inference.backend.model_files import eos_token_ids
-from megadistill.models.convert.weight_checks import check_served_weights
+from megadistill.models.weight_checks import check_served_weights
 
 
 def check_model(directory: Path, *, is_asked: bool = True) -> dict[str, int]:

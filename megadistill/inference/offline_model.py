@@ -14,8 +14,8 @@ from megadistill.inference.backend.vllm_arguments import EngineSettings, vllm_ar
 from megadistill.inference.engine import start_batch_engine
 from megadistill.inference.requests import BatchRequest, BatchResponse, SamplingParams
 from megadistill.inference.thought_limits import generate_with_thoughts
-from megadistill.models.convert.families import is_supported
-from megadistill.models.convert.quantization import declared_quantization
+from megadistill.models.architectures.families import is_supported
+from megadistill.models.architectures.quantization import declared_quantization
 
 if TYPE_CHECKING:
     from transformers import PreTrainedTokenizerBase

@@ -35,9 +35,9 @@ from megadistill.inference.chat import ChatModel, open_endpoint
 from megadistill.launch.runtime.node_context import free_port
 from megadistill.launch.runtime.processes import Processes
 from megadistill.launch.runtime.roles import visible_gpus
-from megadistill.models.convert.weight_checks import check_before_serving
 from megadistill.models.resolve import resolve_model
 from megadistill.models.tokenizers import load_tokenizer
+from megadistill.models.weight_checks import check_before_serving
 
 log = logging.getLogger(__name__)
 

@@ -16,8 +16,8 @@ from megadistill.inference.backend.vllm_arguments import IN_PROCESS, EngineSetti
 from megadistill.inference.backend.vllm_start import start_vllm
 from megadistill.inference.backend.vllm_worker import BACKEND, WorkerExtension
 from megadistill.inference.requests import BatchRequest, BatchResponse, SamplingParams
-from megadistill.models.convert.weight_checks import check_before_serving
-from megadistill.models.convert.weight_files import weight_map
+from megadistill.models.weight_checks import check_before_serving
+from megadistill.models.weights.weight_files import weight_map
 
 QUEUED = 4
 """Number of unfinished requests to keep in the engine, in multiples of `max_num_seqs`.

@@ -57,13 +57,13 @@ def resolve_model(
 
     A PEFT adapter resolves to its base model with the adapter merged in. The merged model is
     written to the cache on first use, and so is the standard form of a model that is in another
-    (see `convert.standard_form`).
+    (see `weights.standard_form`).
     """
     path = locate("model", name, key=key, revision=revision, files=files, download=download)
     _, base = split_adapter_name(name)
     if (path / ADAPTER_CONFIG).is_file():
         return _merged_adapter(path, base, download=download)
-    from megadistill.models.convert.standard_form import standard_form  # noqa: PLC0415 - it needs numpy
+    from megadistill.models.weights.standard_form import standard_form  # noqa: PLC0415 - it needs numpy
 
     if base is not None:
         return standard_form(path, with_tokenizer(base, key=key, download=download))

@@ -17,7 +17,7 @@ from megadistill.algorithms import Mopd
 from megadistill.common.utils.atomic import write_atomic
 from megadistill.common.utils.json_files import as_kind, read_json_lines
 from megadistill.config import RunConfig
-from megadistill.models.convert.families import read_spec
+from megadistill.models.architectures.families import read_spec
 from megadistill.models.resolve import resolve_model
 from megadistill.trainer import deadline
 from megadistill.trainer.deadline import Plan, Times

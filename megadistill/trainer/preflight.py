@@ -45,20 +45,20 @@ from megadistill.inference.rollout.teachers.limits import model_context, teacher
 from megadistill.inference.weight_sync.memory import sync_problems
 from megadistill.launch.run_inputs import trainer_model_paths
 from megadistill.launch.rundir import RunDir
-from megadistill.models.convert.config_checks import check_vllm_config
-from megadistill.models.convert.embedding_rows import resized_rows, scoring_teacher, vocabulary_size
-from megadistill.models.convert.families import read_spec
-from megadistill.models.convert.lineage import pretrained_warning
-from megadistill.models.convert.model_spec import ModelSpec
-from megadistill.models.convert.parallel_checks import (
+from megadistill.models.architectures.config_checks import check_vllm_config
+from megadistill.models.architectures.families import read_spec
+from megadistill.models.architectures.model_spec import ModelSpec
+from megadistill.models.architectures.parallel_checks import (
     parallel_problems,
     precision_problems,
     recurrent_groups,
 )
-from megadistill.models.convert.run_pairs import unchanged_model_problems
-from megadistill.models.convert.shapes import check_lora, count_lora_parameters
-from megadistill.models.convert.weight_checks import check_model_weights, check_served_weights
+from megadistill.models.architectures.shapes import check_lora, count_lora_parameters
+from megadistill.models.embedding_rows import resized_rows, scoring_teacher, vocabulary_size
 from megadistill.models.resolve import resolve_model, teacher_directory
+from megadistill.models.run_pairs import unchanged_model_problems
+from megadistill.models.weight_checks import check_model_weights, check_served_weights
+from megadistill.models.weights.lineage import pretrained_warning
 
 log = logging.getLogger(__name__)
 

@@ -18,7 +18,7 @@ from megadistill.config import ConfigError, resolve_path
 from megadistill.config.rollout import UNTEMPERED
 from megadistill.data.pools import PromptPool
 from megadistill.launch.runtime.final_errors import CheckError
-from megadistill.models.convert.families import read_spec
+from megadistill.models.architectures.families import read_spec
 from megadistill.models.resolve import resolve_model
 from megadistill.trainer.deadline import Plan
 from megadistill.trainer.export import write_student

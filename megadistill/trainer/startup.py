@@ -20,9 +20,9 @@ from megadistill.data.tokens.vocabularies import Vocabulary, can_stop_at, descri
 from megadistill.inference.backend.model_files import has_delta_net
 from megadistill.launch.rundir import RunDir, changed_values
 from megadistill.launch.runtime.final_errors import CheckError, KernelError
-from megadistill.models.convert.config_checks import also_comparing
-from megadistill.models.convert.embedding_rows import num_shared_ids, vocabulary_size
-from megadistill.models.convert.transformers_checks import reading_differences
+from megadistill.models.architectures.config_checks import also_comparing
+from megadistill.models.architectures.transformers_checks import reading_differences
+from megadistill.models.embedding_rows import num_shared_ids, vocabulary_size
 from megadistill.models.resolve import resolve_model, teacher_directory
 from megadistill.models.tokenizers import load_tokenizer, teacher_tokenizer
 from megadistill.trainer.preflight import check_heldout_sizes, check_teacher_ids, model_problems

@@ -15,7 +15,7 @@ from megadistill.inference.rollout.protocol import teacher_version
 from megadistill.inference.rollout.seeds import seed_for
 from megadistill.inference.weight_sync.files import published_at
 from megadistill.launch.runtime.stopping import StoppedAtStartup
-from megadistill.models.convert.embedding_rows import sampling_teacher
+from megadistill.models.embedding_rows import sampling_teacher
 from megadistill.trainer.first_rank import from_first_rank
 from megadistill.trainer.generated import GeneratedAnswers
 from megadistill.trainer.parts import TrainerParts, make_room

@@ -17,7 +17,7 @@ from megadistill.inference.rollout.teachers.endpoint import TeacherEndpoint
 from megadistill.inference.rollout.teachers.limits import teacher_context
 from megadistill.launch.rundir import RunDir
 from megadistill.launch.runtime.final_errors import CheckError, UnreachableError
-from megadistill.models.convert.embedding_rows import num_shared_ids, vocabulary_size
+from megadistill.models.embedding_rows import num_shared_ids, vocabulary_size
 from megadistill.trainer.teachers import Teachers
 from megadistill.types import Replica
 

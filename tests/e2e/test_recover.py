@@ -21,7 +21,7 @@ from megadistill.commands.verify.hugging_face import read_model
 from megadistill.commands.verify.small_run import WORDS, make_tokenizer, save_model, word_settings
 from megadistill.common.utils.processor import multiplies_bf16
 from megadistill.models.convert.model_card import TEXT_ONLY
-from megadistill.models.convert.tensor_names import is_encoder
+from megadistill.models.weights.tensor_names import is_encoder
 from megadistill.recipes.fit.rounds import calibration_of
 from megadistill.recipes.pipeline.mixture.recipe import RECOVERY
 from megadistill.recipes.pipeline.report.outcome import Outcome

@@ -7,7 +7,7 @@ import torch
 
 from megadistill.config.lora import LoraConfig
 from megadistill.config.schema import StudentConfig
-from megadistill.models.convert.families import read_spec
+from megadistill.models.architectures.families import read_spec
 from megadistill.models.megatron.trainer import MegatronTrainer
 from megadistill.trainer.planning.estimate import _activation_bytes
 from tests.models.megatron.ranks import nll, run_config

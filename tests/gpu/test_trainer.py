@@ -15,8 +15,8 @@ from megadistill.commands.verify.parity import measure_trainer
 from megadistill.commands.verify.small_run import make_model, save_model
 from megadistill.config.schema import BatchConfig
 from megadistill.inference.weight_sync.checksum import checksum
+from megadistill.models.architectures.families import read_spec
 from megadistill.models.convert.conversion import hf_to_megatron
-from megadistill.models.convert.families import read_spec
 from megadistill.models.megatron.trainer import MegatronTrainer
 from tests.gpu import activations, jobs
 from tests.gpu.conftest import emulated_gpus

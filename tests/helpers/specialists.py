@@ -7,7 +7,7 @@ from safetensors.torch import load_file, save_file
 from transformers import AutoModelForCausalLM, AutoTokenizer
 
 from megadistill.commands.verify.small_run import make_model
-from megadistill.models.convert.shapes import EMBEDDING, HEAD
+from megadistill.models.architectures.shapes import EMBEDDING, HEAD
 from tests.helpers.tiny import CHAT_TEMPLATE, make_bpe_tokenizer
 
 CONTROLS = ("<|end|>", "<|system|>", "<|user|>", "<|assistant|>", "<|endoftext|>", "<|reserved_0|>")

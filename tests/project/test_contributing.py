@@ -22,7 +22,7 @@ SECTIONS = {
 
 def apply_diff(title, diff, monkeypatch):
     """Apply a diff that adds a row to `FAMILIES` to the imported module, leaving its file alone."""
-    from megadistill.models.convert import families
+    from megadistill.models.architectures import families
 
     assert ROOT / title == Path(families.__file__)
     lines = diff.splitlines(keepends=True)

@@ -8,12 +8,12 @@ from transformers import AutoModelForCausalLM, AutoTokenizer, GenerationConfig, 
 from megadistill.config import RunConfig, parse
 from megadistill.inference.backend.model_files import student_stop_ids
 from megadistill.inference.rollout.teachers.engine import teacher_arguments
-from megadistill.models.convert.embedding_rows import (
+from megadistill.models.architectures.families import read_spec
+from megadistill.models.embedding_rows import (
     num_shared_ids,
     sampling_teacher,
     scoring_teacher,
 )
-from megadistill.models.convert.families import read_spec
 from megadistill.models.resolve import teacher_directory
 from megadistill.trainer.preflight import model_problems
 from megadistill.trainer.startup import common_tokenizer

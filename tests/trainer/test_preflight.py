@@ -26,7 +26,7 @@ from megadistill.data.pools import PromptPool
 from megadistill.data.pools import make_pools as build_pools
 from megadistill.data.tokens.tokenizer_files import read_vocabulary
 from megadistill.launch.rundir import RunDir
-from megadistill.models.convert.families import read_spec
+from megadistill.models.architectures.families import read_spec
 from megadistill.trainer.preflight import machine_problems
 from megadistill.trainer.startup import (
     check_equal_start,

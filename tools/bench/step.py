@@ -40,7 +40,7 @@ from megadistill.inference.backend.vllm_arguments import vllm_environment
 from megadistill.inference.rollout.store import read_rollouts
 from megadistill.launch.rundir import RunDir, is_whole
 from megadistill.launch.runtime.trial import trial
-from megadistill.models.convert.families import read_spec
+from megadistill.models.architectures.families import read_spec
 from megadistill.models.resolve import resolve_model
 from megadistill.trainer.planning.estimate import forward_flops
 from megadistill.trainer.planning.hardware import measured_cpu, product_rate

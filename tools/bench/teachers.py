@@ -29,7 +29,7 @@ from megadistill.inference.backend.vllm_arguments import vllm_environment
 from megadistill.inference.rollout.store import read_rollouts
 from megadistill.inference.rollout.teachers.client import ServedTeacher, TeacherServers
 from megadistill.launch.rundir import RunDir
-from megadistill.models.convert.embedding_rows import num_shared_ids, vocabulary_size
+from megadistill.models.embedding_rows import num_shared_ids, vocabulary_size
 from megadistill.models.tokenizers import load_teacher_views, load_tokenizer
 from megadistill.trainer.rewards.rewarder import Rewarder
 from megadistill.types import Rollout, TokenScores

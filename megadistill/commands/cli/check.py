@@ -32,10 +32,13 @@ from megadistill.config.loading import unknown_kind
 from megadistill.config.rows import Location
 from megadistill.data.readers.files import files_of
 from megadistill.inference.model_checks import check_model
-from megadistill.models.convert.config_checks import also_comparing
-from megadistill.models.convert.transformers_checks import construction_errors, reading_differences
-from megadistill.models.convert.weight_checks import check_model_weights
+from megadistill.models.architectures.config_checks import also_comparing
+from megadistill.models.architectures.transformers_checks import (
+    construction_errors,
+    reading_differences,
+)
 from megadistill.models.resolve import resolve_model
+from megadistill.models.weight_checks import check_model_weights
 from megadistill.recipes.pipeline.inputs.record import read_record
 
 

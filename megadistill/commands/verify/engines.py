@@ -29,7 +29,7 @@ from megadistill.launch.foreign_launchers import without_launcher
 from megadistill.launch.rundir import RunDir
 from megadistill.launch.runtime.node_context import LOCALHOST, free_port
 from megadistill.launch.runtime.roles import visible_gpus
-from megadistill.models.convert.families import read_spec
+from megadistill.models.architectures.families import read_spec
 from megadistill.models.megatron.replica import STUDENT
 from megadistill.models.megatron.trainer import MegatronTrainer
 from megadistill.types import Prompt

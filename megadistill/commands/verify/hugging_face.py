@@ -12,7 +12,7 @@ from torch import Tensor
 from megadistill.commands.verify.parity import ParityValues
 from megadistill.common.utils.model_files import read_settings
 from megadistill.common.utils.text_config import is_wrapper
-from megadistill.models.convert.tensor_names import Naming, is_encoder, plain_name
+from megadistill.models.weights.tensor_names import Naming, is_encoder, plain_name
 from megadistill.types import Sample, TokenSpan
 
 

@@ -12,8 +12,8 @@ from megadistill.commands.verify.parity import nll, random_samples, run_config
 from megadistill.commands.verify.small_run import make_model, save_model
 from megadistill.inference.rollout.pool.client import EnginePool
 from megadistill.launch.findings import Finding
-from megadistill.models.convert.families import read_spec
-from megadistill.models.convert.model_spec import ModelSpec
+from megadistill.models.architectures.families import read_spec
+from megadistill.models.architectures.model_spec import ModelSpec
 from megadistill.models.megatron.trainer import MegatronTrainer
 from megadistill.trainer.planning.estimate import forward_flops
 from megadistill.trainer.planning.hardware import H100

@@ -13,7 +13,7 @@ from megadistill.config.teachers import TeacherServerConfig
 from megadistill.inference.backend.vllm_arguments import step_tokens
 from megadistill.inference.backend.vllm_source import argument_problems
 from megadistill.inference.rollout.teachers.limits import top_k_size
-from megadistill.models.convert.model_spec import ModelSpec
+from megadistill.models.architectures.model_spec import ModelSpec
 from megadistill.models.resolve import resolve_model
 
 SET_ON_CPU = (

@@ -9,7 +9,7 @@ from megadistill.common.utils.text_config import is_wrapper, text_config
 from megadistill.config.schema import RunConfig
 from megadistill.data.tokens.tokenizer_files import stop_ids
 from megadistill.data.tokens.vocabularies import learned_stop_ids
-from megadistill.models.convert.families import parse_spec
+from megadistill.models.architectures.families import parse_spec
 from megadistill.models.convert.student_record import imitated_teachers
 from megadistill.models.resolve import resolve_model, teacher_directory
 

@@ -24,9 +24,9 @@ from megadistill.inference.backend.model_files import (
     kv_cache_bytes,
 )
 from megadistill.inference.rollout.wire import EPISODES_PER_SLOT
-from megadistill.models.convert.families import is_supported, text_family
-from megadistill.models.convert.weight_files import INDEX_FILE
+from megadistill.models.architectures.families import is_supported, text_family
 from megadistill.models.resolve import resolve_model
+from megadistill.models.weights.weight_files import INDEX_FILE
 
 CPU_BLOCK = 128
 """Tokens per block of vLLM's KV cache on a CPU."""

@@ -32,9 +32,9 @@ from megadistill.inference.rollout.server.batches import Batches, Decode, Decode
 from megadistill.inference.rollout.server.episodes import Environments
 from megadistill.inference.rollout.wire import RequestError
 from megadistill.inference.weight_sync.checksum import file_checksum
-from megadistill.models.convert.dequantize import dequantized
-from megadistill.models.convert.embedding_rows import num_shared_ids
+from megadistill.models.embedding_rows import num_shared_ids
 from megadistill.models.resolve import resolve_model
+from megadistill.models.weights.dequantize import dequantized
 from megadistill.types import Int32Array
 
 log = logging.getLogger(__name__)

@@ -5,7 +5,7 @@ from collections.abc import Iterator
 import torch
 from vllm.distributed import get_tensor_model_parallel_rank
 
-from megadistill.models.convert.tensor_names import Naming
+from megadistill.models.weights.tensor_names import Naming
 
 
 class LoaderInputs:

@@ -27,7 +27,7 @@ from megadistill.inference.backend.vllm_loaders import LoaderInputs
 from megadistill.inference.rollout.wire import Meeting
 from megadistill.inference.weight_sync.broadcast import Link, receive
 from megadistill.inference.weight_sync.checksum import Checksum, read_tensors
-from megadistill.models.convert.tensor_names import is_encoder, plain_name
+from megadistill.models.weights.tensor_names import is_encoder, plain_name
 
 BACKEND = "megadistill"
 

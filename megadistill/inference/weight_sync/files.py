@@ -11,10 +11,10 @@ from megadistill.common.utils.atomic import atomic_directory, remove_incomplete
 from megadistill.common.utils.model_files import ADAPTER_WEIGHTS
 from megadistill.config.schema import StudentConfig
 from megadistill.inference.weight_sync.checksum import Checksum, file_checksum
-from megadistill.models.convert.dequantize import dequantized
 from megadistill.models.convert.hf_files import writing_model
 from megadistill.models.convert.peft_files import write_adapter
-from megadistill.models.convert.weight_files import weight_map
+from megadistill.models.weights.dequantize import dequantized
+from megadistill.models.weights.weight_files import weight_map
 
 SHARD_BYTES = 1 << 30
 """The maximum size of a file. A larger tensor gets a file of its own."""

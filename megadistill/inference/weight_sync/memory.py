@@ -5,8 +5,8 @@ from collections import Counter
 from functools import lru_cache
 
 from megadistill.config import RunConfig
-from megadistill.models.convert.model_spec import ModelSpec
-from megadistill.models.convert.shapes import tensor_shapes
+from megadistill.models.architectures.model_spec import ModelSpec
+from megadistill.models.architectures.shapes import tensor_shapes
 
 GIB = 2**30
 

@@ -13,12 +13,12 @@ from dataclasses import dataclass, replace
 import torch
 from torch import Tensor
 
+from megadistill.models.architectures.model_spec import ModelSpec
+from megadistill.models.architectures.shapes import check_lora
 from megadistill.models.convert import mapping
 from megadistill.models.convert.entry import Entry
 from megadistill.models.convert.layer_entries import layer_entries
 from megadistill.models.convert.layouts import DeltaNetRows, Replicated, Sharded
-from megadistill.models.convert.model_spec import ModelSpec
-from megadistill.models.convert.shapes import check_lora
 
 PART = ".adapters."
 """Substring that distinguishes adapter parameters from base weights in Megatron names."""

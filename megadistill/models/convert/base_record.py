@@ -8,9 +8,9 @@ from pydantic import TypeAdapter
 
 from megadistill.common.utils.hashing import weights_fingerprint
 from megadistill.common.utils.json_files import read_as
-from megadistill.models.convert.computation import differences, model_settings
-from megadistill.models.convert.dequantize import dequantized
-from megadistill.models.convert.same_weights import values_hash
+from megadistill.models.computation import differences, model_settings
+from megadistill.models.weights.dequantize import dequantized
+from megadistill.models.weights.same_weights import values_hash
 
 BASE_FILE = "base_model.json"
 """The file in a run's checkpoint or an exported adapter that holds its `BaseRecord`."""

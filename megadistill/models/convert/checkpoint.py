@@ -37,6 +37,8 @@ from torch.distributed.checkpoint.planner import (
 )
 from torch.distributed.checkpoint.planner_helpers import create_read_items_for_chunk_list
 
+from megadistill.models.architectures.mixtures import expert_number
+from megadistill.models.architectures.model_spec import ModelSpec
 from megadistill.models.convert.adapters import PART
 from megadistill.models.convert.chunks import (
     COMMON_FILE,
@@ -50,8 +52,6 @@ from megadistill.models.convert.chunks import (
 from megadistill.models.convert.entry import Entry
 from megadistill.models.convert.hf_files import SafetensorsReader
 from megadistill.models.convert.mapping import entries, merged
-from megadistill.models.convert.mixtures import expert_number
-from megadistill.models.convert.model_spec import ModelSpec
 from megadistill.models.convert.safe_metadata import (
     PortableFileSystemWriter,
     SafeFileSystemReader,

@@ -16,8 +16,8 @@ from megadistill.common.utils.json_files import read_as
 from megadistill.common.utils.model_files import read_settings
 from megadistill.common.utils.text_config import is_wrapper
 from megadistill.launch.rundir import is_whole
+from megadistill.models.architectures.families import read_spec
 from megadistill.models.convert.checkpoint import write_checkpoint
-from megadistill.models.convert.families import read_spec
 from megadistill.models.convert.fsdp_checkpoints import fsdp_to_hf, is_fsdp_checkpoint
 from megadistill.models.convert.hf_files import (
     SafetensorsReader,
@@ -28,12 +28,12 @@ from megadistill.models.convert.mapping import entries
 from megadistill.models.convert.model_card import CARD_FILE, Origin, model_card, shown
 from megadistill.models.convert.source_tensors import num_bytes
 from megadistill.models.convert.sources import Source, check_intact, find_source, is_model
-from megadistill.models.convert.tensor_names import Naming
 from megadistill.models.convert.text_model import TextModelReader, write_text_model
 from megadistill.models.convert.to_hf_plan import HF_DIR, Plan, plan_conversion
-from megadistill.models.convert.weight_checks import check_model_weights
-from megadistill.models.convert.weight_files import INDEX_FILE, SINGLE_FILE
 from megadistill.models.resolve import resolve_model
+from megadistill.models.weight_checks import check_model_weights
+from megadistill.models.weights.tensor_names import Naming
+from megadistill.models.weights.weight_files import INDEX_FILE, SINGLE_FILE
 
 NAMING_FILE = "tensor_names.json"
 UNTRAINED_DIR = "untrained"

@@ -13,9 +13,9 @@ from dataclasses import dataclass, replace
 
 import torch
 
+from megadistill.models.architectures.model_spec import ModelSpec
+from megadistill.models.architectures.shapes import projections
 from megadistill.models.convert.layouts import Replicated
-from megadistill.models.convert.model_spec import ModelSpec
-from megadistill.models.convert.shapes import projections
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

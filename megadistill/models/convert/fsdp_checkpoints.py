@@ -12,16 +12,16 @@ from megadistill.common.utils.escaping import shell_word
 from megadistill.common.utils.model_files import ADAPTER_CONFIG, ADAPTER_WEIGHTS
 from megadistill.common.utils.text_config import TIED
 from megadistill.common.utils.tokenizer_location import tokenizer_home
+from megadistill.models.architectures.families import declares_tied
+from megadistill.models.architectures.shapes import EMBEDDING, HEAD
 from megadistill.models.convert.base_record import check_same_model, saved_config_differences
 from megadistill.models.convert.checkpoint import CheckpointReader
-from megadistill.models.convert.families import declares_tied
 from megadistill.models.convert.hf_files import writing_model
 from megadistill.models.convert.model_card import Origin
-from megadistill.models.convert.shapes import EMBEDDING, HEAD
-from megadistill.models.convert.state_dicts import has_lora, model_names
-from megadistill.models.convert.tensor_names import plain_name
-from megadistill.models.convert.weight_checks import MismatchError, check_served_weights
 from megadistill.models.resolve import resolve_model
+from megadistill.models.weight_checks import MismatchError, check_served_weights
+from megadistill.models.weights.state_dicts import has_lora, model_names
+from megadistill.models.weights.tensor_names import plain_name
 
 METHOD = "Converted from an FSDP checkpoint. Its training data is not recorded here."
 _TRAINING_STATE = ("optim", "scheduler", "lr_scheduler", "rng", "step", "epoch", "train_state")

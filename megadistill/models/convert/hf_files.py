@@ -30,19 +30,19 @@ from megadistill.data.tokens.tokenizer_files import (
     with_stop_ids,
 )
 from megadistill.data.tokens.vocabularies import learned_stop_ids
+from megadistill.models.architectures.quantization import check_unquantized
+from megadistill.models.architectures.standard_config import standard_config
 from megadistill.models.convert.model_card import CARD_FILE, Origin, model_card
-from megadistill.models.convert.quantization import check_unquantized
 from megadistill.models.convert.remote_code import settle_remote_code
-from megadistill.models.convert.standard_config import standard_config
 from megadistill.models.convert.tokenizer_export import add_vocabulary_files, keep_one_template
-from megadistill.models.convert.weight_files import (
+from megadistill.models.resolve import resolve_model
+from megadistill.models.weights.weight_files import (
     INDEX_FILE,
     SINGLE_FILE,
     StoredTensor,
     open_weights,
     stored_tensors,
 )
-from megadistill.models.resolve import resolve_model
 
 COPIED_FILES = (
     *(GENERATION_FILE, *PROCESSOR_FILES),

@@ -4,6 +4,14 @@ from collections.abc import Iterator
 from dataclasses import replace
 from functools import lru_cache
 
+from megadistill.models.architectures.mixtures import MixtureSpec
+from megadistill.models.architectures.model_spec import (
+    DeltaNetSpec,
+    LatentSpec,
+    MambaSpec,
+    ModelSpec,
+)
+from megadistill.models.architectures.shapes import LAYER_SCALAR, ROUTER_BIAS, projections
 from megadistill.models.convert.entry import Entry
 from megadistill.models.convert.layouts import (
     DeltaNetConvolution,
@@ -21,9 +29,6 @@ from megadistill.models.convert.layouts import (
     Sharded,
     Transposed,
 )
-from megadistill.models.convert.mixtures import MixtureSpec
-from megadistill.models.convert.model_spec import DeltaNetSpec, LatentSpec, MambaSpec, ModelSpec
-from megadistill.models.convert.shapes import LAYER_SCALAR, ROUTER_BIAS, projections
 
 Dims = str | tuple[int, ...]
 

@@ -11,8 +11,8 @@ from dataclasses import dataclass
 
 import torch
 
-from megadistill.models.convert.model_spec import MambaSpec, ModelSpec
-from megadistill.models.convert.shapes import projections
+from megadistill.models.architectures.model_spec import MambaSpec, ModelSpec
+from megadistill.models.architectures.shapes import projections
 
 
 @dataclass(frozen=True, slots=True)

@@ -9,11 +9,11 @@ from collections.abc import Callable, Iterator
 
 import torch
 
+from megadistill.models.architectures.mixtures import renumbered
+from megadistill.models.architectures.model_spec import ModelSpec
 from megadistill.models.convert.entry import Entry
 from megadistill.models.convert.layer_entries import layer_entries
 from megadistill.models.convert.layouts import Replicated, VocabularySharded
-from megadistill.models.convert.mixtures import renumbered
-from megadistill.models.convert.model_spec import ModelSpec
 
 Read = Callable[[str], torch.Tensor]
 """A function that returns a Hugging Face tensor by name."""

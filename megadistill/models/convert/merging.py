@@ -23,13 +23,13 @@ from torch import Tensor
 
 from megadistill.common.utils.tokenizer_location import TOKENIZER
 from megadistill.data.tokens.vocabularies import Vocabulary, describe_tokens
-from megadistill.models.convert.computation import computation_problem
+from megadistill.models.computation import computation_problem
 from megadistill.models.convert.hf_files import writing_model
-from megadistill.models.convert.lineage import check_related
 from megadistill.models.convert.model_card import Origin
 from megadistill.models.convert.model_set import ModelSet
 from megadistill.models.convert.text_model import TextModelReader, write_text_model
-from megadistill.models.convert.weight_checks import check_weights
+from megadistill.models.weight_checks import check_weights
+from megadistill.models.weights.lineage import check_related
 
 log = logging.getLogger(__name__)
 

@@ -19,7 +19,7 @@ from megadistill.common.utils import escaping
 from megadistill.common.utils.model_files import ADAPTER_CONFIG, read_settings
 from megadistill.common.utils.text_config import is_wrapper
 from megadistill.config.core_yaml import read_foreign_yaml
-from megadistill.models.convert.adjusted import SOURCE_FILE
+from megadistill.models.weights.adjusted import SOURCE_FILE
 
 CARD_FILE = "README.md"
 TEMPLATE = Path(__file__).with_name("templates") / "model_card.md"

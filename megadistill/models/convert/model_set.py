@@ -18,10 +18,10 @@ from megadistill.common.utils.text_config import TIED, resized_settings
 from megadistill.common.utils.tokenizer_location import has_tokenizer
 from megadistill.data.tokens.tokenizer_files import stop_ids
 from megadistill.data.tokens.vocabularies import Vocabulary
-from megadistill.models.convert.embedding_rows import common_rows
+from megadistill.models.architectures.shapes import EMBEDDING, HEAD, PER_TOKEN, is_buffer
 from megadistill.models.convert.hf_files import SafetensorsWriter
-from megadistill.models.convert.shapes import EMBEDDING, HEAD, PER_TOKEN, is_buffer
 from megadistill.models.convert.text_model import TextModelReader
+from megadistill.models.embedding_rows import common_rows
 
 
 class ModelSet:

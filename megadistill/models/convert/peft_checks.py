@@ -12,12 +12,12 @@ from pathlib import Path
 from typing import Any, cast
 
 from megadistill.common.utils.model_files import ADAPTER_CONFIG, ADAPTER_WEIGHTS, read_settings
+from megadistill.models.architectures.quantization import FLOATS
+from megadistill.models.architectures.shapes import EMBEDDING, HEAD, Shape
 from megadistill.models.convert.adapters import PEFT_PREFIX
-from megadistill.models.convert.quantization import FLOATS
-from megadistill.models.convert.shapes import EMBEDDING, HEAD, Shape
-from megadistill.models.convert.tensor_names import plain_name
-from megadistill.models.convert.weight_checks import check_other_files
-from megadistill.models.convert.weight_files import StoredTensor, read_header
+from megadistill.models.weight_checks import check_other_files
+from megadistill.models.weights.tensor_names import plain_name
+from megadistill.models.weights.weight_files import StoredTensor, read_header
 
 log = logging.getLogger(__name__)
 

@@ -23,10 +23,11 @@ from megadistill.common.utils.tokenizer_location import has_tokenizer, tokenizer
 from megadistill.config.lora import LoraConfig
 from megadistill.data.tokens.tokenizer_files import stop_ids, unused_tokens
 from megadistill.data.tokens.vocabularies import Vocabulary
+from megadistill.models.architectures.families import declares_tied, read_spec
+from megadistill.models.architectures.quantization import QuantizedModelError
+from megadistill.models.architectures.shapes import EMBEDDING, HEAD, PER_TOKEN, Shape, lora_modules
 from megadistill.models.convert.adapters import PEFT_PREFIX, merged
 from megadistill.models.convert.base_record import BaseRecord, read_base_record
-from megadistill.models.convert.dequantize import dequantized
-from megadistill.models.convert.families import declares_tied, read_spec
 from megadistill.models.convert.hf_files import SafetensorsReader, SafetensorsWriter, writing_model
 from megadistill.models.convert.model_card import Origin
 from megadistill.models.convert.peft_checks import (
@@ -54,10 +55,11 @@ from megadistill.models.convert.peft_embeddings import (
     with_trained_tokens,
 )
 from megadistill.models.convert.peft_variants import peft_keys, peft_settings
-from megadistill.models.convert.quantization import QuantizedModelError
-from megadistill.models.convert.same_weights import BLOCK_ENTRIES, same_values
-from megadistill.models.convert.shapes import EMBEDDING, HEAD, PER_TOKEN, Shape, lora_modules
-from megadistill.models.convert.tensor_names import (
+from megadistill.models.resolve import BASE_ADVICE, base_of_adapter, resolve_model
+from megadistill.models.weight_checks import check_weights
+from megadistill.models.weights.dequantize import dequantized
+from megadistill.models.weights.same_weights import BLOCK_ENTRIES, same_values
+from megadistill.models.weights.tensor_names import (
     PLAIN,
     WRAPPED,
     Naming,
@@ -67,9 +69,7 @@ from megadistill.models.convert.tensor_names import (
     read_naming,
     text_prefix,
 )
-from megadistill.models.convert.weight_checks import check_weights
-from megadistill.models.convert.weight_files import open_weights
-from megadistill.models.resolve import BASE_ADVICE, base_of_adapter, resolve_model
+from megadistill.models.weights.weight_files import open_weights
 
 log = logging.getLogger(__name__)
 

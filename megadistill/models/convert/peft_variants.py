@@ -9,7 +9,7 @@ from megadistill.common.utils.escaping import shell_word
 from megadistill.common.utils.model_files import ADAPTER_WEIGHTS
 from megadistill.models.convert.adapters import PEFT_PREFIX
 from megadistill.models.convert.peft_checks import Settings
-from megadistill.models.convert.state_dicts import unwrapped
+from megadistill.models.weights.state_dicts import unwrapped
 
 _ADAPTER_NAME = re.compile(r"(\.lora_(?:embedding_)?[AB]|\.lora_magnitude_vector)\.default\b")
 """The adapter name `.default` in a state dict's keys, which peft's `save_pretrained` removes."""

@@ -16,11 +16,11 @@ import torch
 from torch import Tensor
 
 from megadistill.models.convert.hf_files import writing_model
-from megadistill.models.convert.lineage import check_related
 from megadistill.models.convert.model_card import Origin
 from megadistill.models.convert.model_set import ModelSet
 from megadistill.models.convert.text_model import write_text_model
-from megadistill.models.convert.weight_checks import check_weights
+from megadistill.models.weight_checks import check_weights
+from megadistill.models.weights.lineage import check_related
 
 TINY = 1e-12
 """Lower bound on |W_base|. It avoids division by zero and ranks updates to zero weights last."""

@@ -13,13 +13,13 @@ from megadistill.common.locate import HUB_NAME
 from megadistill.common.utils.model_files import ADAPTER_CONFIG
 from megadistill.common.utils.training_outputs import inner_adapters
 from megadistill.data.tokens.tokenizer_files import TEMPLATE_FILES, VOCABULARY_FILES
-from megadistill.models.convert.adjusted import write_json
 from megadistill.models.convert.base_record import BASE_FILE
 from megadistill.models.convert.hf_files import COPIED_FILES
 from megadistill.models.convert.model_card import CARD_FILE
 from megadistill.models.convert.remote_code import code_files
-from megadistill.models.convert.weight_checks import check_weights
-from megadistill.models.convert.weight_files import INDEX_FILE, weight_map
+from megadistill.models.weight_checks import check_weights
+from megadistill.models.weights.adjusted import write_json
+from megadistill.models.weights.weight_files import INDEX_FILE, weight_map
 
 _MODEL_FILES = (
     *("config.json", "*quant*config.json", INDEX_FILE, ADAPTER_CONFIG, "adapter_model.*"),

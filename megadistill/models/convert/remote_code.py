@@ -8,7 +8,7 @@ from pathlib import Path
 
 from megadistill.common.utils.model_files import read_settings
 from megadistill.common.utils.text_config import TEXT_CONFIG, is_wrapper
-from megadistill.models.convert.families import FAMILIES, text_family
+from megadistill.models.architectures.families import FAMILIES, text_family
 
 log = logging.getLogger(__name__)
 

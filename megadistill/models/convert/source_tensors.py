@@ -10,15 +10,15 @@ from torch import Tensor
 
 from megadistill.common.utils.model_files import ADAPTER_WEIGHTS
 from megadistill.config.lora import LoraConfig
+from megadistill.models.architectures.families import read_spec
+from megadistill.models.architectures.model_spec import AdapterSpec, ModelSpec
+from megadistill.models.architectures.shapes import ROUTER_BIAS, lora_modules
 from megadistill.models.convert.adapters import PEFT_PREFIX, adapted_linears, with_adapters
 from megadistill.models.convert.checkpoint import CheckpointReader
 from megadistill.models.convert.entry import Entry
-from megadistill.models.convert.families import read_spec
 from megadistill.models.convert.mapping import entries, merged
-from megadistill.models.convert.model_spec import AdapterSpec, ModelSpec
-from megadistill.models.convert.shapes import ROUTER_BIAS, lora_modules
-from megadistill.models.convert.tensor_names import plain_name
 from megadistill.models.convert.text_model import TextModelReader
+from megadistill.models.weights.tensor_names import plain_name
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

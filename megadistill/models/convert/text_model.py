@@ -9,18 +9,18 @@ from pathlib import Path
 import torch
 from torch import Tensor
 
-from megadistill.models.convert.dequantize import dequantized
-from megadistill.models.convert.families import declares_tied
+from megadistill.models.architectures.families import declares_tied
+from megadistill.models.architectures.shapes import EMBEDDING, HEAD
 from megadistill.models.convert.hf_files import SafetensorsReader, SafetensorsWriter
-from megadistill.models.convert.shapes import EMBEDDING, HEAD
-from megadistill.models.convert.tensor_names import (
+from megadistill.models.resolve import resolve_model
+from megadistill.models.weights.dequantize import dequantized
+from megadistill.models.weights.tensor_names import (
     Naming,
     encoder_key,
     plain_name,
     read_naming,
     text_tensors,
 )
-from megadistill.models.resolve import resolve_model
 
 
 class TextModelReader:

@@ -7,6 +7,7 @@ from pathlib import Path
 from megadistill.common.utils.hashing import weights_fingerprint
 from megadistill.common.utils.model_files import ADAPTER_CONFIG, read_settings
 from megadistill.launch.rundir import was_completed
+from megadistill.models.architectures.families import read_spec
 from megadistill.models.convert.base_record import (
     BaseRecord,
     check_same_model,
@@ -14,7 +15,6 @@ from megadistill.models.convert.base_record import (
     saved_config_differences,
 )
 from megadistill.models.convert.checkpoint import CheckpointReader
-from megadistill.models.convert.families import read_spec
 from megadistill.models.convert.source_tensors import (
     Tensors,
     checkpoint_adapters,

@@ -19,7 +19,7 @@ from megadistill.data.tokens.tokenizer_files import (
     chat_templates,
     stored_vocabulary,
 )
-from megadistill.models.convert.families import FAMILIES, text_family
+from megadistill.models.architectures.families import FAMILIES, text_family
 
 _KEY = "chat_template"
 _PROCESSOR_TEMPLATE = "chat_template.json"

@@ -12,11 +12,9 @@ from typing import Any
 
 from megadistill.common.utils.model_files import read_settings
 from megadistill.config.core_yaml import read_foreign_yaml
-from megadistill.models.convert.checkpoint import CheckpointReader
-from megadistill.models.convert.computation import differences, function_settings
-from megadistill.models.convert.mixtures import MixtureSpec
-from megadistill.models.convert.model_spec import ModelSpec
-from megadistill.models.convert.positions import (
+from megadistill.models.architectures.mixtures import MixtureSpec
+from megadistill.models.architectures.model_spec import ModelSpec
+from megadistill.models.architectures.positions import (
     Json,
     LayerAttention,
     LinearScaling,
@@ -26,6 +24,8 @@ from megadistill.models.convert.positions import (
     YarnScaling,
     yarn_mscale,
 )
+from megadistill.models.computation import differences, function_settings
+from megadistill.models.convert.checkpoint import CheckpointReader
 
 _ARGUMENT_NAMES = {
     "norm_epsilon": "layernorm_epsilon",

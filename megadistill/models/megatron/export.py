@@ -6,9 +6,9 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
+from megadistill.models.architectures.mixtures import expert_number, renumbered
+from megadistill.models.architectures.model_spec import ModelSpec
 from megadistill.models.convert.adapters import PART, find_entry, with_adapters
-from megadistill.models.convert.mixtures import expert_number, renumbered
-from megadistill.models.convert.model_spec import ModelSpec
 from megadistill.models.megatron.layers.model import own_experts, stage_layers
 from megadistill.models.megatron.world import World
 

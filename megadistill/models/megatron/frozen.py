@@ -6,8 +6,7 @@ from pathlib import Path
 
 from megadistill.config.schema import ParallelConfig, Precision
 from megadistill.data.batching.packing import PackingRules, num_inputs
-from megadistill.models.convert.families import read_spec
-from megadistill.models.convert.weight_checks import check_model_weights
+from megadistill.models.architectures.families import read_spec
 from megadistill.models.megatron.layers.model import build_model, load_hf
 from megadistill.models.megatron.offload import TeacherOffloader
 from megadistill.models.megatron.scoring import (
@@ -17,6 +16,7 @@ from megadistill.models.megatron.scoring import (
     token_divergences,
 )
 from megadistill.models.megatron.world import connect, disconnect, pick_device
+from megadistill.models.weight_checks import check_model_weights
 from megadistill.types import FloatArray, ScoreRequest, TokenSpan
 
 MICRO_BATCH_TOKENS = 2048

@@ -10,12 +10,11 @@ import torch
 from megadistill.config.schema import MAX_COPIES, ModelConfig, Precision, RunConfig, TeacherConfig
 from megadistill.data.batching.packing import PackingRules
 from megadistill.launch.rundir import RunDir
-from megadistill.models.convert.embedding_rows import scoring_teacher
-from megadistill.models.convert.families import read_spec
-from megadistill.models.convert.model_spec import ModelSpec
-from megadistill.models.convert.parallel_checks import FP8_MULTIPLE
-from megadistill.models.convert.shapes import check_lora
-from megadistill.models.convert.weight_checks import check_model_weights
+from megadistill.models.architectures.families import read_spec
+from megadistill.models.architectures.model_spec import ModelSpec
+from megadistill.models.architectures.parallel_checks import FP8_MULTIPLE
+from megadistill.models.architectures.shapes import check_lora
+from megadistill.models.embedding_rows import scoring_teacher
 from megadistill.models.megatron.layers.adapters import add_adapters
 from megadistill.models.megatron.layers.fp8 import BLOCK, RECIPES
 from megadistill.models.megatron.layers.model import build_model, check_model, load_hf
@@ -23,6 +22,7 @@ from megadistill.models.megatron.offload import TeacherOffloader
 from megadistill.models.megatron.scoring import Scorable
 from megadistill.models.megatron.world import World
 from megadistill.models.resolve import resolve_model
+from megadistill.models.weight_checks import check_model_weights
 
 CP_MULTIPLE = 1024
 """With context parallelism on GPUs, sequences are padded to a multiple of this."""

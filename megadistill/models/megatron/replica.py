@@ -12,7 +12,7 @@ from megadistill.algorithms.losses import Loss
 from megadistill.algorithms.losses.divergence_rows import LOGPROBS
 from megadistill.data.batching import balance
 from megadistill.data.batching.packing import PackingRules, assign, assign_together, num_inputs
-from megadistill.models.convert.model_spec import ModelSpec
+from megadistill.models.architectures.model_spec import ModelSpec
 from megadistill.models.megatron import transport
 from megadistill.models.megatron.batches import MicroBatches, replica_batches
 from megadistill.models.megatron.hidden import num_columns, own_columns

@@ -18,10 +18,10 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
+from megadistill.models.architectures.model_spec import ModelSpec
 from megadistill.models.convert.adapters import find_entry
 from megadistill.models.convert.entry import Entry
 from megadistill.models.convert.layouts import Replicated
-from megadistill.models.convert.model_spec import ModelSpec
 from megadistill.models.megatron.export import global_name
 from megadistill.models.megatron.training import Student
 from megadistill.models.megatron.world import World

@@ -14,7 +14,7 @@ import torch.distributed as dist
 from torch import Tensor
 
 from megadistill.config.schema import RunConfig
-from megadistill.models.convert.embedding_rows import num_shared_ids
+from megadistill.models.embedding_rows import num_shared_ids
 from megadistill.models.megatron import checkpoint, export
 from megadistill.models.megatron.checkpoint.saving import Complete, Saving
 from megadistill.models.megatron.loading import (

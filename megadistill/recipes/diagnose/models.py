@@ -18,9 +18,9 @@ from megadistill.inference.backend.model_files import kv_cache_bytes, read_model
 from megadistill.inference.backend.vllm_arguments import CPU_BLOCK
 from megadistill.launch.workflow.shards import Shard
 from megadistill.launch.workflow.stages import ShardedStage
-from megadistill.models.convert.families import WRAPPERS, is_supported, read_spec
-from megadistill.models.convert.weight_files import read_header, weight_map
+from megadistill.models.architectures.families import WRAPPERS, is_supported, read_spec
 from megadistill.models.resolve import resolve_model
+from megadistill.models.weights.weight_files import read_header, weight_map
 from megadistill.trainer.planning.gpus import local_gpu, requested_gpu
 from megadistill.trainer.preflight import engine_problems
 

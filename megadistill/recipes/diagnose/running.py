@@ -21,9 +21,9 @@ from megadistill.launch.workflow.phase_records import PipelineRecord
 from megadistill.launch.workflow.records import LOCK
 from megadistill.migrations.files.migration import migrate
 from megadistill.migrations.settings.formats import check_format
-from megadistill.models.convert.lineage import base_warnings, chat_notes, template_advice
-from megadistill.models.convert.same_weights import is_unchanged, unchanged_problem
 from megadistill.models.resolve import resolve_model
+from megadistill.models.weights.lineage import base_warnings, chat_notes, template_advice
+from megadistill.models.weights.same_weights import is_unchanged, unchanged_problem
 from megadistill.recipes.checks.conversations.items import system_prompt_of
 from megadistill.recipes.checks.conversations.scope_hints import NO_SYSTEM_PROMPT, scope_hint
 from megadistill.recipes.diagnose import report

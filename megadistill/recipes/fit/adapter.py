@@ -23,18 +23,18 @@ from megadistill.common.utils.atomic import atomic_directory, remove_incomplete
 from megadistill.common.utils.model_files import ADAPTER_CONFIG, ADAPTER_WEIGHTS, read_settings
 from megadistill.common.utils.progress import ShardProgress
 from megadistill.config.lora import LoraConfig
+from megadistill.models.architectures.families import read_spec
+from megadistill.models.architectures.shapes import EMBEDDING
 from megadistill.models.convert.adapter_tokenizer import pin_tokenizer_class
 from megadistill.models.convert.adapters import PEFT_PREFIX, with_adapters
 from megadistill.models.convert.base_record import BaseRecord
-from megadistill.models.convert.families import read_spec
 from megadistill.models.convert.hf_files import copy_auxiliary_files
 from megadistill.models.convert.merging import open_compatible, weighted_mean, write_merged
 from megadistill.models.convert.model_card import CARD_FILE, Origin, model_card
 from megadistill.models.convert.model_set import ModelSet
 from megadistill.models.convert.peft_files import write_adapter
-from megadistill.models.convert.shapes import EMBEDDING
-from megadistill.models.convert.tensor_names import plain_name
 from megadistill.models.resolve import resolve_model
+from megadistill.models.weights.tensor_names import plain_name
 from megadistill.recipes.fit.adapter_checks import adapted_modules, adapter_shapes
 from megadistill.recipes.fit.batches import embed_rows
 from megadistill.recipes.fit.block_fit import BlockFit

@@ -6,10 +6,10 @@ from megadistill.common.locate import TOKENIZER_FILES, locate
 from megadistill.common.utils.model_files import ADAPTER_CONFIG
 from megadistill.config.lora import ATTENTION, DELTA_NET, MLP
 from megadistill.data.tokens.vocabularies import Vocabulary, describe_tokens
-from megadistill.models.convert.computation import computation_problem
-from megadistill.models.convert.families import read_spec
-from megadistill.models.convert.model_spec import ModelSpec
-from megadistill.models.convert.shapes import Shape, tensor_shapes
+from megadistill.models.architectures.families import read_spec
+from megadistill.models.architectures.model_spec import ModelSpec
+from megadistill.models.architectures.shapes import Shape, tensor_shapes
+from megadistill.models.computation import computation_problem
 from megadistill.models.resolve import resolve_model
 from megadistill.recipes.fit.supported import architecture_problem
 

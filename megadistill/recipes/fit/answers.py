@@ -26,7 +26,7 @@ from megadistill.launch.workflow.shards import (
     ShardArguments,
     shard_function,
 )
-from megadistill.models.convert.families import read_spec
+from megadistill.models.architectures.families import read_spec
 from megadistill.models.resolve import resolve_model
 from megadistill.models.tokenizers import load_tokenizer
 from megadistill.recipes.fit.calibration import Calibration, CalibrationRows

@@ -2,7 +2,7 @@
 
 from collections.abc import Sequence
 
-from megadistill.models.convert.model_spec import ModelSpec
+from megadistill.models.architectures.model_spec import ModelSpec
 from megadistill.recipes.fit.block_fit import ChunkStates
 from megadistill.recipes.fit.blockwise import BlockwiseModel
 from megadistill.recipes.fit.chunks import Chunk, make_chunks

@@ -16,7 +16,7 @@ from dataclasses import dataclass, field
 import torch
 from torch import Tensor
 
-from megadistill.models.convert.model_spec import ModelSpec
+from megadistill.models.architectures.model_spec import ModelSpec
 from megadistill.recipes.fit.blockwise import Activations, Block, first_tensor
 from megadistill.recipes.fit.chunks import Chunk
 from megadistill.recipes.fit.experts import RoutedTokens, fit_experts

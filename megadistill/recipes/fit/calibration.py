@@ -32,7 +32,7 @@ from megadistill.data.sources import read_pool
 from megadistill.data.split import stable_hash
 from megadistill.data.tokens.template import template_of
 from megadistill.inference.call_format import with_written_calls
-from megadistill.models.convert.families import read_spec
+from megadistill.models.architectures.families import read_spec
 from megadistill.models.resolve import resolve_model
 from megadistill.models.tokenizers import load_tokenizer
 from megadistill.recipes.fit.decisions import with_decisions

@@ -13,18 +13,18 @@ from megadistill.data.tokens.tokenizer_files import MissingTemplateError
 from megadistill.data.tokens.vocabularies import Vocabulary, describe_added_tokens, describe_tokens
 from megadistill.inference.model_checks import check_model
 from megadistill.launch.allowed_paths import check_root
-from megadistill.models.convert.families import read_spec
-from megadistill.models.convert.lineage import (
+from megadistill.models.architectures.families import read_spec
+from megadistill.models.convert.merging import open_compatible
+from megadistill.models.resolve import resolve_model
+from megadistill.models.weight_checks import check_before_download, check_model_weights
+from megadistill.models.weights.lineage import (
     base_warnings,
     chat_notes,
     check_related,
     template_advice,
 )
-from megadistill.models.convert.merging import open_compatible
-from megadistill.models.convert.same_weights import check_changed
-from megadistill.models.convert.standard_form import describe_borrowing
-from megadistill.models.convert.weight_checks import check_before_download, check_model_weights
-from megadistill.models.resolve import resolve_model
+from megadistill.models.weights.same_weights import check_changed
+from megadistill.models.weights.standard_form import describe_borrowing
 from megadistill.recipes.fit.adapter_checks import adapter_problem
 from megadistill.recipes.fit.estimate import disk_bytes
 from megadistill.recipes.fit.scratch import activation_limit, usable_memory

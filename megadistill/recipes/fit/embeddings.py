@@ -12,9 +12,9 @@ from collections.abc import Sequence
 import torch
 from torch import Tensor
 
+from megadistill.models.architectures.shapes import EMBEDDING
 from megadistill.models.convert.merging import merge_tensor, weighted_mean
 from megadistill.models.convert.model_set import ModelSet
-from megadistill.models.convert.shapes import EMBEDDING
 from megadistill.recipes.fit.rows import Teacher, shared_lengths
 
 PRIOR_COUNT = 0.25

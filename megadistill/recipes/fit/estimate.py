@@ -8,8 +8,8 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 
 from megadistill.config.fit import FitConfig
-from megadistill.models.convert.model_spec import ModelSpec
-from megadistill.models.convert.shapes import projections
+from megadistill.models.architectures.model_spec import ModelSpec
+from megadistill.models.architectures.shapes import projections
 from megadistill.trainer.planning.estimate import (
     ENGINE_BYTES,
     GIB,

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from megadistill.config.fit import FitConfig
-from megadistill.models.convert.families import read_spec
+from megadistill.models.architectures.families import read_spec
 from megadistill.models.resolve import resolve_model
 from megadistill.recipes.fit.answers import read_lengths, wordy_limit
 from megadistill.recipes.fit.calibration import Calibration, choose_rows

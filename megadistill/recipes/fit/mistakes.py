@@ -14,9 +14,9 @@ from pathlib import Path
 import torch
 from torch import Tensor
 
-from megadistill.models.convert.families import read_spec
-from megadistill.models.convert.model_spec import ModelSpec
-from megadistill.models.convert.shapes import EMBEDDING, HEAD
+from megadistill.models.architectures.families import read_spec
+from megadistill.models.architectures.model_spec import ModelSpec
+from megadistill.models.architectures.shapes import EMBEDDING, HEAD
 from megadistill.models.convert.text_model import TextModelReader
 from megadistill.recipes.fit.blockwise import BlockwiseModel
 from megadistill.recipes.fit.calibration import Calibration, CalibrationRows

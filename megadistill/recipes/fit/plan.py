@@ -12,9 +12,9 @@ from megadistill.common.utils.model_files import ADAPTER_CONFIG
 from megadistill.config.fit import FitConfig
 from megadistill.config.inference import EngineConfig
 from megadistill.launch.node_checks import count_gpus
-from megadistill.models.convert.computation import computation_problem
-from megadistill.models.convert.families import read_spec
-from megadistill.models.convert.model_spec import ModelSpec
+from megadistill.models.architectures.families import read_spec
+from megadistill.models.architectures.model_spec import ModelSpec
+from megadistill.models.computation import computation_problem
 from megadistill.models.resolve import resolve_model
 from megadistill.recipes.fit import estimate
 from megadistill.recipes.fit.adapter_checks import adapter_problem

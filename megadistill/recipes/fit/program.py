@@ -14,11 +14,11 @@ from megadistill.config.inference import EngineConfig
 from megadistill.config.work import LimitsConfig
 from megadistill.launch.workflow.shards import Shard
 from megadistill.launch.workflow.stages import ShardedStage
-from megadistill.models.convert.embedding_rows import with_common_rows
-from megadistill.models.convert.families import read_spec
+from megadistill.models.architectures.families import read_spec
 from megadistill.models.convert.merging import weighted_mean, write_merged
 from megadistill.models.convert.model_card import Origin
 from megadistill.models.convert.model_set import ModelSet
+from megadistill.models.embedding_rows import with_common_rows
 from megadistill.models.resolve import resolve_model
 from megadistill.recipes.fit.adapter import AdapterFit, adapter_rows
 from megadistill.recipes.fit.adapter_checks import ADAPTER_DIR

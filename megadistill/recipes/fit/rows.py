@@ -8,7 +8,7 @@ from typing import Annotated, Self
 
 from pydantic import Field
 
-from megadistill.models.convert.model_spec import ModelSpec
+from megadistill.models.architectures.model_spec import ModelSpec
 
 PACKED_TOKENS = 256
 """The length up to which a sequence takes more rows. Attention makes longer ones slower."""

@@ -5,7 +5,7 @@ import statistics
 from collections.abc import Sequence
 from typing import Literal
 
-from megadistill.models.convert.model_spec import ModelSpec
+from megadistill.models.architectures.model_spec import ModelSpec
 from megadistill.recipes.fit.rows import TokenRow, num_distinct_tokens
 
 GPU_PROMPTS = 2048

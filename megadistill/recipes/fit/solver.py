@@ -27,8 +27,8 @@ from megadistill.common.utils.atomic import atomic_file
 from megadistill.common.utils.hashing import content_hash, fingerprint
 from megadistill.common.utils.progress import ShardProgress
 from megadistill.common.utils.user_files import discard, is_real_directory
-from megadistill.models.convert.embedding_rows import with_common_rows
-from megadistill.models.convert.families import read_spec
+from megadistill.models.architectures.families import read_spec
+from megadistill.models.architectures.shapes import EMBEDDING, HEAD
 from megadistill.models.convert.merging import (
     merge_tensor,
     open_compatible,
@@ -36,9 +36,9 @@ from megadistill.models.convert.merging import (
     write_merged,
 )
 from megadistill.models.convert.model_card import Origin
-from megadistill.models.convert.shapes import EMBEDDING, HEAD
 from megadistill.models.convert.text_model import TextModelReader
-from megadistill.models.convert.weight_files import open_weights
+from megadistill.models.embedding_rows import with_common_rows
+from megadistill.models.weights.weight_files import open_weights
 from megadistill.recipes.fit.batches import embed_rows
 from megadistill.recipes.fit.block_fit import BlockFit, ChunkStates
 from megadistill.recipes.fit.blockwise import BlockwiseModel

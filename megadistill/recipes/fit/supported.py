@@ -1,6 +1,6 @@
 """The trainable architectures that the fit does not support. This module does not import torch."""
 
-from megadistill.models.convert.model_spec import ModelSpec, ModuleNames
+from megadistill.models.architectures.model_spec import ModelSpec, ModuleNames
 
 
 def architecture_problem(spec: ModelSpec) -> str | None:

@@ -7,7 +7,7 @@ from megadistill.common.locate import without_weights
 from megadistill.config import cache_dir
 from megadistill.config.pipelines import PipelineConfig, RecoverConfig, SpecializeConfig
 from megadistill.launch.runtime.processes import say
-from megadistill.models.convert.families import read_spec
+from megadistill.models.architectures.families import read_spec
 from megadistill.models.convert.peft_previews import MergePreviews
 from megadistill.recipes.pipeline.inputs.checks import locate_models
 from megadistill.recipes.pipeline.inputs.prompting import as_trained

@@ -7,7 +7,7 @@ from dataclasses import replace
 
 from megadistill.config.pipelines import RecoverConfig
 from megadistill.evaluate.abilities import ABILITIES
-from megadistill.models.convert.computation import computation_problem
+from megadistill.models.computation import computation_problem
 from megadistill.recipes.pipeline.hardware.machine import Machine, detect_hardware
 from megadistill.recipes.pipeline.inputs.domain_items import TokenCounts
 from megadistill.recipes.pipeline.inputs.general_prompts import general_rows

@@ -19,7 +19,7 @@ from megadistill.config.schema import (
     scoring_chunk_tokens,
 )
 from megadistill.launch.layout import Layout
-from megadistill.models.convert.model_spec import RECURRENT, ModelSpec
+from megadistill.models.architectures.model_spec import RECURRENT, ModelSpec
 from megadistill.trainer.planning.hardware import Hardware
 from megadistill.trainer.planning.host_limit import HostLimit
 from megadistill.trainer.planning.lengths import Lengths

@@ -11,7 +11,7 @@ import psutil
 from megadistill.common.utils.processor import multiplies_bf16
 from megadistill.common.utils.stopwatch import seconds_of
 from megadistill.config.schema import Precision
-from megadistill.models.convert.model_spec import ModelSpec
+from megadistill.models.architectures.model_spec import ModelSpec
 
 HardwareName = Literal["h100", "h200", "a100", "a100-40gb", "l40s", "a40", "rtx4090", "l4", "cpu"]
 

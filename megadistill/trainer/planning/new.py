@@ -19,9 +19,9 @@ from megadistill.data.rows.layouts import ANSWERS
 from megadistill.data.source_settings import choose_source
 from megadistill.data.sources import source_records
 from megadistill.data.split import is_heldout, record_key
-from megadistill.models.convert.families import read_spec
+from megadistill.models.architectures.families import read_spec
+from megadistill.models.architectures.model_spec import ModelSpec
 from megadistill.models.convert.model_card import render
-from megadistill.models.convert.model_spec import ModelSpec
 from megadistill.models.resolve import resolve_model
 from megadistill.trainer.planning.estimate import PlannedJob
 from megadistill.trainer.planning.hardware import HardwareName

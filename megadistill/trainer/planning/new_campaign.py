@@ -25,9 +25,9 @@ from megadistill.data.tokens.controls import UnreadableTextError
 from megadistill.data.tokens.targets import record_target
 from megadistill.data.tokens.thoughts import leading_thought, may_think
 from megadistill.data.tokens.tokenizer import chat_options
-from megadistill.models.convert.families import read_spec
+from megadistill.models.architectures.families import read_spec
+from megadistill.models.architectures.model_spec import ModelSpec
 from megadistill.models.convert.model_card import render
-from megadistill.models.convert.model_spec import ModelSpec
 from megadistill.models.resolve import resolve_model, with_tokenizer
 from megadistill.models.tokenizers import load_tokenizer
 from megadistill.trainer.planning import new

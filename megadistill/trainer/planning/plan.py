@@ -19,10 +19,10 @@ from megadistill.launch.layout import layout
 from megadistill.launch.run_inputs import trainer_model_paths
 from megadistill.launch.rundir import RunDir
 from megadistill.launch.runtime.node import gpus_per_node
-from megadistill.models.convert.families import read_spec
-from megadistill.models.convert.model_spec import ModelSpec
-from megadistill.models.convert.parallel_checks import parallel_problems
-from megadistill.models.convert.quantization import declared_quantization
+from megadistill.models.architectures.families import read_spec
+from megadistill.models.architectures.model_spec import ModelSpec
+from megadistill.models.architectures.parallel_checks import parallel_problems
+from megadistill.models.architectures.quantization import declared_quantization
 from megadistill.models.resolve import resolve_model
 from megadistill.models.tokenizers import load_tokenizer
 from megadistill.trainer.planning.estimate import GIB, PlannedJob, step_seconds, trainer_memory

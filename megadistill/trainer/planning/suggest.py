@@ -11,7 +11,7 @@ from megadistill.config.schema import ParallelConfig
 from megadistill.inference.weight_sync.memory import sync_problems
 from megadistill.launch.layout import layout
 from megadistill.launch.rundir import leaves
-from megadistill.models.convert.parallel_checks import parallel_problems, precision_problems
+from megadistill.models.architectures.parallel_checks import parallel_problems, precision_problems
 from megadistill.trainer.planning.estimate import (
     ENGINE_BYTES,
     GIB,

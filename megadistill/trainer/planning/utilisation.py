@@ -21,7 +21,7 @@ import torch
 from megadistill.config import RunConfig
 from megadistill.data.batching.packing import num_inputs
 from megadistill.data.batching.prefixes import num_repeated
-from megadistill.models.convert.families import read_spec
+from megadistill.models.architectures.families import read_spec
 from megadistill.models.resolve import resolve_model
 from megadistill.trainer.planning.estimate import forward_flops
 from megadistill.trainer.planning.hardware import product_rate

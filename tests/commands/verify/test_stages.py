@@ -39,7 +39,7 @@ from megadistill.config import RunConfig, load
 from megadistill.config.schema import ChecksConfig
 from megadistill.inference.rollout.pool.connection import EngineTimeoutError
 from megadistill.launch.findings import judge
-from megadistill.models.convert.families import parse_spec
+from megadistill.models.architectures.families import parse_spec
 from megadistill.recipes.fit import least_squares
 from megadistill.trainer.planning.estimate import engine_model
 from megadistill.trainer.preflight import engine_problems

@@ -22,8 +22,8 @@ from megadistill.inference.backend.long_tail_checks import (
 )
 from megadistill.inference.backend.vllm_arguments import IN_PROCESS, EngineSettings, vllm_arguments
 from megadistill.launch.rundir import RunDir
-from megadistill.models.convert.families import FAMILIES, parse_spec
-from megadistill.models.convert.standard_config import CLASS_NAMES
+from megadistill.models.architectures.families import FAMILIES, parse_spec
+from megadistill.models.architectures.standard_config import CLASS_NAMES
 from megadistill.trainer.preflight import setting_problems
 from tests.helpers.tiny import camopd_tree, make_config
 

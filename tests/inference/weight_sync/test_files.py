@@ -10,7 +10,7 @@ from safetensors.torch import load_file, save_file
 
 from megadistill.inference.weight_sync.checksum import checksum
 from megadistill.inference.weight_sync.files import publish_files, published_at
-from megadistill.models.convert.weight_files import INDEX_FILE
+from megadistill.models.weights.weight_files import INDEX_FILE
 
 
 def tensors(seed: int = 0, count: int = 5) -> list[tuple[str, torch.Tensor]]:

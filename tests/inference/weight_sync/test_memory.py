@@ -10,7 +10,7 @@ import transformers
 from megadistill import check_run
 from megadistill.config import ConfigError
 from megadistill.inference.weight_sync.memory import sync_bytes
-from megadistill.models.convert.families import parse_spec
+from megadistill.models.architectures.families import parse_spec
 from megadistill.trainer.planning.suggest import problems
 from megadistill.trainer.preflight import memory_warnings
 from tests.helpers.tiny import camopd_tree, make_config

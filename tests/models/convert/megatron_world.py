@@ -10,7 +10,7 @@ import torch.distributed as dist
 from megatron.core import dist_checkpointing
 
 from megadistill.config.schema import ParallelConfig
-from megadistill.models.convert.families import read_spec
+from megadistill.models.architectures.families import read_spec
 from megadistill.models.convert.mapping import load_shard
 from megadistill.models.convert.text_model import TextModelReader
 from megadistill.models.megatron.compat.megatron_call import calls_megatron

@@ -8,8 +8,8 @@ from torch.distributed.checkpoint.filesystem import FileSystemReader
 from torch.distributed.checkpoint.metadata import Metadata, TensorStorageMetadata
 from torch.distributed.checkpoint.planner import WriteItemType
 
+from megadistill.models.architectures.families import read_spec
 from megadistill.models.convert.checkpoint import CheckpointReader, write_checkpoint
-from megadistill.models.convert.families import read_spec
 from megadistill.models.convert.hf_files import SafetensorsReader
 from megadistill.models.convert.mapping import entries, merged
 from megadistill.models.convert.safe_metadata import SafeFileSystemReader

@@ -17,14 +17,21 @@ from megadistill.commands.verify.hugging_face import read_model
 from megadistill.common.utils.hashing import fingerprint, weights_fingerprint
 from megadistill.common.utils.model_files import read_settings
 from megadistill.common.utils.model_hashing import exact_hash
-from megadistill.models.convert.adjusted import Adjustment, adjusted_model
-from megadistill.models.convert.config_checks import also_comparing, check_config, check_vllm_config
-from megadistill.models.convert.families import FAMILIES, WRAPPERS, read_spec
+from megadistill.models.architectures.config_checks import (
+    also_comparing,
+    check_config,
+    check_vllm_config,
+)
+from megadistill.models.architectures.families import FAMILIES, WRAPPERS, read_spec
+from megadistill.models.architectures.standard_config import CLASS_NAMES, standard_config
+from megadistill.models.architectures.transformers_checks import (
+    construction_errors,
+    reading_differences,
+)
 from megadistill.models.convert.merging import merge_linear
-from megadistill.models.convert.standard_config import CLASS_NAMES, standard_config
-from megadistill.models.convert.transformers_checks import construction_errors, reading_differences
-from megadistill.models.convert.weight_checks import check_model_weights, check_served_weights
 from megadistill.models.resolve import resolve_model
+from megadistill.models.weight_checks import check_model_weights, check_served_weights
+from megadistill.models.weights.adjusted import Adjustment, adjusted_model
 from tests.helpers.tiny import camopd_tree, write_model
 from tests.models.convert.test_families import config
 from tests.models.megatron import oracle

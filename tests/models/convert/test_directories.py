@@ -15,14 +15,14 @@ from megadistill.data.tokens.tokenizer import generation_ids
 from megadistill.inference.backend.model_files import eos_token_ids
 from megadistill.inference.backend.vllm_arguments import EngineSettings, vllm_arguments
 from megadistill.inference.model_checks import check_model
+from megadistill.models.architectures.families import read_spec
+from megadistill.models.architectures.shapes import tensor_shapes
 from megadistill.models.convert.conversion import hf_to_megatron, megatron_to_hf
-from megadistill.models.convert.families import read_spec
 from megadistill.models.convert.merging import merge_linear
 from megadistill.models.convert.pruning import prune_change
-from megadistill.models.convert.shapes import tensor_shapes
-from megadistill.models.convert.weight_checks import check_before_serving, check_model_weights
-from megadistill.models.convert.weight_files import INDEX_FILE, SINGLE_FILE
 from megadistill.models.tokenizers import load_tokenizer
+from megadistill.models.weight_checks import check_before_serving, check_model_weights
+from megadistill.models.weights.weight_files import INDEX_FILE, SINGLE_FILE
 from megadistill.types import ChatOptions
 from tests.helpers.tiny import CHAT_TEMPLATE, make_tokenizer
 from tests.models.convert.conftest import read_all

@@ -8,10 +8,10 @@ import pytest
 from transformers import AutoConfig
 
 from megadistill.config.schema import ParallelConfig
-from megadistill.models.convert.families import padded_vocab, parse_spec, read_spec
-from megadistill.models.convert.model_spec import ModelSpec
-from megadistill.models.convert.parallel_checks import parallel_problems
-from megadistill.models.convert.positions import LayerAttention, Llama3Scaling, Rotary
+from megadistill.models.architectures.families import padded_vocab, parse_spec, read_spec
+from megadistill.models.architectures.model_spec import ModelSpec
+from megadistill.models.architectures.parallel_checks import parallel_problems
+from megadistill.models.architectures.positions import LayerAttention, Llama3Scaling, Rotary
 from tests.helpers.messages import assert_messages
 
 LLAMA3_ROPE = {

@@ -10,8 +10,8 @@ from megadistill.models.convert.hf_files import (
     SafetensorsReader,
     writing_model,
 )
-from megadistill.models.convert.weight_files import INDEX_FILE, SINGLE_FILE
 from megadistill.models.resolve import resolve_model
+from megadistill.models.weights.weight_files import INDEX_FILE, SINGLE_FILE
 from tests.models.convert.conftest import assert_same, read_all
 
 TENSORS = {

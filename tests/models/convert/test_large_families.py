@@ -11,18 +11,18 @@ from transformers.integrations.mxfp4 import convert_moe_packed_tensors
 
 from megadistill.config.lora import LoraConfig
 from megadistill.config.schema import ParallelConfig
+from megadistill.models.architectures.families import parse_spec, read_spec
+from megadistill.models.architectures.parallel_checks import parallel_problems
+from megadistill.models.architectures.quantization import QuantizedModelError
+from megadistill.models.architectures.shapes import check_lora, lora_targets
 from megadistill.models.convert.conversion import hf_to_megatron, megatron_to_hf
-from megadistill.models.convert.dequantize import dequantized
-from megadistill.models.convert.families import parse_spec, read_spec
-from megadistill.models.convert.parallel_checks import parallel_problems
 from megadistill.models.convert.peft_files import write_adapter
-from megadistill.models.convert.quantization import QuantizedModelError
-from megadistill.models.convert.shapes import check_lora, lora_targets
 from megadistill.models.convert.source_tensors import model_tensors
-from megadistill.models.convert.tensor_names import is_encoder
 from megadistill.models.convert.text_model import TextModelReader
-from megadistill.models.convert.weight_checks import check_model_weights, check_served_weights
 from megadistill.models.resolve import looks_quantized, resolve_model
+from megadistill.models.weight_checks import check_model_weights, check_served_weights
+from megadistill.models.weights.dequantize import dequantized
+from megadistill.models.weights.tensor_names import is_encoder
 from megadistill.recipes.fit.supported import architecture_problem
 from tests.helpers.published_sizes import PUBLISHED
 from tests.models.convert.conftest import assert_same, read_all

@@ -5,7 +5,9 @@ from pathlib import Path
 import pytest
 import torch
 
-from megadistill.models.convert.families import parse_spec, read_spec
+from megadistill.models.architectures.families import parse_spec, read_spec
+from megadistill.models.architectures.model_spec import ModelSpec
+from megadistill.models.architectures.shapes import compare_names, describe_mismatch
 from megadistill.models.convert.layouts import GateUp, QueryKeyValue, VocabularySharded
 from megadistill.models.convert.mapping import (
     entries,
@@ -13,8 +15,6 @@ from megadistill.models.convert.mapping import (
     load_shard,
     outer_entries,
 )
-from megadistill.models.convert.model_spec import ModelSpec
-from megadistill.models.convert.shapes import compare_names, describe_mismatch
 from tests.models.convert.conftest import assert_same, read_all, reads
 from tests.models.convert.test_families import config
 

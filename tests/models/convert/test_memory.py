@@ -12,8 +12,8 @@ from typing import Any
 import pytest
 import torch
 
+from megadistill.models.architectures.families import parse_spec
 from megadistill.models.convert.conversion import hf_to_megatron, megatron_to_hf
-from megadistill.models.convert.families import parse_spec
 from megadistill.models.convert.hf_files import writing_model
 from megadistill.models.convert.mapping import entries
 from tests.tiers import in_tiers

@@ -4,8 +4,8 @@ from typing import Any
 import pytest
 
 from megadistill.config.schema import ParallelConfig
-from megadistill.models.convert.families import parse_spec
-from megadistill.models.convert.mixtures import MixtureSpec, layout_problems
+from megadistill.models.architectures.families import parse_spec
+from megadistill.models.architectures.mixtures import MixtureSpec, layout_problems
 from tests.models.convert.test_families import config
 
 MIXTURE: dict[str, Any] = {

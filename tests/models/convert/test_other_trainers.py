@@ -21,9 +21,9 @@ from megadistill.common.utils.tokenizer_location import tokenizer_home
 from megadistill.inference.model_checks import check_model
 from megadistill.models.convert.conversion import megatron_to_hf
 from megadistill.models.convert.peft_files import merge_adapter
-from megadistill.models.convert.weight_checks import check_model_weights
-from megadistill.models.convert.weight_files import SINGLE_FILE
 from megadistill.models.resolve import resolve_model
+from megadistill.models.weight_checks import check_model_weights
+from megadistill.models.weights.weight_files import SINGLE_FILE
 from tests.helpers.specialists import write_base, write_specialist
 from tests.models.convert.conftest import assert_same, read_all
 from tests.models.convert.test_peft_files import adapter, edit_settings, loaded, logits

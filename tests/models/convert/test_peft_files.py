@@ -18,13 +18,13 @@ from megadistill.config.lora import LoraConfig
 from megadistill.config.schema import StudentConfig
 from megadistill.inference.model_argument import model_hash
 from megadistill.inference.weight_sync.files import publish_adapter
+from megadistill.models.architectures.families import read_spec
+from megadistill.models.architectures.model_spec import AdapterSpec
 from megadistill.models.convert.adapters import adapted_linears
-from megadistill.models.convert.families import read_spec
-from megadistill.models.convert.model_spec import AdapterSpec
 from megadistill.models.convert.peft_files import merge_adapter, write_adapter
-from megadistill.models.convert.weight_files import StoredTensor
 from megadistill.models.resolve import resolve_model
 from megadistill.models.tokenizers import load_tokenizer
+from megadistill.models.weights.weight_files import StoredTensor
 from tests.helpers.tiny import CHAT_TEMPLATE, make_tokenizer
 from tests.models.convert.conftest import assert_same, read_all
 

@@ -9,9 +9,9 @@ from safetensors.torch import load_file, save_file
 
 from megadistill.common.utils.model_files import ADAPTER_CONFIG
 from megadistill.launch.rundir import RunDir
-from megadistill.models.convert import same_weights
-from megadistill.models.convert.same_weights import have_same_weights
-from megadistill.models.convert.weight_files import SINGLE_FILE
+from megadistill.models.weights import same_weights
+from megadistill.models.weights.same_weights import have_same_weights
+from megadistill.models.weights.weight_files import SINGLE_FILE
 from megadistill.trainer.preflight import model_problems
 from tests.helpers.specialists import add_labels, edit_json, write_base, write_specialist
 from tests.helpers.tiny import camopd_tree, make_config

@@ -20,16 +20,16 @@ from megadistill.config.lora import LoraConfig
 from megadistill.data.tokens.tokenizer import with_content_as_text
 from megadistill.data.tokens.vocabularies import Vocabulary
 from megadistill.inference.model_checks import check_model
+from megadistill.models.architectures.families import read_spec
+from megadistill.models.architectures.shapes import EMBEDDING, HEAD
 from megadistill.models.convert import peft_files
-from megadistill.models.convert.embedding_rows import with_common_rows
-from megadistill.models.convert.families import read_spec
 from megadistill.models.convert.merging import merge_linear, merge_ties
 from megadistill.models.convert.peft_files import merge_adapter
 from megadistill.models.convert.pruning import prune_change
-from megadistill.models.convert.shapes import EMBEDDING, HEAD
-from megadistill.models.convert.weight_checks import check_model_weights
+from megadistill.models.embedding_rows import with_common_rows
 from megadistill.models.resolve import resolve_model
 from megadistill.models.tokenizers import load_tokenizer
+from megadistill.models.weight_checks import check_model_weights
 from tests.helpers.specialists import (
     CHATML,
     TIED_FORMS,

@@ -19,10 +19,10 @@ import yaml
 from transformers import AutoConfig
 from transformers.modeling_rope_utils import ROPE_INIT_FUNCTIONS
 
+from megadistill.models.architectures.families import parse_spec
 from megadistill.models.convert.checkpoint import CheckpointReader
 from megadistill.models.convert.chunks import COMMON_FILE, COMMON_KEY
 from megadistill.models.convert.conversion import HF_DIR, hf_to_megatron, megatron_to_hf
-from megadistill.models.convert.families import parse_spec
 from megadistill.models.convert.trained_settings import trained_differences
 from tests.helpers.specialists import edit_json
 from tests.migrations.support import run_cli

@@ -13,16 +13,16 @@ from transformers import Gemma3Config
 from megadistill.commands.verify.hugging_face import read_model
 from megadistill.config.lora import LoraConfig
 from megadistill.config.schema import ParallelConfig
+from megadistill.models.architectures.families import parse_spec, read_spec
+from megadistill.models.architectures.parallel_checks import parallel_problems, precision_problems
+from megadistill.models.architectures.shapes import count_lora_parameters
 from megadistill.models.convert.conversion import hf_to_megatron, megatron_to_hf
-from megadistill.models.convert.families import parse_spec, read_spec
 from megadistill.models.convert.merging import merge_linear
-from megadistill.models.convert.parallel_checks import parallel_problems, precision_problems
 from megadistill.models.convert.peft_files import merge_adapter, write_adapter
 from megadistill.models.convert.pruning import prune_change
-from megadistill.models.convert.shapes import count_lora_parameters
-from megadistill.models.convert.tensor_names import is_encoder, plain_name
 from megadistill.models.convert.text_model import TextModelReader
-from megadistill.models.convert.weight_checks import check_model_weights
+from megadistill.models.weight_checks import check_model_weights
+from megadistill.models.weights.tensor_names import is_encoder, plain_name
 from tests.models.convert.conftest import assert_same, read_all
 from tests.models.megatron import oracle
 from tests.models.megatron.jobs import MATRIX

@@ -20,7 +20,7 @@ from megadistill.commands.verify.hugging_face import (
 )
 from megadistill.commands.verify.hugging_face import scored as scored
 from megadistill.commands.verify.hugging_face import token_logprobs as token_logprobs
-from megadistill.models.convert.tensor_names import plain_name
+from megadistill.models.weights.tensor_names import plain_name
 from megadistill.types import Int32Array, Sample, TokenScores, TokenSpan, TopK
 from tests.helpers.wrappers import wrapped
 from tests.models.megatron.reference import (

@@ -36,8 +36,8 @@ from megadistill.config.schema import (
     ModelConfig,
 )
 from megadistill.evaluate.heldout import measure_texts
+from megadistill.models.architectures.model_spec import ModelSpec
 from megadistill.models.convert import mapping
-from megadistill.models.convert.model_spec import ModelSpec
 from megadistill.models.convert.text_model import TextModelReader
 from megadistill.models.megatron import export, scoring, training
 from megadistill.models.megatron.batches import replica_batches

@@ -7,7 +7,7 @@ import torch
 from transformers import AutoConfig
 from transformers.modeling_rope_utils import ROPE_INIT_FUNCTIONS
 
-from megadistill.models.convert.families import parse_spec
+from megadistill.models.architectures.families import parse_spec
 from tests.models.convert.conftest import SHAPE
 
 pytestmark = pytest.mark.megatron

@@ -7,7 +7,7 @@ from typing import cast
 import pytest
 import torch
 
-from megadistill.models.convert.families import read_spec
+from megadistill.models.architectures.families import read_spec
 from megadistill.models.convert.mapping import entries
 from megadistill.models.megatron.sketch import _owned_pieces, _shard_indices, add
 from megadistill.models.megatron.training import Student

@@ -17,7 +17,7 @@ from megadistill.algorithms.losses import answer_conditioned, full_vocabulary, p
 from megadistill.algorithms.losses.head import VocabularyHead
 from megadistill.config.algorithm import CamopdConfig, SelectiveBranchConfig
 from megadistill.config.schema import BatchConfig, ModelConfig, OptimizerConfig, ParallelConfig
-from megadistill.models.convert.families import read_spec
+from megadistill.models.architectures.families import read_spec
 from megadistill.models.megatron.layers.model import check_model, output_weight
 from megadistill.models.megatron.replica import STUDENT
 from megadistill.models.megatron.trainer import MegatronTrainer

@@ -4,7 +4,7 @@ import pytest
 import torch
 
 from megadistill.commands.verify.hugging_face import read_model
-from megadistill.models.convert.families import FAMILIES, read_spec
+from megadistill.models.architectures.families import FAMILIES, read_spec
 from megadistill.models.convert.merging import merge_linear
 from megadistill.models.convert.text_model import TextModelReader
 from megadistill.recipes.fit.blockwise import BlockwiseModel

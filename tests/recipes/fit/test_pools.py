@@ -11,7 +11,7 @@ from megadistill.config.data import FileSource
 from megadistill.config.fit import FitConfig
 from megadistill.config.inference import EngineConfig
 from megadistill.inference.requests import BatchResponse
-from megadistill.models.convert.families import read_spec
+from megadistill.models.architectures.families import read_spec
 from megadistill.recipes.fit import answers, calibration, sizes
 from megadistill.recipes.fit.calibration import choose_length_sample, choose_rows
 from megadistill.recipes.fit.chunks import FIRST_TOKEN_WEIGHT, make_chunks

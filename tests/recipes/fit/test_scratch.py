@@ -10,7 +10,7 @@ import psutil
 import pytest
 import torch
 
-from megadistill.models.convert.families import read_spec
+from megadistill.models.architectures.families import read_spec
 from megadistill.recipes.fit import embeddings, estimate, experts, scratch, store
 from megadistill.recipes.fit.chunks import make_chunks
 from megadistill.recipes.fit.scratch import LIMIT_VARIABLE

@@ -8,9 +8,9 @@ from transformers import AutoModelForCausalLM, AutoTokenizer
 
 from megadistill.commands.api.fitting import fit_config, with_inputs
 from megadistill.inference.model_checks import check_model
-from megadistill.models.convert.families import read_spec
+from megadistill.models.architectures.families import read_spec
+from megadistill.models.architectures.shapes import EMBEDDING, HEAD
 from megadistill.models.convert.merging import merge_linear
-from megadistill.models.convert.shapes import EMBEDDING, HEAD
 from megadistill.recipes.fit.chunks import FIRST_TOKEN_WEIGHT
 from megadistill.recipes.fit.embeddings import PRIOR_COUNT
 from megadistill.recipes.fit.least_squares import RIDGE

@@ -7,7 +7,7 @@ import pytest
 
 from megadistill.config.pipelines import RecoverConfig
 from megadistill.inference.model_checks import check_model
-from megadistill.models.convert.families import read_spec
+from megadistill.models.architectures.families import read_spec
 from megadistill.models.resolve import resolve_model
 from megadistill.recipes.pipeline.inputs.checks import input_problems
 from megadistill.recipes.pipeline.inputs.model_pair import fit_problem, with_comparable_models

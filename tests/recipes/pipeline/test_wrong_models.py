@@ -16,11 +16,11 @@ from megadistill.config.pipelines import SpecializeConfig
 from megadistill.data.tokens.tokenizer_files import turn_end
 from megadistill.inference.backend.model_files import eos_token_ids
 from megadistill.inference.serving import served_model
-from megadistill.models.convert.adjusted import stopping_at_turn_end
-from megadistill.models.convert.lineage import base_warnings, chat_notes, weight_correlation
 from megadistill.models.convert.merging import merge_linear, merge_ties
 from megadistill.models.convert.pruning import prune_change
 from megadistill.models.resolve import looks_quantized, resolve_model
+from megadistill.models.weights.adjusted import stopping_at_turn_end
+from megadistill.models.weights.lineage import base_warnings, chat_notes, weight_correlation
 from megadistill.recipes.diagnose.running import model_problems
 from megadistill.recipes.fit.checks import check_inputs
 from megadistill.recipes.fit.plan import describe_plan

@@ -8,7 +8,7 @@ import pytest
 import torch
 
 from megadistill.common.utils import stopwatch
-from megadistill.models.convert.families import read_spec
+from megadistill.models.architectures.families import read_spec
 from megadistill.trainer.planning import hardware
 from megadistill.trainer.planning.hardware import measured_cpu, product_rate
 from tests.helpers.tiny import write_model_config

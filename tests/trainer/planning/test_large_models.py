@@ -5,7 +5,7 @@ from dataclasses import replace
 import pytest
 
 from megadistill.launch.layout import layout
-from megadistill.models.convert.families import parse_spec
+from megadistill.models.architectures.families import parse_spec
 from megadistill.trainer.planning.estimate import cache_bytes, forward_flops
 from megadistill.trainer.planning.suggest import problems, quickest
 from tests.helpers.published_sizes import PUBLISHED

@@ -19,8 +19,8 @@ from megadistill.config.inference import EngineConfig
 from megadistill.data.sources import read_pool
 from megadistill.inference.backend import vllm_arguments
 from megadistill.launch.layout import layout
-from megadistill.models.convert.families import parse_spec
-from megadistill.models.convert.model_spec import DeltaNetSpec, ModelSpec
+from megadistill.models.architectures.families import parse_spec
+from megadistill.models.architectures.model_spec import DeltaNetSpec, ModelSpec
 from megadistill.trainer.planning import served, suggest, utilisation
 from megadistill.trainer.planning.estimate import (
     GIB,

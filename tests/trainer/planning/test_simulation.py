@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 
 from megadistill.inference.rollout.scheduler import Job
-from megadistill.models.convert.families import parse_spec
+from megadistill.models.architectures.families import parse_spec
 from megadistill.trainer.planning.estimate import (
     PlannedJob,
     cache_tokens,

@@ -11,8 +11,8 @@ from safetensors.numpy import save_file
 
 from megadistill.config import RunConfig, parse
 from megadistill.data import prompt_table
-from megadistill.models.convert.families import read_spec
-from megadistill.models.convert.shapes import tensor_shapes
+from megadistill.models.architectures.families import read_spec
+from megadistill.models.architectures.shapes import tensor_shapes
 
 LOSSES: dict[str, dict[str, Any]] = {
     "sampled": {"kind": "sampled"},

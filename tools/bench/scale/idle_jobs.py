@@ -4,7 +4,7 @@ from pathlib import Path
 
 from megadistill.config import RunConfig, load
 from megadistill.launch.layout import layout
-from megadistill.models.convert.families import parse_spec
+from megadistill.models.architectures.families import parse_spec
 from megadistill.trainer.planning.estimate import PlannedJob
 from megadistill.trainer.planning.hardware import H100
 from megadistill.trainer.planning.host_limit import requested_memory

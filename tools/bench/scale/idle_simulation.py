@@ -17,7 +17,7 @@ from megadistill.config.schema import scores_student, scoring_chunk_tokens
 from megadistill.data.batching.packing import assign, pack
 from megadistill.inference.rollout.pool.dealing import Dispatcher
 from megadistill.inference.rollout.scheduler import Job, Scheduler
-from megadistill.models.convert.model_spec import ModelSpec
+from megadistill.models.architectures.model_spec import ModelSpec
 from megadistill.trainer.planning import estimate
 from tools.bench.scale.idle_engine import Response, SimulatedEngine
 

@@ -19,7 +19,7 @@ from megadistill.inference.backend.vllm_arguments import IN_PROCESS, EngineSetti
 from megadistill.inference.backend.vllm_start import start_vllm
 from megadistill.inference.rollout import wire
 from megadistill.inference.rollout.teachers.limits import server_context
-from megadistill.models.convert.embedding_rows import scoring_teacher
+from megadistill.models.embedding_rows import scoring_teacher
 
 
 class TeacherEngine:

@@ -4,7 +4,7 @@ from megadistill.config import RunConfig
 from megadistill.config.algorithm import DistillationConfig, RaftConfig
 from megadistill.config.distillation import AcceptedTokens, TopKLoss
 from megadistill.inference.backend.model_files import read_model_config
-from megadistill.models.convert.families import read_spec
+from megadistill.models.architectures.families import read_spec
 from megadistill.models.resolve import teacher_directory
 
 UNLIMITED = 1 << 30

@@ -38,11 +38,11 @@ from torch import Tensor
 from torch.nn import ParameterDict, functional
 
 from megadistill.config.lora import LoraConfig
+from megadistill.models.architectures.model_spec import AdapterSpec, ModelSpec
+from megadistill.models.architectures.shapes import lora_modules
 from megadistill.models.convert.adapters import PART, AdaptedLinear, adapted_linears
 from megadistill.models.convert.entry import Entry
 from megadistill.models.convert.layouts import Sharded
-from megadistill.models.convert.model_spec import AdapterSpec, ModelSpec
-from megadistill.models.convert.shapes import lora_modules
 from megadistill.models.megatron.layers.model import stage_layers
 from megadistill.models.megatron.layers.norms import normalised
 from megadistill.models.megatron.world import World

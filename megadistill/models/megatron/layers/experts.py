@@ -17,8 +17,8 @@ from megatron.core.transformer.transformer_config import TransformerConfig
 from torch import Tensor
 
 from megadistill.config.schema import ParallelConfig
-from megadistill.models.convert.mixtures import MixtureSpec
-from megadistill.models.convert.model_spec import ModelSpec
+from megadistill.models.architectures.mixtures import MixtureSpec
+from megadistill.models.architectures.model_spec import ModelSpec
 from megadistill.models.megatron.layers.linears import Modules
 from megadistill.models.megatron.layers.norms import new_parameter, normalised
 

@@ -19,7 +19,7 @@ from megatron.core.transformer.module import MegatronModule
 from megatron.core.transformer.transformer_config import TransformerConfig
 from torch import Tensor
 
-from megadistill.models.convert.model_spec import ModelSpec
+from megadistill.models.architectures.model_spec import ModelSpec
 from megadistill.models.megatron.layers.configs import changed
 from megadistill.models.megatron.layers.linears import Modules
 from megadistill.models.megatron.layers.rotary import rotate, scale_rotated

@@ -6,7 +6,7 @@ from megatron.core.transformer.transformer_config import TransformerConfig
 from megatron.core.transformer.transformer_layer import TransformerLayer
 from torch import Tensor
 
-from megadistill.models.convert.model_spec import ModelSpec
+from megadistill.models.architectures.model_spec import ModelSpec
 from megadistill.models.megatron.layers.configs import changed
 from megadistill.models.megatron.layers.layer_inputs import LayerInput
 from megadistill.models.megatron.layers.norms import new_parameter

@@ -14,8 +14,8 @@ from megatron.core.transformer.transformer_config import TransformerConfig
 from torch import Tensor
 from torch.nn import functional
 
-from megadistill.models.convert.families import padded_vocab
-from megadistill.models.convert.model_spec import ModelSpec
+from megadistill.models.architectures.families import padded_vocab
+from megadistill.models.architectures.model_spec import ModelSpec
 from megadistill.models.megatron.layers.norms import new_parameter, normalised
 from megadistill.models.megatron.layers.sequences import Sequences
 

@@ -19,7 +19,7 @@ from megatron.core.transformer.transformer_config import TransformerConfig
 from torch import Tensor
 from torch.nn import functional
 
-from megadistill.models.convert.model_spec import MambaSpec
+from megadistill.models.architectures.model_spec import MambaSpec
 from megadistill.models.megatron.layers.delta_rule import prefer_triton_kernels
 from megadistill.models.megatron.layers.norms import ShardedParameters, new_parameter
 from megadistill.models.megatron.layers.recurrent import convolve

@@ -25,10 +25,10 @@ from torch.distributed import ProcessGroup
 from torch.nn import functional
 
 from megadistill.config.schema import ParallelConfig, Precision
-from megadistill.models.convert.families import padded_vocab
+from megadistill.models.architectures.families import padded_vocab
+from megadistill.models.architectures.model_spec import Activation, ModelSpec
+from megadistill.models.architectures.parallel_checks import parallel_problems, precision_problems
 from megadistill.models.convert.mapping import load_shard
-from megadistill.models.convert.model_spec import Activation, ModelSpec
-from megadistill.models.convert.parallel_checks import parallel_problems, precision_problems
 from megadistill.models.convert.text_model import TextModelReader
 from megadistill.models.megatron.compat.language_model import language_model
 from megadistill.models.megatron.compat.megatron_call import calls_megatron

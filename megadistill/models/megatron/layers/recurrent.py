@@ -13,7 +13,7 @@ from megatron.core.transformer.transformer_config import TransformerConfig
 from torch import Tensor
 from torch.nn import functional
 
-from megadistill.models.convert.model_spec import DeltaNetSpec, MambaSpec
+from megadistill.models.architectures.model_spec import DeltaNetSpec, MambaSpec
 from megadistill.models.megatron.layers.linears import Modules
 from megadistill.models.megatron.layers.sequences import Sequences
 

@@ -7,7 +7,7 @@ from megatron.core.models.common.embeddings.rope_utils import apply_rotary_pos_e
 from megatron.core.transformer.transformer_config import TransformerConfig
 from torch import Tensor
 
-from megadistill.models.convert.positions import (
+from megadistill.models.architectures.positions import (
     LinearScaling,
     Llama3Scaling,
     LongRopeScaling,

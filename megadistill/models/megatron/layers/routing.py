@@ -15,7 +15,7 @@ from megatron.core.transformer.transformer_config import TransformerConfig
 from megatron.core.utils import get_attr_wrapped_model
 from torch import Tensor
 
-from megadistill.models.convert.mixtures import GROUP_SCORES, MixtureSpec
+from megadistill.models.architectures.mixtures import GROUP_SCORES, MixtureSpec
 
 ChooseTopK = Callable[[Tensor, int], tuple[Tensor, Tensor]]
 """`(scores_TE, K) -> (scores_TK, experts_TK)`."""

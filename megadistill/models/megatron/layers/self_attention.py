@@ -10,8 +10,8 @@ import torch
 from megatron.core.transformer import attention
 from torch import Tensor
 
-from megadistill.models.convert.model_spec import ModelSpec
-from megadistill.models.convert.shapes import projections
+from megadistill.models.architectures.model_spec import ModelSpec
+from megadistill.models.architectures.shapes import projections
 from megadistill.models.megatron.layers.attention import zigzag_positions
 from megadistill.models.megatron.layers.norms import JointNorm, without_weight
 from megadistill.models.megatron.layers.rotary import rotate, scale_rotated

@@ -15,7 +15,7 @@ from megatron.core.transformer.transformer_block import TransformerBlockSubmodul
 from megatron.core.transformer.transformer_config import TransformerConfig
 from megatron.core.transformer.transformer_layer import TransformerLayer, TransformerLayerSubmodules
 
-from megadistill.models.convert.model_spec import ModelSpec
+from megadistill.models.architectures.model_spec import ModelSpec
 from megadistill.models.megatron.layers.attention import CoreAttention
 from megadistill.models.megatron.layers.delta_net import DeltaNetCore
 from megadistill.models.megatron.layers.experts import moe_spec

@@ -17,10 +17,10 @@ from megadistill.inference.model_argument import ModelArgument
 from megadistill.inference.staging import ShardMaker
 from megadistill.inference.weight_sync.memory import largest_layer
 from megadistill.launch.layout import Layout, NodePlan
-from megadistill.models.convert.families import read_spec
-from megadistill.models.convert.model_spec import ModelSpec
-from megadistill.models.convert.quantization import declared_quantization
-from megadistill.models.convert.shapes import lora_targets
+from megadistill.models.architectures.families import read_spec
+from megadistill.models.architectures.model_spec import ModelSpec
+from megadistill.models.architectures.quantization import declared_quantization
+from megadistill.models.architectures.shapes import lora_targets
 from megadistill.models.resolve import resolve_model
 from megadistill.recipes.fit.scratch import usable_memory
 from megadistill.recipes.pipeline.hardware.defaults import CPU_DEFAULTS, GPU_DEFAULTS, Defaults

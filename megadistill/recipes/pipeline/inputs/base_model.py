@@ -26,9 +26,9 @@ from megadistill.common.utils.tokenizer_location import (
 )
 from megadistill.config import cache_dir, read_tree
 from megadistill.models.convert.model_card import CARD_FILE, read_front_matter, shown
-from megadistill.models.convert.same_weights import have_same_weights
-from megadistill.models.convert.weight_checks import check_model_weights
 from megadistill.models.resolve import looks_quantized, resolve_model
+from megadistill.models.weight_checks import check_model_weights
+from megadistill.models.weights.same_weights import have_same_weights
 
 log = logging.getLogger(__name__)
 

@@ -22,10 +22,10 @@ from megadistill.data.tokens.tokenizer_files import (
 from megadistill.inference.model_checks import check_model
 from megadistill.launch.node_checks import count_gpus
 from megadistill.launch.runtime.processes import say
-from megadistill.models.convert.lineage import check_related, template_advice
-from megadistill.models.convert.same_weights import have_same_weights
-from megadistill.models.convert.weight_checks import check_before_download, check_model_weights
 from megadistill.models.resolve import resolve_model
+from megadistill.models.weight_checks import check_before_download, check_model_weights
+from megadistill.models.weights.lineage import check_related, template_advice
+from megadistill.models.weights.same_weights import have_same_weights
 from megadistill.prepare.documents.corpus import Corpus
 from megadistill.prepare.documents.entailment import has_checker
 from megadistill.recipes.pipeline.inputs.domain_documents import (

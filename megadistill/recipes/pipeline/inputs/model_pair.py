@@ -3,8 +3,8 @@
 from dataclasses import replace
 
 from megadistill.config.pipelines import RecoverConfig
-from megadistill.models.convert.embedding_rows import with_common_rows
-from megadistill.models.convert.model_spec import ModelSpec
+from megadistill.models.architectures.model_spec import ModelSpec
+from megadistill.models.embedding_rows import with_common_rows
 from megadistill.recipes.fit.supported import architecture_problem
 from megadistill.recipes.pipeline.inputs.prompting import (
     PROMPTING,

@@ -38,9 +38,9 @@ from megadistill.data.tokens.tokenizer import thinking_variables
 from megadistill.data.tokens.tokenizer_files import DEFAULT, chat_templates
 from megadistill.data.tokens.vocabularies import describe_tokens
 from megadistill.launch.runtime.processes import say
-from megadistill.models.convert.adjusted import SOURCE_FILE, Adjustment, adjusted_model
 from megadistill.models.resolve import resolve_model
 from megadistill.models.tokenizers import load_tokenizer
+from megadistill.models.weights.adjusted import SOURCE_FILE, Adjustment, adjusted_model
 from megadistill.recipes.pipeline.inputs.domain_sources import names_fields, with_fields
 from megadistill.recipes.pipeline.inputs.prompt_markers import prompt_markers
 from megadistill.recipes.pipeline.inputs.shown_format import ShownFormat, shown_format

@@ -7,9 +7,9 @@ from megadistill.common.locate import locate
 from megadistill.config.pipelines import PipelineConfig, RecoverConfig
 from megadistill.data.tokens.tokenizer_files import end_token
 from megadistill.data.tokens.vocabularies import Vocabulary, can_stop_at, describe_added_tokens
-from megadistill.models.convert.lineage import base_warnings, chat_notes
-from megadistill.models.convert.standard_form import describe_borrowing
 from megadistill.models.resolve import resolve_model
+from megadistill.models.weights.lineage import base_warnings, chat_notes
+from megadistill.models.weights.standard_form import describe_borrowing
 from megadistill.recipes.pipeline.inputs.base_model import other_base_note
 
 

@@ -25,7 +25,7 @@ from megadistill.launch.workflow.shards import (
     shard_function,
 )
 from megadistill.launch.workflow.stages import ShardedStage
-from megadistill.models.convert.families import read_spec
+from megadistill.models.architectures.families import read_spec
 from megadistill.models.resolve import resolve_model
 from megadistill.recipes.fit.calibration import Calibration, take_rows
 from megadistill.recipes.fit.estimate import (

@@ -9,9 +9,9 @@ from pathlib import Path
 from megadistill.common.utils.atomic import write_atomic
 from megadistill.common.utils.user_files import set_aside
 from megadistill.config.credentials import hide_in_text
-from megadistill.models.convert.adjusted import stopping_at_turn_end
 from megadistill.models.convert.model_card import CARD_FILE, TEXT_ONLY, is_multimodal
 from megadistill.models.resolve import resolve_model
+from megadistill.models.weights.adjusted import stopping_at_turn_end
 from megadistill.recipes.fit.adapter_checks import ADAPTER_DIR
 from megadistill.recipes.pipeline.inputs.prompting import PROMPTING, Prompting
 from megadistill.recipes.pipeline.inputs.tokenizer_checks import tokenizer_notes

@@ -21,10 +21,10 @@ from megadistill.data.tokens.tokenizer_files import (
     sample_chats,
     unlisted_turn_end,
 )
-from megadistill.models.convert.quantization import FLOATS
-from megadistill.models.convert.shapes import PER_TOKEN
-from megadistill.models.convert.tensor_names import read_naming, text_tensors
-from megadistill.models.convert.weight_files import StoredTensor, stored_tensors
+from megadistill.models.architectures.quantization import FLOATS
+from megadistill.models.architectures.shapes import PER_TOKEN
+from megadistill.models.weights.tensor_names import read_naming, text_tensors
+from megadistill.models.weights.weight_files import StoredTensor, stored_tensors
 
 NUM_MATRICES = 9
 SLICE_ENTRIES = 1 << 16

@@ -17,13 +17,13 @@ from megadistill.data.tokens.tokenizer_files import (
     VOCABULARY_FILES,
     chat_templates,
 )
-from megadistill.models.convert.adjusted import Adjustment, adjusted_model
-from megadistill.models.convert.families import declares_tied, is_supported
-from megadistill.models.convert.shapes import EMBEDDING, HEAD
-from megadistill.models.convert.standard_config import ARCHITECTURES, standard_config
-from megadistill.models.convert.state_dicts import has_lora, model_names
-from megadistill.models.convert.tensor_names import read_naming, text_tensors
-from megadistill.models.convert.weight_files import INDEX_FILE, StoredTensor, stored_tensors
+from megadistill.models.architectures.families import declares_tied, is_supported
+from megadistill.models.architectures.shapes import EMBEDDING, HEAD
+from megadistill.models.architectures.standard_config import ARCHITECTURES, standard_config
+from megadistill.models.weights.adjusted import Adjustment, adjusted_model
+from megadistill.models.weights.state_dicts import has_lora, model_names
+from megadistill.models.weights.tensor_names import read_naming, text_tensors
+from megadistill.models.weights.weight_files import INDEX_FILE, StoredTensor, stored_tensors
 
 
 def standard_form(directory: Path, base: Path | None = None) -> Path:

@@ -7,12 +7,12 @@ from megadistill.common.utils.model_files import read_settings
 from megadistill.common.utils.text_config import text_config
 from megadistill.config.schema import RunConfig, TeacherConfig
 from megadistill.data.tokens.vocabularies import Vocabulary
-from megadistill.models.convert.adjusted import Adjustment, adjusted_model
-from megadistill.models.convert.families import is_supported, read_spec
-from megadistill.models.convert.quantization import FLOATS
-from megadistill.models.convert.shapes import EMBEDDING, PER_TOKEN
-from megadistill.models.convert.weight_files import stored_tensors
+from megadistill.models.architectures.families import is_supported, read_spec
+from megadistill.models.architectures.quantization import FLOATS
+from megadistill.models.architectures.shapes import EMBEDDING, PER_TOKEN
 from megadistill.models.resolve import resolve_model, teacher_directory
+from megadistill.models.weights.adjusted import Adjustment, adjusted_model
+from megadistill.models.weights.weight_files import stored_tensors
 
 
 def common_rows(vocabularies: Sequence[Vocabulary], rows: Sequence[int]) -> int:

@@ -3,8 +3,8 @@
 from collections.abc import Iterator
 
 from megadistill.config.schema import ParallelConfig, Precision
-from megadistill.models.convert.mixtures import layout_problems
-from megadistill.models.convert.model_spec import ModelSpec
+from megadistill.models.architectures.mixtures import layout_problems
+from megadistill.models.architectures.model_spec import ModelSpec
 
 FP8_MULTIPLE = 16
 """Transformer Engine's FP8 matmuls need sizes that are a multiple of this."""

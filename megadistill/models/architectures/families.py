@@ -7,15 +7,19 @@ from typing import Any
 
 from megadistill.common.utils.model_files import is_quantized_release, read_settings
 from megadistill.common.utils.text_config import TEXT_CONFIG, TIED, is_wrapper, text_config
-from megadistill.models.convert.architectures.deepseek import DEEPSEEK_V3, GLM4_MOE_LITE
-from megadistill.models.convert.architectures.family import WINDOWS, Family, Wrapper
-from megadistill.models.convert.architectures.gpt_oss import GPT_OSS
-from megadistill.models.convert.architectures.muse_glimmer import MUSE_GLIMMER
-from megadistill.models.convert.architectures.nemotron_h import NEMOTRON_H
-from megadistill.models.convert.layer_shapes import with_delta_net, with_gemma4_layers
-from megadistill.models.convert.mixtures import mixture_problems, parse_mixture, shared_ffn_size
-from megadistill.models.convert.model_spec import ModelSpec
-from megadistill.models.convert.positions import (
+from megadistill.models.architectures.deepseek import DEEPSEEK_V3, GLM4_MOE_LITE
+from megadistill.models.architectures.family import WINDOWS, Family, Wrapper
+from megadistill.models.architectures.gpt_oss import GPT_OSS
+from megadistill.models.architectures.layer_shapes import with_delta_net, with_gemma4_layers
+from megadistill.models.architectures.mixtures import (
+    mixture_problems,
+    parse_mixture,
+    shared_ffn_size,
+)
+from megadistill.models.architectures.model_spec import ModelSpec
+from megadistill.models.architectures.muse_glimmer import MUSE_GLIMMER
+from megadistill.models.architectures.nemotron_h import NEMOTRON_H
+from megadistill.models.architectures.positions import (
     FULL,
     WINDOWED,
     Json,
@@ -23,7 +27,7 @@ from megadistill.models.convert.positions import (
     position_problems,
     read_attention,
 )
-from megadistill.models.convert.quantization import QuantizedModelError, declared_quantization
+from megadistill.models.architectures.quantization import QuantizedModelError, declared_quantization
 
 _QWEN = {"use_sliding_window": False, "sliding_window": 4096, "max_window_layers": 28}
 """Sliding-window defaults of Qwen2 and Qwen3."""

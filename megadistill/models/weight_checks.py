@@ -14,23 +14,21 @@ from megadistill.common.utils.model_files import ADAPTER_CONFIG, ADAPTER_WEIGHTS
 from megadistill.common.utils.text_config import text_config
 from megadistill.common.utils.training_outputs import enclosing_problem
 from megadistill.config.notices import warn_once
-from megadistill.models.convert.config_checks import (
+from megadistill.models.architectures.config_checks import (
     check_config,
     check_rope_blocks,
     check_vllm_config,
 )
-from megadistill.models.convert.dequantize import dequantized
-from megadistill.models.convert.families import is_supported, read_spec
-from megadistill.models.convert.inner_adapters import inner_adapter_problem
-from megadistill.models.convert.model_spec import ModelSpec
-from megadistill.models.convert.quantization import (
+from megadistill.models.architectures.families import is_supported, read_spec
+from megadistill.models.architectures.model_spec import ModelSpec
+from megadistill.models.architectures.quantization import (
     ADVICE,
     QuantizedModelError,
     check_unquantized,
     declared_quantization,
     low_precision_tensor,
 )
-from megadistill.models.convert.shapes import (
+from megadistill.models.architectures.shapes import (
     EMBEDDING,
     HEAD,
     PER_TOKEN,
@@ -40,16 +38,18 @@ from megadistill.models.convert.shapes import (
     is_buffer,
     tensor_shapes,
 )
-from megadistill.models.convert.state_dicts import has_lora
-from megadistill.models.convert.tensor_names import read_naming, text_tensors
-from megadistill.models.convert.weight_files import (
+from megadistill.models.resolve import looks_quantized
+from megadistill.models.weights.dequantize import dequantized
+from megadistill.models.weights.inner_adapters import inner_adapter_problem
+from megadistill.models.weights.state_dicts import has_lora
+from megadistill.models.weights.tensor_names import read_naming, text_tensors
+from megadistill.models.weights.weight_files import (
     INDEX_FILE,
     SINGLE_FILE,
     StoredTensor,
     resave_advice,
     stored_tensors,
 )
-from megadistill.models.resolve import looks_quantized
 
 _WEIGHT_SUFFIXES = (
     *(".safetensors", ".bin", ".pt", ".pth", ".ckpt", ".distcp"),

@@ -9,7 +9,7 @@ from megadistill.common.locate import BASE_SEPARATOR, locate
 from megadistill.common.utils.model_files import ADAPTER_CONFIG, read_settings
 from megadistill.common.utils.training_outputs import VERL_ADAPTER, inner_adapters
 from megadistill.config.notices import warn_once
-from megadistill.models.convert.same_weights import have_same_weights
+from megadistill.models.weights.same_weights import have_same_weights
 
 
 def inner_adapter_problem(directory: Path) -> str | None:

@@ -14,11 +14,15 @@ from typing import Any
 from megadistill.common.utils.model_files import GIVEN_CONFIG, read_settings
 from megadistill.common.utils.text_config import TEXT_CONFIG, is_wrapper, text_config
 from megadistill.config.notices import warn_once
-from megadistill.models.convert.architectures.muse_glimmer import MUSE_GLIMMER, local_layers
-from megadistill.models.convert.families import FAMILIES, WRAPPERS, read_spec, text_family
-from megadistill.models.convert.model_spec import ModelSpec
-from megadistill.models.convert.positions import FULL, WINDOWED, Json, LongRopeScaling
-from megadistill.models.convert.standard_config import ARCHITECTURES, CLASS_NAMES, standard_config
+from megadistill.models.architectures.families import FAMILIES, WRAPPERS, read_spec, text_family
+from megadistill.models.architectures.model_spec import ModelSpec
+from megadistill.models.architectures.muse_glimmer import MUSE_GLIMMER, local_layers
+from megadistill.models.architectures.positions import FULL, WINDOWED, Json, LongRopeScaling
+from megadistill.models.architectures.standard_config import (
+    ARCHITECTURES,
+    CLASS_NAMES,
+    standard_config,
+)
 
 Comparison = Callable[[Path], Iterator[str]]
 """A function that yields the problems of the config in a supported model's directory."""

@@ -2,9 +2,9 @@
 
 from dataclasses import replace
 
-from megadistill.models.convert.architectures.family import WINDOWS, Family
-from megadistill.models.convert.model_spec import ModelSpec
-from megadistill.models.convert.positions import FULL, WINDOWED, Json
+from megadistill.models.architectures.family import WINDOWS, Family
+from megadistill.models.architectures.model_spec import ModelSpec
+from megadistill.models.architectures.positions import FULL, WINDOWED, Json
 
 _GLOBAL_EVERY = 4
 

@@ -16,8 +16,8 @@ from megadistill.config import RunConfig
 from megadistill.config.distillation import BranchConfig
 from megadistill.data.tokens.tokenizer_files import chat_templates
 from megadistill.launch.rundir import RunDir
-from megadistill.models.convert.same_weights import is_unchanged, unchanged_problem
 from megadistill.models.resolve import base_of_adapter, resolve_model
+from megadistill.models.weights.same_weights import is_unchanged, unchanged_problem
 
 log = logging.getLogger(__name__)
 

@@ -3,15 +3,15 @@
 from collections.abc import Iterator
 from dataclasses import replace
 
-from megadistill.models.convert.mixtures import read_mixture, read_sizes
-from megadistill.models.convert.model_spec import (
+from megadistill.models.architectures.mixtures import read_mixture, read_sizes
+from megadistill.models.architectures.model_spec import (
     DeltaNetSpec,
     LayerShape,
     Mixer,
     ModelSpec,
     ModuleNames,
 )
-from megadistill.models.convert.positions import FULL, LINEAR, Json, layer_types
+from megadistill.models.architectures.positions import FULL, LINEAR, Json, layer_types
 
 _DELTA_NET_KEYS = {
     "num_key_heads": "linear_num_key_heads",

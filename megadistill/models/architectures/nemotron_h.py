@@ -2,10 +2,15 @@
 
 from dataclasses import replace
 
-from megadistill.models.convert.architectures.family import Family
-from megadistill.models.convert.mixtures import read_sigmoid_mixture, read_sizes
-from megadistill.models.convert.model_spec import LayerShape, MambaSpec, ModelSpec, ModuleNames
-from megadistill.models.convert.positions import FULL, LINEAR, Json
+from megadistill.models.architectures.family import Family
+from megadistill.models.architectures.mixtures import read_sigmoid_mixture, read_sizes
+from megadistill.models.architectures.model_spec import (
+    LayerShape,
+    MambaSpec,
+    ModelSpec,
+    ModuleNames,
+)
+from megadistill.models.architectures.positions import FULL, LINEAR, Json
 
 _SYMBOLS = {LINEAR: "M", "mamba": "M", FULL: "*", "attention": "*", "mlp": "-", "moe": "E"}
 """The symbol in `hybrid_override_pattern` of each name in `layers_block_type`."""

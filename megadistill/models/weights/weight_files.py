@@ -14,7 +14,7 @@ from megadistill.common.utils.escaping import shell_word
 from megadistill.common.utils.model_files import ADAPTER_CONFIG, check_content, read_settings
 from megadistill.common.utils.sharded_outputs import pickle_advice
 from megadistill.common.utils.training_outputs import enclosing_problem
-from megadistill.models.convert.shapes import EMBEDDING, HEAD
+from megadistill.models.architectures.shapes import EMBEDDING, HEAD
 
 SINGLE_FILE = "model.safetensors"
 INDEX_FILE = "model.safetensors.index.json"

@@ -2,10 +2,10 @@
 
 from dataclasses import replace
 
-from megadistill.models.convert.architectures.family import Family
-from megadistill.models.convert.mixtures import read_mixture
-from megadistill.models.convert.model_spec import ModelSpec, ModuleNames
-from megadistill.models.convert.positions import Json, Positions
+from megadistill.models.architectures.family import Family
+from megadistill.models.architectures.mixtures import read_mixture
+from megadistill.models.architectures.model_spec import ModelSpec, ModuleNames
+from megadistill.models.architectures.positions import Json, Positions
 
 _YARN = {
     "rope_type": "yarn",

@@ -13,7 +13,12 @@ from typing import TYPE_CHECKING
 from megadistill.config.lora import DELTA_NET, GROUPS, LoraConfig
 
 if TYPE_CHECKING:
-    from megadistill.models.convert.model_spec import DeltaNetSpec, LatentSpec, MambaSpec, ModelSpec
+    from megadistill.models.architectures.model_spec import (
+        DeltaNetSpec,
+        LatentSpec,
+        MambaSpec,
+        ModelSpec,
+    )
 
 Shape = tuple[int, ...]
 

@@ -8,8 +8,8 @@ from collections.abc import Mapping
 from typing import Any
 
 from megadistill.common.utils.text_config import TEXT_CONFIG, TIED, is_wrapper, text_config
-from megadistill.models.convert.families import WRAPPERS
-from megadistill.models.convert.positions import Json
+from megadistill.models.architectures.families import WRAPPERS
+from megadistill.models.architectures.positions import Json
 
 ARCHITECTURES = "architectures"
 CLASS_NAMES: Mapping[str, tuple[str, ...]] = {

@@ -12,10 +12,10 @@ from pathlib import Path
 
 from megadistill.common.utils.model_files import read_settings
 from megadistill.common.utils.text_config import is_wrapper
-from megadistill.models.convert.families import read_spec
-from megadistill.models.convert.model_spec import ModelSpec
-from megadistill.models.convert.shapes import HEAD, projections
-from megadistill.models.convert.weight_files import StoredTensor
+from megadistill.models.architectures.families import read_spec
+from megadistill.models.architectures.model_spec import ModelSpec
+from megadistill.models.architectures.shapes import HEAD, projections
+from megadistill.models.weights.weight_files import StoredTensor
 
 PLAIN = "model."
 WRAPPED = "model.language_model."

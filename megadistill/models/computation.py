@@ -9,9 +9,9 @@ from typing import Any
 
 from megadistill.common.utils.model_files import read_settings
 from megadistill.common.utils.text_config import text_config
-from megadistill.models.convert.families import is_supported, read_spec, text_family
-from megadistill.models.convert.model_spec import ModelSpec
-from megadistill.models.convert.positions import (
+from megadistill.models.architectures.families import is_supported, read_spec, text_family
+from megadistill.models.architectures.model_spec import ModelSpec
+from megadistill.models.architectures.positions import (
     FULL,
     SCALINGS,
     WINDOWED,

@@ -19,7 +19,7 @@ import numpy as np
 import numpy.typing as npt
 
 from megadistill.common.utils.model_files import is_quantized_release, read_settings
-from megadistill.models.convert.adjusted import (
+from megadistill.models.weights.adjusted import (
     Adjustment,
     NewTensor,
     Resized,
@@ -27,7 +27,7 @@ from megadistill.models.convert.adjusted import (
     write_json,
     write_weights,
 )
-from megadistill.models.convert.weight_files import INDEX_FILE, StoredTensor, stored_tensors
+from megadistill.models.weights.weight_files import INDEX_FILE, StoredTensor, stored_tensors
 
 log = logging.getLogger(__name__)
 

@@ -23,11 +23,11 @@ from megadistill.common.utils.text_config import TIED, resized_settings, with_te
 from megadistill.common.utils.training_outputs import inner_adapters
 from megadistill.config import cache_dir
 from megadistill.data.tokens.tokenizer_files import GENERATION_FILE, turn_end, with_stop_ids
-from megadistill.models.convert.shapes import EMBEDDING, HEAD, PER_TOKEN
-from megadistill.models.convert.standard_config import standard_config
-from megadistill.models.convert.state_dicts import model_names
-from megadistill.models.convert.tensor_names import read_naming
-from megadistill.models.convert.weight_files import (
+from megadistill.models.architectures.shapes import EMBEDDING, HEAD, PER_TOKEN
+from megadistill.models.architectures.standard_config import standard_config
+from megadistill.models.weights.state_dicts import model_names
+from megadistill.models.weights.tensor_names import read_naming
+from megadistill.models.weights.weight_files import (
     BLOCK_BYTES,
     INDEX_FILE,
     NUMPY_DTYPES,

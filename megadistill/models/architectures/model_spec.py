@@ -5,9 +5,9 @@ from functools import lru_cache
 from itertools import pairwise
 from typing import ClassVar, Literal, Self
 
-from megadistill.models.convert.mixtures import MixtureSpec
-from megadistill.models.convert.positions import LayerAttention, LongRopeScaling, Rotary
-from megadistill.models.convert.shapes import count_parameters
+from megadistill.models.architectures.mixtures import MixtureSpec
+from megadistill.models.architectures.positions import LayerAttention, LongRopeScaling, Rotary
+from megadistill.models.architectures.shapes import count_parameters
 
 Norms = Literal["before", "after", "both"]
 """Norm placement: at the inputs of attention and the MLP, at their outputs, or both."""

@@ -15,9 +15,9 @@ from megadistill.common.utils.imports import explained_imports
 from megadistill.common.utils.model_files import read_settings
 from megadistill.common.utils.own_process import importing_transformers
 from megadistill.common.utils.text_config import TEXT_CONFIG, TIED, is_wrapper, text_config
-from megadistill.models.convert.families import parse_spec
-from megadistill.models.convert.model_spec import ModelSpec
-from megadistill.models.convert.positions import Json
+from megadistill.models.architectures.families import parse_spec
+from megadistill.models.architectures.model_spec import ModelSpec
+from megadistill.models.architectures.positions import Json
 
 if TYPE_CHECKING:
     from transformers import PreTrainedConfig

@@ -4,8 +4,8 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from typing import Any
 
-from megadistill.models.convert.model_spec import Activation, ModelSpec, Norms
-from megadistill.models.convert.positions import Json, Positions
+from megadistill.models.architectures.model_spec import Activation, ModelSpec, Norms
+from megadistill.models.architectures.positions import Json, Positions
 
 WHOLE = Positions()
 WINDOWS = Positions(windows=True)

@@ -14,9 +14,9 @@ import numpy.typing as npt
 
 from megadistill.common.utils.hashing import hash_of
 from megadistill.data.tokens.vocabularies import Vocabulary
-from megadistill.models.convert.shapes import EMBEDDING, HEAD, PER_TOKEN, is_buffer
-from megadistill.models.convert.tensor_names import read_naming, text_tensors
-from megadistill.models.convert.weight_files import NUMPY_DTYPES, StoredTensor, stored_tensors
+from megadistill.models.architectures.shapes import EMBEDDING, HEAD, PER_TOKEN, is_buffer
+from megadistill.models.weights.tensor_names import read_naming, text_tensors
+from megadistill.models.weights.weight_files import NUMPY_DTYPES, StoredTensor, stored_tensors
 
 SAMPLE_ENTRIES = 1 << 12
 HASHED_SAMPLES = 4

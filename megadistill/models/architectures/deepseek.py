@@ -2,10 +2,15 @@
 
 from dataclasses import replace
 
-from megadistill.models.convert.architectures.family import Family
-from megadistill.models.convert.mixtures import read_sigmoid_mixture, read_sizes
-from megadistill.models.convert.model_spec import LatentSpec, LayerShape, ModelSpec, ModuleNames
-from megadistill.models.convert.positions import Json, YarnScaling, yarn_mscale
+from megadistill.models.architectures.family import Family
+from megadistill.models.architectures.mixtures import read_sigmoid_mixture, read_sizes
+from megadistill.models.architectures.model_spec import (
+    LatentSpec,
+    LayerShape,
+    ModelSpec,
+    ModuleNames,
+)
+from megadistill.models.architectures.positions import Json, YarnScaling, yarn_mscale
 
 _LATENT_NORM_EPS = 1e-6
 """transformers uses this for the compressed queries and keys, whatever `rms_norm_eps` is."""

@@ -1,1 +1,0 @@
-"""The descriptions of the model families that need more than a row in `convert.families`."""
