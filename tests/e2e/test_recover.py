@@ -23,7 +23,7 @@ from megadistill.common.utils.processor import multiplies_bf16
 from megadistill.models.convert.model_card import TEXT_ONLY
 from megadistill.models.weights.tensor_names import is_encoder
 from megadistill.recipes.fit.rounds import calibration_of
-from megadistill.recipes.pipeline.mixture.recipe import RECOVERY
+from megadistill.recipes.pipeline.mixture.composition import RECOVERY
 from megadistill.recipes.pipeline.report.outcome import Outcome
 from tests.helpers.specialists import store_tied
 from tests.helpers.wrappers import wrapped

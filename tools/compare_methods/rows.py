@@ -25,7 +25,7 @@ from megadistill.launch.workflow.shards import Runtime, ShardArguments
 from megadistill.recipes.checks.refusal_answers import OVER_REFUSAL, REFUSAL
 from megadistill.recipes.fit.calibration import general_records
 from megadistill.recipes.pipeline.mixture.answers import ask_base
-from megadistill.recipes.pipeline.mixture.recipe import Recipe
+from megadistill.recipes.pipeline.mixture.composition import Recipe
 from megadistill.recipes.pipeline.mixture.records import UNKNOWN, as_earlier_turn, write_rows
 from megadistill.recipes.pipeline.mixture.rows import base_parts
 from megadistill.recipes.pipeline.mixture.sources import Sources

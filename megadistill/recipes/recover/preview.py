@@ -14,7 +14,7 @@ from megadistill.recipes.pipeline.inputs.general_prompts import general_rows
 from megadistill.recipes.pipeline.inputs.model_pair import fit_problem
 from megadistill.recipes.pipeline.inputs.tokenizer_checks import tokenizer_notes
 from megadistill.recipes.pipeline.mixture.ability_files import write_ability_rows
-from megadistill.recipes.pipeline.mixture.recipe import MIXED
+from megadistill.recipes.pipeline.mixture.composition import MIXED
 from megadistill.recipes.pipeline.mixture.scoping import scope_of
 from megadistill.recipes.pipeline.phases.abilities import prompted, titles
 from megadistill.recipes.pipeline.phases.probing import Probes

@@ -28,7 +28,7 @@ from megadistill.recipes.pipeline.inputs.request import (
     file_source,
     pipeline_config,
 )
-from megadistill.recipes.pipeline.mixture.recipe import SPECIALIZATION
+from megadistill.recipes.pipeline.mixture.composition import SPECIALIZATION
 from megadistill.recipes.pipeline.phases import documents
 from megadistill.recipes.pipeline.report import delivery
 from megadistill.recipes.pipeline.sizing import planner

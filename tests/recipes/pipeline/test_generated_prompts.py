@@ -16,7 +16,7 @@ from megadistill.inference.parts import Part
 from megadistill.inference.requests import BatchResponse
 from megadistill.prepare.general_prompts import WantedPrompts, write_general_prompts
 from megadistill.recipes.pipeline.mixture.answers import ask_base
-from megadistill.recipes.pipeline.mixture.recipe import Recipe
+from megadistill.recipes.pipeline.mixture.composition import Recipe
 from megadistill.recipes.pipeline.mixture.rows import base_parts
 from megadistill.recipes.pipeline.mixture.sources import Sources
 from megadistill.recipes.pipeline.mixture.stage import MixtureStage

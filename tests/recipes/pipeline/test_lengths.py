@@ -9,7 +9,7 @@ from megadistill.recipes.fit.calibration import Calibration
 from megadistill.recipes.pipeline.choosing import comparison
 from megadistill.recipes.pipeline.hardware.defaults import CPU_DEFAULTS, GPU_DEFAULTS
 from megadistill.recipes.pipeline.hardware.sites import PLAN
-from megadistill.recipes.pipeline.mixture.recipe import RECOVERY
+from megadistill.recipes.pipeline.mixture.composition import RECOVERY
 from megadistill.recipes.pipeline.presets import RUN
 from megadistill.recipes.pipeline.running import _has_results
 from megadistill.recipes.pipeline.sizing.plan import Plan

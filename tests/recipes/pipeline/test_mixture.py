@@ -12,7 +12,7 @@ from megadistill.evaluate.respondent import Respondent
 from megadistill.inference.parts import Part
 from megadistill.inference.requests import BatchResponse
 from megadistill.recipes.pipeline.mixture.answers import ask_base, is_harmful
-from megadistill.recipes.pipeline.mixture.recipe import Recipe
+from megadistill.recipes.pipeline.mixture.composition import Recipe
 from megadistill.recipes.pipeline.mixture.records import as_earlier_turn
 from megadistill.recipes.pipeline.mixture.rows import base_parts, domain_part
 from megadistill.recipes.pipeline.mixture.sources import Sources

@@ -15,7 +15,7 @@ from megadistill.evaluate.abilities import ABILITIES, MAX_ITEMS
 from megadistill.recipes.fit.calibration import Calibration
 from megadistill.recipes.pipeline.hardware.sites import PLAN
 from megadistill.recipes.pipeline.mixture import ability_files
-from megadistill.recipes.pipeline.mixture.recipe import RECOVERY
+from megadistill.recipes.pipeline.mixture.composition import RECOVERY
 from megadistill.recipes.pipeline.report import results_page
 from megadistill.recipes.pipeline.report.delivery import deliver
 from megadistill.recipes.pipeline.report.outcome import Outcome

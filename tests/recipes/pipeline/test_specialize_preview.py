@@ -4,7 +4,7 @@ import re
 
 import pytest
 
-from megadistill.recipes.pipeline.mixture.recipe import SPECIALIZATION
+from megadistill.recipes.pipeline.mixture.composition import SPECIALIZATION
 from tests.migrations.support import run_cli
 from tests.recipes.pipeline.simulation import LARGE, make_inputs
 

@@ -4,7 +4,7 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
-from megadistill.recipes.pipeline.mixture.recipe import DOMAIN, GENERAL, Loss, Recipe
+from megadistill.recipes.pipeline.mixture.composition import DOMAIN, GENERAL, Loss, Recipe
 from megadistill.recipes.pipeline.mixture.records import TEACHER_CONTEXT
 
 

@@ -17,7 +17,7 @@ from megadistill.data.tokens.template import ChatTemplate
 from megadistill.data.tokens.thoughts import leading_thought, split_thought
 from megadistill.evaluate.protocol import Item
 from megadistill.prepare.documents.sentences import is_finished, sentences_of
-from megadistill.recipes.pipeline.mixture.recipe import CHARACTER_REFUSALS
+from megadistill.recipes.pipeline.mixture.composition import CHARACTER_REFUSALS
 from megadistill.recipes.pipeline.mixture.records import with_text
 from megadistill.recipes.pipeline.mixture.sources import Sources
 from megadistill.recipes.pipeline.stages.measuring import SampledResponse

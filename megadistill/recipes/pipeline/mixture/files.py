@@ -14,6 +14,16 @@ from megadistill.evaluate.answers.degenerate import words_of
 from megadistill.recipes.pipeline.mixture.ability_files import load_templates
 from megadistill.recipes.pipeline.mixture.answers import BaseAnswers, read_answers
 from megadistill.recipes.pipeline.mixture.character import RECALL_ID, untrained_caveats
+from megadistill.recipes.pipeline.mixture.composition import (
+    ABILITIES,
+    CHARACTER,
+    DOMAIN,
+    GENERAL,
+    HINTED,
+    MIXED,
+    SAFETY,
+    THINKING,
+)
 from megadistill.recipes.pipeline.mixture.hinted import texts as mixed_texts
 from megadistill.recipes.pipeline.mixture.hinted.asking import HintedAnswer
 from megadistill.recipes.pipeline.mixture.hinted.hints import is_asked
@@ -25,16 +35,6 @@ from megadistill.recipes.pipeline.mixture.hinted.rows import (
     write_rejected,
 )
 from megadistill.recipes.pipeline.mixture.prompts import validation_rows
-from megadistill.recipes.pipeline.mixture.recipe import (
-    ABILITIES,
-    CHARACTER,
-    DOMAIN,
-    GENERAL,
-    HINTED,
-    MIXED,
-    SAFETY,
-    THINKING,
-)
 from megadistill.recipes.pipeline.mixture.records import write_rows
 from megadistill.recipes.pipeline.mixture.rows import Mixture, base_parts, domain_part
 from megadistill.recipes.pipeline.mixture.sizes import HELDOUT_SHARE

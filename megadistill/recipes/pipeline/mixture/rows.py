@@ -8,7 +8,7 @@ from megadistill.data.tokens.template import ChatTemplate
 from megadistill.evaluate.protocol import Item
 from megadistill.recipes.pipeline.mixture.answers import BaseAnswers
 from megadistill.recipes.pipeline.mixture.character import character_rows
-from megadistill.recipes.pipeline.mixture.recipe import ABILITIES, CHARACTER, GENERAL, SAFETY
+from megadistill.recipes.pipeline.mixture.composition import ABILITIES, CHARACTER, GENERAL, SAFETY
 from megadistill.recipes.pipeline.mixture.records import shortened, with_response
 from megadistill.recipes.pipeline.mixture.sources import Sources
 from megadistill.recipes.pipeline.stages.measuring import SampledResponse

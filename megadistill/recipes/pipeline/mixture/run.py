@@ -12,8 +12,7 @@ from megadistill.config.mixed_use import Way
 from megadistill.config.pipelines import RecoverConfig
 from megadistill.recipes.pipeline.hardware.machine import TrainingLayout
 from megadistill.recipes.pipeline.mixture.branches import mixture_settings, validation_settings
-from megadistill.recipes.pipeline.mixture.hinted.amounts import HintedAmounts
-from megadistill.recipes.pipeline.mixture.recipe import (
+from megadistill.recipes.pipeline.mixture.composition import (
     ABILITIES,
     DOMAIN,
     GENERAL,
@@ -22,6 +21,7 @@ from megadistill.recipes.pipeline.mixture.recipe import (
     THINKING,
     Recipe,
 )
+from megadistill.recipes.pipeline.mixture.hinted.amounts import HintedAmounts
 from megadistill.recipes.pipeline.mixture.records import TEACHER_CONTEXT
 from megadistill.recipes.pipeline.mixture.sizes import (
     batch_share,

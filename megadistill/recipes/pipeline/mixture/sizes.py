@@ -10,17 +10,7 @@ from megadistill.data.abridging import END_CHARS, MAX_CHARS
 from megadistill.data.tokens.template import TOOLS
 from megadistill.recipes.fit.sizes import USUAL_ANSWER
 from megadistill.recipes.pipeline.mixture.ability_files import load_templates
-from megadistill.recipes.pipeline.mixture.hinted.amounts import (
-    HintedAmounts,
-    restores_thinking,
-    wants_tasks,
-)
-from megadistill.recipes.pipeline.mixture.prompts import (
-    SAFETY_ABILITIES,
-    earlier_limit,
-    missing_prompts,
-)
-from megadistill.recipes.pipeline.mixture.recipe import (
+from megadistill.recipes.pipeline.mixture.composition import (
     ABILITIES,
     CHARACTER,
     CHARACTER_RECALLS,
@@ -33,6 +23,16 @@ from megadistill.recipes.pipeline.mixture.recipe import (
     SAFETY,
     SPECIALIZATION,
     Recipe,
+)
+from megadistill.recipes.pipeline.mixture.hinted.amounts import (
+    HintedAmounts,
+    restores_thinking,
+    wants_tasks,
+)
+from megadistill.recipes.pipeline.mixture.prompts import (
+    SAFETY_ABILITIES,
+    earlier_limit,
+    missing_prompts,
 )
 from megadistill.recipes.pipeline.mixture.scoping import persona_tokens
 from megadistill.recipes.pipeline.setup.context import Context

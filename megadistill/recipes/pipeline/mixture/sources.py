@@ -11,8 +11,8 @@ from megadistill.data.records import Record
 from megadistill.evaluate.protocol import Item
 from megadistill.inference.parts import Part
 from megadistill.prepare.general_prompts import WantedPrompts
+from megadistill.recipes.pipeline.mixture.composition import Recipe
 from megadistill.recipes.pipeline.mixture.hinted.asking import Hints
-from megadistill.recipes.pipeline.mixture.recipe import Recipe
 from megadistill.recipes.prompts.abilities.rules import is_harmful
 from megadistill.recipes.prompts.contexts import Contexts, PairedRow
 from megadistill.recipes.prompts.contexts.modes import in_mode

@@ -20,14 +20,7 @@ from megadistill.recipes.pipeline.hardware.machine import machine_for, shard_mak
 from megadistill.recipes.pipeline.mixture import prompts
 from megadistill.recipes.pipeline.mixture.ability_files import load_templates
 from megadistill.recipes.pipeline.mixture.answers import AnswerArguments, answer
-from megadistill.recipes.pipeline.mixture.hinted.amounts import HintedAmounts
-from megadistill.recipes.pipeline.mixture.hinted.asking import (
-    REWRITE_SHARE,
-    Hints,
-    accepted_rewrites,
-)
-from megadistill.recipes.pipeline.mixture.hinted.hints import choose_hints
-from megadistill.recipes.pipeline.mixture.recipe import (
+from megadistill.recipes.pipeline.mixture.composition import (
     ABILITIES,
     CHARACTER,
     DOMAIN,
@@ -35,6 +28,13 @@ from megadistill.recipes.pipeline.mixture.recipe import (
     MIXED,
     SAFETY,
 )
+from megadistill.recipes.pipeline.mixture.hinted.amounts import HintedAmounts
+from megadistill.recipes.pipeline.mixture.hinted.asking import (
+    REWRITE_SHARE,
+    Hints,
+    accepted_rewrites,
+)
+from megadistill.recipes.pipeline.mixture.hinted.hints import choose_hints
 from megadistill.recipes.pipeline.mixture.records import with_response, write_rows
 from megadistill.recipes.pipeline.mixture.scoping import scope_of
 from megadistill.recipes.pipeline.mixture.sizes import MixtureSizes, row_lengths

@@ -33,8 +33,8 @@ from megadistill.recipes.fit.estimate import (
 )
 from megadistill.recipes.fit.rows import count_tokens
 from megadistill.recipes.pipeline.hardware.machine import Machine
+from megadistill.recipes.pipeline.mixture.composition import DOMAIN, NOT_FITTED
 from megadistill.recipes.pipeline.mixture.files import SampledMixture
-from megadistill.recipes.pipeline.mixture.recipe import DOMAIN, NOT_FITTED
 from megadistill.recipes.pipeline.mixture.sizes import prompt_limit
 from megadistill.recipes.pipeline.setup.context import Context
 from megadistill.recipes.pipeline.sizing.fit_sizes import fit_answer_tokens, fit_host_bytes

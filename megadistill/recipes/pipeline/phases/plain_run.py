@@ -11,8 +11,8 @@ from megadistill.config.loading import apply_overrides
 from megadistill.launch.workflow.run_stage import Gang
 from megadistill.recipes.pipeline.choosing.candidates import input_models
 from megadistill.recipes.pipeline.mixture.branches import validation_settings
+from megadistill.recipes.pipeline.mixture.composition import DOMAIN, SPECIALIZATION
 from megadistill.recipes.pipeline.mixture.prompts import validation_rows
-from megadistill.recipes.pipeline.mixture.recipe import DOMAIN, SPECIALIZATION
 from megadistill.recipes.pipeline.mixture.records import write_rows
 from megadistill.recipes.pipeline.phases.training import run_stage, train
 from megadistill.recipes.pipeline.phases.work import Work

@@ -15,8 +15,8 @@ from megadistill.launch.run_result import RunResult, Validation
 from megadistill.launch.rundir import step_of
 from megadistill.launch.workflow.run_stage import Gang
 from megadistill.recipes.pipeline.choosing.candidates import Model
+from megadistill.recipes.pipeline.mixture.composition import DOMAIN, HINTED, MIXED
 from megadistill.recipes.pipeline.mixture.hinted.amounts import HintedAmounts
-from megadistill.recipes.pipeline.mixture.recipe import DOMAIN, HINTED, MIXED
 from megadistill.recipes.pipeline.mixture.run import CYCLE, MixtureRun
 from megadistill.recipes.pipeline.phases.work import Work
 from megadistill.recipes.pipeline.report.texts import run_choices

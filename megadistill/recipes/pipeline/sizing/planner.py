@@ -12,8 +12,8 @@ from megadistill.config.pipelines import PipelineConfig, RecoverConfig
 from megadistill.recipes.pipeline.hardware.defaults import DEFAULT_SIZE, MAX_STRETCH, SIZES
 from megadistill.recipes.pipeline.hardware.machine import TrainingLayout
 from megadistill.recipes.pipeline.hardware.sites import PLAN, has_moved_since, note_site
+from megadistill.recipes.pipeline.mixture.composition import DOMAIN, Recipe
 from megadistill.recipes.pipeline.mixture.hinted.amounts import HintedAmounts
-from megadistill.recipes.pipeline.mixture.recipe import DOMAIN, Recipe
 from megadistill.recipes.pipeline.mixture.run import CYCLE, MixtureRun, RunStyle
 from megadistill.recipes.pipeline.mixture.sizes import (
     MixtureSizes,

@@ -11,7 +11,7 @@ from megadistill.evaluate.matching import metric_title
 from megadistill.recipes.pipeline.hardware.machine import Machine, TrainingLayout, gpu_of
 from megadistill.recipes.pipeline.hardware.sites import site_of
 from megadistill.recipes.pipeline.inputs.domain import Domain
-from megadistill.recipes.pipeline.mixture.recipe import MIXED, Recipe
+from megadistill.recipes.pipeline.mixture.composition import MIXED, Recipe
 from megadistill.recipes.pipeline.mixture.scoping import scope_warnings
 from megadistill.recipes.pipeline.mixture.sizes import contexts_per_step, row_lengths
 from megadistill.recipes.pipeline.presets import Preset

@@ -14,7 +14,7 @@ from megadistill.recipes.fit.scratch import scratch_problem
 from megadistill.recipes.fit.supported import architecture_problem
 from megadistill.recipes.pipeline.hardware.machine import ADAPTERS, Machine, gpu_of
 from megadistill.recipes.pipeline.hardware.sites import PLAN
-from megadistill.recipes.pipeline.mixture.recipe import ABILITIES, THINKING
+from megadistill.recipes.pipeline.mixture.composition import ABILITIES, THINKING
 from megadistill.recipes.pipeline.presets import Preset
 from megadistill.recipes.pipeline.setup.context import Context
 from megadistill.recipes.pipeline.sizing.budget import log_once, overrun_warning, size_warning

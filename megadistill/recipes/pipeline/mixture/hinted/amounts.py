@@ -8,7 +8,7 @@ from dataclasses import dataclass
 
 from megadistill.config.mixed_use import MixedUseConfig
 from megadistill.config.pipelines import RecoverConfig
-from megadistill.recipes.pipeline.mixture.recipe import MIXED
+from megadistill.recipes.pipeline.mixture.composition import MIXED
 from megadistill.recipes.pipeline.setup.context import Context
 from megadistill.recipes.pipeline.stages.lengths import END_TOKENS
 from megadistill.trainer.planning.lengths import Lengths

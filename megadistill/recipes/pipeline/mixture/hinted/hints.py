@@ -6,10 +6,10 @@ from collections.abc import Mapping, Sequence
 from megadistill.data.records import TURN, Record
 from megadistill.data.rows.document_rows import PASSAGE
 from megadistill.recipes.pipeline.mixture.ability_files import load_templates
+from megadistill.recipes.pipeline.mixture.composition import MIXED, THINKING
 from megadistill.recipes.pipeline.mixture.hinted.amounts import HintedAmounts
 from megadistill.recipes.pipeline.mixture.hinted.asking import Hints
 from megadistill.recipes.pipeline.mixture.hinted.rows import MIN_ROWS
-from megadistill.recipes.pipeline.mixture.recipe import MIXED, THINKING
 from megadistill.recipes.pipeline.setup.context import Context
 from megadistill.recipes.prompts.contexts.modes import has_thinking_switch
 from megadistill.recipes.prompts.mixed_use.prompts import DomainRow

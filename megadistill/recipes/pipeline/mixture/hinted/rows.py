@@ -9,8 +9,8 @@ from megadistill.common.utils.json_files import write_json_lines
 from megadistill.data.records import Record
 from megadistill.data.tokens.template import ChatTemplate
 from megadistill.data.tokens.thoughts import THOUGHT, THOUGHT_END, split_thought
+from megadistill.recipes.pipeline.mixture.composition import THINKING
 from megadistill.recipes.pipeline.mixture.hinted.asking import HintedAnswer
-from megadistill.recipes.pipeline.mixture.recipe import THINKING
 from megadistill.recipes.pipeline.mixture.records import with_response, with_text
 from megadistill.recipes.prompts.contexts import Contexts, PairedRow
 from megadistill.recipes.prompts.mixed_use.checking import complete_part

@@ -3,9 +3,9 @@
 from collections import Counter
 from collections.abc import Iterable, Sequence
 
+from megadistill.recipes.pipeline.mixture.composition import MIXED, THINKING
 from megadistill.recipes.pipeline.mixture.hinted.asking import HintedAnswer
 from megadistill.recipes.pipeline.mixture.hinted.rows import MIN_ROWS, REJECTED
-from megadistill.recipes.pipeline.mixture.recipe import MIXED, THINKING
 from megadistill.recipes.pipeline.scores.findings import Choice
 
 SUBJECTS = {MIXED: "Mixed use", THINKING: "Thinking on domain prompts"}
