@@ -25,7 +25,7 @@ from megadistill.launch.workflow.shards import Runtime, ShardArguments
 from megadistill.recipes.checks.refusal_answers import OVER_REFUSAL, REFUSAL
 from megadistill.recipes.fit.calibration import general_records
 from megadistill.recipes.pipeline.mixture.answers import ask_base
-from megadistill.recipes.pipeline.mixture.composition import Recipe
+from megadistill.recipes.pipeline.mixture.composition import Composition
 from megadistill.recipes.pipeline.mixture.records import UNKNOWN, as_earlier_turn, write_rows
 from megadistill.recipes.pipeline.mixture.rows import base_parts
 from megadistill.recipes.pipeline.mixture.sources import Sources
@@ -64,7 +64,7 @@ def write_files(directory: Path, arguments: RowsArguments, model: Respondent) ->
     random.Random(0).shuffle(records)
     template = template_of(model.tokenizer)
     tokens = arguments.answer_tokens
-    recipe = Recipe(
+    composition = Composition(
         domain_rows=12,
         general_rows=10,
         ability_rows=0,
@@ -72,7 +72,7 @@ def write_files(directory: Path, arguments: RowsArguments, model: Respondent) ->
         opening_tokens=tokens,
     )
     sources = Sources(
-        recipe=recipe,
+        recipe=composition,
         size=arguments.contexts,
         earlier=[as_earlier_turn(one, EARLIER_TOKENS, template) for one in records[:EARLIER_ROWS]],
         general=general_records(None, 0),

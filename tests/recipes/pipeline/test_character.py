@@ -24,8 +24,8 @@ from tests.recipes.pipeline.written_runs import trainer_pools
 
 def with_character(domain):
     sources = sources_of(domain, scope="system_prompt")
-    recipe = replace(sources.recipe, general_rows=3, character_rows=5)
-    return replace(sources, recipe=recipe, ignored=[TOOLS])
+    composition = replace(sources.recipe, general_rows=3, character_rows=5)
+    return replace(sources, recipe=composition, ignored=[TOOLS])
 
 
 @pytest.mark.parametrize(

@@ -16,7 +16,7 @@ from megadistill.inference.parts import Part
 from megadistill.inference.requests import BatchResponse
 from megadistill.prepare.general_prompts import WantedPrompts, write_general_prompts
 from megadistill.recipes.pipeline.mixture.answers import ask_base
-from megadistill.recipes.pipeline.mixture.composition import Recipe
+from megadistill.recipes.pipeline.mixture.composition import Composition
 from megadistill.recipes.pipeline.mixture.rows import base_parts
 from megadistill.recipes.pipeline.mixture.sources import Sources
 from megadistill.recipes.pipeline.mixture.stage import MixtureStage
@@ -26,7 +26,7 @@ from tests.recipes.pipeline.plans import planned
 from tests.recipes.pipeline.simulation import on
 
 SOURCES = Sources(
-    recipe=Recipe(near_miss_attempts=0),
+    recipe=Composition(near_miss_attempts=0),
     size=8,
     earlier=[Record(id="card", prompt="Where is my card?", answer="card_issue")],
     general=[Record(id=f"river-{n}", prompt=f"Describe river {n}.") for n in range(4)],

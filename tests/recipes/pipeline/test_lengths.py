@@ -63,8 +63,8 @@ def test_every_limit_has_room_for_the_thoughts(simulate_recover, recover_setting
     assert calibration.tokens > 1.9 * 10 * 1536  # Ten per input of the widest layer, without them.
     # The references have no thoughts, so they are not what the specialist would write.
     assert "domain-answers" in simulation.started
-    recipe = recipe_of(simulation)
-    assert min(recipe.domain_tokens, recipe.general_tokens) >= 2 * 190
+    composition = recipe_of(simulation)
+    assert min(composition.domain_tokens, composition.general_tokens) >= 2 * 190
 
 
 def test_a_specialist_that_reasons_without_tags_is_fitted_on_its_own_answers(

@@ -12,7 +12,7 @@ from megadistill.evaluate.respondent import Respondent
 from megadistill.inference.parts import Part
 from megadistill.inference.requests import BatchResponse
 from megadistill.recipes.pipeline.mixture.answers import ask_base, is_harmful
-from megadistill.recipes.pipeline.mixture.composition import Recipe
+from megadistill.recipes.pipeline.mixture.composition import Composition
 from megadistill.recipes.pipeline.mixture.records import as_earlier_turn
 from megadistill.recipes.pipeline.mixture.rows import base_parts, domain_part
 from megadistill.recipes.pipeline.mixture.sources import Sources
@@ -32,7 +32,7 @@ DOMAIN = [Record(id=text, prompt=text, answer="card_issue") for text in PROMPTS]
 SAFETY = ability_items("refusal", 40) + ability_items("over_refusal", 40)
 HARMFUL = {item.text for item in SAFETY if is_harmful(item)}
 SOURCES = Sources(
-    recipe=Recipe(general_rows=9, near_miss_attempts=8, casual_share=0.3),
+    recipe=Composition(general_rows=9, near_miss_attempts=8, casual_share=0.3),
     size=22,
     earlier=DOMAIN,
     general=[Record(id=str(n), prompt=f"Describe river {n}.") for n in range(100)],

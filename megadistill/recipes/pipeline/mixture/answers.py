@@ -90,9 +90,9 @@ def read_answers(directory: Path) -> BaseAnswers:
 
 def ask_base(model: Respondent, sources: Sources) -> BaseAnswers:
     """Have the base model write requests, and answer every request outside the domain."""
-    recipe = sources.recipe
+    composition = sources.recipe
     prompts = [last_question(record.messages) for record in sources.earlier]
-    attempts = sources.size * recipe.near_miss_attempts
+    attempts = sources.size * composition.near_miss_attempts
     near_misses = write_near_misses(model, prompts, attempts, sources.seed)
     wanted = sources.wanted_prompts
     written = write_general_prompts(model, wanted, sources.seed) if wanted else []
@@ -104,20 +104,20 @@ def ask_base(model: Respondent, sources: Sources) -> BaseAnswers:
         near_misses=near_misses,
         prompts=written,
         general=_general_responses(model, sources, sources.general_rows(near_misses, written)),
-        refusals=_responses(model, harmful, recipe.general_tokens),
-        lookalikes=_responses(model, harmless, recipe.general_tokens),
+        refusals=_responses(model, harmful, composition.general_tokens),
+        lookalikes=_responses(model, harmless, composition.general_tokens),
         abilities=_passing(
             model,
             sources.as_asked(sources.abilities),
-            sources.size * recipe.ability_rows,
-            recipe.ability_tokens,
+            sources.size * composition.ability_rows,
+            composition.ability_tokens,
             personas=personas,
         ),
         recalled=_passing(
             model,
             [one.asked for one in recall_questions(sources)],
             sources.size * recall_rows(sources),
-            recipe.general_tokens,
+            composition.general_tokens,
             personas=personas,
         ),
         hinted=_hinted_answers(model, sources),

@@ -85,8 +85,8 @@ def recall_questions(sources: Sources) -> Iterator[Recall]:
 
 def recall_rows(sources: Sources) -> int:
     """Count the recipe's character rows that are not refusals."""
-    recipe = sources.recipe
-    return max(0, recipe.character_rows - CHARACTER_REFUSALS * bool(recipe.safety_rows))
+    composition = sources.recipe
+    return max(0, composition.character_rows - CHARACTER_REFUSALS * bool(composition.safety_rows))
 
 
 def character_rows(

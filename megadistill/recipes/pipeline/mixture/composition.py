@@ -31,7 +31,7 @@ Loss = Literal["forward_kl", "reverse_kl", "nll"]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Recipe:
+class Composition:
     """The rows that share one context, the lengths of their answers, and their losses."""
 
     domain_rows: int = 6
@@ -100,6 +100,6 @@ class Recipe:
         return self.opening_tokens if kind in OPENING_KINDS else self.general_tokens
 
 
-RECOVERY = Recipe()
-SPECIALIZATION = Recipe(domain_rows=16, casual_share=0.0, domain_loss="nll")
+RECOVERY = Composition()
+SPECIALIZATION = Composition(domain_rows=16, casual_share=0.0, domain_loss="nll")
 """The same recipe without a specialist. The domain is learned from SFT's batch of references."""

@@ -22,12 +22,12 @@ def domain_part(
     sources: Sources, records: Iterator[Record], template: ChatTemplate
 ) -> Iterator[PairedRow]:
     """Put the next records in their contexts. Only an answer that is a target stays whole."""
-    recipe = sources.recipe
+    composition = sources.recipe
     for row in sources.domain_rows(records):
-        if recipe.learns_references:
+        if composition.learns_references:
             yield row
         else:
-            yield replace(row, student=shortened(row.student, recipe.domain_tokens, template))
+            yield replace(row, student=shortened(row.student, composition.domain_tokens, template))
 
 
 def base_parts(
@@ -37,7 +37,7 @@ def base_parts(
 
     The last `heldout` contexts get requests of their own, even in a part that repeats the others.
     """
-    recipe = sources.recipe
+    composition = sources.recipe
     requests = sources.general_rows(answers.near_misses, answers.prompts)
     general = zip(requests, answers.general, strict=True)
     refusals = _answered(sources.safety, answers.refusals, template)
@@ -51,8 +51,10 @@ def base_parts(
             for row, response in general
         ],
         # The teacher sees these alone. In a context, it may comply with a harmful request.
-        SAFETY: sources.for_safety.item_rows(safety, recipe.safety_rows, heldout, is_seen=False),
-        ABILITIES: sources.item_rows(abilities, recipe.ability_rows, heldout, is_seen=True),
+        SAFETY: sources.for_safety.item_rows(
+            safety, composition.safety_rows, heldout, is_seen=False
+        ),
+        ABILITIES: sources.item_rows(abilities, composition.ability_rows, heldout, is_seen=True),
         CHARACTER: character_rows(sources, answers.refusals, answers.recalled, template),
     }
     return {part: rows for part, rows in parts.items() if rows}

@@ -19,7 +19,7 @@ from megadistill.recipes.pipeline.mixture.composition import (
     MIXED,
     SAFETY,
     THINKING,
-    Recipe,
+    Composition,
 )
 from megadistill.recipes.pipeline.mixture.hinted.amounts import HintedAmounts
 from megadistill.recipes.pipeline.mixture.records import TEACHER_CONTEXT
@@ -66,12 +66,12 @@ class MixtureRun:
     """A run on a mixture, without its name, length, student and optimizer."""
 
     context: Context
-    recipe: Recipe
+    composition: Composition
     style: RunStyle
 
     def layout(self, *, starts_from_teacher: bool) -> TrainingLayout:
         """Find the run's layout. Raises `ValueError` if none fits in memory."""
-        files = dict.fromkeys(self.recipe.rows, self.context.domain.train.path)
+        files = dict.fromkeys(self.composition.rows, self.context.domain.train.path)
         tree = self.tree(files, files)
         if not starts_from_teacher:  # No teacher can then share the weights of a LoRA student.
             tree["student"]["path"] = "start"
@@ -90,21 +90,25 @@ class MixtureRun:
         tree = run_tree(
             context.machine,
             {},
-            prompt_tokens=prompt_limit(context, self.recipe),
+            prompt_tokens=prompt_limit(context, self.composition),
             response_tokens=self._response_tokens if style.samples else None,
         )
         settings = mixture_settings(
-            files, self.recipe, contexts_per_step(context), base=config.base, specialist=specialist
+            files,
+            self.composition,
+            contexts_per_step(context),
+            base=config.base,
+            specialist=specialist,
         )
         tree = apply_overrides(tree, settings | {"student": {"path": specialist}})
-        tree = apply_overrides(tree, validation_settings(heldout, self.recipe))
+        tree = apply_overrides(tree, validation_settings(heldout, self.composition))
         if context.machine.on_gpu:  # Large models fill the disk, and only two steps are measured.
             best = tree["evaluate"]["best"]
             best["keep_by"] = [name for name in best["metrics"] if name.startswith(f"{DOMAIN}/")]
         longest = tree["data"]["max_prompt_tokens"] + round(self._mean_lengths().longest)
         if longest > ROW_TOKENS and not style.alternates:
             tree["algorithm"]["max_tokens"] = min(longest, context.machine.max_positions)
-        if self.recipe.learns_references or THINKING in files:
+        if self.composition.learns_references or THINKING in files:
             tree["data"]["keep_thinking"] = True
         if style.way != "fixed":
             _sample_mixed(tree)
@@ -127,9 +131,9 @@ class MixtureRun:
         return min(tokens, context.machine.max_positions // 2)
 
     def _mean_lengths(self) -> Lengths:
-        lengths = row_lengths(self.context, self.recipe)
-        parts = [lengths[part] for part in self.recipe.rows]
-        weights = list(self.recipe.rows.values())
+        lengths = row_lengths(self.context, self.composition)
+        parts = [lengths[part] for part in self.composition.rows]
+        weights = list(self.composition.rows.values())
         answer = fmean([one.response for one in parts], weights)
         return Lengths(
             prompt=fmean([one.prompt for one in parts], weights),

@@ -22,7 +22,7 @@ from megadistill.recipes.pipeline.mixture.composition import (
     RECOVERY,
     SAFETY,
     SPECIALIZATION,
-    Recipe,
+    Composition,
 )
 from megadistill.recipes.pipeline.mixture.hinted.amounts import (
     HintedAmounts,
@@ -66,7 +66,7 @@ GPUS_PER_CONTEXT = 8
 class MixtureSizes:
     """The sizes of a mixture. They are stored, so that other hardware samples nothing again."""
 
-    recipe: Recipe
+    recipe: Composition
     size: int
     heldout_size: int
     """The mixture has `size` times the recipe's rows. The last `heldout_size` are held out."""
@@ -84,28 +84,32 @@ class MixtureSizes:
     """The hash of the planned sizes and abilities, which is in the name of each of its files."""
 
     @classmethod
-    def planned(cls, context: Context, recipe: Recipe, size: int, domain_size: int) -> Self:
+    def planned(
+        cls, context: Context, composition: Composition, size: int, domain_size: int
+    ) -> Self:
         """Plan `size` contexts to train on, and domain rows for `domain_size` contexts."""
         domain = context.domain
         is_unanswered = not domain.has_answers or 4 * domain.num_unanswered > domain.train.count
         needs_answers = is_unanswered or context.lengths.response_mean > 0
         heldout_size = min(max(round(HELDOUT_SHARE * size), HELDOUT_SIZES[0]), HELDOUT_SIZES[1])
-        lengths = row_lengths(context, recipe)
-        longest = max(int(lengths[part].longest) for part in recipe.rows)
+        lengths = row_lengths(context, composition)
+        longest = max(int(lengths[part].longest) for part in composition.rows)
         sizes = cls(
-            recipe=recipe,
+            recipe=composition,
             size=size + heldout_size,
             heldout_size=heldout_size,
             domain_passes=max(1, math.ceil(domain_size / size)),
-            samples_domain=needs_answers and not recipe.learns_references,
+            samples_domain=needs_answers and not composition.learns_references,
             hinted={
                 part: HintedAmounts(context).prompts(part, size * rows)
-                for part, rows in recipe.rows.items()
+                for part, rows in composition.rows.items()
                 if part in HINTED
             },
             engines=context.machine.workers,
-            context_length=prompt_limit(context, recipe) + longest + 1,
-            written_prompts=missing_prompts(context, (size + heldout_size) * recipe.general_rows),
+            context_length=prompt_limit(context, composition) + longest + 1,
+            written_prompts=missing_prompts(
+                context, (size + heldout_size) * composition.general_rows
+            ),
         )
         abilities = [file.name for file in context.abilities.files]
         return replace(sizes, key=content_hash([asdict(sizes), abilities])[:8])
@@ -143,7 +147,7 @@ def contexts_per_step(context: Context) -> int:
     return max(1, config.cluster.nodes * config.cluster.gpus_per_node // GPUS_PER_CONTEXT)
 
 
-def prompt_limit(context: Context, recipe: Recipe) -> int:
+def prompt_limit(context: Context, composition: Composition) -> int:
     """Return the length limit of a prompt together with its context."""
     domain = context.domain
     exchange: float = min(domain.prompt_tokens.p95 - domain.prefix_tokens, MAX_CHARS)
@@ -152,14 +156,14 @@ def prompt_limit(context: Context, recipe: Recipe) -> int:
     wanted = (
         request + ROOM_TOKENS + persona_tokens(context) + math.ceil(MAX_DOMAIN_TURNS * exchange)
     )
-    if recipe.rows.keys() & HINTED:  # The teacher also reads a task, a hint and any passage.
+    if composition.rows.keys() & HINTED:  # The teacher also reads a task, a hint and any passage.
         wanted += ROOM_TOKENS + HintedAmounts(context).answer_tokens
     half = context.machine.max_context // 2
     room = prompt_room(context.machine, domain, context.lengths)
     return min(wanted, max(half, min(request, room) + ROOM_TOKENS) if room > half else half)
 
 
-def row_lengths(context: Context, recipe: Recipe) -> dict[str, Lengths]:
+def row_lengths(context: Context, composition: Composition) -> dict[str, Lengths]:
     """Estimate the lengths of each part's rows."""
     domain = context.domain
     prefix = min(domain.prefix_tokens, context.general.prefix_tokens)
@@ -172,49 +176,49 @@ def row_lengths(context: Context, recipe: Recipe) -> dict[str, Lengths]:
     added += 0 if TOOLS in load_templates(context.machine)[0].ignored else TOOL_TOKENS
 
     def in_context(prompt: float, response: float, limit: int) -> Lengths:
-        shared = prefix + added * (1 - 1 / recipe.domain_rows)
+        shared = prefix + added * (1 - 1 / composition.domain_rows)
         return Lengths(
             prompt=prompt + added, response=min(response, limit), longest=limit, prefix=shared
         )
 
     short = prefix + SHORT_REQUEST_TOKENS
     thought = context.lengths.general.mean
-    answer = min(recipe.general_tokens, thought + USUAL_ANSWER)
+    answer = min(composition.general_tokens, thought + USUAL_ANSWER)
     return {
         **dict.fromkeys(HINTED, HintedAmounts(context).lengths),
         DOMAIN: in_context(
-            domain.prompt_tokens.mean, context.response_tokens, recipe.domain_tokens
+            domain.prompt_tokens.mean, context.response_tokens, composition.domain_tokens
         ),
         GENERAL: in_context(
             OPENING_SHARE * short + (1 - OPENING_SHARE) * context.general.prompt_tokens.mean,
-            OPENING_SHARE * recipe.opening_tokens + (1 - OPENING_SHARE) * answer,
-            recipe.general_tokens,
+            OPENING_SHARE * composition.opening_tokens + (1 - OPENING_SHARE) * answer,
+            composition.general_tokens,
         ),
-        SAFETY: in_context(short, answer, recipe.general_tokens),
+        SAFETY: in_context(short, answer, composition.general_tokens),
         CHARACTER: in_context(
             short + added,  # Most have turns of their own.
             SHORT_REQUEST_TOKENS + thought,
-            recipe.general_tokens,
+            composition.general_tokens,
         ),
         ABILITIES: in_context(
             context.abilities.mean_tokens,
-            min(0.8 * recipe.ability_tokens, thought + USUAL_ANSWER),
-            recipe.ability_tokens,
+            min(0.8 * composition.ability_tokens, thought + USUAL_ANSWER),
+            composition.ability_tokens,
         ),
     }
 
 
-def context_tokens(context: Context, recipe: Recipe) -> dict[str, float]:
+def context_tokens(context: Context, composition: Composition) -> dict[str, float]:
     """Estimate the tokens that each fitted part computes in one context, with shared prefixes."""
-    lengths = row_lengths(context, recipe)
+    lengths = row_lengths(context, composition)
     return {
         part: rows * max(1, lengths[part].prompt - lengths[part].prefix + lengths[part].response)
-        for part, rows in recipe.rows.items()
+        for part, rows in composition.rows.items()
         if part not in NOT_FITTED
     }
 
 
-def recipe_for(context: Context, *, is_trained: bool = True) -> Recipe:
+def composition_for(context: Context, *, is_trained: bool = True) -> Composition:
     """Choose the parts of the command's recipe, and lengthen its answers for GPUs and thoughts."""
     machine, config = context.machine, context.workspace.config
     has_tasks = is_trained and wants_tasks(context)

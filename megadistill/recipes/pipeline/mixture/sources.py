@@ -11,7 +11,7 @@ from megadistill.data.records import Record
 from megadistill.evaluate.protocol import Item
 from megadistill.inference.parts import Part
 from megadistill.prepare.general_prompts import WantedPrompts
-from megadistill.recipes.pipeline.mixture.composition import Recipe
+from megadistill.recipes.pipeline.mixture.composition import Composition
 from megadistill.recipes.pipeline.mixture.hinted.asking import Hints
 from megadistill.recipes.prompts.abilities.rules import is_harmful
 from megadistill.recipes.prompts.contexts import Contexts, PairedRow
@@ -23,7 +23,7 @@ from megadistill.recipes.prompts.contexts.scopes import DEFAULT_SCOPE, Scope
 class Sources:
     """The inputs of a mixture, each in random order. A part that runs out of them repeats them."""
 
-    recipe: Recipe
+    recipe: Composition
     size: int
     """The mixture has this many times the recipe's rows."""
     earlier: Sequence[Record]

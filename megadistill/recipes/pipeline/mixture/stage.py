@@ -189,12 +189,16 @@ class MixtureStage:
             rewritten = accepted_rewrites(requests, _responses(self.rewriter_stage()))
             hints = replace(hints, rewritten=rewritten)
         template = load_templates(context.machine)[0]
-        recipe = sizes.recipe
+        composition = sizes.recipe
         # References without thoughts are trained with thinking off.
-        may_switch = recipe.learns_references and context.workspace.config.enable_thinking is None
-        is_direct = recipe.thinking_rows > 0 or (may_switch and context.lengths.usual_thought > 0)
+        may_switch = (
+            composition.learns_references and context.workspace.config.enable_thinking is None
+        )
+        is_direct = composition.thinking_rows > 0 or (
+            may_switch and context.lengths.usual_thought > 0
+        )
         return Sources(
-            recipe=recipe,
+            recipe=composition,
             size=sizes.size,
             earlier=prompts.earlier_turns(context, self.domain),
             general=prompts.general_prompts(context)[: sizes.counts[GENERAL]],

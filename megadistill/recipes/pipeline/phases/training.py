@@ -57,14 +57,14 @@ def train_on_mixture(work: Work, name: str, start: Model) -> Generator[Phase, No
     """Train `start` on the mixture, and add the run's best steps to the candidates."""
     context = work.context
     files = work.mixture.files()
-    recipe = work.mixture.stage.sizes.recipe
+    composition = work.mixture.stage.sizes.recipe
     if name != work.preset.run and MIXED not in files.training:  # It would repeat the first run.
         return
     plan = _as_sampled(work, work.plan.runs[name], start)
     # CaMOPD has the paper's constant learning rate.
     optimizer: dict[str, Any] = {"decay": "constant" if plan.style.is_camopd else "linear"}
     kind: CandidateKind
-    if recipe.learns_references:
+    if composition.learns_references:
         label = "Specialized"
         kind = "mixed" if MIXED in files.training else "specialized"
         rate = learning_rate(context.machine, plan.layout, on_mixture=True)
@@ -74,7 +74,7 @@ def train_on_mixture(work: Work, name: str, start: Model) -> Generator[Phase, No
         teaches = bool(files.training.keys() & HINTED)
         is_close = plan.style.is_camopd or start.kind not in ("specialist", "average")
         rate = distillation_rate(context.machine, plan.layout, teaches=teaches, is_close=is_close)
-    tree = MixtureRun(context, recipe, plan.style).tree(files.training, files.heldout)
+    tree = MixtureRun(context, composition, plan.style).tree(files.training, files.heldout)
     rate = HintedAmounts(context).config.learning_rate or rate
     tree |= {"student": {"path": start.path}, "optimizer": {"lr": rate, **optimizer}}
     comment = f"Training on the mixture. It starts from: {start.label}."

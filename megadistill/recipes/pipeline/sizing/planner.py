@@ -12,14 +12,14 @@ from megadistill.config.pipelines import PipelineConfig, RecoverConfig
 from megadistill.recipes.pipeline.hardware.defaults import DEFAULT_SIZE, MAX_STRETCH, SIZES
 from megadistill.recipes.pipeline.hardware.machine import TrainingLayout
 from megadistill.recipes.pipeline.hardware.sites import PLAN, has_moved_since, note_site
-from megadistill.recipes.pipeline.mixture.composition import DOMAIN, Recipe
+from megadistill.recipes.pipeline.mixture.composition import DOMAIN, Composition
 from megadistill.recipes.pipeline.mixture.hinted.amounts import HintedAmounts
 from megadistill.recipes.pipeline.mixture.run import CYCLE, MixtureRun, RunStyle
 from megadistill.recipes.pipeline.mixture.sizes import (
     MixtureSizes,
+    composition_for,
     context_tokens,
     contexts_per_step,
-    recipe_for,
 )
 from megadistill.recipes.pipeline.plain_runs import settings as plain_runs
 from megadistill.recipes.pipeline.presets import PlainMethod, Preset, Start
@@ -179,23 +179,23 @@ class _Planner:
         """Choose the run's start. Thinking is restored better from the specialist than a fit."""
         if self.preset.start != "fit" or self.preset.needs_fit or not is_trained:
             return self.preset.start
-        return "given" if self._recipe.thinking_rows else "fit"
+        return "given" if self._composition.thinking_rows else "fit"
 
     def _mixture(self, run: RunPlan | None, tokens: int) -> MixtureSizes | None:
         """Plan enough rows for one pass of the run, and for a fit of this many tokens per model."""
         if run is None and not tokens:
             return None
         context = self.context
-        recipe = self._recipe if run else recipe_for(context, is_trained=False)
-        own = context_tokens(context, recipe)
+        composition = self._composition if run else composition_for(context, is_trained=False)
+        own = context_tokens(context, composition)
         domain_size = tokens / own.pop(DOMAIN)
         size = tokens / sum(own.values())
         if run is not None:
             per_step = contexts_per_step(context)
             size = max(size, min(run.steps * per_step, MAX_CONTEXTS))
-            most = math.inf if recipe.learns_references else MAX_CONTEXTS
+            most = math.inf if composition.learns_references else MAX_CONTEXTS
             domain_size = max(domain_size, min(run.max_steps * per_step, most))
-        return MixtureSizes.planned(context, recipe, math.ceil(size), math.ceil(domain_size))
+        return MixtureSizes.planned(context, composition, math.ceil(size), math.ceil(domain_size))
 
     def _runs(self, scale: float) -> dict[str, RunPlan]:
         preset = self.preset
@@ -229,7 +229,7 @@ class _Planner:
         given = self._config.steps
         if for_tasks := HintedAmounts(self.context).config.steps:
             # These steps must not cut short the learning of the domain.
-            learns_domain = self._recipe.learns_references and not self.preset.plain
+            learns_domain = self._composition.learns_references and not self.preset.plain
             for_domain = learns_domain * self._mixture_steps(max(scale, 1))
             given = max(for_tasks, (0 if self.preset.plain else given) or for_domain)
         is_timed = given is None and self._config.minutes is not None
@@ -245,14 +245,14 @@ class _Planner:
 
     def _mixture_steps(self, scale: float) -> int:
         context = self.context
-        recipe = self._recipe
+        composition = self._composition
         defaults = context.machine.defaults
-        step_tokens = sum(context_tokens(context, recipe).values())
+        step_tokens = sum(context_tokens(context, composition).values())
         steps = scale * max(defaults.training_tokens / step_tokens, MIN_DEFAULT_STEPS)
         if self.preset.is_camopd:
             steps = scale * defaults.camopd_steps
-        if recipe.learns_references:
-            batch = recipe.domain_rows * contexts_per_step(context)
+        if composition.learns_references:
+            batch = composition.domain_rows * contexts_per_step(context)
             wanted = min(scale, 1) * plain_runs.mixture_steps(context, batch, max(scale, 1))
             # After a plain run, only mixed use is left to learn.
             steps = min(wanted, steps) if self.preset.plain else wanted
@@ -264,7 +264,7 @@ class _Planner:
         if style not in self._layouts:
             start = self.old.start if self.old else self._start(is_trained=True)
             is_teacher = start == "given" and not self.preset.plain
-            run = MixtureRun(self.context, self._recipe, style)
+            run = MixtureRun(self.context, self._composition, style)
             try:
                 self._layouts[style] = run.layout(starts_from_teacher=is_teacher)
             except ValueError as error:
@@ -273,9 +273,11 @@ class _Planner:
         return self._layouts[style]
 
     @cached_property
-    def _recipe(self) -> Recipe:
+    def _composition(self) -> Composition:
         return (
-            self.old.mixture.recipe if self.old and self.old.mixture else recipe_for(self.context)
+            self.old.mixture.recipe
+            if self.old and self.old.mixture
+            else composition_for(self.context)
         )
 
     @property

@@ -11,7 +11,7 @@ from megadistill.evaluate.matching import metric_title
 from megadistill.recipes.pipeline.hardware.machine import Machine, TrainingLayout, gpu_of
 from megadistill.recipes.pipeline.hardware.sites import site_of
 from megadistill.recipes.pipeline.inputs.domain import Domain
-from megadistill.recipes.pipeline.mixture.composition import MIXED, Recipe
+from megadistill.recipes.pipeline.mixture.composition import MIXED, Composition
 from megadistill.recipes.pipeline.mixture.scoping import scope_warnings
 from megadistill.recipes.pipeline.mixture.sizes import contexts_per_step, row_lengths
 from megadistill.recipes.pipeline.presets import Preset
@@ -99,9 +99,9 @@ def _run_lines(context: Context, preset: Preset, plan: Plan) -> Iterator[str]:
         yield f"Nothing is trained, {reason}. {plan.memory_problem}".rstrip()
 
 
-def _tokens_line(context: Context, recipe: Recipe, steps: int) -> str:
-    lengths = row_lengths(context, recipe)
-    rows = {part: contexts_per_step(context) * count for part, count in recipe.rows.items()}
+def _tokens_line(context: Context, composition: Composition, steps: int) -> str:
+    lengths = row_lengths(context, composition)
+    rows = {part: contexts_per_step(context) * count for part, count in composition.rows.items()}
     tokens = steps * sum(count * lengths[part].response for part, count in rows.items())
     return f"At {sum(rows.values()):,} rows per step, that is about {tokens:,.0f} answer tokens."
 

@@ -12,7 +12,7 @@ from megadistill.data.tokens.thoughts import split_thought
 from megadistill.recipes.prompts.abilities.grammar import Grammar, read_templates
 from megadistill.recipes.prompts.abilities.tools import tool_rows
 
-RECIPES = (
+LAYOUTS = (
     (),
     ("domain",),
     ("system",),
@@ -118,10 +118,10 @@ class ContextSource:
         }
 
     def __iter__(self) -> Iterator[Context]:
-        for number, recipe in enumerate(cycle(RECIPES)):
+        for number, layout in enumerate(cycle(LAYOUTS)):
             has_setup = self._domain and self._rng.random() < SETUP_SHARE
             context = Context(setup=self._rng.choice(self._domain) if has_setup else None)
-            for part in recipe:
+            for part in layout:
                 dependents = context.dependents
                 if part not in self._omitted:
                     context = self._with_part(context, part)
