@@ -128,7 +128,7 @@ class ConversationsConfig(RowFilterConfig, SidecarConfig):
         return {"conversations": self.source}
 
 
-RecipeConfig = Annotated[MixtureConfig | ConversationsConfig, Field(discriminator="kind")]
+SourcesConfig = Annotated[MixtureConfig | ConversationsConfig, Field(discriminator="kind")]
 
 
 class DuplicatesConfig(Config):
@@ -179,9 +179,9 @@ class PrepareConfig(Config):
     """Directory for the output files."""
     seed: int = 0
     """Random seed."""
-    recipe: RecipeConfig
+    recipe: SourcesConfig
     sft_name: Name | None = None
-    """Base name of the SFT file that a `conversations` recipe also writes."""
+    """Base name of the SFT file that `recipe.kind: conversations` also writes."""
     duplicates: DuplicatesConfig | None = Field(default_factory=DuplicatesConfig)
     """Set to null to keep near duplicates."""
     contamination: ContaminationConfig | None = None
@@ -197,7 +197,7 @@ class PrepareConfig(Config):
     """Maximum number of malformed rows and empty or placeholder prompts to skip. The data card
     counts them by reason, and one more is an error."""
     departures: list[str] = Field(default_factory=list)
-    """Differences from the published recipe, with their reasons. The data card lists them."""
+    """Differences from the published method, with their reasons. The data card lists them."""
     max_line_mib: PositiveInt = 64
     """Maximum length of an input line, in MiB. A longer line is an error."""
 

@@ -1,1 +1,1 @@
-"""Evaluation of models on benchmarks and held-out metrics."""
+"""Evaluation on benchmarks and held-out metrics, and the reports and studies of runs."""

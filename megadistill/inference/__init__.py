@@ -1,1 +1,1 @@
-"""Text generation for refinement and evaluation: offline vLLM, served models and remote APIs."""
+"""Text generation with vLLM and remote APIs: rollouts, batches, served models and episodes."""

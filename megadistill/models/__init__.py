@@ -1,1 +1,1 @@
-"""Models in Hugging Face and Megatron-Core form: conversion, scoring and training."""
+"""Models: their architectures and weight files, their conversion, and Megatron-Core training."""

@@ -1,1 +1,1 @@
-"""Dataset preparation: samples and cleans published datasets, and writes a dataset card."""
+"""Builds training sets: from published data, generated prompts, documents and refined answers."""

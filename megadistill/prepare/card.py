@@ -55,7 +55,7 @@ def make_card(config: PrepareConfig, cleaner: Cleaner, outputs: Mapping[str, Pat
 
 
 def unchecked_benchmarks(config: PrepareConfig) -> dict[str, str]:
-    """Return the benchmarks that the recipe names but does not check, each with the reason."""
+    """Return the benchmarks that the config names but does not check, each with the reason."""
     check = config.contamination
     if check is None:
         return {}

@@ -1,4 +1,4 @@
-"""Selects and locates the input files of a recipe, on disk or in the Hugging Face cache."""
+"""Selects and locates the input files of a dataset, on disk or in the Hugging Face cache."""
 
 import logging
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
@@ -44,7 +44,7 @@ def check_sources(sources: Mapping[str, DataFilesConfig]) -> None:
         raise ValueError("\n".join(problems))
     if chosen:
         gigabytes = sum(file.size for file in chosen) / 1e9
-        log.info("The recipe reads %d files from the Hub (%.2f GB).", len(chosen), gigabytes)
+        log.info("The config reads %d files from the Hub (%.2f GB).", len(chosen), gigabytes)
 
 
 def files_of(source: DataFilesConfig, *, download: bool = False) -> list[Path]:

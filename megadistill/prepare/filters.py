@@ -1,4 +1,4 @@
-"""Recognizes rows that a recipe excludes, and prompts that are only placeholders."""
+"""Recognizes rows that a config excludes, and prompts that are only placeholders."""
 
 import json
 import unicodedata

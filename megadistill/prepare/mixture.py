@@ -1,4 +1,4 @@
-"""Samples the number of records that the recipe requests from each part of a data mixture."""
+"""Samples the number of records that the config requests from each part of a data mixture."""
 
 from collections.abc import Iterable, Iterator, Sequence
 from itertools import islice
@@ -53,7 +53,7 @@ def _sample(
         yield from islice(_clean(rows, name, part, cleaner), missing)
         if count.kept == quota:
             return
-        # If files yield nothing, the recipe is probably wrong and more downloads would not help.
+        # If files yield nothing, the config is probably wrong and more downloads would not help.
         made_progress = quota - count.kept < missing
         files = list(islice(further, 1)) if made_progress else []
         if not files:

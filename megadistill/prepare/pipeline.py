@@ -1,4 +1,4 @@
-"""Runs a preparation recipe, and writes its JSONL files and dataset card atomically."""
+"""Prepares a dataset, and writes its JSONL files and dataset card atomically."""
 
 import json
 import logging
@@ -69,7 +69,7 @@ def run_preparation(config: PrepareConfig, download_only: bool = False) -> str:
 def _download(config: PrepareConfig) -> list[Path]:
     """Download everything that an offline run will read, and return the sources' files."""
     if any(source.shards for source in config.recipe.sources.values()):
-        # Only drawing the sample shows whether it needs more shards than the recipe starts with.
+        # Only drawing the sample shows whether it needs more shards than the config starts with.
         cleaner = _cleaner(config)
         inputs = _source_files(config)
         deque(_records(config, cleaner), maxlen=0)

@@ -1,1 +1,1 @@
-"""The trainer process: setup, the training loop, and the features around it."""
+"""The trainer process and its loop, with its rewards, preflight checks and planning."""

@@ -17,8 +17,8 @@ from megadistill.evaluate.benchmarks import locate_files
 from megadistill.prepare.files import files_of, tokenizer_directory
 from tests.prepare.published import Repository, data_sets, tokenizers
 
-RECIPES = Path(__file__).parents[2] / "configs" / "prepare"
-README_RECIPES = (RECIPES / "nemotron_10k.yaml", RECIPES / "medical_10k.yaml")
+CONFIGS = Path(__file__).parents[2] / "configs" / "prepare"
+README_CONFIGS = (CONFIGS / "nemotron_10k.yaml", CONFIGS / "medical_10k.yaml")
 _API = re.compile(r"/api/(?:datasets|models)/([^/]+/[^/]+)(?:/(revision|tree)/([^/]+))?")
 _FILE = re.compile(r"(?:/datasets)?/([^/]+/[^/]+)/(resolve)/([^/]+)/(.+)")
 
@@ -30,7 +30,7 @@ def fill_cache(directory: Path, *, with_tokenizers: bool = True) -> None:
     Without tokenizers they also need `tokenizer=PATH` or `tokenizer=null`.
     """
     with serve([*data_sets(), *(tokenizers() if with_tokenizers else ())], directory):
-        for recipe in README_RECIPES:
+        for recipe in README_CONFIGS:
             config = load(PrepareConfig, recipe)
             for source in config.recipe.sources.values():
                 files_of(source, download=True)

@@ -16,7 +16,7 @@ from megadistill.data.sources import read_pool
 from megadistill.prepare.mixture import quotas
 from megadistill.prepare.pipeline import run_preparation
 from tests.prepare import published
-from tests.prepare.mock_hub import README_RECIPES, RECIPES, fill_cache, offline, serve
+from tests.prepare.mock_hub import CONFIGS, README_CONFIGS, fill_cache, offline, serve
 from tests.prepare.published import GOLD, NEMOTRON, question
 
 pytestmark = pytest.mark.integration
@@ -24,7 +24,7 @@ pytestmark = pytest.mark.integration
 
 def prepare(recipe: str, directory: Path, *overrides: str) -> SimpleNamespace:
     config = load(
-        PrepareConfig, RECIPES / f"{recipe}.yaml", [f"output_dir={directory}", *overrides]
+        PrepareConfig, CONFIGS / f"{recipe}.yaml", [f"output_dir={directory}", *overrides]
     )
     text = run_preparation(config)
     lines = (directory / f"{config.name}.jsonl").read_text().splitlines()
@@ -50,7 +50,7 @@ def cache(tmp_path_factory):
 
 
 def test_the_full_recipes_have_the_documented_shares():
-    general, medical = (quotas(load(PrepareConfig, file).recipe) for file in README_RECIPES)
+    general, medical = (quotas(load(PrepareConfig, file).recipe) for file in README_CONFIGS)
     assert general == {"code": 761, "math": 821, "stem": 8294, "tool": 124}
     assert medical == {"medmcqa": 4000, "medreason": 3000, "medical_r1": 2000, "m23k": 1000}
 
@@ -94,7 +94,7 @@ def test_the_card_names_departures_commits_and_unchecked_benchmarks(general):
 
 
 def load_benchmarks(name: str) -> set[str]:
-    return set(yaml.safe_load((RECIPES.parent / "eval" / name).read_text())["benchmarks"])
+    return set(yaml.safe_load((CONFIGS.parent / "eval" / name).read_text())["benchmarks"])
 
 
 def test_the_readme_commands_write_the_pools_of_the_medical_run(
@@ -102,10 +102,10 @@ def test_the_readme_commands_write_the_pools_of_the_medical_run(
 ):
     monkeypatch.chdir(tmp_path)
     with offline(cache):
-        for recipe in README_RECIPES:
+        for recipe in README_CONFIGS:
             run_preparation(load(PrepareConfig, recipe, ["recipe.total=400"]))
             assert not problem_of(str(recipe), [], with_models=True)
-    pools = load(RunConfig, RECIPES.parent / "camopd" / "medical.yaml").data.pools
+    pools = load(RunConfig, CONFIGS.parent / "camopd" / "medical.yaml").data.pools
     records = {name: list(read_pool(pool)) for name, pool in pools.items()}
     assert [record.id for record in records["general"]] == [row["id"] for row in general.rows]
     assert len(records["medical"]) == 400
@@ -159,7 +159,7 @@ def test_the_small_recipes_read_their_published_files(recipe, overrides, expecte
 
 def test_the_larger_embedded_run_reads_only_the_training_split_of_gsm8k(tmp_path, monkeypatch):
     monkeypatch.setattr("datasets.config.HF_DATASETS_CACHE", tmp_path / "datasets")
-    run = load(RunConfig, RECIPES.parent / "embedded" / "camopd_medical_large.yaml")
+    run = load(RunConfig, CONFIGS.parent / "embedded" / "camopd_medical_large.yaml")
     sources = [source for source in run.data.pools["general"].sources if source.kind == "dataset"]
     with serve([published.gsm8k()], tmp_path / "cache"):
         locate("dataset", sources[0].path, revision=sources[0].revision)

@@ -14,15 +14,15 @@ from tools.bench.scale.idle_jobs import LENGTHS, medical_job
 NODES = (1, 2, 4, 8, 16)
 
 
-def modelled(nodes: int, prompts: int, recipe: str = "medical") -> PlannedJob:
-    """Model a recipe of the medical run on this many 8-GPU nodes, in the fastest layout.
+def modelled(nodes: int, prompts: int, variant: str = "medical") -> PlannedJob:
+    """Model a variant of the medical run on this many 8-GPU nodes, in the fastest layout.
 
-    The default recipe derives its own.
+    The default variant derives its own.
     """
     size = f"cluster.nodes={nodes} cluster.rollout_nodes=0 batch.size={prompts}"
-    if recipe == "medical":
-        return medical_job(recipe, size)
-    best = quickest(medical_job(recipe, f"{size} rollout.placement=split rollout.engines=1"))
+    if variant == "medical":
+        return medical_job(variant, size)
+    best = quickest(medical_job(variant, f"{size} rollout.placement=split rollout.engines=1"))
     assert best is not None
     return best
 
@@ -47,12 +47,12 @@ def main() -> None:
     parser.add_argument("plot", nargs="?", type=Path, help="a PNG file to write")
     plot = parser.parse_args().plot
     panels = []
-    for title, recipe, prompts in (
+    for title, variant, prompts in (
         ("strong scaling: 512 prompts per step", "medical", lambda nodes: 512),
         ("the same, asynchronous", "medical_async", lambda nodes: 512),
         ("weak scaling: 128 prompts per node", "medical", lambda nodes: 128 * nodes),
     ):
-        jobs = [modelled(nodes, prompts(nodes), recipe) for nodes in NODES]
+        jobs = [modelled(nodes, prompts(nodes), variant) for nodes in NODES]
         print(f"\n{title}\n", *map(row, jobs), sep="\n")
         columns = [
             (f"{8 * job.config.cluster.nodes:,}", list(step_seconds(job).values())) for job in jobs

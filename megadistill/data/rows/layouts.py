@@ -222,7 +222,7 @@ def _with_rendered(draft: Draft, rendered: Rendered, cells: Cells) -> Draft:
 
 
 def _is_lone_message(draft: Draft) -> bool:
-    """Return whether `prompt` is one user turn, in which verl's recipes wrap a formatted prompt."""
+    """Return whether `prompt` is one user turn, in which verl's scripts wrap a formatted prompt."""
     if draft.name != "prompt" or draft.is_question or draft.prefill:
         return False
     roles = [turn["role"] for turn in draft.turns]

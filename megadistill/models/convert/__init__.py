@@ -1,1 +1,1 @@
-"""Converts weights between Hugging Face and Megatron-Core, streaming and without Megatron."""
+"""Converts, merges and exports weights, one tensor at a time and without Megatron-Core."""

@@ -350,9 +350,9 @@ def test_a_dry_run_of_specialize_plans_with_assumed_questions(engine, monkeypatc
     assert not Path("runs").exists()
 
 
-def test_documents_do_not_use_the_recipe_for_facts(engine, monkeypatch):
+def test_documents_do_not_use_the_composition_for_facts(engine, monkeypatch):
     monkeypatch.setattr(specialize_preview, "detect_hardware", documents.detect_hardware)
-    with mock.patch.object(planner, "recipe_for", wraps=planner.composition_for) as spy:
+    with mock.patch.object(planner, "composition_for", wraps=planner.composition_for) as spy:
         megadistill.specialize("base", data="docs", dry_run=True)
     (context,) = spy.call_args.args
     assert context.domain.knowledge is not None

@@ -27,7 +27,7 @@ def limits(simulation):
     return min(domain), min(general)
 
 
-def recipe_of(simulation):
+def composition_of(simulation):
     return simulation.workspace.decision(PLAN, Plan).mixture.recipe
 
 
@@ -40,7 +40,7 @@ def test_models_that_do_not_think_get_no_room_for_it(simulate_recover):
     simulation, _ = simulate_recover()
     domain, general = limits(simulation)
     assert (domain < 32, general) == (True, 96)
-    assert recipe_of(simulation).general_tokens == 32
+    assert composition_of(simulation).general_tokens == 32
 
 
 @pytest.mark.parametrize("defaults", [CPU_DEFAULTS, GPU_DEFAULTS], ids=["cpu", "gpu"])
@@ -63,7 +63,7 @@ def test_every_limit_has_room_for_the_thoughts(simulate_recover, recover_setting
     assert calibration.tokens > 1.9 * 10 * 1536  # Ten per input of the widest layer, without them.
     # The references have no thoughts, so they are not what the specialist would write.
     assert "domain-answers" in simulation.started
-    composition = recipe_of(simulation)
+    composition = composition_of(simulation)
     assert min(composition.domain_tokens, composition.general_tokens) >= 2 * 190
 
 
@@ -83,7 +83,7 @@ def test_a_specialist_that_reasons_without_tags_is_fitted_on_its_own_answers(
     calibration = Calibration.read(simulation.fitted[0].calibration.path)
     assert calibration.answer_tokens >= 2 * 200
     assert "domain-answers" in simulation.started
-    assert recipe_of(simulation).domain_tokens >= 2 * 200
+    assert composition_of(simulation).domain_tokens >= 2 * 200
 
 
 def test_a_specialist_that_stopped_thinking_leaves_room_for_candidates_that_think(simulate_recover):

@@ -66,7 +66,7 @@ def requests(simulation, name):
     return {json.loads(line)["messages"][-1]["content"] for line in lines}
 
 
-def recipe_of(simulation):
+def composition_of(simulation):
     return simulation.workspace.decision(PLAN, Plan).mixture.recipe
 
 
@@ -171,14 +171,14 @@ def test_a_base_model_that_thinks_only_on_problems_gets_room_for_it(simulate_rec
         abilities={"thinking": (1, 0, 1)},
     )
     assert calibration_of(simulation).answer_tokens == 2 * 200 + 128
-    assert recipe_of(simulation).ability_tokens == 2 * 200 + RECOVERY.ability_tokens
+    assert composition_of(simulation).ability_tokens == 2 * 200 + RECOVERY.ability_tokens
     assert all(one.thought_tokens > 2 * 200 + 192 for one in simulation.probed)
 
 
 def test_thoughts_on_problems_get_no_room_if_no_prompts_are_added(simulate_recover):
     simulation, _ = simulate_recover({"probes": 12}, thoughts={"reasoning": [200]})
     assert calibration_of(simulation).answer_tokens == 128
-    assert recipe_of(simulation).general_tokens == RECOVERY.general_tokens
+    assert composition_of(simulation).general_tokens == RECOVERY.general_tokens
     assert [one.thought_tokens for one in simulation.probed] == 3 * [2 * 200 + 8 + 256]
 
 

@@ -18,7 +18,7 @@ from megadistill.trainer.planning.measured import measured_gpu
 from tests.commands.test_cli import run_cli
 from tests.emulator.devices import NAME as EMULATED
 from tests.helpers.tiny import write_model_config
-from tools.bench.scale.idle_jobs import QWEN3_8B, RECIPES, medical_job
+from tools.bench.scale.idle_jobs import CAMOPD_CONFIGS, QWEN3_8B, medical_job
 
 A100 = "NVIDIA A100-SXM4-80GB"
 FIGURES = {
@@ -107,7 +107,7 @@ def test_the_command_says_where_its_rates_come_from(write_report, tmp_path, monk
     monkeypatch.setattr(plan, "best_fit", replace)
     model = write_model_config(tmp_path / "model", **QWEN3_8B)
     paths = [f"{key}.path={model}" for key in ("student", "teachers.general", "teachers.domain")]
-    command = ["plan", str(RECIPES / "medical.yaml"), *paths]
+    command = ["plan", str(CAMOPD_CONFIGS / "medical.yaml"), *paths]
     assert run_cli(*command) == 0
     assert "assumed GPU rates" in capsys.readouterr().out
     command += ["--rates", str(write_report())]

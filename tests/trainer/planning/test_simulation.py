@@ -18,7 +18,7 @@ from megadistill.trainer.planning.sampling import EngineModel
 from megadistill.trainer.planning.suggest import problems, quickest
 from tools.bench.scale.idle import MODES
 from tools.bench.scale.idle_engine import Response, SimulatedEngine
-from tools.bench.scale.idle_jobs import LENGTHS, QWEN3_8B, RECIPES, medical_job
+from tools.bench.scale.idle_jobs import CAMOPD_CONFIGS, LENGTHS, QWEN3_8B, medical_job
 from tools.bench.scale.idle_simulation import simulate
 
 TOLERANCE = 0.15
@@ -42,15 +42,15 @@ def test_the_plan_is_close_to_the_simulation(layout: str, mode: str) -> None:
     assert planned_s == pytest.approx(simulate(job).step_s, rel=TOLERANCE)
 
 
-def test_the_asynchronous_recipe_fits_and_trains_on_the_same_responses() -> None:
+def test_the_asynchronous_variant_fits_and_trains_on_the_same_responses() -> None:
     paper = medical_job("medical")
-    recipe = medical_job("medical_async")
+    variant = medical_job("medical_async")
     assert (paper.config.rollout.max_staleness, paper.config.rollout.tail) == (0, "wait")
     for section in ("steps", "batch", "optimizer", "data", "teachers"):
-        assert getattr(recipe.config, section) == getattr(paper.config, section)
-    longest_prompts = replace(LENGTHS, prompt=recipe.config.data.max_prompt_tokens)
-    assert not problems(replace(recipe, lengths=longest_prompts))
-    assert 32 * 120 * sum(step_seconds(recipe).values()) / 3600 < 150
+        assert getattr(variant.config, section) == getattr(paper.config, section)
+    longest_prompts = replace(LENGTHS, prompt=variant.config.data.max_prompt_tokens)
+    assert not problems(replace(variant, lengths=longest_prompts))
+    assert 32 * 120 * sum(step_seconds(variant).values()) / 3600 < 150
 
     slow, fast = (simulate(medical_job(name, "steps=6")) for name in ("medical", "medical_async"))
     assert (fast.responses, fast.tokens) == (6 * 512, slow.tokens)
@@ -67,9 +67,9 @@ def test_the_default_layout_fits_on_gpus_with_a_tenth_less_memory(nodes: int) ->
     assert not problems(replace(job, hardware=replace(job.hardware, memory=72e9)))
 
 
-@pytest.mark.parametrize("recipe", ["medical_dedicated", "medical_colocated"])
-def test_another_layout_fits_but_is_slower_than_the_default(recipe: str) -> None:
-    job = medical_job(recipe)
+@pytest.mark.parametrize("variant", ["medical_dedicated", "medical_colocated"])
+def test_another_layout_fits_but_is_slower_than_the_default(variant: str) -> None:
+    job = medical_job(variant)
     assert not problems(worst_case(job))
     assert sum(step_seconds(job).values()) > sum(step_seconds(medical_job("medical")).values())
 
@@ -81,7 +81,7 @@ def test_no_layout_with_the_same_margin_is_faster_than_the_default() -> None:
 
 
 def test_every_variation_of_the_papers_run_fits() -> None:
-    for file in (RECIPES.parent / "mopd").glob("*.yaml"):
+    for file in (CAMOPD_CONFIGS.parent / "mopd").glob("*.yaml"):
         assert not problems(worst_case(medical_job(f"../mopd/{file.stem}"))), file.name
 
 

@@ -55,9 +55,9 @@ def write_results(output: Path | None, results: dict[str, Any]) -> None:
 
 
 def run(output: Path | None = None) -> dict[str, Any]:
-    """Simulate the four modes with dedicated engines, and the asynchronous recipe."""
-    recipe = "medical_dedicated"
-    jobs = {f"{recipe}, {name}": medical_job(recipe, mode) for name, mode in MODES.items()}
+    """Simulate the four modes with dedicated engines, and the asynchronous variant."""
+    variant = "medical_dedicated"
+    jobs = {f"{variant}, {name}": medical_job(variant, mode) for name, mode in MODES.items()}
     jobs["medical_async"] = medical_job("medical_async")
     rows = simulated_rows("Idle time on 32 H100s", jobs.items())
     print(

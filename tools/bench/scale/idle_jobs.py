@@ -22,12 +22,12 @@ QWEN3_8B = {
     "max_position_embeddings": 40960,
 }
 LENGTHS = Lengths(prompt=256, response=8192, longest=32768)
-RECIPES = Path(__file__).parents[3] / "configs" / "camopd"
+CAMOPD_CONFIGS = Path(__file__).parents[3] / "configs" / "camopd"
 
 
-def medical_job(recipe: str, overrides: str = "") -> PlannedJob:
-    """Describe a recipe of `configs/camopd`, with overrides as on the command line."""
-    config = load(RunConfig, RECIPES / f"{recipe}.yaml", overrides.split())
+def medical_job(variant: str, overrides: str = "") -> PlannedJob:
+    """Describe a variant of `configs/camopd`, with overrides as on the command line."""
+    config = load(RunConfig, CAMOPD_CONFIGS / f"{variant}.yaml", overrides.split())
     spec = parse_spec(QWEN3_8B)
     return PlannedJob(
         config=config,

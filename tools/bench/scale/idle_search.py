@@ -3,7 +3,7 @@
     python -m tools.bench scale.idle_search [OUTPUT.json]
 
 For each policy, the planner searches the division of the GPUs, the parallel sizes, recomputation
-and the micro-batch size. Its choice is then simulated, as are alternatives to both recipes. This
+and the micro-batch size. Its choice is then simulated, as are alternatives to both variants. This
 takes about five minutes.
 """
 
@@ -41,7 +41,7 @@ ON_POLICY = (
     ("medical", "rollout.kv_cache_dtype=fp8"),
     ("medical_colocated", ""),
 )
-"""Alternatives to the default job: a recipe and its overrides."""
+"""Alternatives to the default job: a variant and its overrides."""
 THREE_NODES = "cluster.nodes=3 rollout.engines=4 parallel.cp=2"
 CHEAPER = (
     "rollout.max_staleness=6 rollout.memory_fraction=0.95",
@@ -50,7 +50,7 @@ CHEAPER = (
     f"{THREE_NODES} rollout.max_staleness=4 algorithm.selection=rollout",
     "rollout.max_staleness=3 rollout.kv_cache_dtype=fp8",
 )
-"""Combinations of settings that make the asynchronous recipe cheaper."""
+"""Combinations of settings that make the asynchronous variant cheaper."""
 SETTINGS = (
     "rollout.engines=4",
     "rollout.engines=6",
@@ -76,16 +76,16 @@ def best_layouts() -> Iterator[tuple[str, PlannedJob]]:
 
 
 def variations(cases: Iterable[tuple[str, str]]) -> Iterator[tuple[str, PlannedJob]]:
-    """Yield the job of each recipe and its overrides, named after both and its trainers' memory."""
-    for recipe, overrides in cases:
-        job = medical_job(recipe, overrides)
+    """Yield the job of each variant and its overrides, named after both and its trainers' memory."""
+    for variant, overrides in cases:
+        job = medical_job(variant, overrides)
         longest = replace(LENGTHS, prompt=job.config.data.max_prompt_tokens)
         gigabytes = sum(trainer_memory(replace(job, lengths=longest)).values()) / 1e9
-        yield f"{recipe} {overrides}".strip() + f", {gigabytes:.0f} GB per trainer", job
+        yield f"{variant} {overrides}".strip() + f", {gigabytes:.0f} GB per trainer", job
 
 
 def assumptions() -> Iterator[tuple[str, PlannedJob]]:
-    """Yield the recipe with one assumption of the model changed at a time."""
+    """Yield the variant with one assumption of the model changed at a time."""
     job = medical_job("medical_async")
     for name, hardware in {
         "decoding at 65% of the bandwidth": replace(H100, decode_share=0.65),
@@ -99,7 +99,7 @@ def assumptions() -> Iterator[tuple[str, PlannedJob]]:
 
 
 def scenarios() -> Iterator[tuple[str, PlannedJob]]:
-    """Yield both tuned recipes with other response lengths, and with all rates changed together."""
+    """Yield both tuned variants with other response lengths, and with all rates changed together."""
     faster = replace(H100, decode_share=0.9, pass_share=0.45)
     slower = replace(
         H100,
@@ -108,14 +108,14 @@ def scenarios() -> Iterator[tuple[str, PlannedJob]]:
         pass_share=0.3,
         network=H100.network / 10,
     )
-    for recipe in ("medical", "medical_async"):
-        job = medical_job(recipe)
+    for variant in ("medical", "medical_async"):
+        job = medical_job(variant)
         for mean in (4096, 8192, 12288):
-            yield f"{recipe}, mean {mean}", replace(job, lengths=replace(LENGTHS, response=mean))
-        yield f"{recipe}, faster", replace(job, hardware=faster)
-        yield f"{recipe}, slower", replace(job, hardware=slower)
+            yield f"{variant}, mean {mean}", replace(job, lengths=replace(LENGTHS, response=mean))
+        yield f"{variant}, faster", replace(job, hardware=faster)
+        yield f"{variant}, slower", replace(job, hardware=slower)
         longer_tail = replace(LENGTHS, spread=1.1)
-        yield f"{recipe}, slower, sigma 1.1", replace(job, hardware=slower, lengths=longer_tail)
+        yield f"{variant}, slower, sigma 1.1", replace(job, hardware=slower, lengths=longer_tail)
 
 
 def main() -> None:
@@ -131,7 +131,7 @@ def main() -> None:
         "policies": simulated_rows("The best layout of each policy", best_layouts()),
         "settings": simulated_rows("medical_async with one setting changed", changed),
         "assumptions": simulated_rows("medical_async with one assumption changed", assumptions()),
-        "scenarios": simulated_rows("The tuned recipes in other scenarios", scenarios()),
+        "scenarios": simulated_rows("The tuned variants in other scenarios", scenarios()),
     }
     write_results(options.output, results)
 

@@ -130,7 +130,7 @@ def _without_extra_state(model: ShardedStateDict) -> ShardedStateDict:
     """Keep each module's `_extra_state` as it is instead of reading it from the checkpoint.
 
     Transformer Engine gives one to more modules than the CPU layers do, so a checkpoint from CPUs
-    lacks some. They only matter for delayed FP8 scaling, which is not among our recipes.
+    lacks some. They only matter for delayed FP8 scaling, which we do not offer.
     """
     return {
         name: LocalNonpersistentObject(entry.data) if isinstance(entry, ShardedObject) else entry

@@ -84,7 +84,7 @@ def recall_questions(sources: Sources) -> Iterator[Recall]:
 
 
 def recall_rows(sources: Sources) -> int:
-    """Count the recipe's character rows that are not refusals."""
+    """Count the composition's character rows that are not refusals."""
     composition = sources.recipe
     return max(0, composition.character_rows - CHARACTER_REFUSALS * bool(composition.safety_rows))
 
@@ -95,7 +95,7 @@ def character_rows(
     recalled: Mapping[str, SampledResponse],
     template: ChatTemplate,
 ) -> list[PairedRow]:
-    """Return the rows in the recipe's proportions. They need no teacher."""
+    """Return the rows in the composition's proportions. They need no teacher."""
     count = recall_rows(sources)
     refusing = _refusing(sources, refusals, template)
     recalling = cycle(
@@ -111,7 +111,7 @@ def character_rows(
 
 
 def untrained_caveats(sources: Sources, rows: Sequence[PairedRow]) -> Iterator[str]:
-    """Name each kind of row that the recipe has and `rows` lack."""
+    """Name each kind of row that the composition has and `rows` lack."""
     recalls = [row.student.id.startswith(RECALL_ID) for row in rows]
     reason = "because no whole sentence of the base model's answers passed its check."
     if sources.recipe.safety_rows and all(recalls):

@@ -102,4 +102,4 @@ class Composition:
 
 RECOVERY = Composition()
 SPECIALIZATION = Composition(domain_rows=16, casual_share=0.0, domain_loss="nll")
-"""The same recipe without a specialist. The domain is learned from SFT's batch of references."""
+"""The same without a specialist. The domain is learned from SFT's batch of references."""

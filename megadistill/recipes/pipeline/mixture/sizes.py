@@ -67,9 +67,10 @@ class MixtureSizes:
     """The sizes of a mixture. They are stored, so that other hardware samples nothing again."""
 
     recipe: Composition
+    """The composition that the recipe has chosen. The field's name is stored."""
     size: int
     heldout_size: int
-    """The mixture has `size` times the recipe's rows. The last `heldout_size` are held out."""
+    """The mixture has `size` times its rows, of which the last `heldout_size` are held out."""
     domain_passes: int
     """The passes over these contexts that get new domain rows, which need no sampling."""
     samples_domain: bool
@@ -139,7 +140,7 @@ def batch_share(context: Context) -> float:
 
 
 def contexts_per_step(context: Context) -> int:
-    """Return the multiple of the recipe's rows that one step trains on."""
+    """Return the multiple of the composition's rows that one step trains on."""
     config = context.workspace.config
     if isinstance(config, RecoverConfig):
         share = row_share(context.machine, context.domain) * batch_share(context)
@@ -219,7 +220,7 @@ def context_tokens(context: Context, composition: Composition) -> dict[str, floa
 
 
 def composition_for(context: Context, *, is_trained: bool = True) -> Composition:
-    """Choose the parts of the command's recipe, and lengthen its answers for GPUs and thoughts."""
+    """Choose the parts of the mixture, and lengthen its answers for GPUs and thoughts."""
     machine, config = context.machine, context.workspace.config
     has_tasks = is_trained and wants_tasks(context)
     has_thoughts = is_trained and restores_thinking(context)

@@ -24,8 +24,9 @@ class Sources:
     """The inputs of a mixture, each in random order. A part that runs out of them repeats them."""
 
     recipe: Composition
+    """The composition that the recipe has chosen. The field's name is stored."""
     size: int
-    """The mixture has this many times the recipe's rows."""
+    """The mixture has this many times the composition's rows."""
     earlier: Sequence[Record]
     """Domain rows as they appear in earlier turns: short, and without thoughts."""
     general: Sequence[Record]
@@ -65,7 +66,7 @@ class Sources:
         return replace(self, scope=replace(self.scope, personas=()))
 
     def contexts(self, rows: int, near_misses: Sequence[str] = ()) -> Contexts:
-        """Return the contexts of a part with this many rows in the recipe."""
+        """Return the contexts of a part with this many rows in the composition."""
         contexts = Contexts(
             domain=self.earlier,
             ignored=self.ignored,

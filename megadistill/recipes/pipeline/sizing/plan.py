@@ -40,7 +40,7 @@ class RunPlan:
     """Whether it ends at a deadline."""
     style: RunStyle = field(default_factory=RunStyle)
     batch_size: int = 0
-    """The batch size of a plain run. It is 0 for a run on the mixture, whose recipe sets it."""
+    """The batch size of a plain run. It is 0 for a run on the mixture, which sets its own."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -123,7 +123,7 @@ class _Planner:
     context: Context
     preset: Preset
     old: Plan | None = None
-    """The plan whose start and recipe are kept."""
+    """The plan whose start and composition are kept."""
     _layouts: dict[RunStyle | tuple[str, int], TrainingLayout] = field(default_factory=dict)
     """A cache of layouts, keyed by `RunStyle`, or for SFT and RAFT by method and batch size."""
     _problems: dict[RunStyle, str] = field(default_factory=dict)
