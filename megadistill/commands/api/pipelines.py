@@ -149,7 +149,7 @@ def recover(  # noqa: PLR0913 - each is an option of the command
         target=specialist, settings=settings, placement=placement, overrides=overrides
     )
     if dry_run:
-        from megadistill.recipes.pipeline.dry_run import print_plan  # noqa: PLC0415 - slow to import
+        from megadistill.recipes.dry_run import print_plan  # noqa: PLC0415 - slow to import
 
         print_plan(RecoverConfig, request)
         return None
@@ -228,7 +228,7 @@ def specialize(  # noqa: PLR0913 - each is an option of the command
         target=base, settings=settings, placement=placement, overrides=overrides
     )
     if dry_run:
-        from megadistill.recipes.pipeline.dry_run import print_plan  # noqa: PLC0415 - slow to import
+        from megadistill.recipes.dry_run import print_plan  # noqa: PLC0415 - slow to import
 
         print_plan(SpecializeConfig, request)
         return None
