@@ -6,10 +6,8 @@ from collections.abc import Iterable, Iterator, Sequence
 from pathlib import Path
 from typing import Protocol
 
-from megadistill.inference.backend.vllm_arguments import (
-    EngineSettings,
-    importing_vllm,
-)
+from megadistill.inference.backend.vllm_arguments import EngineSettings
+from megadistill.inference.backend.vllm_import import importing_vllm
 from megadistill.inference.requests import BatchRequest, BatchResponse, SamplingParams
 from megadistill.models.weight_checks import check_before_serving
 

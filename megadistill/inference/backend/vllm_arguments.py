@@ -5,14 +5,10 @@ This module imports neither vLLM nor torch, because both read the environment on
 
 import importlib.util
 import os
-import warnings
-from collections.abc import Iterator
-from contextlib import contextmanager
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any, Literal, Self
 
-from megadistill.common.utils.imports import quick_imports
 from megadistill.common.utils.model_files import read_settings
 from megadistill.common.utils.processor import multiplies_bf16
 from megadistill.common.utils.text_config import TEXT_CONFIG, is_wrapper, text_config
@@ -236,16 +232,3 @@ def unused_by_vllm(*, gpu: bool, model: Path | None = None) -> list[str]:
     # but the multimodal classes import the compiler anyway.
     needs_compiler = gpu or (model is not None and has_multimodal_class(model))
     return ["sklearn", "scipy", *([] if needs_compiler else ["torch._inductor.lowering"])]
-
-
-@contextmanager
-def importing_vllm(model: Path, threads: int, *, gpu: bool) -> Iterator[None]:
-    """Prepare this process for an engine. Import vLLM in the block, as it reads the environment."""
-    os.environ.update(vllm_environment(threads, gpu=gpu))
-    warnings.simplefilter("ignore", FutureWarning)
-    with quick_imports(*unused_by_vllm(gpu=gpu, model=model)):
-        from megadistill.inference.backend.cpu_cache import allocate_kv_cache_lazily  # noqa: PLC0415
-
-        if not gpu:
-            allocate_kv_cache_lazily()
-        yield

@@ -18,9 +18,7 @@ from pydantic import TypeAdapter
 
 from megadistill.common.utils.listening import listen_address
 from megadistill.config import RunConfig
-from megadistill.inference.backend.vllm_arguments import (
-    importing_vllm,
-)
+from megadistill.inference.backend.vllm_import import importing_vllm
 from megadistill.inference.rollout import frames, wire
 from megadistill.inference.rollout.server.serve import (
     WAKE_EVERY_S,

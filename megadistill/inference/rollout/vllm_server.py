@@ -22,9 +22,7 @@ from megadistill.common.utils.atomic import write_atomic
 from megadistill.common.utils.listening import listen_address
 from megadistill.common.utils.signal_mask import keep_sigterm_blocked
 from megadistill.config import RunConfig
-from megadistill.inference.backend.vllm_arguments import (
-    importing_vllm,
-)
+from megadistill.inference.backend.vllm_import import importing_vllm
 from megadistill.inference.rollout import wire
 from megadistill.inference.rollout.server.serve import EngineServer, HostedEngine
 from megadistill.launch.rundir import RunDir
