@@ -16,14 +16,11 @@ from megadistill.algorithms.peers import ALONE, Replicas, merge, shared_errors
 from megadistill.algorithms.protocol import Measure, ScoringPlan, Selection
 from megadistill.algorithms.sft import answer_sample
 from megadistill.config.algorithm import RaftConfig
-from megadistill.config.data import DataConfig
 from megadistill.config.distillation import BranchConfig
 from megadistill.config.schema import RunConfig, scores_student
 from megadistill.data.tokens.targets import answered_ids
 from megadistill.data.tokens.teacher_view import TeacherViews
-from megadistill.data.tokens.tokenizer import thinking_variables
 from megadistill.types import (
-    ChatOptions,
     Prompt,
     Rollout,
     Sample,
@@ -69,7 +66,6 @@ class Raft:
     """SFT on refined answers, plus answer-conditioned distillation on the student's responses."""
 
     config: RaftConfig
-    data: DataConfig
     batch_size: int
     tokenizer: PreTrainedTokenizerBase
     moments: Moments = field(default_factory=Moments)
@@ -103,7 +99,7 @@ class Raft:
         prompts = [rollout.prompt for rollout in rollouts]
         answer_sources = _next_prompts(prompts) if self.config.context == "other" else prompts
         prepared = [
-            replace(rollout, prompt=self._with_answer(rollout.prompt, source), routing_NLE=None)
+            replace(rollout, prompt=_with_answer(rollout.prompt, source), routing_NLE=None)
             for rollout, source in zip(rollouts, answer_sources, strict=True)
         ]
         if context := self.config.teacher_contexts.get(BRANCH):
@@ -194,13 +190,10 @@ class Raft:
             top_k=scored.teacher.top_k,
         )
 
-    def _with_answer(self, prompt: Prompt, source: Prompt) -> Prompt:
-        """Return the prompt with the answer of `source`, which its teacher is to see."""
-        chat = prompt.chat
-        if chat == ChatOptions():  # Rollouts that version 0.2 stored have no options.
-            variables = thinking_variables(self.data.enable_thinking)
-            chat = ChatOptions(variables=variables, date=self.data.date)
-        return replace(prompt, answer=source.answer, answer_fields=source.answer_fields, chat=chat)
+
+def _with_answer(prompt: Prompt, source: Prompt) -> Prompt:
+    """Return the prompt with the answer of `source`, which its teacher is to see."""
+    return replace(prompt, answer=source.answer, answer_fields=source.answer_fields)
 
 
 def _next_prompts(prompts: Sequence[Prompt]) -> list[Prompt]:
@@ -215,6 +208,6 @@ def make(config: RunConfig, tokenizer: PreTrainedTokenizerBase, state: Mapping[s
     """Construct the algorithm for `kind: raft` and restore its moving averages from `state`."""
     assert isinstance(config.algorithm, RaftConfig)
     moments = Moments(**state)  # type: ignore[arg-type]
-    algorithm = Raft(config.algorithm, config.data, config.batch.size, tokenizer, moments)
+    algorithm = Raft(config.algorithm, config.batch.size, tokenizer, moments)
     algorithm.scores_student = scores_student(config)
     return algorithm

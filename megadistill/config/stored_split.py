@@ -1,14 +1,13 @@
 """Decides what an unset `data.split` means, so that stored work keeps the split it began with."""
 
 import os
-from dataclasses import replace
 from pathlib import Path
 from typing import Literal
 
 from megadistill.config.data import DataConfig
 from megadistill.config.loading import read_tree
 from megadistill.migrations.settings.formats import is_config_of_run
-from megadistill.migrations.settings.kept_defaults import keep_defaults, kept_defaults
+from megadistill.migrations.settings.kept_defaults import kept_defaults
 
 Split = Literal["content", "id"]
 
@@ -35,11 +34,6 @@ def campaign_split(root: Path) -> Split:
     """Return the split of the stages of the campaign or study in `root`, which need not exist."""
     split = kept_defaults(root).split
     return split if split == "id" or (root / "campaign.yaml").exists() else inherited_split()
-
-
-def keep_split(root: Path, split: Split) -> None:
-    """Record the split of a campaign's stages, for those that have not begun."""
-    keep_defaults(root, replace(kept_defaults(root), split=split))
 
 
 def inherited_split() -> Split:

@@ -18,7 +18,12 @@ from pydantic import Field, TypeAdapter, ValidationError
 
 from megadistill.common.utils.endpoint_access import endpoint_access
 from megadistill.config.inference import EndpointConfig, ServedConfig
-from megadistill.data.tokens.thoughts import open_thought, split_thought
+from megadistill.data.tokens.thoughts import (
+    BARE_CHANNEL,
+    open_thought,
+    split_thought,
+    without_leftover_tokens,
+)
 from megadistill.inference.openai_format import openai_messages
 from megadistill.inference.requests import ChatRequest, ChatResponse, ToolCall
 from megadistill.inference.server_defaults import ServerDefaults
@@ -60,14 +65,6 @@ CUT_IN_THOUGHT = (
     " (truncated inside its thought; raise `thinking_max_tokens` and the model's context length, "
     "or turn its thinking off)"
 )
-BARE_CHANNEL = "thought\n"
-"""What remains of the start of Gemma 4's or MedGemma's thought if a server drops special tokens."""
-_LEFTOVER_TOKENS = re.compile(
-    r"(?:(?:<\|(?:im_end|eot_id|eom_id|end|endoftext|end_of_text|end_message|END_OF_TURN_TOKEN)\|>"
-    r"|<end_of_turn>|<turn\|>|<eos>|</s>|<\uff5cend\u2581of\u2581sentence\uff5c>"
-    r"|<\|close\|>(?:response|message)<\|sep\|>)\s*){1,8}\Z|<\|(?:begin|end)_of_box\|>"
-)
-"""The tokens that end a turn, which llamafile and TGI leave in the text, and GLM's answer box."""
 UNUSABLE_REPLIES = {
     EMPTY_REPLY: "a reply is empty. Check the server's chat template and stop strings.",
     "answer_in_reasoning_field": (
@@ -552,13 +549,6 @@ def quoted_body(response: httpx2.Response) -> str:
     key = response.request.headers.get("Authorization", "").removeprefix("Bearer ")
     text = response.text if key in ("", NO_KEY) else response.text.replace(key, "***")
     return text[:MAX_QUOTED]
-
-
-def without_leftover_tokens(text: str) -> str:
-    """Remove the control tokens that a server has left in a reply's text."""
-    if "<s>" in text and text.rstrip().endswith("</s>"):  # An HTML or SSML element
-        return text
-    return _LEFTOVER_TOKENS.sub("", text)
 
 
 def _reasoning(choice: _Choice, tokens: _TokenCounts) -> str | None:

@@ -14,7 +14,6 @@ from megadistill.inference.rollout.pool.responses import not_begun
 from megadistill.inference.rollout.protocol import Ticket
 from megadistill.inference.rollout.sampler import Pending
 from megadistill.inference.rollout.store import read_rollouts, write_rollouts
-from megadistill.migrations.files.format_3_pending import upgraded_pending
 from megadistill.trainer.parts import TrainerParts
 from megadistill.trainer.state import RunState, WriteShare
 from megadistill.types import Prompt, Rollout
@@ -73,7 +72,7 @@ def restore_pending(parts: TrainerParts, state: RunState) -> None:
         return
     for file in directory.glob(f"{PROMPTS}-*.parquet"):
         pending += _read(file)[0]
-    sampler.restore(state.step, upgraded_pending(parts, state.step, pending))
+    sampler.restore(state.step, pending)
 
 
 def _write(file: Path, items: Sequence[Pending], fetcher: Fetcher) -> None:

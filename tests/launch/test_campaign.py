@@ -26,6 +26,7 @@ from megadistill.launch.workflow.local import run_stages
 from megadistill.launch.workflow.run_stage import Gang, computed
 from megadistill.launch.workflow.stages import add_job
 from megadistill.launch.workflow.status import read_states
+from megadistill.migrations.directories.upgrade import open_campaign
 from tests.launch.configs import make_config, settings
 from tests.launch.test_submit import REFUSED, make_command
 from tests.tiers import TESTS
@@ -554,8 +555,10 @@ def test_a_stage_that_began_with_a_sampled_hash_keeps_it(tmp_path, monkeypatch):
     with hashing.sampled_fingerprints():
         old = Campaign.load(config).plans["a"]
         (shard,) = old.shards()
-    assert Campaign.load(config).plans["a"].digest != old.digest
+    assert open_campaign(config).plans["a"].digest != old.digest
     (old.root / "stages" / "a" / "shards" / shard.key).mkdir(parents=True)
+    assert open_campaign(config).plans["a"].digest == old.digest
+    open_campaign(config).begin()
     assert Campaign.load(config).plans["a"].digest == old.digest
 
 

@@ -8,9 +8,9 @@ import pytest
 
 from megadistill.config import RunConfig, load
 from megadistill.evaluate.study import evaluations, figures
-from megadistill.evaluate.study.work import Study
 from megadistill.launch.rundir import RunDir
 from megadistill.launch.workflow.campaign import Campaign
+from megadistill.migrations.directories.saved_results import open_study
 from megadistill.migrations.files.migration import migrate
 from tests.helpers.tiny import camopd_tree, raft_tree
 
@@ -29,7 +29,7 @@ def study_of(run, args=(), **changes):
     Path("run.yaml").write_text(json.dumps(run))
     tree = {"name": "old", "methods": {"m": ["run.yaml", *args]}, "seeds": [0]}
     Path("study.yaml").write_text(json.dumps(tree | {"results_dir": "./saved"} | changes))
-    return Study.load("study.yaml")
+    return open_study("study.yaml")
 
 
 def save(run, digest, **algorithm):
@@ -124,5 +124,5 @@ def test_saved_scores_alone_show_which_command_a_shared_stage_had():
 
 def test_the_shipped_study_skips_its_saved_runs(tmp_path, monkeypatch):
     monkeypatch.chdir(REPOSITORY)
-    study = Study.load("configs/studies/long_answers.yaml", [f"runs_dir={tmp_path}"])
+    study = open_study("configs/studies/long_answers.yaml", [f"runs_dir={tmp_path}"])
     assert all(figures.has_saved_results(run.record, study.config.kept) for run in study.runs)

@@ -9,9 +9,9 @@ import pytest
 from megadistill.config import EvaluateConfig, RunConfig, load
 from megadistill.config.stored_split import SHARD_OUTPUT
 from megadistill.evaluate.splits import with_begun_split
-from megadistill.evaluate.study.work import Study
 from megadistill.launch.rundir import RunDir
 from megadistill.launch.workflow.campaign import Campaign
+from megadistill.migrations.directories.saved_results import open_study
 from megadistill.trainer.startup import check_data
 from tests.helpers.tiny import make_config, sft_tree
 from tests.migrations import old_rows
@@ -80,7 +80,7 @@ def test_stating_the_old_split_does_not_rerun_a_stage(work):
 @only_0_2
 def test_further_seeds_of_a_study_get_its_split(work):
     def splits(*overrides):
-        study = Study.load("study.yaml", ["seeds=[0, 1]", *overrides])
+        study = open_study("study.yaml", ["seeds=[0, 1]", *overrides])
         return study.runs[1].config.data.split
 
     assert splits() == "id"

@@ -57,10 +57,9 @@ def submit(config: Source, overrides: Overrides = None, local: Local = False) ->
     submitted to Slurm before. The results of its refinements and evaluations are printed at the
     end, and by `megadistill report DIR`.
     """
-    from megadistill.launch.workflow.campaign import Campaign
-    from megadistill.migrations.directories.upgrade import upgrade_campaign
+    from megadistill.migrations.directories.upgrade import open_campaign, upgrade_campaign
 
-    loaded = Campaign.load(config, overrides or ())
+    loaded = open_campaign(config, overrides or ())
     check_stages(loaded)
     upgrade_campaign(loaded)
     if local or (shutil.which("sbatch") is None and not loaded.was_submitted):

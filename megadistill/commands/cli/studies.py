@@ -45,9 +45,9 @@ def run(
     Slurm before.
     """
     from megadistill.commands.api.checks import check_run
-    from megadistill.evaluate.study.work import Study
+    from megadistill.migrations.directories.saved_results import open_study
 
-    loaded = Study.load(config, overrides or ())
+    loaded = open_study(config, overrides or ())
     check_stages(loaded.campaign)
     for stage in loaded.ready():
         check_run(str(stage.config), stage.args)
@@ -65,5 +65,6 @@ def report(study: Source, overrides: Overrides = None) -> None:
     Given a config file, the report covers the runs whose results are saved in its `results_dir`.
     """
     from megadistill.evaluate.study.work import write_report
+    from megadistill.migrations.directories.saved_results import open_study
 
-    echo(write_report(study, overrides or ()))
+    echo(write_report(study, overrides or (), open_study))

@@ -20,6 +20,14 @@ THOUGHT = "<think>"
 THOUGHT_END = "</think>"
 OPENING_TOKENS = 16
 """Number of tokens at the end of a prompt that show whether it opens a thought."""
+BARE_CHANNEL = "thought\n"
+"""What remains of the start of Gemma 4's or MedGemma's thought if a server drops special tokens."""
+_LEFTOVER_TOKENS = re.compile(
+    r"(?:(?:<\|(?:im_end|eot_id|eom_id|end|endoftext|end_of_text|end_message|END_OF_TURN_TOKEN)\|>"
+    r"|<end_of_turn>|<turn\|>|<eos>|</s>|<\uff5cend\u2581of\u2581sentence\uff5c>"
+    r"|<\|close\|>(?:response|message)<\|sep\|>)\s*){1,8}\Z|<\|(?:begin|end)_of_box\|>"
+)
+"""The tokens that end a turn, which llamafile and TGI leave in the text, and GLM's answer box."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -292,3 +300,10 @@ def _control_tokens(tokenizer: PreTrainedTokenizerBase) -> re.Pattern[str]:
     """Return a pattern for the special tokens that are not content."""
     content = template_of(tokenizer).content_tokens
     return any_of(text for key, text in special_by_id(tokenizer).items() if key not in content)
+
+
+def without_leftover_tokens(text: str) -> str:
+    """Remove the control tokens that a server has left in a reply's text."""
+    if "<s>" in text and text.rstrip().endswith("</s>"):  # An HTML or SSML element
+        return text
+    return _LEFTOVER_TOKENS.sub("", text)

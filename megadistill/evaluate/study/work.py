@@ -10,7 +10,7 @@ RUNS/NAME/stages...        as in any campaign, so `status` and `cancel` work on 
 """
 
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import nullcontext
 from dataclasses import dataclass
 from pathlib import Path
@@ -29,7 +29,6 @@ from megadistill.launch.workflow.records import Stage, read_plan
 from megadistill.launch.workflow.run_stage import Gang
 from megadistill.launch.workflow.stages import ShardedStage, StageRecord
 from megadistill.launch.workflow.submit import cancel, submit_stages
-from megadistill.migrations.directories.saved_results import plan_study
 
 FILE = "study.yaml"
 ONE_CORE = ResourcesConfig(nodes=1, gpus_per_node=0, cpus_per_node=1, exclusive=False)
@@ -106,7 +105,7 @@ class Study:
     def load(cls, source: str | Path, overrides: Sequence[str] = ()) -> "Study":
         """Load a study from a config file or from its directory."""
         config = load_file_or_directory(StudyConfig, source, overrides, FILE)
-        return cls(config=config, campaign=plan_study(config, campaign_of(config)))
+        return cls(config=config, campaign=Campaign.of(campaign_of(config), None, config.kept))
 
     @property
     def root(self) -> Path:
@@ -240,15 +239,19 @@ def save_results(
             figures.keep(stages[run], results_dir)
 
 
-def write_report(source: str | Path, overrides: Sequence[str] = ()) -> str:
+def write_report(
+    source: str | Path,
+    overrides: Sequence[str] = (),
+    load_study: Callable[[str | Path, Sequence[str]], Study] = Study.load,
+) -> str:
     """Write a study's report, and save the results of runs that have finished since the last one.
 
     `source` is a study directory, which may be a copy from another machine, or a config file. For a
-    config file, the report shows the runs that have saved results.
+    config file, which `load_study` opens, the report shows the runs that have saved results.
     """
     root = Path(source).absolute()
     if root.is_file():
-        study = Study.load(source, overrides)
+        study = load_study(source, overrides)
         study.begin(keeps_plan=True)
         return write_study(study.root, study.config)
     if not (root / FILE).exists():

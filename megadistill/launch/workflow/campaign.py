@@ -11,8 +11,9 @@ hashes of the stages that it needs. Submitting again runs the stages that are no
 current hash, so changing a config also reruns everything that depends on it.
 """
 
+import json
 import os
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
 from functools import cached_property
@@ -20,7 +21,7 @@ from pathlib import Path
 from typing import Any
 
 from megadistill.common.utils.atomic import write_atomic
-from megadistill.common.utils.hashing import content_hash, fingerprint, sampled_fingerprints
+from megadistill.common.utils.hashing import content_hash, fingerprint
 from megadistill.common.utils.json_files import read_json
 from megadistill.config import CampaignConfig, RunConfig, dump, load, parse
 from megadistill.config.campaign import StageConfig, in_order, merge_clusters
@@ -28,7 +29,7 @@ from megadistill.config.cluster import ClusterConfig
 from megadistill.config.core_yaml import write_yaml
 from megadistill.config.fields import matching_paths
 from megadistill.config.loading import Kind, apply_overrides, config_path
-from megadistill.config.stored_split import Split, campaign_split, keep_split, with_split
+from megadistill.config.stored_split import Split, campaign_split, with_split
 from megadistill.launch.allowed_paths import check_root
 from megadistill.launch.job_shape import follows_job
 from megadistill.launch.rundir import RunDir
@@ -43,11 +44,13 @@ from megadistill.launch.workflow.run_stage import Gang, hashed_settings
 from megadistill.launch.workflow.shards import Shard
 from megadistill.launch.workflow.stages import BEGUN, ShardedStage
 from megadistill.launch.workflow.submit import submit_stages
-from megadistill.migrations.files.migration import migrate
+from megadistill.migrations.files.migration import keep_defaults, migrate
 from megadistill.migrations.files.stored_commands import StoredCommands
 from megadistill.migrations.settings.formats import check_format
+from megadistill.migrations.settings.kept_defaults import kept_defaults
 from megadistill.migrations.settings.renamed_settings import as_hashed
 
+ALIASES = "aliases.json"
 UNHASHED = (
     "cpu_jobs",
     "gpu_option",
@@ -78,6 +81,7 @@ class StagePlan:
     results_dir: Path | None = None
     """The saved results of runs, by stage, which take the place of runs that are not here."""
     stored_commands: StoredCommands
+    aliases: Mapping[str, str]
 
     @cached_property
     def hashed(self) -> StageConfig:
@@ -86,25 +90,12 @@ class StagePlan:
 
     @cached_property
     def digest(self) -> str:
-        """The hash of the stage and of everything that it depends on.
+        """The hash of the stage and of everything that it depends on."""
+        digest = self.digest_after([need.digest for need in self.needs])
+        return self.aliases.get(digest, digest)
 
-        A stage that 0.2 or 0.3 began keeps its hash, for which large data files were only sampled.
-        """
-        needs = [need.digest for need in self.needs]  # Each decides for itself what it samples.
-        with sampled_fingerprints():
-            sampled = self._current_digest(needs)
-        if not self.config.inputs or self._was_begun_as(sampled):
-            return sampled
-        return self._current_digest(needs)
-
-    def _was_begun_as(self, digest: str) -> bool:
-        folder = self.root / "stages" / self.name
-        if self.is_gang:
-            return bool(read_json(folder / BEGUN) == {"digest": digest})
-        shards = self._shards(digest)
-        return any((folder / "shards" / shard.key).exists() for shard in shards)
-
-    def _current_digest(self, needs: list[str]) -> str:
+    def digest_after(self, needs: list[str]) -> str:
+        """Hash the stage, given the hashes of the stages that it needs."""
         return content_hash(
             {
                 "verb": self.hashed.command,
@@ -214,11 +205,12 @@ class StagePlan:
             overrides += sizes
         return open_run(source, overrides)
 
-    def shards(self) -> list[Shard[CommandArguments]]:
-        """Return the shards of a stage that is not a single run. They read the stored config."""
-        return self._shards(self.digest)
+    def shards(self, digest: str | None = None) -> list[Shard[CommandArguments]]:
+        """Return the shards of a stage that is not a single run. They read the stored config.
 
-    def _shards(self, digest: str) -> list[Shard[CommandArguments]]:
+        `digest` takes the place of the stage's own hash.
+        """
+        digest = digest or self.digest
         config = self._config_copy(digest)
         shards, hashed = (
             work_shards(stage, label=self.name, config=config, depends=digest)
@@ -285,7 +277,7 @@ def load_file_or_directory(
         noun = name.removesuffix(".yaml")
         raise ValueError(f"{source}: found no {name}, expected the directory of a {noun}")
     config = load(kind, folder / name, overrides)
-    if (folder / PLAN).exists():  # Version 0.1 did not record the working directory.
+    if (folder / PLAN).exists():  # It is written after the config.
         os.chdir(read_plan(folder).directory)
     return config
 
@@ -301,6 +293,8 @@ class Campaign:
     split: Split = "content"
     """The held-out split of the stages, unless their configs set another."""
     stored_commands: StoredCommands
+    aliases: dict[str, str]
+    """The hash of a stage -> another hash, under which the directory stores the same work."""
 
     @classmethod
     def of(
@@ -317,6 +311,7 @@ class Campaign:
         commands = commands or StoredCommands(root)
         stages = {name: commands.current(name, stage) for name, stage in config.stages.items()}
         config = config.model_copy(update={"stages": stages})
+        aliases = (read_json(root / ALIASES) if root.is_dir() else None) or {}
         plans: dict[str, StagePlan] = {}
         for name in in_order(config.stages):
             stage = config.stages[name]
@@ -330,8 +325,16 @@ class Campaign:
                 split=split,
                 results_dir=results_dir,
                 stored_commands=commands,
+                aliases=aliases,
             )
-        return cls(config=config, root=root, plans=plans, split=split, stored_commands=commands)
+        return cls(
+            config=config,
+            root=root,
+            plans=plans,
+            split=split,
+            stored_commands=commands,
+            aliases=aliases,
+        )
 
     @classmethod
     def load(cls, source: str | Path, overrides: Sequence[str] = ()) -> "Campaign":
@@ -370,10 +373,12 @@ class Campaign:
         """Create the directory with mode 0700 and store the configs in it."""
         with self.writing():
             self._check_inputs()
+            if self.aliases:
+                write_atomic(self.root / ALIASES, json.dumps(self.aliases))
             migrate(self.root)
             self.stored_commands.record()
             if self.split == "id":
-                keep_split(self.root, self.split)
+                keep_defaults(self.root, replace(kept_defaults(self.root), split=self.split))
             (self.root / "configs").mkdir(exist_ok=True)
             for name, plan in self.plans.items():
                 (self.root / "stages" / name).mkdir(exist_ok=True)

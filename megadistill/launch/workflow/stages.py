@@ -59,6 +59,7 @@ from megadistill.launch.workflow.shards import (
     Upstream,
     Worker,
 )
+from megadistill.migrations.settings.stored_records import current_jobs
 
 BEGUN = "submitted.json"
 """The file that records the hash under which a stage's run was started."""
@@ -400,10 +401,7 @@ def read_jobs(root: Path) -> dict[str, list[str]]:
     A job that was never recorded, because of a kill or a full disk or because it is a successor,
     is assumed to run all shards.
     """
-    values = read_json(root / JOBS) or {}
-    # Version 0.1 only listed the IDs. Its jobs run none of the current shards, whose keys differ.
-    jobs: dict[str, list[str]] = {job: [] for job in values.get("jobs", ())}
-    jobs |= values.get("shards", {})
+    jobs: dict[str, list[str]] = current_jobs(read_json(root / JOBS) or {})["shards"]
     files = (root / "jobs").glob("*/*_submitted.pkl")
     submitted = {file.name.partition("_")[0] for file in files}
     if unrecorded := submitted - jobs.keys():

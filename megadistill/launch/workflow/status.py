@@ -50,7 +50,7 @@ class RunWarning(Protocol):
 
 ReadAlarms = Callable[[RunDir], Sequence[RunWarning]]
 ReadPlan = Callable[[Path], StagesRecord]
-"""Reads a directory's stages. The command line passes a reader that also knows old formats."""
+"""Reads a directory's stages. The command line passes the reader of `migrations`."""
 
 
 def no_alarms(_run: RunDir) -> Sequence[RunWarning]:

@@ -4,22 +4,25 @@ Format 2 hashes a stage differently. A format 1 stage counts as unchanged if its
 the one computed in the old way from its current arguments, inputs and dependencies.
 """
 
-# ruff: noqa: PLC0415 - only a format 1 directory needs the higher layers
-from __future__ import annotations
-
 import json
 from dataclasses import replace
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
+from megadistill.common.utils.atomic import write_atomic
+from megadistill.common.utils.hashing import content_hash
+from megadistill.common.utils.json_files import read_json
+from megadistill.config import read_tree
 from megadistill.config.core_yaml import read_yaml
+from megadistill.launch.rundir import MAY_CHANGE, changed_settings
+from megadistill.launch.workflow.campaign import Campaign, StagePlan
+from megadistill.launch.workflow.commands import work_shards
+from megadistill.launch.workflow.run_stage import PLACES
+from megadistill.launch.workflow.shards import ShardFolder
+from megadistill.launch.workflow.stages import BEGUN, StageRecord
 from megadistill.migrations.directories import format_1_shards
 from megadistill.migrations.settings.formats import FORMAT_FILE
 from megadistill.migrations.settings.renamed_settings import respelled
-
-if TYPE_CHECKING:
-    from megadistill.launch.workflow.campaign import Campaign, StagePlan
-    from megadistill.launch.workflow.stages import StageRecord
 
 _DEFAULT_CLUSTER: dict[str, Any] = {
     "nodes": 1,
@@ -56,10 +59,6 @@ def is_format_1(root: Path) -> bool:
 
 def upgrade(campaign: Campaign) -> None:
     """Record the work that 0.1 began or finished under the stages' current hashes."""
-    from megadistill.common.utils.atomic import write_atomic
-    from megadistill.common.utils.json_files import read_json
-    from megadistill.launch.workflow.stages import BEGUN
-
     marker = campaign.root / _MARKER
     if not (is_format_1(campaign.root) or marker.exists()):
         return
@@ -82,8 +81,6 @@ def stage_records(root: Path) -> tuple[StageRecord, ...]:
 
     As in 0.1, the paths of the stages' configs are relative to the working directory.
     """
-    from megadistill.launch.workflow.campaign import Campaign
-
     campaign = Campaign.load(root / "campaign.yaml")
     old_digests = _old_digests(campaign)
     records = []
@@ -97,9 +94,6 @@ def stage_records(root: Path) -> tuple[StageRecord, ...]:
 
 
 def _copy_done_file(old: Path, new: Path, shard: Any) -> None:
-    from megadistill.common.utils.atomic import write_atomic
-    from megadistill.launch.workflow.shards import ShardFolder
-
     source, target = ShardFolder(old), ShardFolder(new)
     if source.done_file.exists() and not target.done_file.exists():
         target.create(shard)
@@ -108,8 +102,6 @@ def _copy_done_file(old: Path, new: Path, shard: Any) -> None:
 
 def _old_digests(campaign: Campaign) -> dict[str, str]:
     """Return name -> format 1 hash of each stage that is unchanged since 0.1 stored it."""
-    from megadistill.common.utils.json_files import read_json
-
     known = read_json(campaign.root / _MARKER) or {}
     digests: dict[str, str] = {}
     for name, plan in campaign.plans.items():
@@ -121,11 +113,6 @@ def _old_digests(campaign: Campaign) -> dict[str, str]:
 
 
 def _old_digest(plan: StagePlan, needs: list[str]) -> str | None:
-    from megadistill.common.utils.hashing import content_hash
-    from megadistill.config import read_tree
-    from megadistill.launch.rundir import MAY_CHANGE, changed_settings
-    from megadistill.launch.workflow.run_stage import PLACES
-
     def digest_with(settings: Any) -> str:
         inputs = [format_1_shards.fingerprint(Path(path)) for path in plan.config.inputs]
         work = {"verb": plan.hashed.command, "args": plan.hashed.args, "array": plan.config.array}
@@ -151,9 +138,6 @@ def _old_digest(plan: StagePlan, needs: list[str]) -> str | None:
 
 
 def _old_keys(plan: StagePlan, digest: str) -> list[str]:
-    from megadistill.common.utils.hashing import content_hash
-    from megadistill.launch.workflow.commands import work_shards
-
     config = plan.root / "configs" / f"{plan.name}-{digest}.yaml"
     shards = work_shards(plan.hashed, label=plan.name, config=config)
     calls = ({"words": list(shard.arguments.words), "depends": digest} for shard in shards)

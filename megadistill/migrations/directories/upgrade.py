@@ -1,6 +1,7 @@
-"""Opens directories of format 1 for the commands."""
+"""The functions through which commands open campaigns, studies and shards of any format."""
 
 import json
+from collections.abc import Sequence
 from pathlib import Path
 
 from megadistill.common.utils.atomic import write_atomic
@@ -8,6 +9,7 @@ from megadistill.launch.allowed_paths import check_root
 from megadistill.launch.workflow import records, shards
 from megadistill.launch.workflow.campaign import Campaign
 from megadistill.migrations.directories import format_1_campaign, format_1_shards
+from megadistill.migrations.directories.format_3_hashes import with_sampled_hashes
 from megadistill.migrations.settings.formats import CURRENT_FORMAT, FormatError
 
 
@@ -17,6 +19,11 @@ def read_plan(root: Path) -> records.StagesRecord:
         stages = format_1_campaign.stage_records(root)
         return records.StagesRecord(directory=Path.cwd(), stages=stages)
     return records.read_plan(root)
+
+
+def open_campaign(source: str | Path, overrides: Sequence[str] = ()) -> Campaign:
+    """Load a campaign from its config file or its directory, without changing anything."""
+    return with_sampled_hashes(Campaign.load(source, overrides))
 
 
 def upgrade_campaign(campaign: Campaign) -> None:

@@ -5,17 +5,25 @@ other request is repeated.
 """
 
 import re
-from collections.abc import Callable, Iterable
+from collections.abc import Callable
 from pathlib import Path
+from typing import Any
 
+import pyarrow as pa
 import pyarrow.parquet as pq
 
-from megadistill.data.tokens.thoughts import has_plain_markers, split_thought
-from megadistill.evaluate import generating, scoring
-from megadistill.inference.blocks import KEY, Row, read_rows_of, write_rows
-from megadistill.inference.chat import BARE_CHANNEL, without_leftover_tokens
-from megadistill.launch.workflow.shards import FAILED
+from megadistill.common.utils.atomic import atomic_file
+from megadistill.data.tokens.thoughts import (
+    BARE_CHANNEL,
+    has_plain_markers,
+    split_thought,
+    without_leftover_tokens,
+)
 
+Row = dict[str, Any]
+
+KEY = "key"
+"""The column by which a saved row is reused. It is null in a row that has failed."""
 _UNKNOWN_THOUGHT = re.compile(r"<unused9[45]>|<\|im_start\|>think|<\|content_thinking\|>")
 _DOUBLED_NAME = re.compile(
     r'\A(?=\[\[).*\["([^"]+)", "(?:(?:[^"\\]|\\.)*?(?:\\n|\]))?[ *]*\1\**[:\uff1a]'
@@ -25,24 +33,29 @@ _DOUBLED_NAME = re.compile(
 
 def reopen_misread_answers(root: Path) -> None:
     """Mark such rows as failed, so that the evaluation retries them."""
-    _update(root / "stages" / "generate", generating.COLUMNS, _answer)
-    _update(root / "stages" / "score", scoring.COLUMNS, _score)
+    _update(root / "stages" / "generate", _answer)
+    _update(root / "stages" / "score", _score)
 
 
-def _update(stage: Path, columns: Iterable[str], update: Callable[[Row], Row]) -> None:
+def _update(stage: Path, update: Callable[[Row], Row]) -> None:
     for file in sorted(stage.glob("shards/*/output/*.parquet")):
         schema = pq.read_schema(file)
-        if KEY not in schema.names or not set(schema.names) <= {*columns, KEY}:
-            continue  # Episodes have further columns, and their environment has scored them.
-        rows = read_rows_of(file)
+        if KEY not in schema.names or "tools" in schema.names:
+            continue  # Only episodes have `tools`, and their environment has scored them.
+        rows = pq.read_table(file).to_pylist()
         if (updated := list(map(update, rows))) == rows:
             continue
-        types = dict(zip(schema.names, schema.types, strict=True))
-        if file.name == scoring.SCORES:  # A shard that retries deletes this file first.
-            write_rows(file.with_name("kept.parquet"), updated, types)
+        table = pa.Table.from_pylist(updated, schema)
+        if file.name == "scores.parquet":  # A shard that retries deletes this file first.
+            _write(file.with_name("kept.parquet"), table)
         if any(row[KEY] is None for row in updated):
-            (file.parent / FAILED).touch()
-        write_rows(file, updated, types)
+            (file.parent / "failed").touch()
+        _write(file, table)
+
+
+def _write(file: Path, table: pa.Table) -> None:
+    with atomic_file(file) as temporary:
+        pq.write_table(table, temporary)
 
 
 def _answer(row: Row) -> Row:

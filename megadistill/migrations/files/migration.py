@@ -1,7 +1,8 @@
 """Brings a directory of any earlier format to the current one.
 
-A command calls `migrate` before it writes to a directory. A command that only reads one writes
-nothing, and gets the same settings from `stored_configs`, `kept_defaults` and `stored_commands`.
+Whoever takes a directory's lock calls `migrate` before writing to it. A command that only reads one
+writes nothing, and gets the same settings from `stored_configs`, `kept_defaults` and
+`stored_commands`.
 
 Every step can be repeated, and the format number is written last. An interrupted migration is
 therefore completed by the next command.
@@ -9,6 +10,7 @@ therefore completed by the next command.
 
 import json
 from collections.abc import Callable, Sequence
+from dataclasses import asdict
 from pathlib import Path
 
 from ruamel.yaml import YAML
@@ -26,9 +28,19 @@ from megadistill.migrations.settings.formats import (
     has_stored_config,
     read_format,
 )
-from megadistill.migrations.settings.kept_defaults import MARKERS, keep_defaults, kept_defaults
+from megadistill.migrations.settings.kept_defaults import (
+    KEPT_DEFAULTS,
+    MARKERS,
+    KeptDefaults,
+    kept_defaults,
+)
 from megadistill.migrations.settings.renamed_settings import respell, respelled
-from megadistill.migrations.settings.stored_configs import current_config, read_as_stored
+from megadistill.migrations.settings.stored_configs import current_config
+from megadistill.migrations.settings.stored_yaml import read_as_stored
+
+MANIFEST = "state/data.json"
+UNCHECKED_MANIFEST = "state/data.unchecked"
+"""The file that marks a data manifest for `format_7_manifest`."""
 
 
 def migrate(root: Path, last_steps: Sequence[Callable[[Path], None]] = ()) -> None:
@@ -42,6 +54,12 @@ def migrate(root: Path, last_steps: Sequence[Callable[[Path], None]] = ()) -> No
     for step in (*STEPS, *last_steps) if has_stored_config(root) else ():
         step(root)
     write_atomic(root / FORMAT_FILE, f"{CURRENT_FORMAT}\n")
+
+
+def keep_defaults(root: Path, defaults: KeptDefaults) -> None:
+    """Record the defaults of a directory, unless they are today's."""
+    if defaults != KeptDefaults():
+        write_atomic(root / KEPT_DEFAULTS, json.dumps(asdict(defaults), indent=1))
 
 
 def record_defaults(root: Path) -> None:
@@ -67,7 +85,7 @@ def rewrite_configs(root: Path) -> None:
 def forget_unused_rows(root: Path) -> None:
     """Step 4: let a run that has taken no step read its rows anew, with today's defaults."""
     if not has_trained(root):
-        (root / "state" / "data.json").unlink(missing_ok=True)
+        (root / MANIFEST).unlink(missing_ok=True)
 
 
 def respell_pipeline_configs(root: Path) -> None:
@@ -86,10 +104,26 @@ def respell_pipeline_configs(root: Path) -> None:
             write_atomic(file, json.dumps(current, indent=1))
 
 
+def mark_manifest(root: Path) -> None:
+    """Step 6: let a run accept other prompts from the same files, once."""
+    if (root / MANIFEST).exists():
+        write_atomic(root / UNCHECKED_MANIFEST, "")
+
+
+def convert_pending_rollouts(root: Path) -> None:
+    """Step 7: give the pending rollouts in a run's checkpoints their steps and branches."""
+    if any(root.glob("checkpoints/step-*")):
+        from megadistill.migrations.files import format_3_pending  # noqa: PLC0415 - slow to import
+
+        format_3_pending.convert_checkpoints(root)
+
+
 STEPS = (
     record_defaults,
     record_commands,
     rewrite_configs,
     forget_unused_rows,
     respell_pipeline_configs,
+    mark_manifest,
+    convert_pending_rollouts,
 )

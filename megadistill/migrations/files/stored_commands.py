@@ -18,7 +18,7 @@ from megadistill.migrations.settings.formats import CURRENT_FORMAT, read_format
 from megadistill.migrations.settings.kept_defaults import kept_defaults
 from megadistill.migrations.settings.renamed_commands import respelled_command
 from megadistill.migrations.settings.renamed_settings import respelled_override
-from megadistill.migrations.settings.stored_configs import read_as_stored
+from megadistill.migrations.settings.stored_yaml import read_as_stored
 
 Work = TypeVar("Work", bound=WorkConfig)
 

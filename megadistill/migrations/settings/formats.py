@@ -10,7 +10,7 @@ Format 7 may have config keys that version 0.6 does not know, and its overrides 
 In format 8, unset settings have other defaults (see `kept_defaults`).
 
 Raise `CURRENT_FORMAT` whenever this version would misread a directory that the next one writes, and
-add the steps that lead to it to `migration`.
+add the steps that lead to it to `files.migration`.
 """
 
 import os

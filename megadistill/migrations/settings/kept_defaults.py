@@ -4,16 +4,21 @@ The migration records them in one file, because they also apply to what no store
 the stages of a campaign that have not begun, and the work that a run starts on its exports.
 """
 
-import json
-from dataclasses import asdict, dataclass
+from dataclasses import dataclass
+from functools import cache
 from pathlib import Path
 from typing import Literal
 
-from megadistill.common.utils.atomic import write_atomic
-from megadistill.common.utils.json_files import read_as
+from pydantic import TypeAdapter, ValidationError
+
 from megadistill.migrations.settings.changed_defaults import has_trained
-from megadistill.migrations.settings.formats import CURRENT_FORMAT, has_stored_config, read_format
-from megadistill.migrations.settings.stored_configs import read_as_stored
+from megadistill.migrations.settings.formats import (
+    CURRENT_FORMAT,
+    FormatError,
+    has_stored_config,
+    read_format,
+)
+from megadistill.migrations.settings.stored_yaml import read_as_stored
 
 KEPT_DEFAULTS = "kept_defaults.json"
 MARKERS = ("SPLIT_BY_ID", "PLAIN_TEXT", "OVERRIDES_REPLACE")
@@ -43,13 +48,18 @@ def kept_defaults(root: Path) -> KeptDefaults:
     """Return the defaults of a directory, which need not exist or be migrated yet."""
     if not root.is_dir():
         return KeptDefaults()
-    return read_as(KeptDefaults, root / KEPT_DEFAULTS) or _defaults_of_format(root)
+    file = root / KEPT_DEFAULTS
+    try:
+        return _adapter().validate_json(file.read_bytes())
+    except FileNotFoundError:
+        return _defaults_of_format(root)
+    except ValidationError as error:
+        raise FormatError(f"{file}: damaged: {error.errors()[0]['msg']}") from None
 
 
-def keep_defaults(root: Path, defaults: KeptDefaults) -> None:
-    """Record the defaults of a directory, unless they are today's."""
-    if defaults != KeptDefaults():
-        write_atomic(root / KEPT_DEFAULTS, json.dumps(asdict(defaults), indent=1))
+@cache
+def _adapter() -> TypeAdapter[KeptDefaults]:
+    return TypeAdapter(KeptDefaults)
 
 
 def _defaults_of_format(root: Path) -> KeptDefaults:

@@ -7,12 +7,12 @@ import copy
 import json
 import re
 from collections.abc import Iterator, MutableMapping, Sequence
-from contextlib import suppress
 from dataclasses import dataclass
 from functools import reduce
 from typing import Any, TypeVar
 
 from megadistill.migrations.settings.renamed_commands import respelled_command
+from megadistill.migrations.settings.stored_yaml import parse_stored
 
 Tree = TypeVar("Tree")
 
@@ -93,14 +93,10 @@ def respelled(tree: Tree) -> Tree:
 
 def respelled_override(word: str) -> str:
     """Respell an argument if it is a `key.path=value` with an earlier name or value."""
-    from megadistill.config.core_yaml import read_yaml  # noqa: PLC0415 - `config` imports this module
-
     key, separator, text = word.partition("=")
     if not separator:
         return word
-    value: Any = text
-    with suppress(ValueError):
-        value = read_yaml(text)
+    value = parse_stored(text)
     tree = value
     for name in reversed(key.split(".")):
         tree = {name: tree}

@@ -20,17 +20,6 @@ TOLERATED_CONFLICTS = ("signal_seconds:", "optimizer.warmup_steps:", "checkpoint
 """The conflicts between settings that 0.1 did not reject, so that its runs may have them."""
 
 
-def read_as_stored(file: Path) -> dict[str, Any]:
-    """Read a stored config as it was written. A missing or damaged one has no settings."""
-    from megadistill.config.core_yaml import read_yaml  # noqa: PLC0415 - `config` imports this module
-
-    try:
-        tree = read_yaml(file.read_text("utf-8")) if file.is_file() else None
-    except ValueError:
-        return {}  # Whatever needs these settings reports it.
-    return tree if isinstance(tree, dict) else {}
-
-
 def current_config(file: Path, tree: dict[str, Any]) -> dict[str, Any]:
     """Return the settings that were read from `file`, which are unchanged unless it is stored."""
     is_workflow = file.name in ("campaign.yaml", "study.yaml")
@@ -40,12 +29,6 @@ def current_config(file: Path, tree: dict[str, Any]) -> dict[str, Any]:
     if is_stored(file) or (file.name == "config.yaml" and file.with_name("metrics.jsonl").exists()):
         tree = respelled(tree)
     return _with_run_defaults(file.parent, tree) if is_config_of_run(file) else tree
-
-
-def has_results_split_by_id(results_dir: Path) -> bool:
-    """Return whether 0.2, which did not store the split, saved any of a study's results."""
-    saved = map(read_as_stored, results_dir.glob("*/config.yaml"))
-    return any("split" not in tree.get("data", {}) for tree in saved)
 
 
 def _with_run_defaults(run: Path, tree: dict[str, Any]) -> dict[str, Any]:

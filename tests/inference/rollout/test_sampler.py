@@ -6,8 +6,10 @@ import time
 from contextlib import ExitStack, suppress
 from types import SimpleNamespace
 
+import pyarrow.parquet as pq
 import pytest
 
+from megadistill.config import dump
 from megadistill.inference.rollout import frames, wire
 from megadistill.inference.rollout.pool.connection import EngineError, EngineTimeoutError
 from megadistill.inference.rollout.protocol import DrawnPrompt, Ticket
@@ -15,12 +17,14 @@ from megadistill.inference.rollout.sampler import Sampler
 from megadistill.inference.rollout.server.serve import EngineServer
 from megadistill.inference.rollout.store import write_rollouts
 from megadistill.inference.weight_sync.files import Published
-from megadistill.launch.rundir import RunDir
+from megadistill.launch.rundir import RunDir, damaged_files
 from megadistill.migrations.files.format_3_pending import SINGLE_FILE
+from megadistill.migrations.files.migration import migrate
 from megadistill.trainer.pending import pending_share, restore_pending
 from megadistill.trainer.state import RunState
 from megadistill.types import Prompt
 from tests.helpers.replicas import on_replicas
+from tests.helpers.tiny import camopd_tree, make_config
 from tests.inference.rollout.fakes import TOKEN, CountingEngine, pool_of, scripted, wait_until
 
 NUM_STEPS = 8
@@ -121,11 +125,8 @@ class Trainer:
             )
             parts = SimpleNamespace(
                 run=run,
-                algorithm=ALGORITHM,
-                config=SimpleNamespace(
-                    rollout=self.pool.config, batch=SimpleNamespace(size=SIZE, responses=1)
-                ),
-                engine=SimpleNamespace(replica=replica, broadcast=lambda v: peers.gather(v)[0]),
+                config=SimpleNamespace(rollout=self.pool.config),
+                trainer=SimpleNamespace(replica=replica, broadcast=lambda v: peers.gather(v)[0]),
                 sampler=None if peers.index else self.sampler,
                 fetcher=self.pool.fetcher,
             )
@@ -256,6 +257,27 @@ def test_groups_stay_whole_across_steps_and_a_checkpoint(start, settings, tmp_pa
         assert steps[f"{drawn}/{int(index) ^ 1}"] == step
 
 
+def migrate_checkpoint(run, step, number):
+    """Complete a checkpoint in format `number`, and migrate its run."""
+    run.complete_checkpoint(step, {})
+    listing = run.checkpoint(step) / "WHOLE"
+    listing.write_text(json.dumps(json.loads(listing.read_text()) | {"format": number}))
+    branches = {name: {"pool": name, "teacher": "general"} for name in ("general", "medical")}
+    branches = {name: branch | {"role": "recover"} for name, branch in branches.items()}
+    algorithm = {"kind": "mopd", "branches": branches}
+    config = make_config(camopd_tree() | {"algorithm": algorithm, "batch": {"size": SIZE}})
+    run.make_directories()
+    run.config_file.write_text(dump(config))
+    old = {file: file.read_bytes() for file in run.checkpoint(step).iterdir()}
+    migrate(run.path)
+    for file in old.keys() - set(run.checkpoint(step).iterdir()):  # as after an interruption
+        file.write_bytes(old[file])
+    (run.path / "FORMAT").unlink()
+    migrate(run.path)
+    assert [number for number, _ in run.whole_checkpoints()] == [step]
+    assert damaged_files(run.checkpoint(step)) == []
+
+
 def test_the_single_file_of_a_released_checkpoint_still_resumes(start, tmp_path):
     run = RunDir(tmp_path)
     whole = start({"max_staleness": 2})
@@ -263,6 +285,9 @@ def test_the_single_file_of_a_released_checkpoint_still_resumes(start, tmp_path)
     tickets = [item.source for item in whole.sampler.pending()]
     rollouts = whole.pool.fetcher.fetch(tickets, release=False)
     write_rollouts(run.new_checkpoint(2) / SINGLE_FILE, rollouts)
+    table = pq.read_table(run.checkpoint(2) / SINGLE_FILE)
+    pq.write_table(table.drop_columns("chat"), run.checkpoint(2) / SINGLE_FILE)
+    migrate_checkpoint(run, 2, 2)
     resumed = start({"max_staleness": 2})
     resumed.resume(run, 2)
     assert contents(resumed.train([2, 3])) == contents(whole.train([2, 3]))
@@ -278,6 +303,7 @@ def test_a_released_checkpoint_without_branches_still_resumes(start, tmp_path):
         for place in places:
             del place["branch"]
         file.write_text(json.dumps(places))
+    migrate_checkpoint(run, 4, 3)
     resumed = start(CONTINUOUS)
     resumed.resume(run, 4)
     steps = range(4, NUM_STEPS)
