@@ -1,6 +1,7 @@
 """`data show`, and the pools that rank 0 shares with the other ranks."""
 
 import json
+from dataclasses import replace
 
 import pytest
 
@@ -89,6 +90,13 @@ def test_an_unknown_pool_is_reported_with_the_known_ones(settings, tmp_path, cap
     assert all(word in text for word in ("--pool", "'other'", "medical"))
 
 
+def listed(pools):
+    return {
+        name: replace(pool, train=list(pool.train), heldout=list(pool.heldout))
+        for name, pool in pools.items()
+    }
+
+
 def test_other_ranks_open_the_pools_that_rank_0_built(settings):
     config = parse(RunConfig, sft_tree(**settings), "test")
     run = RunDir.of(config)
@@ -98,5 +106,5 @@ def test_other_ranks_open_the_pools_that_rank_0_built(settings):
         run.begin_attempt()
         share_pools(run, pools)
         wait_for_pools(run)
-        assert open_pools(run) == pools
+        assert listed(open_pools(run)) == listed(pools)
     assert len(list(run.pools.iterdir())) == 1
