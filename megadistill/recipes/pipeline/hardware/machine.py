@@ -92,7 +92,7 @@ class TrainingLayout:
     trainer_bytes: float = 0.0
     """The modeled memory of a trainer rank."""
     host_bytes: float = 0.0
-    """The modeled host memory of all processes on the fullest node. It is 0 in older CPU plans."""
+    """The modeled host memory of all processes on the fullest node."""
 
     @property
     def has_adapters(self) -> bool:
