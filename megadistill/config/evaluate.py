@@ -52,7 +52,7 @@ class BenchmarkConfig(MatchOptions):
     kind: str | None = None
     """Name of a built-in benchmark, or `custom`. The default is this entry's key in
     `benchmarks`."""
-    # These two keys are dumped only when set, so that the hashes of older configs do not change.
+    # These two keys are dumped only when set (see `added_setting`).
     import_path: ImportPath | None = Field(default=None, exclude_if=lambda path: path is None)
     """With `kind: custom`, a `Benchmark` or a function that returns one, as
     `package.module:name`."""

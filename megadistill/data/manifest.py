@@ -20,12 +20,6 @@ if TYPE_CHECKING:
 
 FILE = " file "
 """Substring of the keys that describe files. These only help explain why a pool has changed."""
-RELEASED = " as version 0.2 read it"
-"""Suffix of the key with a pool's fingerprint in version 0.2, present only if it was another."""
-CORRECTED = " read differently"
-"""Suffix of the keys that mark a pool whose rows an earlier release may have misread."""
-_CORRECTED_NOW = f" may have rows that version 0.7{CORRECTED}"
-"""The mark that this release writes. Change it whenever the same files give other prompts."""
 
 
 def manifest(
@@ -50,57 +44,15 @@ def manifest(
                     f"{key}{path}": fingerprint for path, fingerprint in _file_fingerprints(file)
                 }
         prompts = chain(_serialized(pool.train, config), _serialized(pool.heldout, config))
-        fingerprint = (
+        fingerprints[f"data.pools.{name}"] = (
             f"{len(pool.train)} prompts to train on, {len(pool.heldout)} held out, "
             f"{pool.num_dropped} too long, {pool.num_unusable} unusable, {hash_of(prompts)}"
         )
-        fingerprints[f"data.pools.{name}"] = fingerprint
-        if pool.released_fingerprint not in (None, fingerprint):
-            fingerprints[f"data.pools.{name}{RELEASED}"] = str(pool.released_fingerprint)
-        # Files show whether the user has changed the rows, but a function's rows cannot.
-        if pool.is_corrected or all(source.location for source in sources):
-            fingerprints[f"data.pools.{name}{_CORRECTED_NOW}"] = "yes"
     return fingerprints
 
 
-def reread_pools(stored: Mapping[str, str], current: Mapping[str, str]) -> list[str]:
-    """List the keys of the pools that differ only because version 0.2 read them differently.
-
-    Their files are unchanged, and reading them as 0.2 did gives the stored fingerprint.
-    """
-    pools = (
-        key.removesuffix(RELEASED) for key in current.keys() - stored if key.endswith(RELEASED)
-    )
-    return sorted(
-        pool
-        for pool in pools
-        if stored.get(pool) == current[pool + RELEASED]
-        and _files_of_pool(stored, pool) == _files_of_pool(current, pool)
-    )
-
-
-def corrected_pools(stored: Mapping[str, str], current: Mapping[str, str]) -> list[str]:
-    """List the keys of the pools that differ because an earlier release misread their rows.
-
-    Their files are unchanged, and the stored manifest lacks the mark that this version gives them.
-    """
-    added = current.keys() - stored
-    pools = (key.removesuffix(_CORRECTED_NOW) for key in added if key.endswith(_CORRECTED_NOW))
-    return sorted(
-        pool
-        for pool in pools
-        if stored.get(pool) not in (None, current[pool])
-        and _files_of_pool(stored, pool) == _files_of_pool(current, pool)
-    )
-
-
-def _files_of_pool(fingerprints: Mapping[str, str], pool: str) -> list[str]:
-    """List the fingerprints of a pool's files without their paths, which an upgrade can change."""
-    return sorted(v for key, v in fingerprints.items() if key.startswith(f"{pool}.sources["))
-
-
 def _serialized(prompts: Sequence[Prompt], config: DataConfig) -> Iterator[bytes]:
-    """Serialize prompts for hashing. A run that a release may have begun keeps the slower form."""
+    """Serialize prompts for hashing. Each `data.split` has its own form, which must not change."""
     if not isinstance(prompts, PromptTable):
         return map(_prompt_bytes, prompts)
     if config.split == "content":
@@ -109,7 +61,7 @@ def _serialized(prompts: Sequence[Prompt], config: DataConfig) -> Iterator[bytes
 
 
 def _prompt_bytes(prompt: Prompt) -> bytes:
-    """Serialize a prompt as version 0.2 did, followed by whatever that could not train on."""
+    """Serialize a prompt's ID, tokens and answer, followed by the optional parts that it has."""
     values: list[object] = [prompt.id, prompt.token_ids, prompt.answer]
     if prompt.answer_fields:
         values.append(dict(prompt.answer_fields))

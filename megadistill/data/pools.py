@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import logging
 from collections import Counter
-from collections.abc import Collection, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
@@ -29,13 +29,17 @@ from megadistill.data.split import Splitter, stable_hash
 from megadistill.data.tokens.controls import UnreadableTextError
 from megadistill.data.tokens.targets import answered_ids, describe, missing_answer
 from megadistill.data.tokens.template import CALLS, RESULTS, TOOLS, template_of
-from megadistill.migrations.files.format_2_pools import ReleasedPool, released_pool
 from megadistill.types import Int64Array, Prompt
 
 if TYPE_CHECKING:
     from transformers import PreTrainedTokenizerBase
 
 log = logging.getLogger(__name__)
+
+SideFinder = Callable[
+    [str, DataConfig, "PreTrainedTokenizerBase", float | None], Mapping[str, bool]
+]
+"""Maps a pool's name, its settings, the tokenizer and `max_answered` to `Splitter`'s `sides`."""
 
 _REMEDIES = {
     examples.MASKED: "Add rows whose answers can be trained on.",
@@ -63,11 +67,7 @@ class PromptPool:
     """Number of records that were read. A conversation can give several examples."""
     num_shortened: int = 0
     """Number of records that lost their oldest turns."""
-    released_fingerprint: str | None = None
-    """With `data.split: id`, the pool's fingerprint as version 0.2 read it."""
     shuffle: bool = True
-    is_corrected: bool = False
-    """Whether any row has something that an earlier release read differently."""
 
     def draw(self, position: int, count: int) -> list[Prompt]:
         """Return `count` prompts of an infinite stream, starting at `position`."""
@@ -108,6 +108,7 @@ def make_pools(  # noqa: PLR0913 - each use of a pool is a keyword
     with_columns: Collection[str] = (),
     split_by_columns: Collection[str] = (),
     teacher_columns: Mapping[str, Collection[str]] | None = None,
+    sides_by_id: SideFinder | None = None,
 ) -> dict[str, PromptPool]:
     """Read, tokenize and split the named pools.
 
@@ -128,6 +129,7 @@ def make_pools(  # noqa: PLR0913 - each use of a pool is a keyword
         with_columns: The pools whose prompts keep the other fields of their rows.
         split_by_columns: Those of them in which these fields also decide what is held out.
         teacher_columns: The fields that hold teachers' prompts, by pool.
+        sides_by_id: With `data.split: id`, it decides the sides of the records that it lists.
 
     Raises:
         ValueError: A pool is empty, a record is unusable, or an answer is missing.
@@ -140,12 +142,13 @@ def make_pools(  # noqa: PLR0913 - each use of a pool is a keyword
             needs_answers=name in answered,
             max_answered=max_answered,
         )
-        by_id = config.split == "id"
-        released = released_pool(name, config, tokenizer, max_answered) if by_id else None
+        sides = None
+        if sides_by_id and config.split == "id":
+            sides = sides_by_id(name, config, tokenizer, max_answered)
         builder = _PoolBuilder(
             name,
             settings,
-            released,
+            sides,
             is_supervised=name in supervised,
             by_columns=name in split_by_columns,
         )
@@ -195,7 +198,7 @@ class _PoolBuilder:
         self,
         name: str,
         settings: Settings,
-        released: ReleasedPool | None,
+        sides: Mapping[str, bool] | None,
         *,
         is_supervised: bool,
         by_columns: bool,
@@ -203,23 +206,18 @@ class _PoolBuilder:
         self._name = name
         self._settings = settings
         self._is_supervised = is_supervised
-        self._splitter = Splitter(
-            settings.data, released.heldout if released else None, by_columns=by_columns, pool=name
-        )
-        self._released_fingerprint = released.fingerprint if released else None
+        self._splitter = Splitter(settings.data, sides, by_columns=by_columns, pool=name)
         self._train = TableBuilder(name, needs_answers=settings.needs_answers)
         self._heldout = TableBuilder(name, needs_answers=settings.needs_answers)
         self._dropped: Counter[str] = Counter()
         self._ignored: Counter[str] = Counter()
         self._num_records = 0
         self._num_shortened = 0
-        self._is_corrected = False
         self._leaving_prompt: list[str] = []
 
     def add(self, outcome: RecordExamples) -> None:
         record = outcome.record
         self._num_records += 1
-        self._is_corrected |= record.is_corrected
         self._dropped.update(outcome.dropped)
         if outcome.error and self._num_unusable > self._settings.data.unusable:
             raise UnreadableTextError(f"{describe(self._name, record.id)}: {outcome.error}")
@@ -247,10 +245,8 @@ class _PoolBuilder:
             dropped=dict(dropped),
             num_records=self._num_records,
             num_shortened=self._num_shortened,
-            released_fingerprint=self._released_fingerprint,
             seed=seed,
             shuffle=shuffle,
-            is_corrected=self._is_corrected,
         )
         self._warn()
         if not (pool.heldout if self._settings.data.pools[self._name].heldout else pool.train):

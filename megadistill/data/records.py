@@ -50,15 +50,13 @@ class Record:
     empty string.
     """
     is_structured: bool = field(default=False, compare=False)
-    """Whether the answer came from a list or an object, which version 0.3 took for no answer."""
+    """Whether the answer came from a list or an object (see `hashed_answer`)."""
     call_text: str | None = field(default=None, compare=False)
     """The answer's field as text, if it was read as tool calls."""
     template_kwargs: Mapping[str, Any] = field(default_factory=dict)
     """The row's own variables for the chat template, such as `enable_thinking`."""
     prefill: str = ""
     """The start of a response, which the answer and a run's rollouts continue. It has no loss."""
-    is_corrected: bool = field(default=False, compare=False)
-    """Whether the row has something that an earlier release read differently, such as a prefill."""
     masked: bool = False
     """Whether `answer` is None because all of the row's answers are masked or marked as bad."""
     split_key: str | None = None
@@ -166,8 +164,8 @@ def hashed_answer(
 ) -> tuple[str | None, dict[str, Any]]:
     """Return the parts of an answer that enter a fingerprint.
 
-    Version 0.3 read neither structured answers nor several references. Its runs that did not need
-    them must resume, so `is_omitted` leaves out the whole answer, and the references never count.
+    `is_omitted` leaves out the whole answer, for a structured one that the run does not need.
+    Further references never count.
     """
     if is_omitted:
         return None, {}

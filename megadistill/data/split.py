@@ -36,7 +36,7 @@ _OPTION = re.compile(r"\s*\(?([A-Z])\s*[.):]\s*\S")
 class Splitter:
     """Assigns the records of one pool to training or held-out data.
 
-    `released` says by ID which records version 0.2 held out (see `compat.format_2_pools`). With
+    `sides` says by ID whether a record is held out, for those whose side is already decided. With
     `by_columns`, a row's other fields count as part of its text. An environment's `reset` builds
     the task from them, so its rows often share one prompt.
     """
@@ -44,14 +44,14 @@ class Splitter:
     def __init__(
         self,
         config: DataConfig,
-        released: Mapping[str, bool] | None = None,
+        sides: Mapping[str, bool] | None = None,
         *,
         by_columns: bool = False,
         pool: str | None = None,
     ) -> None:
         self._by_columns = by_columns
         self._holds_all = pool is not None and config.pools[pool].heldout
-        self._released = released or {}
+        self._sides = sides or {}
         self._fraction = config.heldout_fraction
         self._by_id = config.split == "id"
         self._first_id_by_text: dict[int, str] = {}
@@ -65,8 +65,8 @@ class Splitter:
         """
         if self._holds_all:
             return True
-        if record.id in self._released:
-            return self._released[record.id]
+        if record.id in self._sides:
+            return self._sides[record.id]
         return is_heldout(self.key(record, prompt), self._fraction)
 
     def key(self, record: Record, prompt: Sequence[Message]) -> str:
@@ -106,7 +106,7 @@ def row_key(values: Mapping[str, Any], turns: Iterable[Message]) -> str:
         group = None if group != group else int(group) if group.is_integer() else group
     if group is not None and (key := _normalized(str(group))):
         return key
-    # Version 0.2 of `prepare` wrote one row per turn, and only the IDs tie them together.
+    # In a file with one row per turn, only the IDs tie the rows of a conversation together.
     conversation, is_turn, _ = str(values.get("id")).partition(TURN)
     return conversation if is_turn else text_key(turns)
 

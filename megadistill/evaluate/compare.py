@@ -189,7 +189,6 @@ def _mismatch_warnings(column: Column) -> Iterator[str]:
         values = [summary[key] for summary in column.summaries.values() if key in summary]
         if any(value != values[0] for value in values):
             yield f"{column.summary['title']}: {label} differ between the systems"
-    # Version 0.4 did not record this key.
     if len({summary.get("probe_rules") for summary in column.summaries.values()}) > 1:
         yield (
             f"{column.summary['title']}: scored by different versions of the rules, so the scores "

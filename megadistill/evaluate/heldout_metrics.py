@@ -38,6 +38,7 @@ from megadistill.inference.offline_model import OfflineModel
 from megadistill.inference.requests import BatchRequest, SamplingParams
 from megadistill.inference.rollout.seeds import seed_for
 from megadistill.launch.workflow.shards import Runtime, ShardArguments, Upstream, shard_function
+from megadistill.migrations.files.format_2_pools import sides_by_id
 from megadistill.migrations.files.stored_reading import data_as_begun
 from megadistill.models.tokenizers import load_tokenizer
 from megadistill.types import Prompt
@@ -64,7 +65,7 @@ class TextsArguments(ShardArguments):
 
     signal: SignalConfig
     data: DataConfig
-    """The data config, reduced to the metric's pool. As in 0.2, an unset `split` means `id`."""
+    """The data config, reduced to the metric's pool. Here, an unset `split` means `id`."""
     files: tuple[str, ...]
     """Content hashes of the pool's source files."""
     writer: ModelArgument
@@ -134,7 +135,7 @@ def write_texts(directory: Path, arguments: TextsArguments) -> None:
     signal = arguments.signal
     data = data_as_begun(with_split(arguments.data, "id"), directory)
     tokenizer = load_tokenizer(arguments.writer.served.path)
-    pool = make_pools(data, tokenizer, 0, [signal.pool])[signal.pool]
+    pool = make_pools(data, tokenizer, 0, [signal.pool], sides_by_id=sides_by_id)[signal.pool]
     prompts = pool.heldout[: signal.prompts]
     if not prompts:
         raise ValueError(

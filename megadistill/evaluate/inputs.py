@@ -32,7 +32,7 @@ from megadistill.evaluate.protocol import (
     published_in,
 )
 from megadistill.launch.workflow.shards import KnownFile
-from megadistill.migrations.files.format_2_pools import released_pool
+from megadistill.migrations.files.format_2_pools import sides_by_id
 from megadistill.migrations.files.stored_reading import data_as_begun, source_as_begun
 from megadistill.models.tokenizers import load_tokenizer
 
@@ -110,14 +110,12 @@ def _heldout_records(config: EvaluateConfig, pool: str) -> list[Record]:
     assert config.data is not None
     data = data_as_begun(config.data, config.root)
     served = [system for system in config.systems.values() if isinstance(system, ServedConfig)]
-    released = None
-    if data.split == "id" and served:  # This split treats duplicates as version 0.2 read them.
-        released = released_pool(pool, data, load_tokenizer(served[0].path), None).heldout
+    sides = None
+    if data.split == "id" and served:
+        sides = sides_by_id(pool, data, load_tokenizer(served[0].path), None)
     played = [b.environment for b in config.benchmarks.values() if b.environment and b.pool == pool]
     # As in training, a row's other fields decide its side only if a `reset` reads them.
-    splitter = Splitter(
-        data, released, by_columns=any(one.import_path for one in played), pool=pool
-    )
+    splitter = Splitter(data, sides, by_columns=any(one.import_path for one in played), pool=pool)
     records = read_pool(data.pools[pool], key, columns=bool(played))
     heldout = [record for record in records if splitter.holds_out(record, record.messages)]
     if not heldout:

@@ -115,7 +115,7 @@ class Evaluation:
         settings = self.config.benchmarks[name]
         items = inputs.known_items(requirements.benchmark_of(self.config, name), file)
         if requirements.check_items(self.config, name, file):
-            # Version 0.2 asked these questions without their context, so its shards do not count.
+            # The key says that the questions are asked with their context.
             items = items.model_copy(update={"content": f"{items.content}-conversations"})
         if settings.custom is not None:
             # Editing the code reruns the shards, which reuse the answers to unchanged prompts.

@@ -1,7 +1,7 @@
 """`megadistill gradients`: measures a run's checkpoints, and draws the CaMOPD paper's plots.
 
 Each checkpoint is one shard, which runs locally or in a Slurm job array. The shard function, its
-module, the files and the metrics are stored under the command's released name, `probe`.
+module, the files and the metrics are stored under the name `probe`.
 
     RUN/report/probe-step-000010.json    the metrics of one checkpoint
     RUN/report/probe.png                 coherence gain, selected fraction and dot products by step

@@ -111,7 +111,7 @@ def check(config: EvaluateConfig, *, download: bool = False) -> dict[str, Path]:
 def check_items(config: EvaluateConfig, name: str, file: Path) -> bool:
     """Read a user's file, warn of its unused fields, and check that the systems can use its tools.
 
-    Returns whether any item has a part that version 0.2 dropped. Raises `ConfigError`.
+    Returns whether any item has context, such as a system prompt or tools. Raises `ConfigError`.
     """
     settings = config.benchmarks[name]
     benchmark = benchmark_of(config, name)
@@ -139,7 +139,7 @@ def check_items(config: EvaluateConfig, name: str, file: Path) -> bool:
         raise ConfigError.listing(config.name, [problem])
     _check_tools(config, benchmark, items)
     rows = read_all(data_files(benchmark, file), LONGEST)
-    return any(map(_has_new_parts, items)) or any(map(has_context_columns, rows))
+    return any(map(_has_context, items)) or any(map(has_context_columns, rows))
 
 
 def _check_tools(config: EvaluateConfig, benchmark: Benchmark, items: list[Item]) -> None:
@@ -162,7 +162,7 @@ def _is_ready(model: ServedConfig) -> bool:
     return directory is not None and (directory / "config.json").is_file()
 
 
-def _has_new_parts(item: Item) -> bool:
+def _has_context(item: Item) -> bool:
     return bool(item.chat_inputs) or any(
         turn.keys() - {"role", "content"} for turn in item.messages
     )

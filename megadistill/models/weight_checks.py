@@ -111,8 +111,8 @@ def check_weights(directory: Path, *, as_base: bool = False) -> None:
 def check_model_weights(directory: Path, *, resuming: bool = False) -> None:
     """Raise `ValueError` unless the weights are exactly those that `config.json` describes.
 
-    With `resuming`, additional tensors and files only get a warning. An earlier release may have
-    started the run without reading them, and a run's model files must not change.
+    With `resuming`, additional tensors and files only get a warning, because the model files of a
+    run that has begun must not change.
     """
     directory = dequantized(directory)
     spec = read_spec(directory)

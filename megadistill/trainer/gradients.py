@@ -2,7 +2,7 @@
 
 The training loop does so every `evaluate.gradients.every` steps. `evaluate/probe_runs.py` also runs
 this module as a program on saved checkpoints. It then uses each branch's latest stored rollouts,
-and needs neither rollout engines nor an optimizer. The metrics keep their released prefix `probe/`.
+and needs neither rollout engines nor an optimizer. The metrics have the prefix `probe/`.
 """
 
 import json

@@ -8,11 +8,10 @@ import numpy as np
 from transformers import PreTrainedTokenizerBase
 
 from megadistill.common.utils.atomic import write_atomic
-from megadistill.common.utils.json_files import read_json
 from megadistill.config import ConfigError, RunConfig
 from megadistill.config.distillation import BranchConfig
 from megadistill.config.rollout import RolloutConfig
-from megadistill.data.manifest import CORRECTED, FILE, RELEASED, corrected_pools, reread_pools
+from megadistill.data.manifest import FILE
 from megadistill.data.pools import PromptPool, token_counts
 from megadistill.data.tokens.tokenizer import answer_end
 from megadistill.data.tokens.tokenizer_files import check_same_end
@@ -20,6 +19,7 @@ from megadistill.data.tokens.vocabularies import Vocabulary, can_stop_at, descri
 from megadistill.inference.backend.model_files import has_delta_net
 from megadistill.launch.rundir import RunDir, changed_values
 from megadistill.launch.runtime.final_errors import CheckError, KernelError
+from megadistill.migrations.files.format_7_manifest import read_manifest, update_manifest
 from megadistill.models.architectures.config_checks import also_comparing
 from megadistill.models.architectures.transformers_checks import reading_differences
 from megadistill.models.embedding_rows import num_shared_ids, vocabulary_size
@@ -312,15 +312,10 @@ def check_data(run: RunDir, config: RunConfig, marks: Mapping[str, str], *, writ
 
     `marks` is the current data manifest. If `writes` is true, it is saved in the run directory.
     """
-    stored: dict[str, str] = read_json(run.data_file) or {}
-    reread = reread_pools(stored, marks)
-    corrected = [key for key in corrected_pools(stored, marks) if key not in reread]
-    differences = changed_values(stored, marks) if stored else {}
-    changed = {
-        key: change
-        for key, change in differences.items()
-        if key not in (*reread, *corrected) and not key.endswith((RELEASED, CORRECTED))
-    }
+    if writes and (reread := update_manifest(run.path, config.data, marks)):
+        run.note_event("data reread", reread)
+    stored = read_manifest(run.path)
+    changed = changed_values(stored, marks) if stored else {}
     if all(FILE in key for key in changed):  # Changed files are fine if the prompts are the same.
         changed = {}
     if changed and not config.data.accept_changes:
@@ -328,25 +323,8 @@ def check_data(run: RunDir, config: RunConfig, marks: Mapping[str, str], *, writ
         problem = "The prompts have changed since the run began:"
         advice = "Restore them, or set data.accept_changes=true to continue with the new ones."
         raise CheckError("\n  ".join([problem, *lines, advice]))
-    if writes and (changed or reread or corrected or not stored):
+    if writes and (changed or not stored):
         write_atomic(run.data_file, json.dumps(marks, indent=1))
-    if writes and reread:
-        log.warning(
-            "%s: the files are unchanged, but version 0.2, which began this run, read them "
-            "differently. The run continues with the "
-            "corrected prompts and holds out the same records.",
-            ", ".join(reread),
-        )
-        run.note_event("data reread", {key: differences[key] for key in reread})
-    if writes and corrected:
-        log.warning(
-            "%s: the files are unchanged, but the version that began this run misread some rows, "
-            "such as their masks, prefills or repeated headers. The run continues with the "
-            "corrected prompts. A row whose user or system turns have changed may move into or out "
-            "of the held-out set.",
-            ", ".join(corrected),
-        )
-        run.note_event("data reread", {key: differences[key] for key in corrected})
     if writes and changed:
         log.warning("data.accept_changes: continuing with changed prompts: %s", changed)
         run.note_event("data changed", changed)

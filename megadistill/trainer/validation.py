@@ -41,7 +41,7 @@ def with_ending(config: RunConfig, state: RunState, *, is_last: bool) -> RunStat
 
 def resumed(config: RunConfig, state: RunState) -> RunState:
     """Reopen the state of an ended run if `config` gives it more steps or time."""
-    if state.ending is None:  # Checkpoints of releases up to 0.5 record none.
+    if state.ending is None:  # The resumed config may end it at once.
         return with_ending(config, state, is_last=False)
     if state.ending.holds_for(config):
         return state

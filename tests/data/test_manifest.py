@@ -9,10 +9,12 @@ from pathlib import Path
 import pytest
 
 from megadistill.config import RunConfig
-from megadistill.data.manifest import CORRECTED, RELEASED, manifest
+from megadistill.data.manifest import manifest
 from megadistill.data.pools import make_pools
 from megadistill.evaluate.report.model_card import data_table
 from megadistill.launch.rundir import RunDir
+from megadistill.migrations.files.format_7_manifest import read_manifest
+from megadistill.migrations.files.migration import mark_manifest
 from megadistill.trainer.startup import check_data
 from tests.helpers.tiny import CHAT_TEMPLATE, camopd_tree, make_config, make_tokenizer
 
@@ -189,19 +191,31 @@ def test_a_run_whose_masks_version_0_6_ignored_resumes_with_a_warning(
         return manifest(data, world.tokenizer, make_pools(data, world.tokenizer, 0, data.pools))
 
     write("unknown")  # Version 0.6 did not know `trainable` either.
-    stored = {key: value for key, value in current().items() if not key.endswith(CORRECTED)}
+    stored = current()
     write("trainable")
     stored |= {key: value for key, value in current().items() if " file " in key}
     world.run.data_file.write_text(json.dumps(stored))
-    world.start()
-    assert caplog.text.count("data.pools.general, data.pools.medical") == 1
-    world.run.data_file.write_text(json.dumps(stored))
+    with pytest.raises(ValueError, match="accept_changes"):  # It has today's format.
+        world.start()
+    mark_manifest(world.run.path)
     world.file.write_text(world.file.read_text().replace("word0", "word1"))
     with pytest.raises(ValueError, match="accept_changes"):
         world.start()
+    write("trainable")
+    for _ in range(2):
+        world.start()
+    assert caplog.text.count("data.pools.general, data.pools.medical") == 1
+    assert [event["what"] for event in world.events()] == ["data reread"]
 
 
-def test_a_model_card_lists_the_hashes_without_the_entries_for_resuming() -> None:
-    entries = {"data.pools.task": "abc", f"data.pools.task{CORRECTED}": "yes"}
-    entries[f"data.pools.task{RELEASED}"] = "def"
-    assert data_table(entries) == [("input", "hash"), ("data.pools.task", "abc")]
+def test_a_model_card_lists_the_hashes_without_the_entries_for_resuming(world: World) -> None:
+    entries = {
+        "data.pools.task": "abc",
+        "data.pools.task may have rows that version 0.6 read differently": "yes",
+    }
+    entries["data.pools.task as version 0.2 read it"] = "def"
+    world.run.data_file.write_text(json.dumps(entries))
+    assert data_table(read_manifest(world.run.path)) == [
+        ("input", "hash"),
+        ("data.pools.task", "abc"),
+    ]

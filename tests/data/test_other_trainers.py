@@ -143,7 +143,7 @@ INCOMPLETE = {"status": "incomplete"}
 )
 def test_an_unfinished_answer_is_masked_with_a_warning(tmp_path, caplog, row, cause):
     (record,) = read(write(tmp_path / "rows.jsonl", row))
-    assert (record.conversation, record.masked, record.is_corrected) == ((ASK,), True, True)
+    assert (record.conversation, record.masked) == ((ASK,), True)
     assert cause in caplog.text
 
 

@@ -58,7 +58,7 @@ def write_rows(kind):
     Path("rows.jsonl").write_text("".join(json.dumps(row) + "\n\n" for row in rows))
 
 
-def read_rows(data):
+def read_rows(data, **options):
     """Return the pool and the manifest of a data config, with one token per ASCII character."""
     from megadistill.data.manifest import manifest
     from megadistill.data.pools import make_pools
@@ -68,7 +68,7 @@ def read_rows(data):
     tokenizer = PreTrainedTokenizerFast(
         tokenizer_object=backend, eos_token="<|end|>", chat_template=TEMPLATE
     )
-    pools = make_pools(data, tokenizer, 0, ["p"], max_answered=160)
+    pools = make_pools(data, tokenizer, 0, ["p"], max_answered=160, **options)
     return pools["p"], manifest(data, tokenizer, pools)
 
 

@@ -12,6 +12,8 @@ from megadistill.evaluate.splits import with_begun_split
 from megadistill.launch.rundir import RunDir
 from megadistill.launch.workflow.campaign import Campaign
 from megadistill.migrations.directories.saved_results import open_study
+from megadistill.migrations.files.format_2_pools import sides_by_id
+from megadistill.migrations.files.migration import mark_manifest
 from megadistill.trainer.startup import check_data
 from tests.helpers.tiny import make_config, sft_tree
 from tests.migrations import old_rows
@@ -111,9 +113,10 @@ def resume(tmp_path, monkeypatch, kind):
     run = RunDir(tmp_path / "run")
     run.make_directories()
     run.data_file.write_text(json.dumps(snapshot("0.2", "old_rows")[kind]["manifest"]))
+    mark_manifest(run.path)
 
     def start():
-        pool, marks = old_rows.read_rows(config.data)
+        pool, marks = old_rows.read_rows(config.data, sides_by_id=sides_by_id)
         check_data(run, config, marks, writes=True)
         return pool
 
@@ -128,7 +131,7 @@ def test_a_run_resumes_with_the_corrected_reading_and_the_same_split(resume, kin
         assert pool.heldout
         assert {prompt.id.partition("::")[0] for prompt in pool.heldout} <= expected
         assert expected.isdisjoint(prompt.id.partition("::")[0] for prompt in pool.train)
-    assert caplog.text.count("version 0.2") == (kind != "plain")
+    assert caplog.text.count("the same records") == (kind != "plain")
 
 
 @pytest.mark.parametrize(

@@ -64,7 +64,7 @@ def fingerprint(path: Path) -> str:
 
 @contextmanager
 def sampled_fingerprints() -> Iterator[None]:
-    """Make `fingerprint` sample large data files too, to recognize what 0.2 and 0.3 stored."""
+    """Make `fingerprint` sample large data files too, where a full hash is not worth its time."""
     token = _SAMPLES_DATA.set(True)
     try:
         yield

@@ -106,7 +106,6 @@ def _prefill_text(turn: Mapping[str, Any]) -> str:
 
 def _set_prefill(draft: Draft, cells: Cells, text: str) -> None:
     draft.prefill = text
-    cells.is_corrected = True
     if text:
         cells.notes.append(
             f"The assistant turn that ends {draft.name!r} is a prefill, which answers and rollouts "

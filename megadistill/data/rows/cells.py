@@ -27,7 +27,6 @@ class Cells:
 
     __slots__ = (
         "for_rewards",
-        "is_corrected",
         "is_padded",
         "keeps_unfinished",
         "notes",
@@ -53,8 +52,6 @@ class Cells:
         """Whether the answer is only a reference for rewards, which prefer a ground truth."""
         self.keeps_unfinished = keeps_unfinished
         """Whether an answer that was cut off is used, as it can be in a divergence."""
-        self.is_corrected = False
-        """Whether the row has something that an earlier release misread (see `data.manifest`)."""
         self.used: set[str] = set()
         self.notes: list[str] = []
         """Sentences that tell the user what else of the row is not used."""

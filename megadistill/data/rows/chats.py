@@ -100,11 +100,11 @@ def read_turns(value: Any, name: str, cells: Cells) -> list[Turn]:
             turns[-1] = join_turns(turns[-1], new.pop(0), cells)
         turns += new
         previous = raw
-    _sort_results(turns, cells)
+    _sort_results(turns)
     return turns
 
 
-def _sort_results(turns: list[Turn], cells: Cells) -> None:
+def _sort_results(turns: list[Turn]) -> None:
     """Put tool results in the order of their calls, since most chat templates show no call IDs."""
     for index, turn in enumerate(turns):
         ids = [call.get("id") for call in turn.get("tool_calls", ())]
@@ -112,7 +112,6 @@ def _sort_results(turns: list[Turn], cells: Cells) -> None:
         results = turns[span]
         if None not in ids and all(one.get("tool_call_id") in ids for one in results):
             turns[span] = sorted(results, key=lambda one: ids.index(one["tool_call_id"]))
-            cells.is_corrected |= turns[span] != results
 
 
 def _normalize(raw: Turn, name: str, cells: Cells, *, is_padded: bool) -> list[Turn]:
@@ -138,7 +137,6 @@ def _normalize(raw: Turn, name: str, cells: Cells, *, is_padded: bool) -> list[T
         turn = {"role": role, "content": content}
         if isinstance(content, list):
             separator = _part_separator(raw, content)
-            cells.is_corrected |= not separator
             results = _read_parts(turn, name, is_padded=is_padded, separator=separator)
     if turn["role"] == "assistant":
         _add_answer_fields(turn, raw, name, cells, is_padded=is_padded)

@@ -94,7 +94,6 @@ def to_record(  # noqa: PLR0913 - all but two are optional keywords
             prefill=draft.prefill or sidecars.read_prefill(cells),
             masked=masked,
             split_key=split_key,
-            is_corrected=cells.is_corrected,
         )
     except BadRowError as error:
         raise error.at(row.place) from None

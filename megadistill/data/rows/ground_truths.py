@@ -27,7 +27,6 @@ def find_ground_truth(cells: Cells) -> str | None:
 def unwrapped(value: Any, name: str, cells: Cells) -> Any:
     """Return what the value of a ground truth's field stands for."""
     result = _option_at(value, name, cells) or (_from_verl(value) if name == VERL else value)
-    cells.is_corrected |= result != value
     is_object = isinstance(parsed(result), dict) and not _has_references(result)
     if is_object and (name == VERL or cells.for_rewards):
         cells.notes.append(

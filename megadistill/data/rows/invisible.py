@@ -31,5 +31,4 @@ def remove_hidden_messages(draft: Draft, cells: Cells) -> None:
     if turns != draft.turns or options != draft.options:
         draft.turns = turns
         draft.options = options
-        cells.is_corrected = True
         cells.notes.append("Some rows have text in invisible Unicode characters, which is removed.")

@@ -185,7 +185,6 @@ def _with_split_prompt(draft: Draft, cells: Cells) -> Draft:
     if is_wrapped and not (rendered and rendered.markup == "tokens" and rendered.is_open):
         _note_unknown_format(text, draft.name, cells)
         return draft
-    cells.is_corrected |= is_wrapped
     if rendered is None and draft.answer_name == "completion" and len(answers) == 1:
         # The completion may begin with the assistant's marker.
         whole = split_rendered(text + answers[0]["content"], cells.settings.text_pattern)
@@ -209,7 +208,6 @@ def _with_rendered(draft: Draft, rendered: Rendered, cells: Cells) -> Draft:
     text = question["content"]
     if rendered.turns_thinking_off:
         draft.variables["enable_thinking"] = False
-        cells.is_corrected = True
     is_continued = bool(answers) and draft.answer_name in (*_CONTINUATIONS, *CHOSEN)
     if not is_continued and take_rendered_prefill(draft, cells, rendered):
         rendered = replace(rendered, turns=(*rendered.turns[:-1], _assistant("")))
@@ -338,7 +336,6 @@ def _read_request(cells: Cells) -> Draft:
     name = responses_api.INPUT
     value = cells.require(name)
     cells.used.add(responses_api.REQUEST)
-    cells.is_corrected = True
     is_text = isinstance(value, str) and not is_chat(parsed(value))
     chat = [{"role": "user", "content": value}] if is_text else value
     draft = _read_chat(cells, name, is_open=True, chat=chat)
@@ -492,13 +489,10 @@ def _detect_answer(draft: Draft, cells: Cells, names: tuple[str, ...]) -> None:
         is_answered = bool(draft.turns) and draft.turns[-1]["role"] == "assistant"
         take_prefill(draft, cells, truth or (next(given, None) if is_answered else None))
     if truth and truth != LABEL and cells.for_rewards:
-        has_other = draft.turns[-1]["role"] == "assistant" or cells.find(names) != truth
-        cells.is_corrected |= has_other or truth != VERL
         _set_answer(draft, cells, truth)
         return
     _detect_written_answer(draft, cells, names)
     if truth and draft.answer_name is None and draft.turns[-1]["role"] != "assistant":
-        cells.is_corrected = True
         draft.is_ground_truth = True
         _set_answer(draft, cells, truth)
 
@@ -641,7 +635,6 @@ def _read_answer(draft: Draft, cells: Cells, name: str) -> list[Turn]:
         draft.is_bad |= _is_failed_rollout(cells)
         return read_turns(responses_api.output_items(structure), name, cells)
     if name == "output" and not draft.is_question and _has_items(value):
-        cells.is_corrected = True
         return read_turns(structure, name, cells)
     # An answer may be JSON text that happens to have a `role`, so text counts only in these fields.
     if is_dialogue(structure if name in ("completion", *CHOSEN, *REJECTED) else value):
@@ -671,7 +664,6 @@ def _is_failed_rollout(cells: Cells) -> bool:
     reward = as_scalar(cells.peek("reward"))
     is_failed = isinstance(reward, int | float) and reward <= 0
     if is_failed:
-        cells.is_corrected = True
         cells.notes.append(
             "Rollouts with a 'reward' of 0 or less are taken to have a bad answer. To train on "
             "them, list that field in `ignore`."

@@ -47,7 +47,6 @@ def turn_weight(raw: Mapping[str, Any], name: str, cells: Cells) -> float | None
             f"Turns of {name!r} with a masked content part are not trained on. {_WHOLE_TURNS}."
         )
         masks.append(0)
-    cells.is_corrected |= bool(masks)
     weights += masks
     return 0 if 0 in weights else next(iter(weights), None)
 
@@ -72,7 +71,6 @@ def mask_turns(turns: Sequence[dict[str, Any]], cells: Cells) -> None:
     if len(flags) != len(marked):
         return
     cells.used.add(name)
-    cells.is_corrected = True
     for turn, flag in zip(marked, flags, strict=True):
         if turn["role"] == "assistant":
             turn["weight"] = turn.get("weight", 1) * int(flag)
@@ -99,7 +97,6 @@ def select_turns(turns: Sequence[dict[str, Any]], cells: Cells) -> None:
             )
         return
     if len(answers) > 1:
-        cells.is_corrected = True
         for index in answers:
             turns[index]["weight"] = turns[index].get("weight", 1) * int(index >= start)
 
@@ -131,7 +128,6 @@ def excludes_answer(cells: Cells, *, has_answer_field: bool) -> bool:
                 f"The per-token mask in {name!r} is not used, because the text is tokenized again. "
                 f"{_WHOLE_TURNS}."
             )
-    cells.is_corrected |= is_excluded
     return is_excluded
 
 

@@ -89,7 +89,6 @@ def add_instructions(turns: list[dict[str, Any]], name: str, cells: Cells) -> No
     count = next((i for i, turn in enumerate(turns) if turn["role"] != "system"), len(turns))
     texts = [cells.take(name), *(turn["content"] for turn in turns[:count])]
     turns[:count] = [{"role": "system", "content": "\n\n".join(texts)}]
-    cells.is_corrected = True
 
 
 def read_variables(cells: Cells) -> dict[str, Any]:

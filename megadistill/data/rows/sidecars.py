@@ -184,7 +184,6 @@ def _find_metadata_tools(cells: Cells) -> str | None:
     name = cells.find(("metadata.tools",)) if "metadata" in cells.values else None
     if name is None or not are_tools(cells.peek(name)):
         return None
-    cells.is_corrected = True
     return name
 
 
@@ -209,7 +208,6 @@ def read_template_kwargs(cells: Cells) -> dict[str, Any]:
             raise BadRowError("bad_template_kwargs", why)
         variables["enable_thinking"] = bool(value)
     if name := cells.find((TEMPLATE_KWARGS, f"apply_{TEMPLATE_KWARGS}")):  # The second is slime's.
-        cells.is_corrected |= name != TEMPLATE_KWARGS
         value = parsed(cells.take(name))
         if not isinstance(value, dict):
             why = f"has {str(value)[:60]!r} in {name!r}, expected an object"

@@ -36,7 +36,6 @@ def is_unfinished(cells: Cells, prompt_name: str, answer_name: str | None) -> bo
     name = name or _find_status(cells, prompt_name, answer_name) or _find_reason(cells)
     if name is None:
         return False
-    cells.is_corrected = True
     reason = cells.take(name)
     if cells.keeps_unfinished:
         return False
@@ -56,7 +55,6 @@ def is_unfinished_turn(raw: Mapping[str, Any], name: str, cells: Cells) -> bool:
         return False
     if name == "response.output" and cells.peek("response.status") in _RESPONSE_STATES:
         return False  # `is_unfinished` decides for the whole response.
-    cells.is_corrected = True
     if cells.keeps_unfinished:
         return False
     cells.notes.append(

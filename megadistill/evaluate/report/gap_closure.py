@@ -2,8 +2,7 @@
 
 The gap is the held-out KL(teacher || student). It can also be estimated from the student's own
 responses, as minus the branch's `gap` metric, which is noisy because every step has other prompts.
-Everything here follows from the config and the metrics, so it also works for runs of earlier
-releases.
+Everything here follows from the config and the metrics.
 """
 
 import math

@@ -5,13 +5,13 @@ from contextlib import suppress
 from pathlib import Path
 
 from megadistill.common.metrics import recent_metrics
-from megadistill.common.utils.json_files import read_json
 from megadistill.config import RunConfig
 from megadistill.config.data import DatasetSource, FileSource
-from megadistill.data.manifest import CORRECTED, FILE, RELEASED
+from megadistill.data.manifest import FILE
 from megadistill.data.readers.paths import split_files
 from megadistill.data.sources import pool_sources, source_files
 from megadistill.launch.rundir import RunDir, leaves
+from megadistill.migrations.files.format_7_manifest import read_manifest
 from megadistill.migrations.files.stored_reading import data_as_begun
 from megadistill.models.convert.model_card import Origin, public_settings, shown
 
@@ -41,7 +41,7 @@ def origin_of(run: RunDir, config: RunConfig) -> Origin:
         datasets=[source.path for source in sources if isinstance(source, DatasetSource)],
         tables={
             "Held out": [tuple(held_out), *held_out.itertuples(index=False)],
-            "Data": data_table(read_json(run.data_file) or {}, _unread_files(run, config)),
+            "Data": data_table(read_manifest(run.path), _unread_files(run, config)),
             "Settings": [("key", "value"), *settings.items()],
         },
     )
@@ -60,11 +60,9 @@ def _unread_files(run: RunDir, config: RunConfig) -> set[str]:
 
 
 def data_table(manifest: Mapping[str, str], unread: Container[str] = ()) -> list[tuple[str, str]]:
-    """List the hashes in a data manifest, without the entries that only resuming a run needs."""
+    """List the hashes in a data manifest, without those of the `unread` files."""
     entries = (
-        (key, value)
-        for key, value in manifest.items()
-        if not key.endswith((CORRECTED, RELEASED)) and key.partition(FILE)[2] not in unread
+        (key, value) for key, value in manifest.items() if key.partition(FILE)[2] not in unread
     )
     return [("input", "hash"), *map(_format_entry, entries)]
 

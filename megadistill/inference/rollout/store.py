@@ -13,6 +13,7 @@ import pyarrow.compute as pc
 import pyarrow.parquet as pq
 
 from megadistill.data.prompt_json import decode_fields, encode_fields
+from megadistill.migrations.settings.stored_records import current_rollout
 from megadistill.types import EpisodeSummary, Prompt, Rollout
 
 Item = TypeVar("Item")
@@ -63,7 +64,7 @@ def write_rollouts(file: Path, rollouts: Sequence[Rollout]) -> None:
 
 def read_rollouts(file: Path) -> list[Rollout]:
     """Read the rollouts that `write_rollouts` wrote, or those of a step of the rollout log."""
-    return [_rollout_from_row(row) for row in read_rows(file)]
+    return [_rollout_from_row(current_rollout(row)) for row in read_rows(file)]
 
 
 def record_batches(
@@ -189,7 +190,7 @@ def _episode_column(episode: EpisodeSummary) -> dict[str, Any]:
 
 def _episode_from_column(column: dict[str, Any]) -> EpisodeSummary:
     messages = tuple(json.loads(column["messages"]))
-    outcomes = json.loads(column.get("tool_outcomes", "{}"))  # Release 0.4 did not store them.
+    outcomes = json.loads(column["tool_outcomes"])
     return replace(EpisodeSummary(**column), messages=messages, tool_outcomes=outcomes)
 
 
@@ -214,8 +215,7 @@ def _rollout_from_row(row: Mapping[str, Any]) -> Rollout:
         answer=row["answer"],
     )
     return Rollout(
-        # Versions 0.1 and 0.2 wrote no `chat` column.
-        prompt=_with_chat(prompt, row["chat"]) if "chat" in row else prompt,
+        prompt=_with_chat(prompt, row["chat"]),
         response_ids_R=np.asarray(row["response_ids"], dtype=np.int32),
         logprobs_R=np.asarray(row["rollout_logprobs"], dtype=np.float32),
         policy_version=row["policy_version"],

@@ -41,7 +41,7 @@ def computed(value: Any, key: str = "") -> Any:
     """Return the settings that affect a run's results, as JSON values.
 
     Settings in `MAY_CHANGE` or `PLACES` are left out. So are those at their defaults, which keeps
-    the result stable when a new version adds settings. A `kind` is always included, because it
+    the result stable when a setting is added. A `kind` is always included, because it
     distinguishes sections that are otherwise equal.
 
     `value` is the config or a part of it, and `key` is that part's dotted path.

@@ -1,8 +1,11 @@
-"""Reads a pool as version 0.2 did (format 2), to reproduce its held-out split and fingerprint.
+"""Reads a pool as version 0.2 did (format 2), to reproduce its held-out split.
 
 Version 0.2 ignored system, history and tool columns, reasoning and weights, cut a chat at its first
 tool call, and spelled out every special token. It put records on the side of the first one with the
 same prompt, so its split depends on that reading. These prompts are never trained on.
+
+The split is computed whenever a pool is read, because new work can ask for it with
+`data.split: id`, to measure a model that version 0.2 trained.
 """
 
 from __future__ import annotations
@@ -10,13 +13,12 @@ from __future__ import annotations
 import json
 from bisect import bisect_left
 from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import dataclass, replace
-from itertools import chain, count
+from dataclasses import replace
+from itertools import count
 from typing import TYPE_CHECKING, Any
 
 import jinja2
 
-from megadistill.common.utils.hashing import hash_of
 from megadistill.config.data import DataConfig, PoolConfig, RowsSource
 from megadistill.config.rows import Message, RowConfig, field_names
 from megadistill.data.readers.files import BadRowError, Row
@@ -49,25 +51,13 @@ class _UnusableError(Exception):
     """Version 0.2 could not read or tokenize a record."""
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class ReleasedPool:
-    """A pool's held-out split and fingerprint, as version 0.2 computed them."""
-
-    heldout: Mapping[str, bool]
-    """Whether each record that it could use was held out, by ID."""
-    fingerprint: str
-    """The pool's value in the run's manifest (see `data.manifest`)."""
-
-
-def released_pool(
+def sides_by_id(
     name: str, config: DataConfig, tokenizer: PreTrainedTokenizerBase, max_answered: float | None
-) -> ReleasedPool:
-    """Read, tokenize and split a pool as version 0.2 did."""
+) -> dict[str, bool]:
+    """Return record ID -> whether version 0.2 held it out, for the records that it could use."""
     encoder = _Encoder(config, tokenizer)
     first_id_by_text: dict[int, str] = {}
     heldout: dict[str, bool] = {}
-    entries: dict[bool, list[bytes]] = {False: [], True: []}
-    num_dropped = num_unusable = 0
     for record in _records(config.pools[name]):
         try:
             if record is None:
@@ -78,19 +68,12 @@ def released_pool(
                 answer_length = len(encoder.text_ids(record.answer)) + len(answer_end(tokenizer))
                 is_too_long = len(token_ids) + answer_length > max_answered
         except _UnusableError:
-            num_unusable += 1
             continue
         if is_too_long:
-            num_dropped += 1
             continue
         first_id = first_id_by_text.setdefault(stable_hash(json.dumps(messages)), record.id)
-        side = heldout.setdefault(record.id, is_heldout(first_id, config.heldout_fraction))
-        entries[side].append(json.dumps([record.id, token_ids, record.answer]).encode())
-    fingerprint = (
-        f"{len(entries[False])} prompts to train on, {len(entries[True])} held out, "
-        f"{num_dropped} too long, {num_unusable} unusable, {hash_of(chain(*entries.values()))}"
-    )
-    return ReleasedPool(heldout=heldout, fingerprint=fingerprint)
+        heldout.setdefault(record.id, is_heldout(first_id, config.heldout_fraction))
+    return heldout
 
 
 def _records(pool: PoolConfig) -> Iterator[Record | None]:

@@ -5,7 +5,7 @@ Formats 1 and 2 saved them in one file, without their steps. None stored their b
 
 import json
 import zlib
-from collections.abc import Callable, Collection
+from collections.abc import Collection
 from pathlib import Path
 from typing import Any
 
@@ -15,6 +15,7 @@ import pyarrow.parquet as pq
 from megadistill.common.utils.atomic import atomic_file, write_atomic
 from megadistill.config import RunConfig, first_day, load
 from megadistill.config.algorithm import CamopdConfig, MopdConfig
+from megadistill.config.distillation import CycleSchedule
 from megadistill.migrations.settings.formats import CURRENT_FORMAT
 from megadistill.migrations.settings.stored_records import plain_chat
 
@@ -81,9 +82,8 @@ def _convert(file: Path, step: int, config: RunConfig) -> tuple[str, str]:
         variables = {} if thinking is None else {"enable_thinking": thinking}
         chats = [plain_chat(len(turns), variables, config.data.date) for turns in table["messages"]]
         table = table.append_column("chat", pa.array(chats, pa.string()))
-    branch_of = _branch_finder(config)
     for place, pool in zip(places, table["pool"].to_pylist(), strict=True):
-        place["branch"] = branch_of(pool, place["step"])
+        place["branch"] = _branch(config, pool, place["step"])
     with atomic_file(target) as temporary:
         pq.write_table(table, temporary, compression="zstd")
     write_atomic(target.with_suffix(".json"), json.dumps(places))
@@ -105,21 +105,17 @@ def _placed(table: pa.Table, step: int, step_size: int) -> tuple[pa.Table, list[
     return table.take(pa.array(complete + partial, pa.int64())), places
 
 
-def _branch_finder(config: RunConfig) -> Callable[[str, int], str]:
-    """Build the function that finds the first branch of a pool, preferably an active one."""
+def _branch(config: RunConfig, pool: str, step: int) -> str:
+    """Find a branch that draws from `pool`, preferably the one whose turn `step` is."""
     algorithm = config.algorithm
     branches = algorithm.all_branches()
-    schedule = None
-    if isinstance(algorithm, CamopdConfig | MopdConfig):
-        from megadistill.algorithms.schedules import make_schedule  # noqa: PLC0415 - slow to import
-
-        schedule = make_schedule(algorithm, config, {})
-
-    def branch_of(pool: str, step: int) -> str:
-        active = schedule.draws(step) if schedule else ()
-        return next(name for name in (*active, *branches) if branches[name].pool == pool)
-
-    return branch_of
+    order = list(branches)[:1]
+    if isinstance(algorithm, CamopdConfig):
+        order = ["general"] * algorithm.schedule.general + ["domain"] * algorithm.schedule.domain
+    elif isinstance(algorithm, MopdConfig) and isinstance(algorithm.schedule, CycleSchedule):
+        order = list(algorithm.schedule.order)
+    names = (order[step % len(order)], *branches)
+    return next(name for name in names if branches[name].pool == pool)
 
 
 def _with_files(

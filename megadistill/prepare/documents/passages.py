@@ -41,7 +41,7 @@ class Passage:
     sentences: tuple[str, ...]
     """Its facts as the writer sees them."""
     facts: tuple[Fact, ...] = ()
-    """The parts of each of `sentences`. Empty if all are plain, or if version 0.5 stored them."""
+    """The parts of each of `sentences`. If it is empty, all are plain."""
 
     @property
     def text(self) -> str:

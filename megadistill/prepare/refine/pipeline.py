@@ -163,10 +163,10 @@ class Pipeline:
     def read_input(self) -> tuple[KnownFile, tuple[list[Record], list[Rejection]]]:
         """Return the path for the parsed input, with its records and rejections.
 
-        An earlier release may have read less of the same files. Its records are then left alone,
-        and the new ones get another key. So do the shards, which reuse only the unchanged rows.
+        If the stored records of these files differ, they are left alone, and the new ones get
+        another key. So do the shards, which reuse only the unchanged rows.
         """
-        with sampled_fingerprints():  # Stored keys stay valid, and all records are compared below.
+        with sampled_fingerprints():  # All records are compared below.
             contents = [fingerprint(file) for file in input_files(self.config.input)]
         key = content_hash([FORMAT, read_settings(self.config.input), *contents])
         records, rejected = read_records(source_as_begun(self.config.input, self.config.root))

@@ -23,6 +23,7 @@ from megadistill.data.rows.unused import UnusedFields
 from megadistill.data.split import SPLIT_KEY, record_key, row_key, split_column
 from megadistill.inference.blocks import part_of, read_rows_of, write_rows
 from megadistill.launch.workflow.shards import KnownFile, Runtime, ShardArguments
+from megadistill.migrations.settings.stored_records import current_input_row
 from megadistill.prepare.refine.reasoning import has_reasoning
 
 log = logging.getLogger(__name__)
@@ -138,8 +139,7 @@ def _problem(record: Record, config: InputConfig) -> str | None:
 def model_input(record: Record) -> list[Any]:
     """Return the parts of a record that a model's result depends on, for the key of a saved row.
 
-    Tools and template variables are listed only if there are any. A row that an earlier release
-    saved is therefore reused exactly if that release read the whole prompt.
+    Tools and template variables are listed only if there are any.
     """
     turns = [{key: v for key, v in turn.items() if key != "weight"} for turn in record.messages]
     options = [record.tools, record.template_kwargs]
@@ -166,7 +166,7 @@ def write_records(file: Path, records: Iterable[Record]) -> None:
 
 def load_records(file: Path) -> list[Record]:
     """Load the records that `write_records` saved."""
-    return [_from_stored_row(row) for row in read_rows_of(file)]
+    return [_from_stored_row(current_input_row(row)) for row in read_rows_of(file)]
 
 
 def stored_row(record: Record) -> dict[str, Any]:
@@ -190,7 +190,7 @@ def stored_row(record: Record) -> dict[str, Any]:
 
 def _from_stored_row(row: dict[str, Any]) -> Record:
     messages = tuple(json.loads(row["messages"]))
-    extras = json.loads(row.get("extras", "{}"))  # Versions 0.1 and 0.2 lack the column.
+    extras = json.loads(row["extras"])
     return Record(
         index=row["index"],
         id=row["id"],

@@ -19,6 +19,7 @@ from megadistill.launch.layout import layout
 from megadistill.launch.run_inputs import trainer_model_paths
 from megadistill.launch.rundir import RunDir
 from megadistill.launch.runtime.node import gpus_per_node
+from megadistill.migrations.files.format_2_pools import sides_by_id
 from megadistill.models.architectures.families import read_spec
 from megadistill.models.architectures.model_spec import ModelSpec
 from megadistill.models.architectures.parallel_checks import parallel_problems
@@ -214,6 +215,7 @@ def _lengths_in_data(config: RunConfig) -> tuple[float, float, int]:
             supervised=() if algorithm.all_branches() else names,
             with_columns=algorithm.pools_with_columns,
             split_by_columns=algorithm.reset_pools,
+            sides_by_id=sides_by_id,
             teacher_columns=algorithm.teacher_columns,
         ).values()
     except (ValueError, OSError):

@@ -64,7 +64,7 @@ class CheckpointReader:
     """A reader of this rank's part of a checkpoint.
 
     Megatron's own loader cannot read every checkpoint: 0.16 needs `common.pt`, and 0.21 rejects
-    classes that earlier releases and some versions of Python pickled into the metadata.
+    classes that older Megatron-Core and some versions of Python pickled into the metadata.
     """
 
     def __init__(self, directory: Path) -> None:
