@@ -38,7 +38,7 @@ from megadistill.inference.offline_model import OfflineModel
 from megadistill.inference.requests import BatchRequest, SamplingParams
 from megadistill.inference.rollout.seeds import seed_for
 from megadistill.launch.workflow.shards import Runtime, ShardArguments, Upstream, shard_function
-from megadistill.migrations.files.format_2_pools import sides_by_id
+from megadistill.migrations.files.id_split import sides_by_id
 from megadistill.migrations.files.stored_reading import data_as_begun
 from megadistill.models.tokenizers import load_tokenizer
 from megadistill.types import Prompt

@@ -32,7 +32,7 @@ from megadistill.evaluate.protocol import (
     published_in,
 )
 from megadistill.launch.workflow.shards import KnownFile
-from megadistill.migrations.files.format_2_pools import sides_by_id
+from megadistill.migrations.files.id_split import sides_by_id
 from megadistill.migrations.files.stored_reading import data_as_begun, source_as_begun
 from megadistill.models.tokenizers import load_tokenizer
 

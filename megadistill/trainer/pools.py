@@ -21,7 +21,7 @@ from megadistill.data.prompt_table import PromptTable
 from megadistill.data.readers.files import files_of
 from megadistill.data.readers.splits import splits_of_paths
 from megadistill.launch.rundir import RunDir
-from megadistill.migrations.files.format_2_pools import sides_by_id
+from megadistill.migrations.files.id_split import sides_by_id
 from megadistill.migrations.files.stored_reading import data_as_begun, defaults_of
 from megadistill.trainer.preflight import longest_answered, used_pools
 

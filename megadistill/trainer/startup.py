@@ -19,7 +19,7 @@ from megadistill.data.tokens.vocabularies import Vocabulary, can_stop_at, descri
 from megadistill.inference.backend.model_files import has_delta_net
 from megadistill.launch.rundir import RunDir, changed_values
 from megadistill.launch.runtime.final_errors import CheckError, KernelError
-from megadistill.migrations.files.format_7_manifest import read_manifest, update_manifest
+from megadistill.migrations.files.stored_manifest import read_manifest, update_manifest
 from megadistill.models.architectures.config_checks import also_comparing
 from megadistill.models.architectures.transformers_checks import reading_differences
 from megadistill.models.embedding_rows import num_shared_ids, vocabulary_size

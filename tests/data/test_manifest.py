@@ -13,8 +13,8 @@ from megadistill.data.manifest import manifest
 from megadistill.data.pools import make_pools
 from megadistill.evaluate.report.model_card import data_table
 from megadistill.launch.rundir import RunDir
-from megadistill.migrations.files.format_7_manifest import read_manifest
 from megadistill.migrations.files.migration import mark_manifest
+from megadistill.migrations.files.stored_manifest import read_manifest
 from megadistill.trainer.startup import check_data
 from tests.helpers.tiny import CHAT_TEMPLATE, camopd_tree, make_config, make_tokenizer
 

@@ -12,7 +12,7 @@ from megadistill.evaluate.splits import with_begun_split
 from megadistill.launch.rundir import RunDir
 from megadistill.launch.workflow.campaign import Campaign
 from megadistill.migrations.directories.saved_results import open_study
-from megadistill.migrations.files.format_2_pools import sides_by_id
+from megadistill.migrations.files.id_split import sides_by_id
 from megadistill.migrations.files.migration import mark_manifest
 from megadistill.trainer.startup import check_data
 from tests.helpers.tiny import make_config, sft_tree

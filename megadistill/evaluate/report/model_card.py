@@ -11,7 +11,7 @@ from megadistill.data.manifest import FILE
 from megadistill.data.readers.paths import split_files
 from megadistill.data.sources import pool_sources, source_files
 from megadistill.launch.rundir import RunDir, leaves
-from megadistill.migrations.files.format_7_manifest import read_manifest
+from megadistill.migrations.files.stored_manifest import read_manifest
 from megadistill.migrations.files.stored_reading import data_as_begun
 from megadistill.models.convert.model_card import Origin, public_settings, shown
 

@@ -40,7 +40,7 @@ from megadistill.migrations.settings.stored_yaml import read_as_stored
 
 MANIFEST = "state/data.json"
 UNCHECKED_MANIFEST = "state/data.unchecked"
-"""The file that marks a data manifest for `format_7_manifest`."""
+"""The file that marks a data manifest for `stored_manifest`."""
 
 
 def migrate(root: Path, last_steps: Sequence[Callable[[Path], None]] = ()) -> None:

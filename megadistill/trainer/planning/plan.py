@@ -19,7 +19,7 @@ from megadistill.launch.layout import layout
 from megadistill.launch.run_inputs import trainer_model_paths
 from megadistill.launch.rundir import RunDir
 from megadistill.launch.runtime.node import gpus_per_node
-from megadistill.migrations.files.format_2_pools import sides_by_id
+from megadistill.migrations.files.id_split import sides_by_id
 from megadistill.models.architectures.families import read_spec
 from megadistill.models.architectures.model_spec import ModelSpec
 from megadistill.models.architectures.parallel_checks import parallel_problems
