@@ -104,10 +104,10 @@ Folder = Annotated[str, AfterValidator(resolve_path)]
 
 
 def added_setting(default: T) -> T:
-    """Declare a new setting, which is not serialized while it has its default.
+    """Declare a setting that is serialized only if it differs from its default.
 
-    Shard keys are hashes of serialized configs, so a plain field would change the key of stored
-    work, which would then be done again.
+    Shard keys are hashes of serialized configs. Such a setting changes no key until a user sets it,
+    so declare every new one in this way.
     """
     return Field(default, exclude_if=lambda value: value == default)
 

@@ -681,7 +681,7 @@ def check_checkpoint(directory: Path) -> None:
     try:
         number = int(json.loads((directory / WHOLE).read_text())["format"])
     except (FileNotFoundError, NotADirectoryError, ValueError, KeyError, TypeError):
-        return  # It is incomplete, or it predates format numbers.
+        return  # It records no number.
     check_number(directory, number)
 
 

@@ -27,8 +27,7 @@ from megadistill.launch.slurm import (
     live_jobs,
 )
 from megadistill.launch.workflow.stages import BEGUN, StageRecord, add_job, read_jobs
-from megadistill.migrations.settings.changed_defaults import with_kept_graphs, without_old_defaults
-from megadistill.migrations.settings.kept_defaults import kept_defaults
+from megadistill.migrations.settings.kept_defaults import hashed_as_begun
 
 POLL_S = 0.2
 
@@ -65,13 +64,7 @@ def computed(value: Any, key: str = "") -> Any:
 
 def hashed_settings(config: RunConfig, run: RunDir) -> dict[str, Any]:
     """Return the `computed` settings of a run, relative to the defaults that it began with."""
-    settings: dict[str, Any] = computed(config)
-    kept = kept_defaults(run.path)
-    if kept.kept_graphs:
-        settings = with_kept_graphs(settings)
-    if not kept.inherits_settings or config.algorithm.kind != "raft":
-        return settings
-    return without_old_defaults(settings, run.as_begun(config).algorithm)
+    return hashed_as_begun(computed(config), run.path, lambda: run.as_begun(config).algorithm)
 
 
 @dataclass(frozen=True, kw_only=True)

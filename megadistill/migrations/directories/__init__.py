@@ -1,1 +1,1 @@
-"""Migrates a stored directory as a command opens it. Only `commands` imports it."""
+"""Recognizes old work in today's plans, as a command opens it. Only `commands` imports it."""

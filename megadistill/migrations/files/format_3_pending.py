@@ -83,7 +83,7 @@ def _convert(file: Path, step: int, config: RunConfig) -> tuple[str, str]:
         chats = [plain_chat(len(turns), variables, config.data.date) for turns in table["messages"]]
         table = table.append_column("chat", pa.array(chats, pa.string()))
     for place, pool in zip(places, table["pool"].to_pylist(), strict=True):
-        place["branch"] = _branch(config, pool, place["step"])
+        place["branch"] = place.get("branch") or _branch(config, pool, place["step"])
     with atomic_file(target) as temporary:
         pq.write_table(table, temporary, compression="zstd")
     write_atomic(target.with_suffix(".json"), json.dumps(places))

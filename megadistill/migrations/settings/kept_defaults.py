@@ -4,14 +4,19 @@ The migration records them in one file, because they also apply to what no store
 the stages of a campaign that have not begun, and the work that a run starts on its exports.
 """
 
+from collections.abc import Callable
 from dataclasses import dataclass
 from functools import cache
 from pathlib import Path
-from typing import Literal
+from typing import Any, Literal
 
-from pydantic import TypeAdapter, ValidationError
+from pydantic import BaseModel, TypeAdapter, ValidationError
 
-from megadistill.migrations.settings.changed_defaults import has_trained
+from megadistill.migrations.settings.changed_defaults import (
+    has_trained,
+    with_kept_graphs,
+    without_old_defaults,
+)
 from megadistill.migrations.settings.formats import (
     CURRENT_FORMAT,
     FormatError,
@@ -55,6 +60,21 @@ def kept_defaults(root: Path) -> KeptDefaults:
         return _defaults_of_format(root)
     except ValidationError as error:
         raise FormatError(f"{file}: damaged: {error.errors()[0]['msg']}") from None
+
+
+def hashed_as_begun(
+    hashed: dict[str, Any], run: Path, algorithm: Callable[[], BaseModel]
+) -> dict[str, Any]:
+    """Make a run's `hashed` settings, which omit today's defaults, omit those that it began with.
+
+    `algorithm` returns that section of the run's config, with the values that it began with.
+    """
+    kept = kept_defaults(run)
+    if kept.kept_graphs:
+        hashed = with_kept_graphs(hashed)
+    if kept.inherits_settings and hashed["algorithm"]["kind"] == "raft":
+        return without_old_defaults(hashed, algorithm())
+    return hashed
 
 
 @cache
