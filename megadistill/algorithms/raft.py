@@ -3,12 +3,14 @@
 Equation numbers refer to RAFT, arXiv:2606.00147. Shape suffixes: R response tokens.
 """
 
+from __future__ import annotations
+
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial
+from typing import TYPE_CHECKING
 
 import numpy as np
-from transformers import PreTrainedTokenizerBase
 
 from megadistill.algorithms.diagnostics import rollout_metrics, token_means
 from megadistill.algorithms.losses import Loss, answer_conditioned
@@ -30,6 +32,9 @@ from megadistill.types import (
     TokenSpan,
 )
 
+if TYPE_CHECKING:
+    from transformers import PreTrainedTokenizerBase
+
 BRANCH = "domain"
 
 DEFAULT_WEIGHT = 0.3
@@ -47,7 +52,7 @@ class Moments:
     kl: float = 0.0
     steps: int = 0
 
-    def after(self, sft: float, kl: float, beta: float) -> "Moments":
+    def after(self, sft: float, kl: float, beta: float) -> Moments:
         """Return the averages after one update, m = beta m + (1 - beta) L."""
         return Moments(
             sft=beta * self.sft + (1 - beta) * sft,
