@@ -132,7 +132,7 @@ def _sharing(trainer: MegatronTrainer) -> dict[str, float]:
     batch = trainer.config.batch.model_copy(update={"share_prefixes": True})
     with patch.object(trainer, "config", trainer.config.model_copy(update={"batch": batch})):
         shared = computed()
-        batches = replica_batches(samples, trainer._rules, trainer.world)
+        batches = replica_batches(samples, trainer.replica.models.rules(), trainer.world)
         shares = any(one.copies_A is not None for one in batches)
         assert any(trainer.join([shares])) == (trainer.config.parallel.cp == 1)
     pairs = zip(("shared", "shared gradient"), shared, computed(), strict=True)
