@@ -20,8 +20,8 @@ def test_any_input_gives_a_result_or_a_message(tmp_path, target):
 
 @pytest.mark.parametrize(
     ("target", "seed"),
-    [("columnar_file", 829), ("workbook", 6000106)],
-    ids=["dictionary index", "zip version"],
+    [("columnar_file", 829), *(("workbook", seed) for seed in (6000106, 20013042, 20007109))],
+    ids=["dictionary index", "zip version", "missing style", "distant row"],
 )
 def test_a_damaged_binary_file_gives_a_message(tmp_path, target, seed):
     try_input(target, seed, tmp_path)

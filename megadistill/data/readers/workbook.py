@@ -7,6 +7,7 @@ import zipfile
 import zlib
 from collections.abc import Container, Iterator
 from contextlib import ExitStack, contextmanager
+from functools import cache
 from itertools import islice, zip_longest
 from pathlib import Path
 from typing import Any
@@ -154,28 +155,41 @@ def _choose_sheet(file: Path, sheets: list[Sheet]) -> tuple[Sheet | None, int, l
 
 
 def _cells(file: Path, sheet: Sheet) -> Iterator[tuple[int, tuple[Any, ...]]]:
-    """Yield each row's number in the sheet and its cells, up to the last one with content."""
+    """Yield each stored row's number in the sheet and its cells, up to the last with content."""
+    from openpyxl.cell.read_only import ReadOnlyCell  # noqa: PLC0415
     from openpyxl.utils import get_column_letter  # noqa: PLC0415
 
     width = 0
     num_spanned = 0
     num_filled = 0
 
+    @cache
+    def check_style(index: int) -> object:
+        """Look a style up while a missing one still counts as damage to the file."""
+        cell = ReadOnlyCell(sheet, 1, 1, None, style_id=index)
+        return cell.number_format, cell.font, cell.fill
+
     def pad(stored: list[dict[str, Any]], *arguments: Any) -> Any:
         nonlocal num_filled
         filled = [cell for cell in stored if cell["value"] is not None or cell["data_type"] != "n"]
         num_filled += len(filled)
+        for cell in filled:
+            check_style(cell["style_id"])
         return type(sheet)._get_row(sheet, filled, *arguments)
 
     # openpyxl pads a row up to its last cell, even if that has only a format and is in column XFD.
     sheet._get_row = pad
     sheet.reset_dimensions()  # Some programs declare too few rows or columns.
-    rows = sheet.iter_rows()
-    for number in range(1, MAX_SHEET_ROWS + 2):
+    numbered = enumerate(sheet.iter_rows(), 1)
+    # The rows between the stored ones are empty lists, and there can be a million of them.
+    rows = ((n, cells) for n, cells in numbered if cells != [] or n > MAX_SHEET_ROWS)
+    while True:
         with _parsing(file):
-            cells = next(rows, None)
+            number, cells = next(rows, (0, None))
         if cells is None:
             return
+        if number > MAX_SHEET_ROWS:
+            raise _too_large(file)
         width = max(width, len(cells))
         num_spanned += width if cells else 0
         if num_spanned > max(limits.MIN_CELLS_CHECKED, limits.MAX_SPARSENESS * num_filled):
@@ -185,7 +199,6 @@ def _cells(file: Path, sheet: Sheet) -> Iterator[tuple[int, tuple[Any, ...]]]:
                 "the stray cells or the empty columns."
             )
         yield number, cells
-    raise _too_large(file)
 
 
 def _rows(
