@@ -219,3 +219,15 @@ def test_a_model_card_lists_the_hashes_without_the_entries_for_resuming(world: W
         ("input", "hash"),
         ("data.pools.task", "abc"),
     ]
+
+
+def test_a_marked_manifest_still_rejects_other_rows_of_a_function(world: World) -> None:
+    stored = read_manifest(world.run.path)
+    current = stored | {"data.pools.general": "other prompts"}
+    pool = world.config().data.pools["general"].model_dump()
+    pool["sources"].append({"kind": "custom", "import_path": "rows:generate"})
+    config = world.config(pools={"general": pool, "medical": pool})
+    mark_manifest(world.run.path)
+    with pytest.raises(ValueError, match="accept_changes"):
+        check_data(world.run, config, current, writes=True)
+    check_data(world.run, world.config(), current, writes=True)

@@ -20,7 +20,7 @@ def current_rollout(row: dict[str, Any]) -> dict[str, Any]:
 
 def plain_chat(num_messages: int, variables: Mapping[str, Any], day: date | None) -> str:
     """Return the `chat` column of a rollout whose messages have only a role and a content."""
-    values = {
+    values: dict[str, Any] = {
         "message_fields": [{}] * num_messages,
         "answer_fields": {},
         "tools": [],
