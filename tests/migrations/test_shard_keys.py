@@ -2,10 +2,13 @@
 
 import json
 import re
+from collections import defaultdict
+from contextlib import suppress
 from importlib import import_module
 from pathlib import Path
 
 import pytest
+from pydantic import ValidationError
 
 import megadistill
 from megadistill.inference.staging import FORMAT
@@ -24,15 +27,16 @@ ARCHIVES = sorted(
 
 @pytest.fixture(scope="module")
 def entries():
-    """The name of each shard function -> its import path."""
-    found = {}
+    """The name of each shard function -> its import paths. A migration may keep an older one."""
+    found = defaultdict(list)
     for file in SOURCE.rglob("*.py"):
         path = ".".join(file.relative_to(SOURCE.parent).with_suffix("").parts)
         for decorator, name in SHARD_FUNCTION.findall(file.read_text()):
             assert decorator.startswith("@shard_function("), f"{file}: {name} has no stable name"
             shard = Shard(function=getattr(import_module(path), name), arguments=ShardArguments())
-            assert shard.function_name not in found
-            found[shard.function_name] = shard.entry
+            found[shard.function_name].append(shard.entry)
+    for paths in found.values():
+        assert sum(".migrations." not in path for path in paths) <= 1, paths
     return found
 
 
@@ -47,10 +51,15 @@ def test_every_stored_shard_gets_its_stored_key(entries, archive):
     }
     assert calls
     for key, call in calls.items():
-        function, arguments_type = load_entry(entries[call["entry"]])
-        arguments = arguments_type.model_validate(call["arguments"])
-        keys = [Shard(function=function, arguments=arguments, version=v).key for v in (1, FORMAT)]
-        assert key in keys, call["name"]
+        by_key = {}
+        for function, arguments_type in map(load_entry, entries[call["entry"]]):
+            with suppress(ValidationError):
+                arguments = arguments_type.model_validate(call["arguments"])
+                for version in (1, FORMAT):
+                    shard = Shard(function=function, arguments=arguments, version=version)
+                    by_key[shard.key] = arguments
+        assert key in by_key, call["name"]
+        arguments = by_key[key]
         assert_includes(arguments.model_dump(mode="json"), call["arguments"], call["entry"])
 
 
