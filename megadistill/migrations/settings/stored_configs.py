@@ -18,6 +18,10 @@ from megadistill.migrations.settings.renamed_settings import respelled
 
 TOLERATED_CONFLICTS = ("signal_seconds:", "optimizer.warmup_steps:", "checkpoint.export_every:")
 """The conflicts between settings that 0.1 did not reject, so that its runs may have them."""
+MOVED_FILES = {
+    "docs/studies/miniature_raft/refined.jsonl": "results/studies/miniature_raft/refined.jsonl",
+}
+"""The data files of the repository that the configs of 0.7 read, and where they are now."""
 
 
 def current_config(file: Path, tree: dict[str, Any]) -> dict[str, Any]:
@@ -27,8 +31,20 @@ def current_config(file: Path, tree: dict[str, Any]) -> dict[str, Any]:
         return tree
     # A study's saved results may have neither a format number nor a `state`.
     if is_stored(file) or (file.name == "config.yaml" and file.with_name("metrics.jsonl").exists()):
-        tree = respelled(tree)
+        tree = _with_moved_files(respelled(tree))
     return _with_run_defaults(file.parent, tree) if is_config_of_run(file) else tree
+
+
+def _with_moved_files(tree: Any) -> Any:
+    """Give the sources that read one of `MOVED_FILES` its new path, unless the old one exists."""
+    if isinstance(tree, list):
+        return list(map(_with_moved_files, tree))
+    if not isinstance(tree, dict):
+        return tree
+    path = str(tree.get("path"))
+    if path in MOVED_FILES and not Path(path).exists():
+        return tree | {"path": MOVED_FILES[path]}
+    return {key: _with_moved_files(value) for key, value in tree.items()}
 
 
 def _with_run_defaults(run: Path, tree: dict[str, Any]) -> dict[str, Any]:
