@@ -31,6 +31,13 @@ def make_algorithm(
     """
     module = importlib.import_module(f"{__name__}.{config.algorithm.decisions}")
     algorithm: OnPolicy | Supervised = module.make(config, tokenizer, state)
-    if isinstance(algorithm, Raft) and views is not None:
-        algorithm.teacher_tokenizer = views.tokenizers.get(algorithm.config.teacher)
+    if isinstance(algorithm, Raft):
+        teacher = algorithm.config.teacher
+        if views is not None:
+            algorithm.teacher_tokenizer = views.tokenizers.get(teacher)
+        elif config.teachers[teacher].has_own_template:
+            raise ValueError(
+                f"teachers.{teacher}: reads its own chat template, so pass `views`, which "
+                "`megadistill.models.tokenizers.load_teacher_views(config)` returns."
+            )
     return algorithm

@@ -18,6 +18,7 @@ import megadistill
 from megadistill.config import RecoverConfig, SpecializeConfig, load
 from megadistill.config.data import FileSource
 from megadistill.launch.rundir import RunDir
+from megadistill.launch.workflow.phase_records import PHASES
 from megadistill.migrations.directories import pipeline_steps
 from megadistill.migrations.directories.pipelines import head_start, open_pipeline
 from megadistill.migrations.settings.formats import CURRENT_FORMAT, read_format
@@ -32,6 +33,7 @@ from megadistill.recipes.pipeline.report import delivery
 from megadistill.recipes.pipeline.report.model_directory import remove_model
 from megadistill.recipes.pipeline.report.texts import training_advice
 from megadistill.recipes.pipeline.workspace.directory import Workspace
+from megadistill.recipes.scheduler.phases import Driver
 from tests.migrations.simulated_pipelines import INPUTS, OUTPUT, SCENARIOS, run, simulated
 from tests.migrations.support import (
     archived,
@@ -394,6 +396,19 @@ def test_a_moved_search_or_one_with_changed_inputs_is_not_migrated(version, name
     assert run(scenario) == (2, [])
     assert "domain.source: " in capsys.readouterr().err
     assert contents(OUTPUT) == before
+
+
+@pytest.mark.parametrize(("version", "name"), [("0.5", "recover")])
+def test_a_search_without_results_starts_over_if_an_input_has_changed(version, name, scenario):
+    restore(version, name, "fit-1")
+    shutil.rmtree(OUTPUT / "stages")
+    (OUTPUT / PHASES).unlink()
+    with (INPUTS / "domain.jsonl").open("a") as rows:
+        rows.write('{"prompt": "another question", "answer": "label_1"}\n')
+    with mock.patch.object(Driver, "run", side_effect=KeyboardInterrupt):
+        run(scenario)
+    assert (OUTPUT / "earlier-1/decisions/domain.json").exists()
+    assert read_format(OUTPUT) == CURRENT_FORMAT
 
 
 @pytest.mark.parametrize(("version", "name"), [("0.3", "recover")])

@@ -12,9 +12,11 @@ from megadistill.common.utils.json_files import read_json
 from megadistill.config.pipelines import RecoverConfig, SpecializeConfig
 from megadistill.migrations.directories.format_5_pipelines import SEARCH_PLANS, survey
 from megadistill.models.convert.model_card import CARD_FILE
+from megadistill.models.weights.adjusted import SOURCE_FILE
 from megadistill.recipes.pipeline.hardware.machine import DetectedHardware, gpu_of
 from megadistill.recipes.pipeline.hardware.sites import PLAN, SITES, Sites, site_of
 from megadistill.recipes.pipeline.inputs.domain import Domain
+from megadistill.recipes.pipeline.inputs.model_pair import UNRESIZED
 from megadistill.recipes.pipeline.inputs.prompting import PROMPTING, Prompting
 from megadistill.recipes.pipeline.inputs.record import HEAD_START, PLAN_FILE
 from megadistill.recipes.pipeline.phases import abilities
@@ -120,6 +122,12 @@ def add_card_to_manifest(workspace: Workspace) -> None:
         write_atomic(model / MANIFEST, json.dumps(manifest, indent=1))
 
 
+def record_unresized_models(workspace: Workspace) -> None:
+    """Step 10: keep the models as they are, since version 0.3 planned without resizing them."""
+    if workspace.has_decided("plan") and not any(workspace.models.glob(f"*/{SOURCE_FILE}")):
+        workspace.store(UNRESIZED, True)
+
+
 STEPS = (
     record_first_site,
     add_memory_to_sites,
@@ -130,6 +138,7 @@ STEPS = (
     list_earlier_models,
     record_mixture_key,
     add_card_to_manifest,
+    record_unresized_models,
 )
 
 

@@ -4,9 +4,6 @@ A finished pipeline is only read, so its record is translated in memory. Any oth
 migrated before the recipe sees it.
 """
 
-import os
-from collections.abc import Iterator
-from contextlib import contextmanager
 from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -16,6 +13,7 @@ from megadistill.config import ConfigError, parse
 from megadistill.config.pipelines import PipelineConfig
 from megadistill.data.readers.paths import TEXTS, suffix_of
 from megadistill.launch.workflow.ownership import sole_writer
+from megadistill.migrations.files.file_times import keeping_times
 from megadistill.migrations.files.migration import migrate
 from megadistill.migrations.settings.formats import CURRENT_FORMAT, read_format
 from megadistill.prepare.documents.folders import all_files
@@ -29,7 +27,7 @@ from megadistill.recipes.pipeline.inputs.record import (
     input_hashes,
     read_record,
 )
-from megadistill.recipes.pipeline.running import reject_changes
+from megadistill.recipes.pipeline.running import has_results, reject_changes
 from megadistill.recipes.pipeline.workspace.directory import Workspace
 
 if TYPE_CHECKING:
@@ -57,13 +55,19 @@ def open_pipeline(config: PipelineConfig, record: InputsRecord) -> None:
     root = config.root
     if read_format(root) == CURRENT_FORMAT:
         return
-    from megadistill.migrations.directories import pipeline_steps  # noqa: PLC0415 - slow to import
+    # These are slow to import.
+    from megadistill.migrations.directories import pipeline_steps  # noqa: PLC0415
+    from megadistill.migrations.directories.format_5_pipelines import SEARCH_PLANS  # noqa: PLC0415
 
     # The command's own settings may yet be rejected, so only their placement is used.
     placement = config.model_dump(mode="json", include={"output", "cluster", "slurm"})
     stored = parse(type(config), record.settings | placement, RECORD_FILE)
     if _is_from_search(root):
-        _require_inputs(stored, record)
+        has_plan = any(map(Workspace(stored).has_decided, SEARCH_PLANS))
+        if has_results(root, has_plan=has_plan):
+            _require_inputs(stored, record)
+        elif record.differences(stored, input_hashes(stored)[0]):
+            return  # The recipe sets this work aside, and starts over.
 
     def rewrite(_: Path) -> None:
         if read_record(root) != record:
@@ -71,7 +75,8 @@ def open_pipeline(config: PipelineConfig, record: InputsRecord) -> None:
         for step in pipeline_steps.STEPS:
             step(Workspace(stored))
 
-    with sole_writer(root), _keeping_times(root / RECORD_FILE, root / PLAN_FILE):
+    # Work is redone if these files are newer than its results.
+    with sole_writer(root), keeping_times(root / RECORD_FILE, root / PLAN_FILE):
         migrate(root, [rewrite])
 
 
@@ -114,14 +119,3 @@ def _require_inputs(config: PipelineConfig, record: InputsRecord) -> None:
     reject_changes(config.root, record.differences(config, hashes))
     if problems:
         raise ConfigError.listing(f"cannot resume {config.root}", problems)
-
-
-@contextmanager
-def _keeping_times(*files: Path) -> Iterator[None]:
-    """Restore the files' times, since work is redone if they are newer than its results."""
-    before = {file: file.stat() for file in files if file.exists()}
-    try:
-        yield
-    finally:
-        for file, status in before.items():
-            os.utime(file, ns=(status.st_atime_ns, status.st_mtime_ns))

@@ -16,6 +16,7 @@ from megadistill.common.utils.atomic import atomic_file, write_atomic
 from megadistill.config import RunConfig, first_day, load
 from megadistill.config.algorithm import CamopdConfig, MopdConfig
 from megadistill.config.distillation import CycleSchedule
+from megadistill.migrations.files.file_times import keeping_times
 from megadistill.migrations.settings.formats import CURRENT_FORMAT
 from megadistill.migrations.settings.stored_records import plain_chat
 
@@ -44,7 +45,8 @@ def convert_checkpoints(run: Path) -> None:
             files = [directory / name for name in old if name.endswith(".parquet")]
             new = [name for file in files for name in _convert(file, step, config)]
             listing = _with_files(listing, directory, old, new)
-            write_atomic(directory / WHOLE, json.dumps(listing))
+            with keeping_times(directory / WHOLE):  # The report reads it as the end of the save.
+                write_atomic(directory / WHOLE, json.dumps(listing))
         for name in listing.get("replaced", ()):
             (directory / name).unlink(missing_ok=True)
 

@@ -92,7 +92,7 @@ def run_pipeline(config: PipelineConfig, program: Program, *, wait: bool = False
     driver = Driver(root, root.name, words, cluster, read_alarms=read_recipe_alarms)
     in_job = driver.allocation.is_this_process
     # The job cannot start over, because that would move its own files away.
-    must_match = record if in_job or _has_results(root) else None
+    must_match = record if in_job or has_results(root) else None
     hashes = _checked_hashes(config, must_match, in_job=in_job)
     if record is None or _starts_over(config, record, hashes):
         reject_inputs_inside(config)
@@ -161,15 +161,16 @@ def _may_add_runs(config: PipelineConfig) -> bool:
     return has_other_hardware(Workspace(config))
 
 
-def _has_results(root: Path) -> bool:
+def has_results(root: Path, *, has_plan: bool = False) -> bool:
     """Return whether any shard, checkpoint or phase has been completed.
 
     The length sample does not count. Work that has begun this sample but has no plan counts as
-    having no results, because the sample may have shown that a setting must change.
+    having no results, because the sample may have shown that a setting must change. `has_plan`
+    says that there is a plan even if `is_planned` finds none.
     """
     phases = PipelineRecord.read(root).phases
     if (lengths := root / "stages" / "lengths").exists():
-        if not is_planned(root):
+        if not (has_plan or is_planned(root)):
             return False
         phases = phases[1:]
     patterns = (RESULTS_FILE, "runs/*/checkpoints/*", "runs/*/export", "**/shards/*/done.json")
@@ -180,7 +181,7 @@ def _has_results(root: Path) -> bool:
 
 def _starts_over(config: PipelineConfig, old: InputsRecord, hashes: Mapping[str, str]) -> bool:
     """Return whether the inputs have changed. A larger budget counts if no result is lost."""
-    replans = config.minutes != old.settings.get("minutes") and not _has_results(config.root)
+    replans = config.minutes != old.settings.get("minutes") and not has_results(config.root)
     return replans or bool(old.differences(config, hashes))
 
 

@@ -6,12 +6,12 @@ import pytest
 
 from megadistill.launch.workflow.phase_records import PhaseRecord, PipelineRecord
 from megadistill.recipes.fit.calibration import Calibration
+from megadistill.recipes.pipeline import running
 from megadistill.recipes.pipeline.choosing import comparison
 from megadistill.recipes.pipeline.hardware.defaults import CPU_DEFAULTS, GPU_DEFAULTS
 from megadistill.recipes.pipeline.hardware.sites import PLAN
 from megadistill.recipes.pipeline.mixture.composition import RECOVERY
 from megadistill.recipes.pipeline.presets import RUN
-from megadistill.recipes.pipeline.running import _has_results
 from megadistill.recipes.pipeline.sizing.plan import Plan
 from megadistill.recipes.pipeline.stages import measuring
 from megadistill.recipes.pipeline.stages.measuring import SampledResponse, as_response, is_full
@@ -113,7 +113,7 @@ def test_the_work_stops_if_most_thoughts_are_cut_off(simulate_recover, tmp_path,
     ):
         simulate_recover(thoughts=thoughts)
     assert [path.name for path in (tmp_path / "out" / "stages").iterdir()] == ["lengths"]
-    assert not _has_results(tmp_path / "out")  # So the command accepts another setting.
+    assert not running.has_results(tmp_path / "out")  # So the command accepts another setting.
     simulation, _ = simulate_recover({"thought_tokens": 4096, "method": "fit"}, thoughts=thoughts)
     assert min(limits(simulation)) > 4096
 
@@ -182,7 +182,7 @@ def test_the_sampled_lengths_alone_do_not_fix_the_settings(
         simulate_recover(stop=stop)
     phase = PhaseRecord(title="Lengths", is_done=True)
     PipelineRecord(phases=[phase]).write(tmp_path / "out")
-    assert _has_results(tmp_path / "out") == has_results
+    assert running.has_results(tmp_path / "out") == has_results
 
 
 def test_a_specialist_that_learned_to_think_has_room_on_general_prompts(

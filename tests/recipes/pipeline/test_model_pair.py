@@ -7,6 +7,7 @@ import pytest
 
 from megadistill.config.pipelines import RecoverConfig
 from megadistill.inference.model_checks import check_model
+from megadistill.migrations.directories.pipeline_steps import record_unresized_models
 from megadistill.models.architectures.families import read_spec
 from megadistill.models.resolve import resolve_model
 from megadistill.recipes.pipeline.inputs.checks import input_problems
@@ -121,6 +122,18 @@ def test_a_missing_tokenizer_is_named_if_the_bases_cannot_replace_it(tmp_path):
     assert "no tokenizer.json" in problem
     problems = input_problems(config_of(specialist, remove_tokenizer(base)))
     assert ["no tokenizer.json" in problem for problem in problems] == [True, True]
+
+
+def test_migrated_work_that_began_without_a_resized_copy_resumes_without_one(tmp_path):
+    base = write_base(tmp_path / "base")
+    workspace = Workspace(config_of(write_specialist(base, tmp_path / "tuned", add_pad), base))
+    other = Workspace(workspace.config.model_copy(update={"output": str(tmp_path / "other")}))
+    resized = with_comparable_models(other).config
+    for one in (workspace, other):
+        one.store("plan", {})
+        record_unresized_models(one)
+    assert with_comparable_models(workspace).config.base == str(base)
+    assert with_comparable_models(other).config.base == resized.base != str(base)
 
 
 def test_models_of_different_depth_cannot_be_fitted(tmp_path):

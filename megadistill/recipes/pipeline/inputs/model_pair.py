@@ -14,6 +14,9 @@ from megadistill.recipes.pipeline.inputs.prompting import (
 )
 from megadistill.recipes.pipeline.workspace.directory import Workspace
 
+UNRESIZED = "unresized"
+"""The decision to use the models as they are, because work on them has already been done."""
+
 
 def with_prepared_models(workspace: Workspace) -> Workspace:
     """Return the workspace with comparable models, whose specialist is prompted as in training."""
@@ -33,6 +36,8 @@ def with_comparable_models(workspace: Workspace) -> Workspace:
     """
     config = workspace.config
     assert isinstance(config, RecoverConfig)
+    if workspace.has_decided(UNRESIZED):
+        return workspace
     specialist, base = with_common_rows([config.specialist, config.base], workspace.models)
     changes = {"specialist": specialist, "base": base}
     return replace(workspace, config=config.model_copy(update=changes))
