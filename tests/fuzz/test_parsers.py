@@ -20,8 +20,13 @@ def test_any_input_gives_a_result_or_a_message(tmp_path, target):
 
 @pytest.mark.parametrize(
     ("target", "seed"),
-    [("columnar_file", 829), *(("workbook", seed) for seed in (6000106, 20013042, 20007109))],
-    ids=["dictionary index", "zip version", "missing style", "distant row"],
+    [
+        pytest.param("columnar_file", 829, id="dictionary index"),
+        pytest.param("columnar_file", 20229101, id="interval type"),
+        pytest.param("workbook", 6000106, id="zip version"),
+        pytest.param("workbook", 20013042, id="missing style"),
+        pytest.param("workbook", 20007109, id="distant row"),
+    ],
 )
 def test_a_damaged_binary_file_gives_a_message(tmp_path, target, seed):
     try_input(target, seed, tmp_path)

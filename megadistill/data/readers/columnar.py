@@ -152,6 +152,8 @@ def _rows(
         raise
     except (pa.ArrowException, OverflowError) as error:
         raise OSError(error) from None
+    except KeyError as error:  # pyarrow has no Python class for some types, such as intervals.
+        raise OSError(f"a column has the unsupported Arrow type {error}") from None
 
 
 def _slices(batches: Iterable[Arrow]) -> Iterator[Arrow]:
