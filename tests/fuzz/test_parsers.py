@@ -3,6 +3,7 @@
 import pytest
 
 from megadistill.config.core_yaml import YamlError, read_yaml
+from megadistill.data.readers.literals import parsed
 from megadistill.data.tokens.thoughts import split_thought
 from megadistill.inference.requests import ToolCall
 from megadistill.inference.tool_parsers import ATEM, HARMONY, QWEN_XML
@@ -45,6 +46,12 @@ def test_a_reply_that_loops_in_a_header_takes_linear_time():
         assert ATEM.parse("to=" * 20_000, []) == ()
         assert ATEM.parse(" to=self<|message|>" + "to=" * 20_000, []) == ()
         assert [call.name for call in HARMONY.parse("to=functions." + "a" * 60_000, [])] == [""]
+
+
+def test_a_cell_with_a_long_run_of_spaces_takes_linear_time():
+    text = "{[]:" + " " * 100_000 + "?}"
+    with cpu_limit():
+        assert parsed(text) == text
 
 
 def test_open_brackets_past_the_depth_limit_are_rejected_before_they_are_parsed():

@@ -80,7 +80,7 @@ def _without_arrays(tokens: list[str]) -> list[str]:
 def _tokens(text: str) -> list[str]:
     if len(text) <= limits.MAX_LITERAL_SIZE:
         stream = tokenize.generate_tokens(io.StringIO(text).readline)
-        tokens = [token.string for token in islice(stream, limits.MAX_LITERAL_TOKENS + 1)]
+        tokens = [_text(token) for token in islice(stream, limits.MAX_LITERAL_TOKENS + 1)]
         if len(tokens) <= limits.MAX_LITERAL_TOKENS:
             return [word for word in tokens if word.strip()]
     why = (
@@ -88,3 +88,10 @@ def _tokens(text: str) -> list[str]:
         f"{limits.MAX_LITERAL_TOKENS:,} tokens; save it as JSON"
     )
     raise BadRowError("too_large", why)
+
+
+def _text(token: tokenize.TokenInfo) -> str:
+    # Python 3.11 goes on after an error, and then takes quadratic time on a run of spaces.
+    if token.type == tokenize.ERRORTOKEN and token.string.isascii():
+        raise SyntaxError(f"unexpected {token.string!r}")
+    return token.string
