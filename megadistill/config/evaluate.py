@@ -136,7 +136,7 @@ class BenchmarkConfig(MatchOptions):
             yield f"judge: found {self.judge}, expected an odd number of distinct judges"
 
 
-class SignalConfig(Config):
+class HeldoutMetricConfig(Config):
     """A held-out metric: a KL divergence or a negative log-likelihood, in nats per token.
 
     The trainer computes it, so it applies only to systems of kind `serve`, whose weights
@@ -189,7 +189,7 @@ class EvaluateConfig(StagedConfig):
     `extra_body.chat_template_kwargs.enable_thinking` sets a model's thinking mode."""
     benchmarks: dict[Name, BenchmarkConfig]
     """The benchmarks by name."""
-    heldout_metrics: dict[Name, SignalConfig] = Field(default_factory=dict)
+    heldout_metrics: dict[Name, HeldoutMetricConfig] = Field(default_factory=dict)
     """Held-out KL divergences and likelihoods, which become columns of the same tables."""
     data: DataConfig | None = None
     """The pools of the held-out metrics and of benchmarks with a `pool`. Use the same settings as

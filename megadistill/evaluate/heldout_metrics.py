@@ -18,7 +18,7 @@ from pydantic import TypeAdapter
 
 from megadistill.config import EvaluateConfig
 from megadistill.config.data import DataConfig
-from megadistill.config.evaluate import SignalConfig
+from megadistill.config.evaluate import HeldoutMetricConfig
 from megadistill.config.inference import ServedConfig
 from megadistill.config.stored_split import with_split
 from megadistill.data.pools import answer_ids, make_pools
@@ -63,7 +63,7 @@ TEXT_COLUMNS = {
 class TextsArguments(ShardArguments):
     """Arguments of the shard that writes a metric's texts. Metrics on the same texts share it."""
 
-    signal: SignalConfig
+    signal: HeldoutMetricConfig
     data: DataConfig
     """The data config, reduced to the metric's pool. Here, an unset `split` means `id`."""
     files: tuple[str, ...]
@@ -77,7 +77,7 @@ class HeldoutArguments(ShardArguments):
     """Arguments of the shard that computes all held-out metrics of one system."""
 
     system: ModelArgument
-    signals: dict[str, SignalConfig]
+    signals: dict[str, HeldoutMetricConfig]
     writers: dict[str, ModelArgument]
     """Metric name -> its teacher, or the model whose tokenizer encoded the reference answers."""
     texts: dict[str, Upstream]
@@ -118,7 +118,7 @@ def text_arguments(
     )
 
 
-def title_of(signal: SignalConfig) -> str:
+def title_of(signal: HeldoutMetricConfig) -> str:
     """Return the title of a metric's table column."""
     match signal.kind:
         case "forward_kl":
@@ -218,7 +218,7 @@ def measure(directory: Path, arguments: HeldoutArguments) -> None:
 
 
 def _in_own_template(
-    text: Row, signal: SignalConfig, tokenizer: PreTrainedTokenizerBase, key: str
+    text: Row, signal: HeldoutMetricConfig, tokenizer: PreTrainedTokenizerBase, key: str
 ) -> Row:
     """Render a text's prompt, and a reference answer, with the template of the measured system."""
     prompt = PROMPT.validate_json(text["prompt"])
@@ -252,7 +252,7 @@ def _templates_differ(
 
 
 def rows_of(
-    scorer: FrozenModels, system: str, signal: SignalConfig, texts: Sequence[Row]
+    scorer: FrozenModels, system: str, signal: HeldoutMetricConfig, texts: Sequence[Row]
 ) -> Iterator[Row]:
     """Yield a result row per text, without its `written` column.
 

@@ -30,6 +30,7 @@ from megadistill.trainer import startup
 from megadistill.trainer.best import keep_best
 from megadistill.trainer.collect import Batch
 from megadistill.trainer.deadline import Plan
+from megadistill.trainer.early_checks import ExtraCheckpoints
 from megadistill.trainer.export import export_final, export_step
 from megadistill.trainer.fp8_check import bf16_scores, check_first_scores, check_fp8_scores
 from megadistill.trainer.gradients import compare_gradients
@@ -37,7 +38,6 @@ from megadistill.trainer.guard import Guard
 from megadistill.trainer.pace import Pace, start_pace
 from megadistill.trainer.parts import TrainerParts, make_room
 from megadistill.trainer.pending import pending_share
-from megadistill.trainer.rehearsal import ExtraCheckpoints
 from megadistill.trainer.state import RunState, save
 from megadistill.trainer.teacher_setup import check_alignment
 from megadistill.trainer.timing import timed

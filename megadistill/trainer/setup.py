@@ -34,6 +34,7 @@ from megadistill.models.tokenizers import load_teacher_views
 from megadistill.trainer import startup
 from megadistill.trainer.collect import AnswerCollector, Collector, OnPolicyCollector
 from megadistill.trainer.draws import Draws
+from megadistill.trainer.early_checks import start_engines, try_outputs
 from megadistill.trainer.first_rank import from_first_rank
 from megadistill.trainer.fp8_check import bf16_scores
 from megadistill.trainer.generated import GeneratedAnswers
@@ -41,7 +42,6 @@ from megadistill.trainer.parts import TrainerParts, make_room, shares_gpus
 from megadistill.trainer.pending import restore_pending
 from megadistill.trainer.planning.utilisation import Utilisation
 from megadistill.trainer.pools import open_pools, read_pools, share_pools, wait_for_pools
-from megadistill.trainer.rehearsal import start_engines, try_outputs
 from megadistill.trainer.rewards.rewarder import Rewarder
 from megadistill.trainer.rollout_log import open_rollout_log
 from megadistill.trainer.scoring import RolloutScorer

@@ -20,7 +20,7 @@ from megadistill.inference.rollout.pool.fetcher import Fetcher
 from megadistill.inference.rollout.store import read_rollouts
 from megadistill.launch.rundir import RunDir
 from megadistill.models.megatron import export
-from megadistill.trainer import rehearsal, setup
+from megadistill.trainer import early_checks, setup
 from megadistill.trainer.loop import train
 from megadistill.trainer.planning.estimate import step_seconds
 from megadistill.trainer.planning.host import batch_memory
@@ -394,8 +394,8 @@ def test_a_run_turns_on_policy_after_its_warmup(
         **limits,
     )
     run = RunDir.of(config)
-    trial = Mock(wraps=rehearsal._try_sampling)
-    monkeypatch.setattr(rehearsal, "_try_sampling", trial)
+    trial = Mock(wraps=early_checks._try_sampling)
+    monkeypatch.setattr(early_checks, "_try_sampling", trial)
 
     def attempt():
         parts, state = start(config)

@@ -12,7 +12,7 @@ from megadistill.config import ConfigError
 from megadistill.inference.rollout.pool.connection import EngineError
 from megadistill.launch.runtime.final_errors import CheckError
 from megadistill.models.megatron.trainer import MegatronTrainer
-from megadistill.trainer import loop, rehearsal, setup, weight_sync
+from megadistill.trainer import early_checks, loop, setup, weight_sync
 from megadistill.trainer import parts as parts_module
 from megadistill.trainer.planning.estimate import teacher_copies
 from megadistill.trainer.planning.plan import make_job
@@ -152,7 +152,7 @@ def test_an_export_that_would_fail_stops_the_run_before_its_first_step(
 
 def test_an_export_needs_room_on_its_disk(files, start, tmp_path, monkeypatch):
     usage = shutil.disk_usage(tmp_path)._replace(free=1000)
-    monkeypatch.setattr(rehearsal.shutil, "disk_usage", lambda _: usage)
+    monkeypatch.setattr(early_checks.shutil, "disk_usage", lambda _: usage)
     checkpoint = {"export_dir": str(tmp_path / "student")}
     with pytest.raises(ConfigError, match=r"checkpoint\.export_dir: .* free"):
         start(config_of(files, tmp_path, FIXED, checkpoint=checkpoint))

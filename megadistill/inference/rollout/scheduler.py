@@ -1,7 +1,7 @@
 """The scheduling policy: which steps are sampled, when a step is complete, and when weights go out.
 
 `Scheduler` has no clock, threads or I/O, so that a simulation can drive it as `Sampler` does.
-`dealing.Dispatcher` decides which engine samples each job.
+`dispatch.Dispatcher` decides which engine samples each job.
 
 Step t trains the weights of version t. With both `tail: carry` and `max_staleness: n`, the
 prompts of step t are admitted once the engines have version t - n. A response joins step t or one

@@ -7,7 +7,7 @@ from itertools import chain
 import pytest
 
 from megadistill.config.rollout import RolloutConfig
-from megadistill.inference.rollout.pool.dealing import Dispatcher
+from megadistill.inference.rollout.pool.dispatch import Dispatcher
 from megadistill.inference.rollout.scheduler import Scheduler
 
 

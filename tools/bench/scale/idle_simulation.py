@@ -15,7 +15,7 @@ import numpy as np
 from megadistill.algorithms import Mopd
 from megadistill.config.schema import scores_student, scoring_chunk_tokens
 from megadistill.data.batching.packing import assign, pack
-from megadistill.inference.rollout.pool.dealing import Dispatcher
+from megadistill.inference.rollout.pool.dispatch import Dispatcher
 from megadistill.inference.rollout.scheduler import Job, Scheduler
 from megadistill.models.architectures.model_spec import ModelSpec
 from megadistill.trainer.planning import estimate

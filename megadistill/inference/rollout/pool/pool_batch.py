@@ -16,7 +16,7 @@ from megadistill.inference.rollout.pool.connection import (
     EngineError,
     EngineTimeoutError,
 )
-from megadistill.inference.rollout.pool.dealing import Dispatcher
+from megadistill.inference.rollout.pool.dispatch import Dispatcher
 from megadistill.inference.rollout.pool.known_lengths import KnownLengths
 from megadistill.inference.rollout.pool.notes import note_of
 from megadistill.inference.rollout.pool.responses import start_of
