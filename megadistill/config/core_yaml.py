@@ -94,8 +94,8 @@ def _explained_errors() -> Iterator[None]:
             if text is not None
         )
         raise YamlError(": ".join(described)) from None
-    # The built-in errors come from a wrong tag, an unknown %YAML version or an enormous number.
-    except (YAMLError, ValueError, KeyError, AssertionError) as error:
+    # The built-in errors come from a wrong tag or key, an unknown %YAML version or a huge number.
+    except (YAMLError, ValueError, KeyError, TypeError, AssertionError) as error:
         raise YamlError(" ".join(str(error).split())) from None
 
 
@@ -121,11 +121,12 @@ class _Constructor(SafeConstructor):
         super().flatten_mapping(node)
 
     def construct_number(self, node: ScalarNode) -> Any:
-        if _NUMBERS["int"].match(node.value) and node.tag == f"{_TAG}int":
+        text = self.construct_scalar(node)
+        if _NUMBERS["int"].match(text) and node.tag == f"{_TAG}int":
             return self.construct_yaml_int(node)
-        if any(pattern.match(node.value) for pattern in _NUMBERS.values()):
+        if any(pattern.match(text) for pattern in _NUMBERS.values()):
             return self.construct_yaml_float(node)
-        return node.value
+        return text
 
 
 for _name in _NUMBERS:

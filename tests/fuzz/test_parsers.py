@@ -54,6 +54,12 @@ def test_a_cell_with_a_long_run_of_spaces_takes_linear_time():
         assert parsed(text) == text
 
 
+@pytest.mark.parametrize("text", ["a: !!int [1]", "a: !!float {b: 1}", "{[[1]]: 2}"])
+def test_a_collection_in_place_of_a_scalar_is_a_yaml_error(text):
+    with pytest.raises(YamlError):
+        read_yaml(text)
+
+
 def test_open_brackets_past_the_depth_limit_are_rejected_before_they_are_parsed():
     with pytest.raises(YamlError, match="64 levels"):
         read_yaml("{" * 40_000)
