@@ -3,13 +3,14 @@
 Nothing here imports torch. `submit`, `Submitted` and `run_here` are those of `megadistill`.
 """
 
-import sys
+from importlib import import_module
 from typing import Any
 
-__all__ = ["Submitted", "run_here", "submit"]
+__all__ = ["Submitted", "run_here", "run_under_slurm", "submit"]
 
 
 def __getattr__(name: str) -> Any:
     if name not in __all__:
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-    return getattr(sys.modules["megadistill"], name)
+    home = f"{__name__}.runtime.node" if name == "run_under_slurm" else "megadistill"
+    return getattr(import_module(home), name)

@@ -1,6 +1,7 @@
 """Every name that the last release's README and manual show still exists."""
 
 import re
+from importlib import import_module
 
 import pytest
 
@@ -62,3 +63,25 @@ def test_every_documented_name_exists_unless_the_changelog_explains_it():
 def test_each_kind_of_name_is_recorded_and_its_loss_would_be_noticed(name):
     assert name in snapshot("0.7", "names")
     assert not exists(f"{name}x")
+
+
+EXPORTED = {
+    "config": """KINDS CampaignConfig ConfigError DiagnosisConfig EvaluateConfig FitConfig KindName
+        PrepareConfig PromptsConfig QuestionsConfig RecoverConfig RefineConfig RunConfig
+        SpecializeConfig StudyConfig cache_dir dump first_day json_schema kind_of load parse
+        read_tree resolve_path""",
+    "launch": "Submitted run_here run_under_slurm submit",
+    "algorithms": "Mopd OnPolicy Selection Sft Supervised make_algorithm",
+    "losses": """Loss LossInputs answer_conditioned by_branch cross_entropy full_vocabulary
+        masked_cross_entropy per_token policy_gradient policy_gradient_and top_k with_logprobs""",
+    "head": "Divergence VocabularyHead divergences logprobs score weighted_divergence weighted_nll",
+}
+"""`__all__` of the packages that the last release's manual calls public."""
+
+
+@pytest.mark.parametrize("package", EXPORTED)
+def test_a_public_package_exports_the_names_of_the_last_release(package):
+    module = import_module(f"megadistill.{package}")
+    names = EXPORTED[package].split()
+    assert set(names) <= set(module.__all__)
+    assert all(hasattr(module, name) for name in names)

@@ -55,7 +55,7 @@ def test_a_shared_fixture_computes_only_the_selected_cases(tmp_path, arguments, 
 
 
 def test_every_file_is_in_exactly_one_part():
-    files = sorted(file.name for file in TESTS.glob("test_*.py"))
+    files = sorted(str(file.relative_to(TESTS)) for file in TESTS.rglob("test_*.py"))
     parts = [[file for file in files if is_in_part(file, f"{n}/3")] for n in (1, 2, 3)]
     assert all(parts)
     assert sorted(file for part in parts for file in part) == files

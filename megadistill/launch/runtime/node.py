@@ -19,6 +19,7 @@ from megadistill.common.utils.escaping import shell_word
 from megadistill.common.utils.listening import TOKEN_DIRECTORY
 from megadistill.config import RunConfig, load
 from megadistill.launch.allowed_paths import check_run_roots
+from megadistill.launch.foreign_jobs import prepare_task
 from megadistill.launch.job_shape import load_stored
 from megadistill.launch.layout import Layout, NodePlan, describe, layout
 from megadistill.launch.rundir import RunDir
@@ -45,6 +46,7 @@ from megadistill.launch.runtime.node_context import (
     NodeContext,
     rendezvous_port,
     requeue,
+    slurm_context,
 )
 from megadistill.launch.runtime.processes import Exit, LogFollower, Processes, show
 from megadistill.launch.runtime.roles import Launch, RoleCommand, role_command, role_environment
@@ -165,6 +167,13 @@ def report_already_done(run: RunDir, context: NodeContext) -> int:
         progress = run.read_progress()
         show(f"[node 0] {run.path}: done, step {progress.step} of {progress.steps}\n")
     return DONE
+
+
+def run_under_slurm(source: str | Path, overrides: Sequence[str] = ()) -> int:
+    """Run this node's part of a job started by `srun`, like `megadistill node` without checks."""
+    context = slurm_context()
+    prepare_task(open_run(source, overrides)[0].cluster, context.num_nodes)
+    return run_node(source, overrides, context=context)
 
 
 def open_run(source: RunConfig | str | Path, overrides: Sequence[str]) -> tuple[RunConfig, RunDir]:
