@@ -16,18 +16,21 @@ FROM ${BASE}
 ARG KIND=--gpu
 ARG MAX_JOBS=4
 ENV DEBIAN_FRONTEND=noninteractive PIP_NO_CACHE_DIR=1 PATH=/opt/megadistill/.venv/bin:${PATH}
+# The base's Python is too old, so uv downloads one, to a place that every user can read.
+ENV PIPX_HOME=/opt/pipx PIPX_BIN_DIR=/usr/local/bin UV_PYTHON_INSTALL_DIR=/opt/python
 
 # The system packages get a layer of their own because they rarely change. Triton needs the compiler
-# and Python's headers at run time, too. Without the InfiniBand libraries, NCCL falls back to TCP.
+# at run time, too. Without the InfiniBand libraries, NCCL falls back to TCP.
 # hadolint ignore=DL3008
 RUN apt-get update \
-    && apt-get install -y --no-install-recommends bubblewrap g++ git libc6-dev python3-dev python3-venv \
+    && apt-get install -y --no-install-recommends bubblewrap g++ git libc6-dev pipx \
         ibverbs-providers libibverbs1 librdmacm1 \
     && rm -rf /var/lib/apt/lists/*
 
 WORKDIR /opt/megadistill
 COPY . .
-RUN MAX_JOBS=${MAX_JOBS} tools/setup_env.sh ${KIND}
+RUN pipx install "$(grep ^uv== requirements/dev.txt)" \
+    && MAX_JOBS=${MAX_JOBS} tools/setup_env.sh ${KIND}
 
 ENTRYPOINT ["megadistill"]
 CMD ["verify", "--quick"]

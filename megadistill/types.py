@@ -8,13 +8,11 @@ A trajectory's `Rollout` has all of its response tokens, and a mask of those tha
 Only these are scored, so in its scores and samples, R counts the model's own tokens.
 """
 
-from __future__ import annotations
-
 import datetime
 from collections.abc import Callable, Hashable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Literal, Protocol, TypeVar
+from typing import TYPE_CHECKING, Any, Literal, Protocol
 
 import numpy as np
 import numpy.typing as npt
@@ -407,9 +405,6 @@ class Switch:
     """Seconds spent waiting for the copy, which prefetching reduces."""
 
 
-Value = TypeVar("Value")
-
-
 class Scorer(Protocol):
     """Scores token sequences with models identified by name. Every method is collective."""
 
@@ -433,10 +428,10 @@ class Peers(Protocol):
     def count(self) -> int:
         """The number of replicas."""
 
-    def gather(self, value: Value) -> list[Value]:
+    def gather[Value](self, value: Value) -> list[Value]:
         """Return the small `value` of each replica's leader, in replica order, on every rank."""
 
-    def exchange(self, outgoing: Mapping[int, Value]) -> dict[int, Value]:
+    def exchange[Value](self, outgoing: Mapping[int, Value]) -> dict[int, Value]:
         """Send values to the replicas that are their keys; return those received, by sender.
 
         Each rank sends to its counterpart, the rank with the same position in the other replica.
@@ -450,7 +445,7 @@ class Rebalanced(Protocol):
     def samples(self) -> Sequence[Sample]:
         """The samples to train on here."""
 
-    def send_back(self, values: Sequence[Value]) -> list[Value]:
+    def send_back[Value](self, values: Sequence[Value]) -> list[Value]:
         """Turn one value per item of `samples` into one per sample that was passed to `rebalance`.
 
         If every replica passes no values, as for a loss without log-probs, the result is empty.
@@ -490,10 +485,10 @@ class Replica(Scorer, Protocol):
         with equal `prompts` stay together.
         """
 
-    def share(self, value: Value) -> Value:
+    def share[Value](self, value: Value) -> Value:
         """Return the leader's `value` on the ranks of its replica."""
 
-    def gather(self, value: Value) -> list[Value]:
+    def gather[Value](self, value: Value) -> list[Value]:
         """Return the small `value` of each replica's leader, in replica order, on every rank."""
 
     def rebalance(self, samples: Sequence[Sample]) -> Rebalanced:
@@ -589,8 +584,8 @@ class Trainer(Protocol):
     def barrier(self) -> None:
         """Wait for every rank."""
 
-    def broadcast(self, value: Value) -> Value:
+    def broadcast[Value](self, value: Value) -> Value:
         """Return rank 0's value on every rank."""
 
-    def join(self, values: Sequence[Value]) -> list[Value]:
+    def join[Value](self, values: Sequence[Value]) -> list[Value]:
         """Return the concatenated values of all ranks, on every rank."""

@@ -261,7 +261,7 @@ has_children() {
 }
 
 all_up() { [[ $(sinfo --noheader --Node --partition=main --states=idle,alloc,mix -o %N 2>/dev/null | wc -l) == "$nodes" ]]; }
-controller_up() { scontrol ping 2>/dev/null | grep -q 'is UP'; }
+controller_up() { [[ $(scontrol ping 2>/dev/null) == *'is UP'* ]]; }
 munge_up() { munge --socket="$state/munge.socket" --no-input >/dev/null 2>&1; }
 
 start() {

@@ -6,7 +6,6 @@ import os
 import shutil
 import signal
 import sys
-from importlib import metadata
 from pathlib import Path
 
 import pytest
@@ -117,20 +116,6 @@ def missing_slurm() -> str | None:
     path = os.pathsep.join([os.environ.get("PATH", ""), "/usr/sbin", "/usr/local/sbin"])
     absent = [name for name in SLURM_DAEMONS if shutil.which(name, path=path) is None]
     return f"not installed: {', '.join(absent)}" if absent else None
-
-
-@pytest.fixture
-def newest_megatron(monkeypatch: pytest.MonkeyPatch) -> str:
-    """Version of the Megatron-Core that newer Pythons have; the test's `run_world` runs with it.
-
-    Skips where that is the installed one. Spawned processes take this one's path over.
-    """
-    place = Path(sys.prefix) / "newest"
-    versions = [one.version for one in metadata.distributions(path=[str(place)])]
-    if not versions:
-        pytest.skip("tools/setup_env.sh --dev installs no other Megatron-Core on this Python")
-    monkeypatch.syspath_prepend(place)
-    return versions[0]
 
 
 @pytest.fixture

@@ -18,6 +18,7 @@ import megadistill
 from megadistill.commands import cli  # noqa: F401 - registers the commands
 from megadistill.commands.cli.application import app
 from megadistill.commands.cli.help_pages import SECTIONS
+from megadistill.common.utils.signatures import signature_of
 from megadistill.config import KINDS, json_schema
 from megadistill.config.merging import REPLACE
 
@@ -185,14 +186,11 @@ def api_page() -> Iterator[str]:
 
 
 def describe_object(name: str, value: Any) -> str:
-    """Return the call of a function, or else a name, above its indented docstring.
-
-    Annotations are left out, because each version of Python prints them differently.
-    """
+    """Return the call of a function, or else a name without annotations, above its docstring."""
     if inspect.isroutine(value):
         parameters = [
             parameter.replace(annotation=parameter.empty)
-            for parameter in inspect.signature(value).parameters.values()
+            for parameter in signature_of(value).parameters.values()
             if parameter.name != "self"
         ]
         name += str(inspect.Signature(parameters))

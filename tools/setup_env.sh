@@ -2,10 +2,10 @@
 # Create or update .venv from the lock files: tools/setup_env.sh [--gpu] [--dev]
 # It returns at once if nothing has changed. An environment stays a CPU or a GPU environment.
 #
-#   --gpu   install vLLM's CUDA build and compile Transformer Engine (needs Python 3.12, g++ and CUDA 13's nvcc)
+#   --gpu   install vLLM's CUDA build and compile Transformer Engine (needs g++ and CUDA 13's nvcc)
 #   --dev   add the tools for tests, checks and documentation
 #
-#   PYTHON                    interpreter for a new .venv (default: the newest of Python 3.11 to 3.13)
+#   PYTHON                    interpreter for a new .venv (default: the version in .python-version)
 #   MEGADISTILL_TORCH_INDEX   index of torch wheels, for example of the CPU build, which is 3 GB smaller
 #                             than the CUDA build on PyPI (default: pip's index)
 #   CUDA_HOME                 CUDA toolkit for --gpu (default: that of nvcc on PATH, then /usr/local/cuda)
@@ -46,14 +46,8 @@ elif [[ $kind == gpu && -f $stamp ]]; then
   fail "$venv is a CPU environment. Delete it (rm -r $venv) or use a separate clone for --gpu."
 fi
 kind=${kind:-cpu}
-pythons=(python3.13 python3.12 python3.11 python3)
-supported='(3, 11) <= sys.version_info < (3, 14)'
-versions='Python 3.11, 3.12 or 3.13'
-if [[ $kind == gpu ]]; then
-  pythons=(python3.12 python3)
-  supported='sys.version_info[:2] == (3, 12)'
-  versions='Python 3.12'
-fi
+version=$(cat "$root/.python-version")
+supported="import sys; sys.exit('%d.%d' % sys.version_info[:2] != '$version')"
 lists=("$root/requirements/$kind.txt")
 [[ -z $dev ]] || lists+=("$root/requirements/dev.txt")
 emulator=$root/requirements/emulator.txt
@@ -66,8 +60,8 @@ install_system() { # Install Debian packages. Returns 1 unless this is root and 
 
 find_python() { # Print the first supported interpreter.
   local name
-  for name in ${PYTHON:+"$PYTHON"} "${pythons[@]}"; do
-    if "$name" -c "import sys; sys.exit(not $supported)" 2>/dev/null; then
+  for name in ${PYTHON:+"$PYTHON"} "python$version" python3; do
+    if "$name" -c "$supported" 2>/dev/null; then
       command -v "$name"
       return
     fi
@@ -78,18 +72,18 @@ find_python() { # Print the first supported interpreter.
 make_venv() { # Use an installed interpreter, or else uv, which downloads one.
   local python package=
   if python=$(find_python); then
-    package=$("$python" -c 'import sys; print("python3.%d-venv" % sys.version_info.minor)')
+    package=python$version-venv
     if "$python" -c 'import venv, ensurepip' 2>/dev/null || install_system "$package"; then
       "$python" -m venv "$venv"
       return
     fi
   fi
   if command -v uv >/dev/null; then
-    uv venv --quiet --seed --python="${python:-${pythons[0]#python}}" "$venv"
+    uv venv --quiet --seed --python="${python:-$version}" "$venv"
   else
-    fail "found ${python:-none of ${pythons[*]}}${python:+ without its venv module}. Install" \
-      "${package:-$versions and set PYTHON to its path}, or create the environment with uv and run this" \
-      "script again: pip install uv && uv venv --seed --python=${python:-${pythons[0]#python}} $venv"
+    fail "found ${python:-no Python $version}${python:+ without its venv module}. Install" \
+      "${package:-it and set PYTHON to its path}, or create the environment with uv and run this" \
+      "script again: pip install uv && uv venv --seed --python=${python:-$version} $venv"
   fi
 }
 
@@ -141,11 +135,9 @@ remove_outdated_kernels() { # FlashInfer cannot be imported beside the kernels o
 }
 
 [[ -x $venv/bin/pip ]] || make_venv
-if [[ $kind == gpu ]]; then
-  "$venv/bin/python" -c "import sys; sys.exit(not $supported)" ||
-    fail "--gpu needs $versions, but $venv has another version. Delete it (rm -r $venv) and run this again."
-  touch "$venv/.gpu"
-fi
+"$venv/bin/python" -c "$supported" ||
+  fail "megadistill needs Python $version, but $venv has another version. Delete it (rm -r $venv) and run this again."
+[[ $kind == cpu ]] || touch "$venv/.gpu"
 
 # A finished installation depends on the lock files, pyproject.toml and the checkout's path.
 torch=("$root/requirements/torch.txt" ${MEGADISTILL_TORCH_INDEX:+--index-url="$MEGADISTILL_TORCH_INDEX"})
@@ -157,16 +149,15 @@ pip=("$venv/bin/pip" -qq --disable-pip-version-check)
 temporary=$(mktemp -d)
 trap 'rm -r "$temporary"' EXIT
 if [[ $kind == gpu ]]; then
-  # Where dev.txt pins a package too, as it does triton, keep the version that fits the GPU's torch.
+  # Where dev.txt pins a package too, keep the version of the GPU's lock.
   awk -F== '!($1 in gpu) && $1 != "transformer-engine-torch"; NR == FNR { gpu[$1] }' \
     "${lists[@]}" >"$temporary/list.txt"
 else
-  # Both lists pin triton, and pip must get only one version. That of dev.txt applies to every Python.
-  sed "${dev:+/^triton==.* ; /d}" "${lists[@]}" >"$temporary/list.txt"
+  cat "${lists[@]}" >"$temporary/list.txt"
 fi
 
 headers=$("$venv/bin/python" -c 'import sysconfig; print(sysconfig.get_path("include"))')
-python_dev=$("$venv/bin/python" -c 'import sys; print("python3.%d-dev" % sys.version_info.minor)')
+python_dev=python$version-dev
 if [[ $kind == gpu ]]; then
   # Check before downloading several GB.
   find_cuda
@@ -212,14 +203,6 @@ if [[ $kind == cpu && -n $dev ]]; then
   # Megatron-Core uses Transformer Engine whenever it can import it, so only the emulated tests see this folder.
   rm -rf "$venv/emulator"
   "${pip[@]}" install --no-compile --no-deps --target="$venv/emulator" -r "$emulator"
-fi
-if [[ -n $dev ]] && "$venv/bin/python" -c 'import sys; sys.exit(sys.version_info >= (3, 12))'; then
-  # The tests also cover the Megatron-Core of newer Pythons. All that it lacks on 3.11 is typing.override.
-  newest=$(sed -n "s/^\(megatron-core==[^ ]*\) ; python_version >= '3.12'$/\1/p" "$root/requirements/cpu.txt")
-  rm -rf "$venv/newest"
-  "${pip[@]}" install --no-deps --ignore-requires-python --target="$venv/newest" "$newest"
-  sed -i 's/^from typing import /from typing_extensions import /' \
-    "$venv/newest/megatron/core/optimizer/fully_sharded_optimizer.py"
 fi
 
 # Byte-compiling every module takes a minute, so compile only what the trainer and the engine import.

@@ -106,8 +106,7 @@ def install(version: str, source: Path, environment: Path) -> None:
         *("--extra=dev", "--extra=eval", "--upgrade-package=transformers", f"--output-file={pins}"),
     )
     uv("pip", "install", python, "--no-deps", "-r", pins, f"vllm=={version}", "-e", ROOT)
-    for name in ("emulator", "newest"):
-        (environment / name).symlink_to(ROOT / ".venv" / name)
+    (environment / "emulator").symlink_to(ROOT / ".venv" / "emulator")
 
 
 def kernel_sources(cmake: str) -> list[str]:

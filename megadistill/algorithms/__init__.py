@@ -1,7 +1,5 @@
 """Training algorithms. They choose prompts and compute token weights; the trainer does the rest."""
 
-from __future__ import annotations
-
 import importlib
 from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any

@@ -1,7 +1,5 @@
 """Algorithms from the user's own package (`algorithm.kind: custom`)."""
 
-from __future__ import annotations
-
 import inspect
 from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any

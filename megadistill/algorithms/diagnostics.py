@@ -57,7 +57,7 @@ def choice_metrics(
     different = len({*kept} ^ {*exactly}) / len(scores)
     # Ties are broken by position, as in the selection itself.
     ranks = [np.argsort(np.argsort(values, kind="stable")) for values in (scores, exact)]
-    agreement = float(np.corrcoef(ranks)[0, 1]) if len(scores) > 1 else 1.0
+    agreement = float(np.corrcoef(ranks).flat[1]) if len(scores) > 1 else 1.0
     return {"selection_different": different, "selection_rank_agreement": agreement}
 
 

@@ -7,8 +7,6 @@ with the trainer's at the first step that samples, unless that step's responses 
 Shape suffixes: R answer tokens.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping, Sequence
 from functools import partial

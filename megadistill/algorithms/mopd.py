@@ -8,8 +8,6 @@ to its advantages, and may train on fixed answers (see `fixed.py`).
 Equation numbers refer to CaMOPD, arXiv:2605.27115. Shape suffixes: R response tokens.
 """
 
-from __future__ import annotations
-
 import copy
 import logging
 import math
@@ -529,7 +527,7 @@ class Mopd:
         if isinstance(loss, SampledLoss | EntropyAwareLoss):
             weights_R = token_R * weights.advantage_R
         else:  # The divergence takes the place of the teacher's term of the advantage.
-            weights_R = token_R * scored.reward_advantage
+            weights_R = np.multiply(token_R, scored.reward_advantage)
         known_RM = None
         if not self.scores_student or isinstance(loss, CustomLoss):
             has_rewards = bool(config.rewarded_pools)

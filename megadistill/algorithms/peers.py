@@ -11,12 +11,10 @@ import pickle
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass
-from typing import Any, Protocol, Self, TypeVar
+from typing import Any, Protocol, Self
 
 import numpy as np
 import numpy.typing as npt
-
-Value = TypeVar("Value")
 
 DIGIT_BITS = 8
 """Bits of a quantile that one exchange determines."""
@@ -25,14 +23,14 @@ DIGIT_BITS = 8
 class Replicas(Protocol):
     """The replicas that share a batch."""
 
-    def gather(self, value: Value) -> list[Value]:
+    def gather[Value](self, value: Value) -> list[Value]:
         """Return each replica's small, picklable `value`, in the same order on every rank."""
 
 
 class Alone:
     """The `Replicas` of a replica that holds the whole batch."""
 
-    def gather(self, value: Value) -> list[Value]:
+    def gather[Value](self, value: Value) -> list[Value]:
         return [value]
 
 
@@ -52,7 +50,7 @@ class Total:
         return cls(np.sum(values, dtype=dtype), np.size(values))
 
 
-def merge(peers: Replicas, by_index: Mapping[int, Value]) -> dict[int, Value]:
+def merge[Value](peers: Replicas, by_index: Mapping[int, Value]) -> dict[int, Value]:
     """Return every replica's entries, sorted by their position in the batch."""
     merged = {index: value for part in peers.gather(by_index) for index, value in part.items()}
     return {index: merged[index] for index in sorted(merged)}

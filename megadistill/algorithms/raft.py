@@ -3,8 +3,6 @@
 Equation numbers refer to RAFT, arXiv:2606.00147. Shape suffixes: R response tokens.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial

@@ -115,14 +115,14 @@ class VelocityFollowing(BranchSchedule):
     next_shares: dict[str, float]
     next_from: int = 0
     """The step at which `next_shares` takes effect."""
-    branches: dict[str, "GapHistory"] = field(default_factory=dict)
+    branches: dict[str, GapHistory] = field(default_factory=dict)
 
     def draws(self, step: int) -> Mapping[str, int]:
         shares = self.next_shares if step >= self.next_from else self.shares
         if self.config.jitter:
             generator = np.random.default_rng([self.seed, step])
             noise = generator.uniform(-1, 1, len(shares)) * self.config.jitter
-            shares = dict(zip(shares, [*shares.values()] * (1 + noise), strict=True))
+            shares = dict(zip(shares, np.array([*shares.values()]) * (1 + noise), strict=True))
         return apportion(self.batch_size, shares)
 
     def observe(self, step: int, readings: Mapping[str, Reading]) -> dict[str, float]:

@@ -1,7 +1,5 @@
 """Supervised fine-tuning: cross-entropy on the answers, averaged per sequence, then per batch."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, ClassVar

@@ -1,7 +1,5 @@
 """Checks that a run asks of its teachers, rewards and environments only what they can provide."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import TYPE_CHECKING
 

@@ -4,7 +4,7 @@ import json
 import os
 from collections.abc import Iterable
 from pathlib import Path
-from typing import Annotated, Self, TypeVar, get_args
+from typing import Annotated, Self, get_args
 
 from pydantic import AfterValidator, BaseModel, ConfigDict, Field, ValidationInfo, model_validator
 from pydantic.fields import FieldInfo
@@ -13,8 +13,6 @@ from pydantic_core import PydanticCustomError
 from megadistill.config.hydra_syntax import INTERPOLATION, interpolation_advice
 from megadistill.config.notices import warn_once
 from megadistill.config.variables import Variable, expand, split
-
-T = TypeVar("T")
 
 _UNKNOWN = "cannot expand {path} because {what} is not defined here"
 
@@ -103,7 +101,7 @@ Folder = Annotated[str, AfterValidator(resolve_path)]
 """A path whose `~` and `$VARIABLES` are expanded when the configuration is read."""
 
 
-def added_setting(default: T) -> T:
+def added_setting[T](default: T) -> T:
     """Declare a setting that is serialized only if it differs from its default.
 
     Shard keys are hashes of serialized configs. Such a setting changes no key until a user sets it,

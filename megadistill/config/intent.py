@@ -60,7 +60,7 @@ class Intent(Config):
         return value
 
     @property
-    def intent(self) -> "Intent":
+    def intent(self) -> Intent:
         """Only these settings, with one spelling of the default scope."""
         scope = self.scope if self.keeps_voice else None
         return Intent(scope=scope, persona=self.persona, changed_abilities=self.changed_abilities)

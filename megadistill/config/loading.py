@@ -10,7 +10,7 @@ from difflib import get_close_matches
 from functools import cache
 from pathlib import Path
 from types import UnionType
-from typing import Annotated, Any, Literal, Self, TypeVar, Union, get_args, get_origin
+from typing import Annotated, Any, Literal, Self, Union, get_args, get_origin
 
 from pydantic import ValidationError
 from pydantic_core import to_jsonable_python
@@ -33,7 +33,6 @@ from megadistill.migrations.settings.formats import (
 from megadistill.migrations.settings.renamed_settings import renamed_key
 from megadistill.migrations.settings.stored_configs import TOLERATED_CONFLICTS, current_config
 
-Kind = TypeVar("Kind", bound=Config)
 FILES = (".yaml", ".yml")
 """An override with one of these suffixes is a file to merge."""
 MAX_INCLUDES = 100
@@ -64,7 +63,7 @@ class ConfigError(ValueError):
         return error
 
 
-def load(kind: type[Kind], path: str | Path, overrides: Overrides = ()) -> Kind:
+def load[Kind: Config](kind: type[Kind], path: str | Path, overrides: Overrides = ()) -> Kind:
     """Read the file at `path`, merge its includes, apply the overrides, and validate the result.
 
     Overrides are a dict of dotted keys, or a list of `key.path=value` strings and YAML files to
@@ -75,7 +74,7 @@ def load(kind: type[Kind], path: str | Path, overrides: Overrides = ()) -> Kind:
     return parse(kind, tree, source=str(path), stored=is_of_run and not overrides)
 
 
-def parse(
+def parse[Kind: Config](
     kind: type[Kind],
     tree: Mapping[str, Any],
     source: str = "config",

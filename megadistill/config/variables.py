@@ -30,7 +30,7 @@ class Variable:
     """The reference as it appears in the setting."""
     operator: str = ""
     """`:-` to use `word` if the variable is unset or empty, or `:+` to use it only if it is not."""
-    word: tuple["Part", ...] = ()
+    word: tuple[Part, ...] = ()
 
 
 Part = str | Variable

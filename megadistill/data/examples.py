@@ -1,7 +1,5 @@
 """Turns records into tokenized examples: it selects their turns, and fits them to length limits."""
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor

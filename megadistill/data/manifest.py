@@ -1,7 +1,5 @@
 """Fingerprints a run's data and tokenizer, so that changes are detected on resume."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator, Mapping, Sequence
 from itertools import chain

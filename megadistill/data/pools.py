@@ -4,8 +4,6 @@ A prompt is drawn by its position, which counts all prompts drawn from the pool 
 run therefore needs only one integer per pool to continue exactly where it stopped.
 """
 
-from __future__ import annotations
-
 import logging
 from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence

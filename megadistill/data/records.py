@@ -86,14 +86,14 @@ class Record:
         answer = self.answer_turn
         return self.messages if answer is None else (*self.messages, answer)
 
-    def with_call_text(self) -> "Record":
+    def with_call_text(self) -> Record:
         """Return the record with its `call_text`, if it has one, in place of its answer's calls."""
         if self.call_text is None or "tool_calls" not in self.answer_fields:
             return self
         others = {key: value for key, value in self.answer_fields.items() if key != "tool_calls"}
         return replace(self, answer=self.call_text, answer_fields=others, call_text=None)
 
-    def at_turn(self, index: int) -> "Record":
+    def at_turn(self, index: int) -> Record:
         """Return the record whose answer is the assistant turn at `index` of the conversation."""
         turns = self.conversation
         others = {key: v for key, v in turns[index].items() if key not in ("role", "content")}

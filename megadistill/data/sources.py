@@ -6,7 +6,7 @@ from dataclasses import replace
 from functools import partial
 from itertools import chain, islice
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 from megadistill.common.utils.extensions import ExtensionError, load_function, under_key, user_code
 from megadistill.common.utils.hashing import content_hash, fingerprint, hash_of
@@ -37,8 +37,6 @@ from megadistill.data.rows.field_names import standard_values
 from megadistill.data.rows.teacher_columns import hidden_from_student, read_teacher_prompts
 from megadistill.data.rows.unused import UnusedFields
 
-AnySource = TypeVar("AnySource", bound=SourceConfig)
-
 COMPOSITE = "composite"
 """The reasoning-gym task that mixes other tasks. It needs a config, so it is not a default."""
 OPTIONS = "answer_options"
@@ -57,7 +55,7 @@ def read_pool(
     teacher_columns: Collection[str] = (),
     needs_answers: bool = False,
     keeps_unfinished: bool = False,
-) -> Generator[Record, None, None]:
+) -> Generator[Record]:
     """Yield all records of a pool as chats, source by source, in a deterministic order.
 
     A repeated ID gets the suffix `~2`, `~3` and so on. Raises `ValueError` with the file and row of
@@ -92,7 +90,7 @@ def read_pool(
                 yield record if is_final else replace(record, id=name, prompt=turns, options=None)
 
 
-def for_split(source: AnySource, split: Split) -> AnySource:
+def for_split[AnySource: SourceConfig](source: AnySource, split: Split) -> AnySource:
     """Make a source read this split of its files and rows, unless it chooses for itself."""
     if isinstance(source, RowsSource) and not source.all_splits:
         return source.for_purpose(split)

@@ -13,6 +13,7 @@ from megadistill.common.utils.extensions import (
     user_code,
     wrong_object,
 )
+from megadistill.common.utils.signatures import signature_of
 from megadistill.config.matching import CustomMetric
 
 KEY = "domain.metric"
@@ -25,7 +26,7 @@ def load_metric(custom: CustomMetric) -> Callable[[str, str, str], Any]:
         raise wrong_object(custom, function, "a function")
     names = []
     with suppress(ValueError):  # Some compiled functions have no signature.
-        names = [name for name in inspect.signature(function).parameters if name == "prompt"]
+        names = [name for name in signature_of(function).parameters if name == "prompt"]
     check_arguments(custom, function, "answer", "reference", **dict.fromkeys(names, ""))
     return lambda answer, reference, prompt: function(
         answer, reference, **dict.fromkeys(names, prompt), **custom.copy_kwargs()

@@ -212,7 +212,7 @@ def response_row(
     item: Item,
     prompt: Sequence[int],
     response: BatchResponse,
-    tokenizer: "PreTrainedTokenizerBase",
+    tokenizer: PreTrainedTokenizerBase,
     parse: CallParser | None,
 ) -> Row:
     """Decode the offline engine's response. `parse` is given if the benchmark scores tool calls."""

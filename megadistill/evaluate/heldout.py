@@ -5,8 +5,6 @@ a teacher, on given answers or on those sampled once from the teacher, and the n
 log-likelihood (NLL) of given answers.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import asdict, dataclass, field, replace

@@ -4,8 +4,6 @@ The texts are a teacher's samples or the pool's reference answers. They are writ
 by all systems, and the trainer scores them just as it does during training.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Prompts for the systems that an evaluation serves, and checks that they can use tools."""
 
-from __future__ import annotations
-
 import datetime
 from bisect import bisect_left
 from collections.abc import Callable

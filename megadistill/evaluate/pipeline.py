@@ -58,7 +58,7 @@ class Evaluation:
     """The hash of each benchmark's environment, if it has one."""
 
     @classmethod
-    def of(cls, config: EvaluateConfig, *, gpu: bool) -> "Evaluation":
+    def of(cls, config: EvaluateConfig, *, gpu: bool) -> Evaluation:
         """Create an evaluation, skipping optional benchmarks whose files are missing."""
         config = requirements.without_missing(config, download=True).begun()
         config = with_begun_split(config)
@@ -96,7 +96,7 @@ class Evaluation:
         judged = current.run_external(work)
         return work, partial(self.finish, work, items, scores | measured, judged)
 
-    def with_versions(self) -> "Evaluation":
+    def with_versions(self) -> Evaluation:
         """Record the models' files, and return a copy that tells them from earlier versions."""
         systems = versioned(self.config.root, self.systems)
         return replace(self, systems=systems, models=versioned(self.config.root, self.models))

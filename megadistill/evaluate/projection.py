@@ -40,7 +40,7 @@ def _read_file(file: Path, stem: str, fields: Collection[str], longest: Longest)
             for last, content in contents:
                 check_value(content, longest)
                 yield Row(source=str(file), stem=stem, number=last, content=content)
-        except (ValueError, OSError, RecursionError, msgspec.DecodeError, pa.ArrowException):
+        except ValueError, OSError, RecursionError, msgspec.DecodeError, pa.ArrowException:
             pass  # The general reader accepts more encodings and reports the invalid row.
         else:
             return

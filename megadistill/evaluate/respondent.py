@@ -1,7 +1,5 @@
 """Turns conversations into an offline engine's requests."""
 
-from __future__ import annotations
-
 import datetime
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager

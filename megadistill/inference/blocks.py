@@ -17,7 +17,7 @@ from contextlib import suppress
 from datetime import timedelta
 from itertools import chain
 from pathlib import Path
-from typing import Any, BinaryIO, Self, TypeVar
+from typing import Any, BinaryIO, Self
 
 import pyarrow as pa
 import pyarrow.parquet as pq
@@ -30,7 +30,6 @@ from megadistill.launch.workflow.shards import EARLIER, FAILED, FOR_KEY, ShardAr
 
 log = logging.getLogger(__name__)
 
-Item = TypeVar("Item")
 Row = dict[str, Any]
 Columns = Mapping[str, Any]
 """Maps each column name to a pyarrow type, or to the name of a primitive one."""
@@ -226,7 +225,7 @@ def _keys_in(file: Path) -> list[str | None]:
     return keys
 
 
-def part_of(items: Sequence[Item], part: int, of: int) -> Sequence[Item]:
+def part_of[Item](items: Sequence[Item], part: int, of: int) -> Sequence[Item]:
     """Return slice `part` of `of` contiguous slices, whose sizes differ by at most one."""
     return items[len(items) * part // of : len(items) * (part + 1) // of]
 

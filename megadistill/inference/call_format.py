@@ -1,7 +1,5 @@
 """Finds out from a local model's chat template how it is offered tools, and how it calls them."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
@@ -207,5 +205,5 @@ def _parse_response(
     """Parse with the response template that the model ships with."""
     try:
         return calls_of(tokenizer.parse_response(text, prefix=prompt, tools=list(map(dict, tools))))
-    except (ValueError, KeyError, TypeError):
+    except ValueError, KeyError, TypeError:
         return (ToolCall("", text),)

@@ -10,7 +10,7 @@ import os
 import re
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
-from typing import Annotated, Any, NoReturn, TypeVar
+from typing import Annotated, Any, NoReturn
 
 import httpx2
 import openai
@@ -30,7 +30,6 @@ from megadistill.inference.server_defaults import ServerDefaults
 
 log = logging.getLogger(__name__)
 
-Item = TypeVar("Item")
 
 REFUSED = (400, 413, 422)
 """Statuses that reject one request, while others may still succeed."""
@@ -99,8 +98,8 @@ class _Part:
 
     type: str = "text"
     text: str = ""
-    thinking: "str | list[_Part]" = ""
-    summary: "str | list[_Part]" = ""
+    thinking: str | list[_Part] = ""
+    summary: str | list[_Part] = ""
 
 
 @dataclass(frozen=True, slots=True)
@@ -587,7 +586,7 @@ def open_endpoint(name: str, config: EndpointConfig) -> ChatModel:
     return ChatModel(name, config.model, config.base_url, key, config)
 
 
-def run_each(
+def run_each[Item](
     call: Callable[[Item], Awaitable[None]],
     items: Sequence[Item],
     models: Iterable[ChatModel],

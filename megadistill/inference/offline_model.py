@@ -1,7 +1,5 @@
 """A model in an offline engine. All batch generation starts and stops its engine here."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import replace

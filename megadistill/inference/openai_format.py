@@ -24,7 +24,7 @@ def openai_messages(messages: Sequence[Message]) -> list[dict[str, Any]]:
         if calls := turn.get("tool_calls"):
             recorded = iter(_result_ids(messages[index + 1 :], taken))
             ids = [call.get("id") or next(recorded, None) or next(new_ids) for call in calls]
-            message["tool_calls"] = list(map(_openai_call, calls, ids))
+            message["tool_calls"] = list(map(_openai_call, calls, ids, strict=True))
             message["content"] = turn.get("content") or None
             unanswered = {call["id"]: call["function"]["name"] for call in message["tool_calls"]}
         elif turn["role"] == "tool":

@@ -4,9 +4,7 @@ import math
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, fields, is_dataclass
 from itertools import chain
-from typing import Any, TypeVar, cast
-
-T = TypeVar("T")
+from typing import Any, cast
 
 
 @dataclass(frozen=True, slots=True)
@@ -21,11 +19,11 @@ class Part:
         start, stop = (math.ceil(length * n / self.count) for n in (self.index, self.index + 1))
         return slice(start, stop)
 
-    def of(self, items: Sequence[T]) -> list[T]:
+    def of[T](self, items: Sequence[T]) -> list[T]:
         """Return its share of a sequence."""
         return list(items[self.span(len(items))])
 
-    def across(self, groups: Mapping[str, Sequence[T]]) -> dict[str, list[T]]:
+    def across[T](self, groups: Mapping[str, Sequence[T]]) -> dict[str, list[T]]:
         """Divide the concatenation of `groups`, so that a part has items of only a few of them."""
         pairs = self.of([(name, item) for name, group in groups.items() for item in group])
         return {name: [item for group, item in pairs if group == name] for name in groups}
@@ -34,7 +32,7 @@ class Part:
 WHOLE = Part(0, 1)
 
 
-def join_groups(parts: Iterable[Mapping[str, Sequence[T]]]) -> dict[str, tuple[T, ...]]:
+def join_groups[T](parts: Iterable[Mapping[str, Sequence[T]]]) -> dict[str, tuple[T, ...]]:
     """Concatenate the results of each named group, given all parts in order."""
     groups: dict[str, tuple[T, ...]] = {}
     for part in parts:
@@ -43,7 +41,7 @@ def join_groups(parts: Iterable[Mapping[str, Sequence[T]]]) -> dict[str, tuple[T
     return groups
 
 
-def join_parts(parts: Sequence[T]) -> T:
+def join_parts[T](parts: Sequence[T]) -> T:
     """Join the results of all parts, in order, through nested dataclasses and dicts.
 
     Tuples are concatenated, and a tuple of strings, such as notes, keeps each string once. Any

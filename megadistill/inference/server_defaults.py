@@ -31,7 +31,7 @@ class ServerDefaults:
     key: str = field(repr=False)
     fields: Mapping[str, float] | None = None
     """None until the server has answered."""
-    _query: "asyncio.Task[None] | None" = None
+    _query: asyncio.Task[None] | None = None
 
     async def identify(self, *, is_up: bool = False) -> Mapping[str, float]:
         """Return the fields to send. If a server that `is_up` does not answer, it needs none."""
@@ -49,12 +49,12 @@ class ServerDefaults:
         try:
             async with asyncio.timeout(TIMEOUT_S):
                 reply = await self.client.get(url, headers={"Authorization": f"Bearer {self.key}"})
-        except (httpx2.RequestError, TimeoutError):
+        except httpx2.RequestError, TimeoutError:
             return
         if reply.status_code in TRANSIENT:
             return
         try:
             (owner,) = {card["owned_by"] for card in reply.json()["data"]}
-        except (ValueError, KeyError, TypeError):  # Another kind of API, or a gateway to several.
+        except ValueError, KeyError, TypeError:  # Another kind of API, or a gateway to several.
             owner = None
         self.fields = NEUTRAL_FIELDS.get(owner, {})

@@ -12,7 +12,7 @@ from megadistill.config.staged import StagedConfig
 from megadistill.inference.backend.vllm_arguments import vllm_environment
 from megadistill.launch.allowed_paths import check_root
 from megadistill.launch.workflow.ownership import sole_writer
-from megadistill.launch.workflow.shards import Arguments, Shard
+from megadistill.launch.workflow.shards import Shard, ShardArguments
 from megadistill.launch.workflow.staged_work import StagedWork
 from megadistill.migrations.files.staged_migration import migrate_staged
 from megadistill.migrations.settings.formats import check_format
@@ -59,7 +59,7 @@ class ShardMaker:
     threads: int | None = None
     """CPU threads per shard. If None, each shard chooses its own number."""
 
-    def __call__(
+    def __call__[Arguments: ShardArguments](
         self,
         label: str,
         function: Callable[[Path, Arguments], object],

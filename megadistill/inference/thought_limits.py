@@ -4,8 +4,6 @@ Whether a model thinks, and for how long, depends on its weights and on the prom
 limit applies per response: one that reaches the usual limit gets it only if it has a thought.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import replace

@@ -103,7 +103,7 @@ class CallFormat:
             cursor.position = match.end()
             try:
                 calls += () if match["thought"] else tuple(self.read(cursor))
-            except (ValueError, RecursionError):
+            except ValueError, RecursionError:
                 return (*calls, ToolCall("", cursor.text[match.start() :]))
         return tuple(calls) or _final_calls(self, text, tools)[1]
 

@@ -29,7 +29,7 @@ def submit_gang(
     name: str | None = None,
     after: Sequence[str] = (),
     behind: Sequence[str] = (),
-) -> "submitit.Job[int]":
+) -> submitit.Job[int]:
     """Submit a run as one job of `cluster.nodes` nodes.
 
     The job starts once the jobs in `after` have succeeded and those in `behind` have ended in any

@@ -48,7 +48,7 @@ class KnownInput:
     """The hash of its files when the latest attempt started, or None if that is unknown."""
 
     @classmethod
-    def of(cls, named: "Input | KnownInput", content: str | None) -> "KnownInput":
+    def of(cls, named: Input | KnownInput, content: str | None) -> KnownInput:
         return cls(path=named.path, revision=name_of(named)["revision"], content=content)
 
 
@@ -111,7 +111,7 @@ def content_of(section: Input) -> str | None:
                 return _data_hash(section)
             is_endpoint = isinstance(section, TeacherConfig) and section.endpoint is not None
             return content_hash(_model_parts(section.path, with_weights=not is_endpoint))
-    except (ValueError, OSError):
+    except ValueError, OSError:
         return None
 
 

@@ -26,7 +26,7 @@ class Ending:
     """The config's `steps` and `minutes` at that time."""
 
     @classmethod
-    def of(cls, config: RunConfig, step: int, reason: Reason) -> "Ending":
+    def of(cls, config: RunConfig, step: int, reason: Reason) -> Ending:
         return cls(reason=reason, step=step, max_steps=config.steps, minutes=config.minutes)
 
     def holds_for(self, config: RunConfig) -> bool:

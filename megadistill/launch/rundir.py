@@ -139,7 +139,7 @@ class RunDir:
         check_format(self.path)
 
     @classmethod
-    def of(cls, config: RunConfig) -> "RunDir":
+    def of(cls, config: RunConfig) -> RunDir:
         return cls((Path(config.runs_dir) / config.name).absolute())
 
     def create(self, config: RunConfig) -> None:
@@ -651,7 +651,7 @@ def checkpoint_files(directory: Path) -> IsOurs:
         return lambda _: False
     try:
         names = {WHOLE, *json.loads((directory / WHOLE).read_text())["sizes"]}
-    except (FileNotFoundError, ValueError, KeyError):
+    except FileNotFoundError, ValueError, KeyError:
         return lambda _: True
     return names.__contains__
 
@@ -680,7 +680,7 @@ def check_checkpoint(directory: Path) -> None:
     """Raise `FormatError` if a newer version wrote this checkpoint."""
     try:
         number = int(json.loads((directory / WHOLE).read_text())["format"])
-    except (FileNotFoundError, NotADirectoryError, ValueError, KeyError, TypeError):
+    except FileNotFoundError, NotADirectoryError, ValueError, KeyError, TypeError:
         return  # It records no number.
     check_number(directory, number)
 
@@ -694,7 +694,7 @@ def is_whole(directory: Path) -> bool:
     try:
         sizes: dict[str, int] = json.loads((directory / WHOLE).read_text())["sizes"]
         return all((directory / name).stat().st_size == size for name, size in sizes.items())
-    except (FileNotFoundError, ValueError, KeyError):  # The marker is missing or damaged.
+    except FileNotFoundError, ValueError, KeyError:  # The marker is missing or damaged.
         return False
 
 

@@ -99,11 +99,11 @@ def batch_executor(
 
 def submit_task(
     executor: GangExecutor, function: Callable[..., int], *arguments: str | float
-) -> "submitit.Job[int]":
+) -> submitit.Job[int]:
     """Submit a job that calls `function` once on every node.
 
-    The arguments are pickled, and the job may have another version of Python. They must therefore
-    be plain values: a `Path` from Python 3.13 does not load in 3.12.
+    The arguments are pickled, and the job may run in another environment, so they must be plain
+    values.
     """
     with submission():
         return executor.submit(function, *arguments)
@@ -186,7 +186,7 @@ class QueueWait:
         self.interval_s = min(POLL_GROWTH * self.interval_s, MAX_POLL_S)
 
 
-def wait_for(job: "submitit.Job[int]") -> None:
+def wait_for(job: submitit.Job[int]) -> None:
     """Wait for the job and its successors. Raises `RuntimeError` unless the last one completed."""
     waiting = QueueWait()
     while True:
@@ -303,5 +303,5 @@ def make_sacct_usable() -> None:
     command = ["sacct", "--noheader", "--parsable2", "--format=JobID", "--jobs=1"]
     try:
         run_slurm_command(command)
-    except (OSError, subprocess.SubprocessError):
+    except OSError, subprocess.SubprocessError:
         os.environ["PATH"] = f"{NO_ACCOUNTING}{os.pathsep}{os.environ['PATH']}"

@@ -17,7 +17,7 @@ from megadistill.models.weights.weight_files import stored_tensors
 
 def common_rows(vocabularies: Sequence[Vocabulary], rows: Sequence[int]) -> int:
     """Return the first model's number of rows, or more if another model's tokens need them."""
-    return max(rows[0], *map(_needed_rows, vocabularies, rows))
+    return max(rows[0], *map(_needed_rows, vocabularies, rows, strict=True))
 
 
 def with_common_rows(names: Sequence[str], parent: Path | None = None) -> list[str]:

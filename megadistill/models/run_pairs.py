@@ -135,7 +135,7 @@ def _prompts_differ(config: RunConfig, directories: Directories, *teachers: str 
     keys = [_key(n) if n and config.teachers[n].has_own_template else STUDENT for n in teachers]
     try:
         first, second = (chat_templates(directories[key]) for key in keys)
-    except (KeyError, ValueError):  # The checks of each model report it.
+    except KeyError, ValueError:  # The checks of each model report it.
         return True
     return first != second
 

@@ -1,7 +1,5 @@
 """Loads the tokenizers of the models that a config names."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import TYPE_CHECKING
 

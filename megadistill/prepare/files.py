@@ -3,7 +3,6 @@
 import logging
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
-from typing import TypeVar
 
 from megadistill.common.locate import TOKENIZER_FILES, NotCachedError, locate, split_hub_name
 from megadistill.config.prepare import (
@@ -25,7 +24,6 @@ REMEDY = (
     "run `megadistill prepare CONFIG --download-only` on a machine with network access, and share "
     "its HF_HOME"
 )
-File = TypeVar("File", Path, HubFile)
 
 
 def check_sources(sources: Mapping[str, DataFilesConfig]) -> None:
@@ -110,12 +108,12 @@ def _hub_files(source: DataFilesConfig, *, download: bool) -> list[HubFile]:
     return files
 
 
-def _first(files: Sequence[File], source: DataFilesConfig) -> list[File]:
+def _first[File: (Path, HubFile)](files: Sequence[File], source: DataFilesConfig) -> list[File]:
     count = source.shards or len(files)
     return [files[index] for index in shard_order(len(files), count)[:count]]
 
 
-def _rest(files: Sequence[File], source: DataFilesConfig) -> list[File]:
+def _rest[File: (Path, HubFile)](files: Sequence[File], source: DataFilesConfig) -> list[File]:
     count = source.shards or len(files)
     return [files[index] for index in shard_order(len(files), count)[count:]]
 

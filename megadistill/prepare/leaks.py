@@ -80,7 +80,7 @@ class _Row:
     prompt: tuple[Wording, ...] = field(compare=False)
 
     @classmethod
-    def of(cls, conversation: Conversation) -> "_Row":
+    def of(cls, conversation: Conversation) -> _Row:
         texts = [_text_of(turn) for turn in conversation]
         has_answer = conversation[-1]["role"] == "assistant"
         prompt = tuple(map(wording_of, texts[:-1] if has_answer else texts))

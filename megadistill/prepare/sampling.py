@@ -51,7 +51,7 @@ def draw_rows(sizes: Sequence[int], count: int, seed: int, name: str) -> list[tu
 
 def _mix(values: _Keys) -> _Keys:
     """Apply the SplitMix64 finalizer, a bijection that scrambles consecutive integers."""
-    mixed = values * np.uint64(0x9E3779B97F4A7C15)
+    mixed: _Keys = values * np.uint64(0x9E3779B97F4A7C15)
     for shift, factor in ((30, 0xBF58476D1CE4E5B9), (27, 0x94D049BB133111EB)):
         mixed = (mixed ^ (mixed >> np.uint64(shift))) * np.uint64(factor)
     return mixed ^ (mixed >> np.uint64(31))

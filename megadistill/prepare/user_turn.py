@@ -1,7 +1,5 @@
 """Finds where a chat template starts and ends a user's turn, by rendering it."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Sequence
 from itertools import takewhile

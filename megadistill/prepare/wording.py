@@ -109,7 +109,7 @@ def _differing_parts(
 ) -> tuple[Sequence[str], Sequence[str]]:
     """Remove the common beginning and the common end of two sequences."""
     for _ in range(2):
-        differences = compress(count(), map(ne, first, second))
+        differences = compress(count(), map(ne, first, second, strict=False))
         length = next(differences, min(len(first), len(second)))
         first = first[length:][::-1]
         second = second[length:][::-1]

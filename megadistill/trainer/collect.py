@@ -53,7 +53,7 @@ class Batch:
         if not self.indices:
             object.__setattr__(self, "indices", range(len(self.scored)))
 
-    def for_log(self) -> "Batch":
+    def for_log(self) -> Batch:
         """Return a copy without the samples, hidden states and top-K arrays, to free them."""
         scored = [
             replace(

@@ -4,10 +4,10 @@ from collections.abc import Callable
 from typing import cast
 
 from megadistill.algorithms.peers import portable
-from megadistill.types import Trainer, Value
+from megadistill.types import Trainer
 
 
-def from_first_rank(trainer: Trainer, work: Callable[[], Value]) -> Value:
+def from_first_rank[Value](trainer: Trainer, work: Callable[[], Value]) -> Value:
     """Call `work` on rank 0, and return its result or raise its error on every rank.
 
     The other ranks wait on the host. With `shared_errors` they would wait in NCCL, whose kernels

@@ -157,7 +157,7 @@ def _conflicts(
 
 
 def measure_checkpoint(
-    run: RunDir, config: RunConfig, arguments: "ProbeArguments"
+    run: RunDir, config: RunConfig, arguments: ProbeArguments
 ) -> dict[str, float]:
     """Measure one checkpoint in the layout of `config`; return its step and metrics.
 

@@ -1,7 +1,5 @@
 """Builds a run's prompt pools on rank 0, and shares them with the other ranks through files."""
 
-from __future__ import annotations
-
 import json
 import os
 import shutil

@@ -51,7 +51,7 @@ class RolloutScorer:
     def plan(self) -> ScoringPlan:
         return self.fixed_plan or self.algorithm.scoring
 
-    def for_fixed(self, branch: str, *, with_student: bool = False) -> "RolloutScorer":
+    def for_fixed(self, branch: str, *, with_student: bool = False) -> RolloutScorer:
         """Return the scorer of a branch's fixed answers. `with_student` forces a student's pass."""
         assert isinstance(self.algorithm, Mopd)
         plan = self.algorithm.fixed_scoring[branch]

@@ -43,7 +43,7 @@ class RunState:
     """The step at which the run had ended when it was last given more steps or time."""
 
     @classmethod
-    def from_json(cls, values: Mapping[str, Any]) -> "RunState":
+    def from_json(cls, values: Mapping[str, Any]) -> RunState:
         """Invert `asdict`."""
         validations = tuple(Validation(**one) for one in values.get("validations", ()))
         ending = Ending(**values["ending"]) if values.get("ending") else None
@@ -55,7 +55,7 @@ class RunState:
         cursors: Mapping[str, int],
         algorithm: Mapping[str, Any],
         guard: Mapping[str, Any] | None = None,
-    ) -> "RunState":
+    ) -> RunState:
         """Return the state after the zero-based `step`."""
         return replace(
             self,

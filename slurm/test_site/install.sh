@@ -25,7 +25,7 @@ mirror=$(apt-get indextargets --format '$(REPO_URI)' 'Label: Debian' | sed -n 1p
 [[ -n $mirror ]] || fail "apt knows no Debian mirror. The site needs a Debian host on which apt-get update has run."
 
 work=$target/work
-rm -rf "$work" "$target/root"
+rm -rf "$work" "${target:?}/root"
 mkdir -p "$work"/{lists/partial,archives/partial,empty,root}
 echo "deb [signed-by=/usr/share/keyrings/debian-archive-keyring.gpg] $mirror sid main" >"$work/sources.list"
 : >"$work/status" # With nothing installed, apt fetches every library, including the C library.
@@ -48,5 +48,5 @@ for program in "$work"/root/usr/sbin/*-wlm; do # The packages' scripts would cre
   ln -s "${program##*/}" "${program%-wlm}"
 done
 echo "${packages[*]}" >"$target/packages"
-mv "$work/root" "$target/root"
+mv "$work/root" "${target:?}/root"
 rm -rf "$work"

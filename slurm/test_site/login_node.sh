@@ -35,7 +35,7 @@ mount_system() {
 
 configure() {
   rm -rf /etc/{slurm,munge,hosts,nsswitch.conf,resolv.conf}
-  cp -r --no-preserve=mode "$here"/etc/* /etc
+  cp -R --no-preserve=mode "$here"/etc/* /etc
   : >/etc/resolv.conf
   chmod 600 /etc/slurm/slurmdbd.conf
   install -d -m 700 /etc/munge

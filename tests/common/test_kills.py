@@ -37,7 +37,7 @@ def test_concurrent_nodes_merge_an_adapter_only_once(
     (adapter / ADAPTER_CONFIG).write_text(json.dumps(settings))
     merged: list[int] = []
 
-    def merge(command: list[Any], **_: Any) -> "subprocess.CompletedProcess[str]":
+    def merge(command: list[Any], **_: Any) -> subprocess.CompletedProcess[str]:
         merged.append(1)
         try:
             with writing_model(command[-1]) as writer:

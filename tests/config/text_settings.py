@@ -1,5 +1,6 @@
 """Finds every setting that can hold free text, in every kind of configuration."""
 
+from annotationlib import Format, get_annotations
 from collections.abc import Iterator
 from typing import Annotated, Any, Literal, get_args, get_origin
 
@@ -37,7 +38,9 @@ def text_settings() -> set[str]:
             waiting += [one for one in types if isinstance(one, type) and issubclass(one, Config)]
             if any(one in (str, Any, JsonValue) for one in types):
                 owner = next(
-                    c for c in section.__mro__ if key in vars(c).get("__annotations__", ())
+                    c
+                    for c in section.__mro__
+                    if key in get_annotations(c, format=Format.FORWARDREF)
                 )
                 found.add(f"{owner.__name__}.{key}")
     return found

@@ -7,8 +7,6 @@ from pathlib import Path
 HERE = Path(__file__).parent
 PACKAGES = Path(sys.prefix) / "emulator"
 """Transformer Engine's Python package and its dependencies, from `tools/setup_env.sh --dev`."""
-NEWEST_MEGATRON = Path(sys.prefix) / "newest"
-"""The Megatron-Core of the GPU lock, where this Python's own is an older one."""
 
 NUM_GPUS = "EMULATED_GPUS"
 STATE = "EMULATED_GPU_STATE"
@@ -27,7 +25,7 @@ def missing():
 def emulated_environment(state, num_gpus, plugins=()):
     """Return the variables to add to a process's environment to give its node `num_gpus` GPUs."""
     Path(state).mkdir(parents=True, exist_ok=True)
-    paths = [HERE / "site", HERE.parents[1], PACKAGES, NEWEST_MEGATRON]
+    paths = [HERE / "site", HERE.parents[1], PACKAGES]
     return {
         NUM_GPUS: str(num_gpus),
         STATE: str(state),

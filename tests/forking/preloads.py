@@ -47,7 +47,7 @@ def preload_for(command):
         return MODULES.get(command[0])
     try:
         entry = json.loads(Path(command[-1], "shard.json").read_text())["entry"]
-    except (OSError, ValueError, KeyError):
+    except OSError, ValueError, KeyError:
         return None
     if not entry.startswith("megadistill."):  # The tests' own shards check how processes end.
         return None

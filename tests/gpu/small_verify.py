@@ -3,7 +3,6 @@
 python -m tests.emulator --gpus 4 --plugin tests.gpu.small_verify megadistill verify --quick
 """
 
-import re
 import sys
 
 from tests.emulator.startup import after_import
@@ -18,12 +17,6 @@ def _unfuse_permutation(model):
 def _prefer_torch_head(backend):
     """Leave the interpreted Triton head to the stage that asks for it by name."""
     backend.find_spec = lambda name: None
-
-
-def _expect_gpu_lock(doctor):
-    """Expect the versions for the GPU lock's Python, whose Megatron-Core the emulator loads."""
-    parse = doctor.Requirement
-    doctor.Requirement = lambda text: parse(re.sub(r"""(['"])3\.12\1""", '"3.11"', text))
 
 
 def _shrink_matmuls(environment):
@@ -49,7 +42,6 @@ def _shrink_delta_rule(delta_rule):
 
 after_import("megadistill.models.megatron.layers.model", _unfuse_permutation)
 after_import("megadistill.algorithms.losses.head.backend", _prefer_torch_head)
-after_import("megadistill.commands.verify.doctor", _expect_gpu_lock)
 after_import("megadistill.commands.verify.environment", _shrink_matmuls)
 after_import("megadistill.commands.verify.fp8", _pack_fp8_samples)
 after_import("megadistill.commands.verify.head", _shrink_head)

@@ -290,7 +290,6 @@ def test_dropout_resumes_with_the_same_random_numbers(measured):
 
 @pytest.mark.needs("from cpu")
 def test_a_checkpoint_moves_from_cpus_to_gpus_and_back(measured, models):
-    """On Python 3.11, it also moves to a newer Megatron-Core and back."""
     second, third = measured["from cpu"]
     assert second == pytest.approx(read_reference(models, "qwen3_untied").losses[1], abs=1e-5)
     assert jobs.continue_on_cpu(models) == pytest.approx(third, abs=1e-5)

@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import cached_property
 from pathlib import Path
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 import numpy as np
 import torch
@@ -33,8 +33,6 @@ from megadistill.types import (
     TopK,
 )
 from tests.helpers.tiny import float32
-
-Value = TypeVar("Value")
 
 
 class HoldingConnection:
@@ -139,7 +137,7 @@ class FakeWholeBatch:
     index = 0
     count = 1
 
-    def __init__(self, trainer: "FakeTrainerRank") -> None:
+    def __init__(self, trainer: FakeTrainerRank) -> None:
         self.trainer = trainer
         self.is_leader = trainer.is_writer
 
@@ -279,7 +277,7 @@ class FakeTrainerRank:
     def barrier(self) -> None:
         self.meeting.wait(timeout=20)
 
-    def join(self, values: Sequence[Value]) -> list[Value]:
+    def join[Value](self, values: Sequence[Value]) -> list[Value]:
         found: list[Value] = []
         for rank in range(self.size):
             self.board[0] = values if rank == self.rank else self.board[0]
@@ -288,7 +286,7 @@ class FakeTrainerRank:
             self.barrier()
         return found
 
-    def broadcast(self, value: Value) -> Value:
+    def broadcast[Value](self, value: Value) -> Value:
         if self.is_writer:
             self.board[0] = value
         self.barrier()

@@ -76,7 +76,7 @@ def existing(kind):
 def is_importable(path):
     try:
         pkgutil.resolve_name(path)
-    except (ImportError, AttributeError):
+    except ImportError, AttributeError:
         parent, _, name = path.rpartition(".")
         owner = pkgutil.resolve_name(parent) if parent and is_importable(parent) else None
         return name in getattr(owner, "__annotations__", {})  # A field has no class attribute.

@@ -53,7 +53,9 @@ def test_docker_and_apptainer_use_the_same_base_image_and_locked_packages() -> N
     # The checkout's own environment, runs and data stay out of both.
     ignored = (ROOT / ".dockerignore").read_text(encoding="utf-8").split()
     copied = [line.split()[0] for line in section("files").splitlines() if line.strip()]
-    assert {"pyproject.toml", "megadistill", "requirements", "tools"} <= set(copied)
+    assert {".python-version", "pyproject.toml", "megadistill", "requirements", "tools"} <= set(
+        copied
+    )
     assert not {*ignored, "."} & set(copied)
     # Its CUDA is that of the set.
     lock = (ROOT / "requirements/gpu.txt").read_text(encoding="utf-8")

@@ -146,7 +146,7 @@ class Stage:
     def run(self) -> RunDir:
         return self.parts.run
 
-    def train(self) -> "Stage":
+    def train(self) -> Stage:
         train(self.parts, self.state)
         return self
 

@@ -16,9 +16,11 @@ import re
 import resource
 import tempfile
 import time
+from collections.abc import Iterator
 from concurrent.futures import ProcessPoolExecutor
 from itertools import islice
 from pathlib import Path
+from typing import Any
 
 import numpy as np
 
@@ -64,10 +66,10 @@ def measure(
     start = time.perf_counter()
     if case == "transformers":
         batches = (chats[index : index + BATCH] for index in range(0, count, BATCH))
-        tokens = sum(
-            sum(map(len, tokenizer.apply_chat_template(batch, return_dict=False)))
-            for batch in batches
+        encoded: Iterator[Any] = (
+            tokenizer.apply_chat_template(batch, return_dict=False) for batch in batches
         )
+        tokens = sum(len(ids) for batch in encoded for ids in batch)
     else:
         source = FileSource(path=str(file), prompt="messages", limit=count)
         pool = PoolConfig(sources=[source], turns="all" if "all" in case else "last")

@@ -129,7 +129,7 @@ class Memory:
         self._ended = threading.Event()
         self._thread = threading.Thread(target=self._watch, daemon=True)
 
-    def __enter__(self) -> "Memory":
+    def __enter__(self) -> Memory:
         self._thread.start()
         return self
 
@@ -457,7 +457,7 @@ def trl_step(
     return found
 
 
-def peer(side: str, environment: Mapping[str, str]) -> "subprocess.Popen[str]":
+def peer(side: str, environment: Mapping[str, str]) -> subprocess.Popen[str]:
     """Start one of the baselines in `step_peers.py`."""
     return subprocess.Popen(
         [sys.executable, "-m", "tools.bench.step_peers", side],
@@ -468,14 +468,14 @@ def peer(side: str, environment: Mapping[str, str]) -> "subprocess.Popen[str]":
     )
 
 
-def tell(side: "subprocess.Popen[str]", task: object) -> None:
+def tell(side: subprocess.Popen[str], task: object) -> None:
     """Send a task to a baseline as a line of JSON."""
     assert side.stdin is not None
     side.stdin.write(json.dumps(task) + "\n")
     side.stdin.flush()
 
 
-def hear(side: "subprocess.Popen[str]") -> Any:
+def hear(side: subprocess.Popen[str]) -> Any:
     """Read a baseline's next result, skipping whatever libraries print."""
     assert side.stdout is not None
     for line in side.stdout:

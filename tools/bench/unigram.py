@@ -10,15 +10,7 @@ import torch
 
 from megadistill.data.batching.balance import Unmoved
 from megadistill.models.megatron.training import Accepts
-from megadistill.types import (
-    FloatArray,
-    Sample,
-    StepResult,
-    Switch,
-    TokenScores,
-    TokenSpan,
-    Value,
-)
+from megadistill.types import FloatArray, Sample, StepResult, Switch, TokenScores, TokenSpan
 
 
 class UnigramTrainer:
@@ -91,12 +83,12 @@ class UnigramTrainer:
     def weights_gib(self) -> tuple[float, float]:
         return self.memory_gib(), self.memory_gib()
 
-    def broadcast(self, value: Value) -> Value:
+    def broadcast[Value](self, value: Value) -> Value:
         return value
 
     share = broadcast
 
-    def gather(self, value: Value) -> list[Value]:
+    def gather[Value](self, value: Value) -> list[Value]:
         return [value]
 
     def assign(self, lengths: Sequence[int], *_: Any) -> list[list[int]]:

@@ -29,7 +29,7 @@ def check_branch(config: RunConfig, name: str, *, models: bool) -> None:
     key = algorithm.environment_key(name)
     try:
         record = example_record(config.data.pools[branch.pool], branch.pool)
-    except (ValueError, ImportError):
+    except ValueError, ImportError:
         record = None
     description = check_environment(algorithm.environments[name], key, record)
     _check_job_path(config, name)

@@ -1,7 +1,5 @@
 """`recover` and `specialize`, which turn a model and its data into a better model and a report."""
 
-from __future__ import annotations
-
 import os
 from dataclasses import replace
 from typing import TYPE_CHECKING, Literal

@@ -154,7 +154,7 @@ class Run:
             gap_closed=gap_closed,
         )
 
-    def metrics(self) -> "pd.DataFrame":
+    def metrics(self) -> pd.DataFrame:
         """Return the metrics logged so far, with a row per step and a column per metric.
 
         Step 0 holds the measurements made before training. A metric is NaN at the steps that did

@@ -10,7 +10,7 @@ import sys
 from collections import Counter
 from collections.abc import Callable, Sequence
 from contextlib import suppress
-from typing import Annotated, Any, TextIO, TypeVar
+from typing import Annotated, Any, TextIO
 
 import typer
 from typer import Option
@@ -29,7 +29,6 @@ app = typer.Typer(
     no_args_is_help=True,
 )
 
-Function = TypeVar("Function", bound=Callable[..., int | None])
 
 _PARSE_ONLY = "parse only"
 PERMISSION_HINT = (
@@ -142,7 +141,7 @@ class DefaultGroup(Group):
         return args if args[0] in self.commands else [default, *args]
 
 
-def command(
+def command[Function: Callable[..., int | None]](
     group: typer.Typer,
     name: str | None = None,
     *,

@@ -27,7 +27,7 @@ Directory = Annotated[
 ]
 
 
-def check_stages(chosen: "Campaign") -> None:
+def check_stages(chosen: Campaign) -> None:
     """Raise `ValueError` for an invalid command line, or a bad import path in unfinished work."""
     from megadistill.commands.api.checks import custom_problems, work_custom_problems
     from megadistill.config import ConfigError

@@ -128,7 +128,7 @@ def _errors_as_value_errors() -> Iterator[None]:
     try:
         with explained_imports():
             yield
-    except (ValueError, OSError):
+    except ValueError, OSError:
         raise
     except ImportError as error:
         raise ValueError(str(error)) from error

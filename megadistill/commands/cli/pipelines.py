@@ -314,7 +314,7 @@ def specialize(  # noqa: PLR0913 - each is an option
     return _report(outcome)
 
 
-def _report(outcome: "Outcome | None") -> int:
+def _report(outcome: Outcome | None) -> int:
     """Print the outcome, if the work has ended, and return the exit code."""
     if outcome is None:
         return 0

@@ -1,7 +1,5 @@
 """`megadistill data show`: a run's examples as the model sees them, and each pool's statistics."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from itertools import groupby, pairwise
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The trajectories that `data show` prints: a run's own, or previews with placeholder turns."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Iterator, Sequence
 from contextlib import closing

@@ -59,7 +59,7 @@ def run_ranks(
 def _rank(
     rank: int,
     environment: dict[str, str],
-    queue: "multiprocessing.SimpleQueue[tuple[int, Any, str]]",
+    queue: multiprocessing.SimpleQueue[tuple[int, Any, str]],
     function: Callable[..., Any],
     args: Sequence[Any],
 ) -> None:

@@ -172,7 +172,7 @@ def write_run(directory: Path, name: str, **changes: Any) -> Path:
     return file
 
 
-def start(command: Sequence[str]) -> "subprocess.Popen[str]":
+def start(command: Sequence[str]) -> subprocess.Popen[str]:
     """Start a command in its own process group, capturing its output."""
     return subprocess.Popen(
         command,
@@ -189,7 +189,7 @@ def train_command(config: Path) -> list[str]:
     return [sys.executable, "-m", "megadistill", "train", str(config)]
 
 
-def finish(process: "subprocess.Popen[str]", timeout_s: float = RUN_TIMEOUT_S) -> str:
+def finish(process: subprocess.Popen[str], timeout_s: float = RUN_TIMEOUT_S) -> str:
     """Wait for a process and return its output. Raises `RuntimeError` with it on failure."""
     try:
         output, _ = process.communicate(timeout=timeout_s)
@@ -202,7 +202,7 @@ def finish(process: "subprocess.Popen[str]", timeout_s: float = RUN_TIMEOUT_S) -
     return output
 
 
-def kill_when(process: "subprocess.Popen[str]", reached: Callable[[], bool]) -> None:
+def kill_when(process: subprocess.Popen[str], reached: Callable[[], bool]) -> None:
     """SIGKILL the launcher once `reached()` is true. Its child processes must exit with it."""
     deadline = time.monotonic() + RUN_TIMEOUT_S
     while not reached():

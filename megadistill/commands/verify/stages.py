@@ -136,7 +136,7 @@ def _attempt(
     return outcome
 
 
-def end_within(process: "subprocess.Popen[bytes]", limit_s: float) -> int | None:
+def end_within(process: subprocess.Popen[bytes], limit_s: float) -> int | None:
     """Wait for a process and return its exit code, or None on a timeout.
 
     The process and its descendants are always killed afterward, even on Ctrl-C.

@@ -70,7 +70,7 @@ def _is_reachable(host: str, port: int) -> bool:
         socket.create_connection((host, port), CONNECT_TIMEOUT_S).close()
     except ConnectionRefusedError:  # A firewall may answer like this for any public address.
         return all(ipaddress.ip_address(entry[4][0]).is_private for entry in addresses)
-    except (OSError, UnicodeError):
+    except OSError, UnicodeError:
         return False
     return True
 

@@ -15,6 +15,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
+from megadistill.common.utils.signatures import signature_of
 from megadistill.config.custom import CustomConfig
 from megadistill.config.evaluate import BenchmarkConfig, EvaluateConfig
 from megadistill.config.fields import Config
@@ -78,7 +79,7 @@ def check_arguments(
     if reserved := sorted(provided.keys() & custom.kwargs.keys()):
         raise ExtensionError(f"kwargs.{reserved[0]}: megadistill sets this argument. Rename yours.")
     try:
-        signature = inspect.signature(target)
+        signature = signature_of(target)
     except ValueError:  # Some compiled functions have no signature.
         return
     try:

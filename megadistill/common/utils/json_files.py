@@ -7,13 +7,12 @@ from contextlib import suppress
 from functools import cache
 from itertools import chain
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 from pydantic import TypeAdapter, ValidationError
 
 from megadistill.common.utils.atomic import write_atomic
 
-Kind = TypeVar("Kind")
 MAX_DEPTH = 100
 """Levels of nesting in a file. Libraries copy and print settings recursively."""
 
@@ -52,7 +51,7 @@ def read_json(file: Path) -> dict[str, Any] | None:
     return values
 
 
-def read_as(kind: type[Kind], file: Path) -> Kind | None:
+def read_as[Kind](kind: type[Kind], file: Path) -> Kind | None:
     """Read a JSON file as a `kind`, or return None if the file does not exist.
 
     Raises `ValueError`, naming the file, if its content is invalid.
@@ -61,7 +60,7 @@ def read_as(kind: type[Kind], file: Path) -> Kind | None:
     return None if values is None else as_kind(kind, values, file)
 
 
-def as_kind(kind: type[Kind], values: dict[str, Any], file: Path) -> Kind:
+def as_kind[Kind](kind: type[Kind], values: dict[str, Any], file: Path) -> Kind:
     """Validate `values`, read from `file`, as the dataclass `kind`.
 
     Unknown keys are ignored, because another version may have written them.
@@ -95,7 +94,7 @@ def parse_json_lines(content: bytes) -> list[dict[str, Any]]:
     for line in content.decode("utf-8-sig", errors="replace").splitlines():
         try:
             row = json.loads(line)
-        except (ValueError, RecursionError):
+        except ValueError, RecursionError:
             continue
         if isinstance(row, dict):
             rows.append(row)

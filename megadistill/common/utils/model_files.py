@@ -68,6 +68,6 @@ def optional_settings(file: Path) -> dict[str, Any]:
     """Read a JSON object that only improves a message, or return {} if it is unreadable."""
     try:
         settings = parse_shallow(file.read_text(encoding="utf-8-sig"))
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return {}
     return settings if isinstance(settings, dict) else {}

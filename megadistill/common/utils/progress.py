@@ -25,5 +25,5 @@ class ShardProgress:
         write_atomic(output / PROGRESS_FILE, json.dumps(asdict(self)))
 
     @staticmethod
-    def read(output: Path) -> "ShardProgress | None":
+    def read(output: Path) -> ShardProgress | None:
         return read_as(ShardProgress, output / PROGRESS_FILE)

@@ -4,7 +4,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 
 from megadistill.data.batching.packing import num_inputs
-from megadistill.types import Peers, Sample, Value
+from megadistill.types import Peers, Sample
 
 TOLERANCE = 0.02
 """How far a replica's tokens may exceed a perfect balance before samples move away from it."""
@@ -22,7 +22,7 @@ class MovedSamples:
     """Where each of `samples` came from."""
     peers: Peers
 
-    def send_back(self, values: Sequence[Value]) -> list[Value]:
+    def send_back[Value](self, values: Sequence[Value]) -> list[Value]:
         """Turn one value per item of `samples` into one per sample that this replica had before.
 
         If every replica passes no values, the result is empty. Must be called on all ranks.
@@ -131,5 +131,5 @@ class Unmoved:
 
     samples: Sequence[Sample]
 
-    def send_back(self, values: Sequence[Value]) -> list[Value]:
+    def send_back[Value](self, values: Sequence[Value]) -> list[Value]:
         return list(values)

@@ -23,7 +23,7 @@ def class_names(schema: Any) -> ClassNames:  # pyarrow has no type annotations
     try:
         features = json.loads((schema.metadata or {})[b"huggingface"])["info"]["features"]
         return {column: names for column, one in features.items() if (names := _names(one))}
-    except (KeyError, TypeError, AttributeError, ValueError, RecursionError):
+    except KeyError, TypeError, AttributeError, ValueError, RecursionError:
         return {}
 
 

@@ -117,7 +117,7 @@ def count_rows(file: Path, longest: Longest = DEFAULT) -> int:
     try:
         if read is read_json and (count := count_json(file, longest)) is not None:
             return count
-    except (OSError, UnicodeError, MemoryError):
+    except OSError, UnicodeError, MemoryError:
         pass  # `read_rows` reports it with the row's number.
     return max((row.number for row in read_rows(file, longest)), default=0)
 

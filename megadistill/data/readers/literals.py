@@ -25,7 +25,7 @@ def parsed(value: Any) -> Any:
             content = parse(text)
         except BadRowError:
             raise
-        except (ValueError, TypeError, SyntaxError, tokenize.TokenError):
+        except ValueError, TypeError, SyntaxError, tokenize.TokenError:
             continue
         # The row that holds the text has passed its own size limit.
         limits.check_value(content, limits.Longest(limits.MAX_ROW_SIZE + len(text)))
@@ -57,7 +57,7 @@ def _parse_python(text: str) -> Any:
             commas = [a not in "[{(,:-" and b not in "]}),:" for a, b in pairwise([*tokens, ","])]
             pairs = zip(tokens, commas, strict=True)
             return ast.literal_eval("".join(word + ", " * comma for word, comma in pairs))
-        except (RecursionError, MemoryError):  # The parser raises both for deep nesting.
+        except RecursionError, MemoryError:  # The parser raises both for deep nesting.
             raise limits.too_deep() from None
         except (SyntaxError, tokenize.TokenError) as error:
             if "too many nested" in str(error):
@@ -80,7 +80,7 @@ def _without_arrays(tokens: list[str]) -> list[str]:
 def _tokens(text: str) -> list[str]:
     if len(text) <= limits.MAX_LITERAL_SIZE:
         stream = tokenize.generate_tokens(io.StringIO(text).readline)
-        tokens = [_text(token) for token in islice(stream, limits.MAX_LITERAL_TOKENS + 1)]
+        tokens = [token.string for token in islice(stream, limits.MAX_LITERAL_TOKENS + 1)]
         if len(tokens) <= limits.MAX_LITERAL_TOKENS:
             return [word for word in tokens if word.strip()]
     why = (
@@ -88,10 +88,3 @@ def _tokens(text: str) -> list[str]:
         f"{limits.MAX_LITERAL_TOKENS:,} tokens; save it as JSON"
     )
     raise BadRowError("too_large", why)
-
-
-def _text(token: tokenize.TokenInfo) -> str:
-    # Python 3.11 goes on after an error, and then takes quadratic time on a run of spaces.
-    if token.type == tokenize.ERRORTOKEN and token.string.isascii():
-        raise SyntaxError(f"unexpected {token.string!r}")
-    return token.string

@@ -219,7 +219,7 @@ def _saved_files(directory: Path, key: str, split: Split) -> list[Path]:
     try:
         entries = read_settings(directory / "state.json")["_data_files"]
         return [directory / entry["filename"] for entry in entries]
-    except (KeyError, TypeError):
+    except KeyError, TypeError:
         raise ValueError(
             f"{key}: {directory / 'state.json'} does not list the data files. Save the dataset "
             "again."

@@ -10,14 +10,11 @@ from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, S
 from functools import cached_property, lru_cache
 from itertools import takewhile
 from pathlib import PurePath
-from typing import TypeVar
 
 from megadistill.config.notices import warn_once
 from megadistill.config.rows import Split
 from megadistill.data.readers.literals import parsed
 from megadistill.data.readers.raw_rows import Row
-
-File = TypeVar("File", bound=PurePath)
 
 _NAMES: dict[Split, str] = {
     "train": r"train(ing|val|dev)?|训练集",
@@ -65,7 +62,9 @@ def best_split(present: Collection[Split | None], purpose: Split) -> Split | Non
     return next((split for split in _PREFERENCES[purpose] if split in present), None)
 
 
-def files_of_split(files: Sequence[File], pattern: PurePath, purpose: Split) -> list[File]:
+def files_of_split[File: PurePath](
+    files: Sequence[File], pattern: PurePath, purpose: Split
+) -> list[File]:
     """Choose among the files that a path or a pattern gives. Raises `ValueError` if it is unclear.
 
     Training reads every file that is not named as a test or validation split, unless the pattern

@@ -80,7 +80,7 @@ def open_text(file: Path, longest: Longest, newline: str = "\n") -> TextIO:
     stream = io.BufferedReader(_Decompressed(file, longest) if is_compressed else io.FileIO(file))
     try:
         encoding = _encoding(file, stream.peek(8)[:8])
-    except (OSError, ValueError):
+    except OSError, ValueError:
         stream.close()
         raise
     return io.TextIOWrapper(stream, encoding, errors="surrogateescape", newline=newline)

@@ -130,7 +130,7 @@ def is_json(text: str) -> bool:
     """Return whether a text is valid JSON, unlike most Python and NumPy reprs."""
     try:
         json.loads(text)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return False
     return True
 

@@ -4,8 +4,6 @@ Before a chat is rendered, each control token that must stay text is replaced wi
 The encoder then tokenizes the placeholder as the ordinary text that it stands for.
 """
 
-from __future__ import annotations
-
 import json
 import math
 import re

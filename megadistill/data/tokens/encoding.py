@@ -4,8 +4,6 @@ A tokenizer first splits its input at added tokens and then handles each piece o
 renderings of a conversation's successive turns therefore consist mostly of the same segments.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from functools import cached_property
 from itertools import pairwise

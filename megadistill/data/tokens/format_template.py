@@ -1,7 +1,5 @@
 """Writes the chat template of a prompt format."""
 
-from __future__ import annotations
-
 import json
 from typing import TYPE_CHECKING
 

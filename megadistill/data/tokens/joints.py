@@ -5,8 +5,6 @@ reply, and the generation prompt. Rendering the sampled turn again would change 
 tokenization or its thought. The reply is therefore rendered after a stand-in for that turn.
 """
 
-from __future__ import annotations
-
 import os
 import re
 from collections.abc import Collection, Sequence

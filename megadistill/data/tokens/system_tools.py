@@ -1,7 +1,5 @@
 """Offers tools to Phi-4-mini's chat template, which reads them from a string in the system turn."""
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Sequence

@@ -5,8 +5,6 @@ while writing it. Its target starts where the generation prompt ends, and includ
 ends the turn.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Sequence
 from contextlib import suppress

@@ -5,8 +5,6 @@ branch has a `teacher_context`. Its prompt is then rendered again from the messa
 `alignment` changes a response's tokens.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING

@@ -1,8 +1,5 @@
 """Renders conversations with a model's chat template, and finds out what the template supports."""
 
-from __future__ import annotations
-
-import inspect
 import json
 import re
 from collections.abc import Callable, Iterator, Sequence
@@ -11,6 +8,7 @@ from typing import TYPE_CHECKING, Any
 
 import jinja2
 
+from megadistill.common.utils.signatures import signature_of
 from megadistill.config.rows import Message, define_tool
 from megadistill.data.tokens.channels import HEADER, channels_as_tags, channels_in
 from megadistill.data.tokens.controls import (
@@ -317,7 +315,7 @@ class ChatTemplate:
 
     @cached_property
     def _reserved_variables(self) -> set[str]:
-        parameters = inspect.signature(self.tokenizer.apply_chat_template).parameters
+        parameters = signature_of(self.tokenizer.apply_chat_template).parameters
         return {*parameters, "messages", "conversations", "strftime_now"} - {"documents"}
 
     def _with_reasoning_keys(self, turn: dict[str, Any]) -> dict[str, Any]:

@@ -1,7 +1,5 @@
 """Compares what two models' chat templates render for the same prompts."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Hashable, Iterable, Iterator
 from difflib import SequenceMatcher

@@ -1,7 +1,5 @@
 """Separates a model's thought from its answer, whichever way its family marks the thought."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Sequence
 from dataclasses import dataclass

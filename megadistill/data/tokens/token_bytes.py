@@ -3,8 +3,6 @@
 `tokenizers` reports offsets in characters, which cannot tell apart the tokens of one character.
 """
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Iterator

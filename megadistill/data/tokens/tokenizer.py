@@ -4,8 +4,6 @@ The markers of turns and ends come only from the chat template. Text in a messag
 one is tokenized as ordinary text (see `controls`).
 """
 
-from __future__ import annotations
-
 import datetime
 from collections.abc import Sequence
 from pathlib import Path

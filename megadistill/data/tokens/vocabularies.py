@@ -78,7 +78,7 @@ class Vocabulary:
         """The number of embedding rows up to the last meaningful token."""
         return 1 + max(map((self.ids or self.added).__getitem__, self.meaningful), default=-1)
 
-    def lacked_by(self, other: "Vocabulary") -> list[str]:
+    def lacked_by(self, other: Vocabulary) -> list[str]:
         """List the added tokens whose IDs are free or mere placeholders in `other`, by ID."""
         return [
             token
@@ -86,7 +86,7 @@ class Vocabulary:
             if token not in other.ids and other.is_free(self.added[token])
         ]
 
-    def new_tokens(self, other: "Vocabulary") -> list[str]:
+    def new_tokens(self, other: Vocabulary) -> list[str]:
         """List the meaningful tokens among `lacked_by`. There are none if `other` is unknown."""
         return [t for t in self.lacked_by(other) if t in self.meaningful] if other.ids else []
 
@@ -94,7 +94,7 @@ class Vocabulary:
         """Return whether an ID has no token, or a placeholder."""
         return token_id not in self.tokens or self.tokens[token_id] in self.placeholders
 
-    def renamed_in(self, other: "Vocabulary") -> set[str]:
+    def renamed_in(self, other: Vocabulary) -> set[str]:
         """Return the turn markers that `other` has under another name, as after Unsloth's edits."""
         return {
             token
@@ -102,7 +102,7 @@ class Vocabulary:
             if other.tokens.get(self.added[token]) in other.markers - self.ids.keys()
         }
 
-    def dispensable(self, other: "Vocabulary", *, markers: bool = True) -> set[str]:
+    def dispensable(self, other: Vocabulary, *, markers: bool = True) -> set[str]:
         """Return the added tokens that a model which scores this one's responses may lack.
 
         Turn markers count only with `markers`, and only if `other` has room for them.
@@ -110,7 +110,7 @@ class Vocabulary:
         tokens = (self.added.keys() - self.markers) | self.placeholders | self.renamed_in(other)
         return tokens | {*self.lacked_by(other)} if markers else tokens
 
-    def conflicts(self, other: "Vocabulary") -> list[int]:
+    def conflicts(self, other: Vocabulary) -> list[int]:
         """List the IDs that mean one thing here and another in `other`."""
         differing = [n for n, token in self.tokens.items() if other.tokens.get(n, token) != token]
         renamed = self.renamed_in(other) if differing else set()

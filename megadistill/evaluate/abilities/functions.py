@@ -27,7 +27,7 @@ def _parse(start: re.Match[str]) -> ast.FunctionDef | None:
     try:
         with warnings.catch_warnings(action="ignore"):  # Invalid escapes cause warnings.
             function = ast.parse(textwrap.dedent("\n".join(lines))).body[0]
-    except (SyntaxError, ValueError, RecursionError, MemoryError):
+    except SyntaxError, ValueError, RecursionError, MemoryError:
         return None
     return function if isinstance(function, ast.FunctionDef) else None
 
@@ -37,5 +37,5 @@ def body_text(function: ast.FunctionDef) -> str:
     statements = function.body[ast.get_docstring(function) is not None :]
     try:
         return "\n".join(map(ast.unparse, statements))
-    except (ValueError, RecursionError):  # Some literals parse, but cannot be written.
+    except ValueError, RecursionError:  # Some literals parse, but cannot be written.
         return ""

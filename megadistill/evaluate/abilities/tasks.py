@@ -5,11 +5,10 @@ import random
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from itertools import cycle
-from typing import Any, TypeVar
+from typing import Any
 
 from megadistill.config.rows import Message, Tool
 
-T = TypeVar("T")
 MAX_ATTEMPTS = 1000
 """Number of duplicates in a row after which a template counts as exhausted."""
 
@@ -38,7 +37,7 @@ class TaskRandom(random.Random):
         super().__init__(seed)
         self._remaining: dict[str, list[int]] = {}
 
-    def draw(self, key: str, values: Sequence[T]) -> T:
+    def draw[T](self, key: str, values: Sequence[T]) -> T:
         """Draw a value. Calls with the same key use all values before they repeat one."""
         if not self._remaining.get(key):
             self._remaining[key] = self.sample(range(len(values)), len(values))

@@ -1,7 +1,5 @@
 """Reads the tool calls in a text, in the notation of any supported model or common dataset."""
 
-from __future__ import annotations
-
 import re
 from collections import Counter
 from collections.abc import Hashable, Iterator, Sequence
@@ -139,7 +137,7 @@ def _named_call(start: re.Match[str]) -> ToolCall:
         return ToolCall(name, {"input": rest.partition("\n")[0]})
     try:
         return ToolCall(name, STRICT_JSON.raw_decode(rest)[0])
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return ToolCall.of(name, whole_value(rest.partition("\n")[0]) or rest)
 
 

@@ -35,7 +35,7 @@ def whole_json(text: str) -> Json | None:
     """Parse a text that is nothing but an object or an array, with or without a code fence."""
     try:
         value = _DECODER.decode(re.sub(r"\A```\w*|```\Z", "", text.strip()))
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return None
     return value if isinstance(value, dict | list) and _is_shallow(value) else None
 
@@ -72,7 +72,7 @@ def outer_values(text: str) -> Iterator[Json]:
         except json.JSONDecodeError as error:
             # Skip what was read, so that a part of a truncated value does not count as the whole.
             position = max(error.pos, start.start() + 1)
-        except (ValueError, RecursionError):  # A loop has written thousands of digits or brackets.
+        except ValueError, RecursionError:  # A loop has written thousands of digits or brackets.
             return
         else:
             if _is_shallow(value):

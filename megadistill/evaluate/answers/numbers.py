@@ -116,7 +116,7 @@ class Number:
     scale: Fraction
     text: str
 
-    def matches(self, reference: "Number", absolute: float = 0, relative: float = 0) -> bool:
+    def matches(self, reference: Number, absolute: float = 0, relative: float = 0) -> bool:
         """Return whether this number is within either tolerance of the reference.
 
         A question may ask for percent or millions, so a scale that only one side has is optional.
@@ -237,7 +237,7 @@ def _parse(match: re.Match[str]) -> Number | None:
     try:
         value = _decimal(match["numerator"] or match["mantissa"] or match["digits"] or "1")
         value /= _decimal(match["denominator"] or "1")
-    except (ValueError, ZeroDivisionError):
+    except ValueError, ZeroDivisionError:
         return None
     value = (value + int(match["whole"] or 0)) * Fraction(10) ** int(exponent)
     sign = -1 if match["minus"] or match["late_minus"] else 1

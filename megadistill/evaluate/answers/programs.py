@@ -56,7 +56,7 @@ def python_tree(code: str) -> ast.Module | None:
     try:
         with warnings.catch_warnings(action="ignore"):  # Invalid escapes
             return ast.parse(code)
-    except (SyntaxError, ValueError, RecursionError, MemoryError):
+    except SyntaxError, ValueError, RecursionError, MemoryError:
         return None
 
 
@@ -192,7 +192,7 @@ def _standard_python(code: str) -> str:
     _number_variables(tree)
     try:
         return ast.unparse(tree)
-    except (RecursionError, ValueError):
+    except RecursionError, ValueError:
         return code
 
 

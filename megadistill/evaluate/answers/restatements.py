@@ -36,12 +36,15 @@ def are_restatements(texts: Sequence[str], prompts: Sequence[str]) -> bool:
     questions = [shared.split(prompt)[1] for prompt in prompts]
     if median(map(len, questions)) > MAX_CHARS:
         return False
-    if fmean(map(overlap_f1, map(stems_of, texts), map(stems_of, questions))) < MIN_OVERLAP:
+    if (
+        fmean(map(overlap_f1, map(stems_of, texts), map(stems_of, questions), strict=True))
+        < MIN_OVERLAP
+    ):
         return False
-    additions = list(map(_added, texts, prompts))
+    additions = list(map(_added, texts, prompts, strict=True))
     if len(set(additions)) < MIN_VALUES:  # The facts are quoted from the prompts.
         return False
-    removals = list(map(_missing, questions, texts))
+    removals = list(map(_missing, questions, texts, strict=True))
     values: dict[frozenset[str], set[frozenset[str]]] = defaultdict(set)
     for removed, added in zip(removals, additions, strict=True):
         values[removed].add(added)

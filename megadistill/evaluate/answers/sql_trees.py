@@ -52,7 +52,7 @@ def _statements(sql: str, dialect: str) -> list[exp.Expr]:
             _resolve_outputs(tree)
             _resolve_tables(tree)
     # A function with the wrong arguments can raise any of the built-in errors.
-    except (SqlglotError, RecursionError, ValueError, LookupError, AttributeError, TypeError):
+    except SqlglotError, RecursionError, ValueError, LookupError, AttributeError, TypeError:
         return []
     return [tree for tree in trees if not isinstance(tree, exp.Semicolon)]
 

@@ -142,7 +142,7 @@ def _checked_item(
     name = f"`rows` of {custom.import_path}"
     try:
         item = to_item(row)
-    except (KeyError, ValueError):  # These mean a bad row, and the caller adds its position.
+    except KeyError, ValueError:  # These mean a bad row, and the caller adds its position.
         raise
     except Exception:
         with user_code(name):

@@ -35,7 +35,7 @@ def last_solution(text: str) -> dict[str, Any] | None:
     while start >= 0:
         try:
             values, end = decoder.raw_decode(text, start)
-        except (json.JSONDecodeError, RecursionError):
+        except json.JSONDecodeError, RecursionError:
             start = text.find("{", start + 1)
             continue
         if isinstance(values, dict) and isinstance(values.get("solution"), dict):

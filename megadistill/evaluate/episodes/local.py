@@ -39,7 +39,7 @@ from megadistill.models.tokenizers import load_tokenizer
 
 log = logging.getLogger(__name__)
 
-Game = Generator[BatchRequest | Future[Any], Any, None]
+Game = Generator[BatchRequest | Future[Any], Any]
 """An episode as a coroutine. It yields what it waits for, and is sent the result."""
 
 

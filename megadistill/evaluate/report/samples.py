@@ -95,7 +95,7 @@ def load_decoder(models: Iterable[str]) -> Decode:
     for model in models:
         try:
             tokenizer = load_tokenizer(resolve_model(model, download=False))
-        except (OSError, ValueError):  # The model is missing, or has no tokenizer.
+        except OSError, ValueError:  # The model is missing, or has no tokenizer.
             continue
         return lambda ids: _texts(tokenizer, ids)
     return lambda ids: [f"<{token_id}>" for token_id in ids]
@@ -138,7 +138,7 @@ def _examples(file: Path, branch: str, decode: Decode) -> list[RolloutExample]:
             means.append(_mean_gap(row))
         chosen = _chosen(summaries, means)
         rows = {i: row for i, row in enumerate(_branch_rows(file, branch)) if i in chosen}
-    except (pa.ArrowInvalid, OSError):  # The file is truncated or was deleted.
+    except pa.ArrowInvalid, OSError:  # The file is truncated or was deleted.
         return []
     return [
         _example(_with_lists(rows[index]), _gaps(rows[index]), " · ".join(why), decode)

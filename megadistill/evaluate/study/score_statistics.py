@@ -82,7 +82,7 @@ def lead_at_equal_domain_score(
     domain_BP = np.column_stack(domain_curve)
     if not domain_BP[0, 0] <= domain_B[0] <= domain_BP[0].max():
         return None
-    equal_B = np.array(list(map(_first_crossing, domain_B, domain_BP, general_BP)))
+    equal_B = np.array(list(map(_first_crossing, domain_B, domain_BP, general_BP, strict=True)))
     return percentile_interval(equal_B), percentile_interval(general_B - equal_B)
 
 

@@ -102,7 +102,7 @@ class Study:
     campaign: Campaign
 
     @classmethod
-    def load(cls, source: str | Path, overrides: Sequence[str] = ()) -> "Study":
+    def load(cls, source: str | Path, overrides: Sequence[str] = ()) -> Study:
         """Load a study from a config file or from its directory."""
         config = load_file_or_directory(StudyConfig, source, overrides, FILE)
         return cls(config=config, campaign=Campaign.of(campaign_of(config), None, config.kept))

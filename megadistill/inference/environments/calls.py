@@ -91,7 +91,7 @@ def _with_integers(value: Any, schema: Schema) -> Any:
         return int(value)
     if isinstance(value, list) and "array" in types:
         schemas = chain(schema.get("prefixItems", ()), repeat(schema.get("items", {})))
-        return list(map(_with_integers, value, schemas))
+        return list(map(_with_integers, value, schemas, strict=False))
     if isinstance(value, dict) and (inner := schema.get("additionalProperties")):
         return {key: _with_integers(item, inner) for key, item in value.items()}
     return value

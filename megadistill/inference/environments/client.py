@@ -35,7 +35,7 @@ class Worker:
         """Return the result of a request, or raise a `WorkerError` about `subject`."""
         try:
             line = json.dumps([method, arguments, timeout_s], default=str).encode() + b"\n"
-        except (RecursionError, TypeError, ValueError):
+        except RecursionError, TypeError, ValueError:
             raise WorkerError(f"{subject} was given arguments that are not valid JSON") from None
         answer: dict[str, Any] = {}
         try:
@@ -47,7 +47,7 @@ class Worker:
         except asyncio.CancelledError:
             self.kill()
             raise
-        except (OSError, ValueError):
+        except OSError, ValueError:
             pass  # The process ended before it had sent a whole line.
         if "value" in answer:
             return answer["value"]

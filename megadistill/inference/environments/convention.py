@@ -20,6 +20,7 @@ from megadistill.common.utils.extensions import (
     wrong_object,
 )
 from megadistill.common.utils.reward_convention import named_parameters, only_value
+from megadistill.common.utils.signatures import signature_of
 from megadistill.config.custom import CustomConfig
 from megadistill.config.environments import EnvironmentConfig
 from megadistill.data.readers.raw_rows import match_fields
@@ -103,7 +104,7 @@ class Environment:
         if self._reset is None:
             return ""
         row = match_fields(row, named_parameters(self._reset)[0])
-        parameter = inspect.signature(self._reset).parameters.get("seed")
+        parameter = signature_of(self._reset).parameters.get("seed")
         has_seed = row.get("seed") not in (None, "")  # An empty cell of a table is "".
         if parameter and parameter.default in (None, parameter.empty) and not has_seed:
             row = {**row, "seed": seed}
@@ -132,7 +133,7 @@ class Environment:
 
 def _is_text_step(method: Function) -> bool:
     """Distinguish the text `step` from a tool named `step`, which must document its arguments."""
-    signature = inspect.signature(method)
+    signature = signature_of(method)
     if list(signature.parameters) != ["text"]:
         return False
     can_end = re.search(r"\| None|None \||Optional\[", str(signature.return_annotation))

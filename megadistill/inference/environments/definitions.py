@@ -1,12 +1,12 @@
 """Derives the JSON schemas of tools from their functions. Only worker processes import this."""
 
-import inspect
 import os
 import sys
 from typing import Any, Literal, get_args, get_origin, get_type_hints, is_typeddict
 
 from megadistill.common.utils.extensions import ExtensionError
 from megadistill.common.utils.media_packages import NATIVE_MODULES
+from megadistill.common.utils.signatures import signature_of
 from megadistill.config.rows import Tool
 from megadistill.inference.environments.convention import Function
 
@@ -43,7 +43,7 @@ def checked_definition(function: Function) -> Tool:
     """
     tool = definition(function)
     hints = get_type_hints(function)
-    parameters = inspect.signature(function).parameters
+    parameters = signature_of(function).parameters
     properties = tool["function"]["parameters"]["properties"]
     for name, schema in properties.items():
         if name in parameters and parameters[name].default is None:

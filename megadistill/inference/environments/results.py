@@ -26,7 +26,7 @@ def as_json_list(result: list[Any]) -> list[Any]:
     for item in result:
         try:
             text = json.dumps(item, default=_plain_value)
-        except (TypeError, ValueError, RecursionError):  # A tuple is a key, or there is a cycle.
+        except TypeError, ValueError, RecursionError:  # A tuple is a key, or there is a cycle.
             text = json.dumps(str(item))
         length += len(text)
         if length > MAX_LIST_CHARS:

@@ -5,12 +5,10 @@ its messages to `add_reply`, and repeats. Sampled tokens are only ever appended.
 the environment, but never rendered again.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Sequence
 from dataclasses import dataclass
 from functools import cached_property
-from typing import TYPE_CHECKING, Any, Literal, TypeVar
+from typing import TYPE_CHECKING, Any, Literal
 
 from megadistill.config.rows import Message, Tool
 from megadistill.data.tokens.joints import Joints
@@ -31,7 +29,6 @@ from megadistill.types import ChatOptions
 if TYPE_CHECKING:
     from transformers import PreTrainedTokenizerBase
 
-Value = TypeVar("Value")
 
 HEADER_TOKENS = 64
 """Number of tokens before a turn that its parser sees. They contain the generation prompt."""
@@ -213,7 +210,7 @@ class Trajectory:
         self._awaits_turn = True
         return True
 
-    def spread(self, values: Iterable[Value], fill: Value) -> list[Value]:
+    def spread[Value](self, values: Iterable[Value], fill: Value) -> list[Value]:
         """Align one value per sampled token with `response_ids`, with `fill` in the joints."""
         remaining = iter(values)
         return [next(remaining) if is_sampled else fill for is_sampled in self.mask]

@@ -7,7 +7,7 @@ the arrays. In the document, each array is replaced by its shape and its offset 
 import math
 import struct
 from collections.abc import Iterable, Iterator
-from typing import Annotated, Any, TypeVar
+from typing import Annotated, Any
 
 import numpy as np
 import numpy.typing as npt
@@ -20,8 +20,6 @@ from pydantic import (
     TypeAdapter,
     ValidationInfo,
 )
-
-Value = TypeVar("Value")
 
 MEDIA_TYPE = "application/x-megadistill-frames"
 LENGTHS = struct.Struct("<IQ")
@@ -87,7 +85,7 @@ def encode(message: BaseModel) -> bytes:
     return b"".join([LENGTHS.pack(len(document), len(data)), document, data])
 
 
-def decode(chunks: Iterable[bytes], schema: TypeAdapter[Value]) -> Iterator[Value]:
+def decode[Value](chunks: Iterable[bytes], schema: TypeAdapter[Value]) -> Iterator[Value]:
     """Yield each message in a stream of bytes as soon as its frame is complete.
 
     Raises `FrameError` if the stream ends within a frame, and pydantic's `ValidationError` if a

@@ -69,7 +69,7 @@ class DrawnPrompt:
     """The branch that drew it, which its response keeps if it is carried to a later step."""
 
     @classmethod
-    def draw(cls, pool: "PromptPool", positions: range, branch: str) -> Iterator[Self]:
+    def draw(cls, pool: PromptPool, positions: range, branch: str) -> Iterator[Self]:
         """Yield the prompts that `PromptPool.draw` returns at these positions."""
         for row in pool.rows(positions.start, len(positions)):
             prompt = pool.train[row]

@@ -34,7 +34,7 @@ class Job:
     carries: int = 0
     """Number of steps that it could have joined, but was not finished for."""
     is_finished: bool = False
-    group: list["Job"] = field(default_factory=list, repr=False)
+    group: list[Job] = field(default_factory=list, repr=False)
     """The jobs that must join the same step, including this one. It is empty for a lone job."""
 
     @property

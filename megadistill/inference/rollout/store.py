@@ -5,7 +5,7 @@ import sys
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import asdict, replace
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import numpy as np
 import pyarrow as pa
@@ -15,8 +15,6 @@ import pyarrow.parquet as pq
 from megadistill.data.prompt_json import decode_fields, encode_fields
 from megadistill.migrations.settings.stored_records import current_rollout
 from megadistill.types import EpisodeSummary, Prompt, Rollout
-
-Item = TypeVar("Item")
 
 ROLLOUT_SCHEMA = pa.schema(
     {
@@ -126,7 +124,7 @@ def columns(rollout: Rollout) -> dict[str, Any]:
     }
 
 
-def _groups(items: Iterable[Item], num_bytes: Callable[[Item], int]) -> Iterator[list[Item]]:
+def _groups[Item](items: Iterable[Item], num_bytes: Callable[[Item], int]) -> Iterator[list[Item]]:
     """Split `items` into consecutive groups that each end once they reach `GROUP_BYTES`."""
     group: list[Item] = []
     total = 0

@@ -39,7 +39,7 @@ class Buffer:
     offers: list[Offer]
 
     @classmethod
-    def new(cls, size: int, device: torch.device, num_workers: int) -> "Buffer":
+    def new(cls, size: int, device: torch.device, num_workers: int) -> Buffer:
         """Allocate `size` bytes. Each worker gets its own offer, because CUDA counts references."""
         if device.type == "cuda":
             with without_expandable_segments():
@@ -63,7 +63,7 @@ class MappedPieces:
         self._buffers: dict[int, Buffer] = {}
         self._opened: dict[int, tuple[Offer, Tensor]] = {}
 
-    def broadcast(self, pieces: list[Tensor], options: object = None) -> "Taken":
+    def broadcast(self, pieces: list[Tensor], options: object = None) -> Taken:
         """Offer a single piece on the trainer, or copy it on a worker.
 
         Two buffers alternate, so the previous piece may still be in flight.

@@ -20,7 +20,7 @@ from pathlib import Path
 from typing import Any, Literal
 
 from megadistill.common.utils.atomic import write_atomic
-from megadistill.common.utils.json_files import Kind, read_as, read_json
+from megadistill.common.utils.json_files import read_as, read_json
 from megadistill.common.utils.locks import held_lock
 from megadistill.config import RunConfig
 from megadistill.launch.rundir import RunDir
@@ -55,7 +55,7 @@ class AttemptFailure:
     is_final: bool = False
     """Whether another attempt would fail in the same way."""
 
-    def outcome(self) -> "AttemptOutcome":
+    def outcome(self) -> AttemptOutcome:
         """Return the outcome of an attempt that ends with this failure."""
         return AttemptOutcome(status="failed", message=self.what, failure=self)
 
@@ -137,7 +137,7 @@ class Heartbeats:
     def read_outcome(self) -> AttemptOutcome | None:
         return self._read(AttemptOutcome, self.outcome_file)
 
-    def _read(self, kind: type[Kind], file: Path) -> Kind | None:
+    def _read[Kind](self, kind: type[Kind], file: Path) -> Kind | None:
         """Read a file, treating a corrupt one as missing: a crash can truncate unsynced files."""
         try:
             return read_as(kind, file)

@@ -184,7 +184,7 @@ def command_output(command: Sequence[str], timeout_s: float = 60.0) -> str:
     """Return the output of a Slurm command, or "" if it fails or is not installed."""
     try:
         return run_slurm_command(command, timeout_s=timeout_s).stdout
-    except (OSError, subprocess.SubprocessError):
+    except OSError, subprocess.SubprocessError:
         return ""
 
 

@@ -74,8 +74,8 @@ class Processes:
 
     running: dict[str, subprocess.Popen[bytes]] = field(default_factory=dict)
     # Not a SimpleQueue: its timed get() never returns when a signal interrupts it late.
-    _exits: "queue.Queue[Exit]" = field(default_factory=queue.Queue)
-    _guard: "subprocess.Popen[str] | None" = None
+    _exits: queue.Queue[Exit] = field(default_factory=queue.Queue)
+    _guard: subprocess.Popen[str] | None = None
 
     def start(
         self,
@@ -204,7 +204,7 @@ def answer_with_stacks(file: Path) -> None:
     signal.pthread_sigmask(signal.SIG_UNBLOCK, [STACKS])
 
 
-def start_guard() -> "subprocess.Popen[str]":
+def start_guard() -> subprocess.Popen[str]:
     """Start the orphan killer, which kills this process's roles if this process dies."""
     command = [sys.executable, "-I", "-S", orphan_killer.__file__]
     return subprocess.Popen(command, stdin=subprocess.PIPE, text=True, start_new_session=True)

@@ -82,5 +82,5 @@ def _write_count(file: Path, count: int) -> None:
 def _read_count(file: Path) -> int:
     try:
         return int(file.read_text(encoding="utf-8"))
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return 0

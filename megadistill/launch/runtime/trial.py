@@ -23,7 +23,7 @@ class Trial:
     """A running trial, with all roles on this machine."""
 
     run: RunDir
-    process: "subprocess.Popen[bytes]"
+    process: subprocess.Popen[bytes]
     begun: float = field(default_factory=time.time)
     """Start time, in seconds since the epoch."""
 

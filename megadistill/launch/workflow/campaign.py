@@ -27,8 +27,8 @@ from megadistill.config import CampaignConfig, RunConfig, dump, load, parse
 from megadistill.config.campaign import StageConfig, in_order, merge_clusters
 from megadistill.config.cluster import ClusterConfig
 from megadistill.config.core_yaml import write_yaml
-from megadistill.config.fields import matching_paths
-from megadistill.config.loading import Kind, apply_overrides, config_path
+from megadistill.config.fields import Config, matching_paths
+from megadistill.config.loading import apply_overrides, config_path
 from megadistill.config.stored_split import Split, campaign_split, with_split
 from megadistill.launch.allowed_paths import check_root
 from megadistill.launch.job_shape import follows_job
@@ -75,7 +75,7 @@ class StagePlan:
     config: StageConfig
     root: Path
     campaign: CampaignConfig
-    needs: list["StagePlan"] = field(default_factory=list)
+    needs: list[StagePlan] = field(default_factory=list)
     split: Split = "content"
     """The held-out split of the campaign's stages, unless their configs set another."""
     results_dir: Path | None = None
@@ -261,7 +261,7 @@ def inherit(own: ClusterConfig, site: ClusterConfig, source: str = "config") -> 
     return site.model_copy(update=changes)
 
 
-def load_file_or_directory(
+def load_file_or_directory[Kind: Config](
     kind: type[Kind], source: str | Path, overrides: Sequence[str], name: str
 ) -> Kind:
     """Load a config from a file, or from the file `name` in an existing directory.
@@ -303,7 +303,7 @@ class Campaign:
         split: Split | None = None,
         results_dir: Path | None = None,
         commands: StoredCommands | None = None,
-    ) -> "Campaign":
+    ) -> Campaign:
         """Plan a campaign. By default, `split` and `commands` are those of its directory."""
         root = (Path(config.runs_dir) / config.name).absolute()
         check_format(root)
@@ -337,7 +337,7 @@ class Campaign:
         )
 
     @classmethod
-    def load(cls, source: str | Path, overrides: Sequence[str] = ()) -> "Campaign":
+    def load(cls, source: str | Path, overrides: Sequence[str] = ()) -> Campaign:
         """Load a campaign from its config file or from its directory."""
         return cls.of(load_file_or_directory(CampaignConfig, source, overrides, "campaign.yaml"))
 

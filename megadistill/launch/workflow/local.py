@@ -65,7 +65,7 @@ class LocalStages:
     _waiting: list[Stage] = field(default_factory=list)
     _running: dict[int, Stage] = field(default_factory=dict)
     """The running stages, by slot."""
-    _ended: "queue.Queue[int]" = field(default_factory=queue.Queue)
+    _ended: queue.Queue[int] = field(default_factory=queue.Queue)
     _failed: list[Stage] = field(default_factory=list)
     _errors: list[Exception] = field(default_factory=list)
 

@@ -38,7 +38,7 @@ class ExportWatch:
     keep: int
     """The number of intermediate exports to keep."""
     _next: float = 0.0
-    _children: "dict[Path, subprocess.Popen[bytes]]" = field(default_factory=dict)
+    _children: dict[Path, subprocess.Popen[bytes]] = field(default_factory=dict)
     """Export -> the process that submits its work."""
 
     def look(self, at_once: bool = False) -> None:
@@ -84,7 +84,7 @@ class ExportWatch:
         tries = self.work.tries
         return any(ShardFolder(path).has_work(tries) for path in (root / "shards").iterdir())
 
-    def start(self, export: Path) -> "subprocess.Popen[bytes]":
+    def start(self, export: Path) -> subprocess.Popen[bytes]:
         command = [
             sys.executable,
             "-m",

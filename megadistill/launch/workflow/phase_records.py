@@ -102,7 +102,7 @@ class PipelineRecord:
     """The error that ended the latest invocation."""
 
     @classmethod
-    def read(cls, root: Path) -> "PipelineRecord":
+    def read(cls, root: Path) -> PipelineRecord:
         return read_as(cls, root / PHASES) or cls()
 
     def write(self, root: Path, *, sync: bool = True) -> None:

@@ -26,7 +26,7 @@ from dataclasses import dataclass, field
 from datetime import timedelta
 from functools import cached_property
 from pathlib import Path
-from typing import Annotated, Any, Generic, Literal, Self, TypeVar
+from typing import Annotated, Any, Literal, Self, TypeVar
 
 from pydantic import (
     BaseModel,
@@ -83,11 +83,10 @@ def _unless_for_key(
 Runtime = Annotated[T, WrapSerializer(_unless_for_key)]
 """Marks an argument that does not affect the result and is therefore left out of the key."""
 
-Function = TypeVar("Function", bound=Callable[..., object])
 _NAME = "shard_function_name"
 
 
-def shard_function(name: str) -> Callable[[Function], Function]:
+def shard_function[Function: Callable[..., object]](name: str) -> Callable[[Function], Function]:
     """Give a function the name that the keys of its shards hash, instead of its import path.
 
     The function can then be moved or renamed. Changing `name` repeats all of its finished shards.
@@ -129,11 +128,8 @@ class KnownFile(ShardArguments):
         return cls(path=path.absolute(), content=fingerprint(path))
 
 
-Arguments = TypeVar("Arguments", bound=ShardArguments)
-
-
 @dataclass(frozen=True, kw_only=True)
-class Shard(Generic[Arguments]):
+class Shard[Arguments: ShardArguments]:
     """One call, `function(directory, arguments)`, that can run anywhere and be repeated.
 
     Two shards with the same function and arguments are the same work. Anything else that affects

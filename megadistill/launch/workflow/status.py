@@ -107,7 +107,7 @@ class WorkflowState:
     @classmethod
     def of(
         cls, root: Path, patience_s: float | None = None, read: ReadPlan = read_plan
-    ) -> "WorkflowState":
+    ) -> WorkflowState:
         # Read the queue before the files, so as not to miss a job that hands over to the next.
         had_driver = _has_driver(root)
         known = _jobs(*_read(root, read))

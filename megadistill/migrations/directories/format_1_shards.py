@@ -56,7 +56,7 @@ class _OldShard:
         """The directory of the refinement or evaluation."""
         return self.path.parents[3]
 
-    def sibling(self, stage: str, key: str) -> "_OldShard":
+    def sibling(self, stage: str, key: str) -> _OldShard:
         path = self.root / "stages" / stage / "shards" / key
         return _OldShard(path, json.loads((path / "shard.json").read_text())["arguments"])
 
@@ -309,7 +309,7 @@ def _stored_verdicts(new: Any, shards: list[_OldShard]) -> dict[tuple[str, int, 
         if (
             generated.arguments["items"][2] == new.kind
             and len(old["judges"]) == len(new.judges)
-            and all(map(_same_model, old["judges"], new.judges))
+            and all(map(_same_model, old["judges"], new.judges, strict=True))
             and _same_items(generated, new)
         ):
             for row in shard.rows():

@@ -105,7 +105,7 @@ class EarlierWork(HeadStart):
         has_start = "fit" in kinds if preset.needs_fit else has_progress or preset.start in kinds
         return replace(preset, start="earlier", start_share=None) if has_start else preset
 
-    def add_models(self, work: Work) -> Generator[Phase, None, None]:
+    def add_models(self, work: Work) -> Generator[Phase]:
         """Finish the fits and runs that were begun, and add all models to the candidates."""
         notice = _notice(work)
         say(notice)
@@ -259,7 +259,7 @@ def _notice(work: Work) -> str:
     )
 
 
-def _finish(work: Work, earlier: EarlierStage) -> Generator[Phase, None, None]:
+def _finish(work: Work, earlier: EarlierStage) -> Generator[Phase]:
     """Finish a fit or a run. It may fail if there is a model without it."""
     record = earlier.record
     stage = _fit(work, record) if record.run is None else _run(work.workspace, record)

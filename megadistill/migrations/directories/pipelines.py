@@ -80,7 +80,7 @@ def open_pipeline(config: PipelineConfig, record: InputsRecord) -> None:
         migrate(root, [rewrite])
 
 
-def head_start(workspace: Workspace) -> "HeadStart":
+def head_start(workspace: Workspace) -> HeadStart:
     """Return the models that the migration of a directory has kept, which may be none."""
     # These are slow to import.
     from megadistill.migrations.directories.format_5_pipelines import (  # noqa: PLC0415

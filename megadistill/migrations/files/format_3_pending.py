@@ -38,7 +38,7 @@ def convert_checkpoints(run: Path) -> None:
             step = int(directory.name.removeprefix("step-"))
             listing = json.loads((directory / WHOLE).read_text())
             old = _old_files(directory, listing)
-        except (FileNotFoundError, NotADirectoryError, ValueError, KeyError):
+        except FileNotFoundError, NotADirectoryError, ValueError, KeyError:
             continue  # No run resumes from this checkpoint.
         if old:
             config = _begun_config(run / "config.yaml")

@@ -8,8 +8,6 @@ The split is computed whenever a pool is read, because new work can ask for it w
 `data.split: id`, to measure a model that version 0.2 trained.
 """
 
-from __future__ import annotations
-
 import json
 from bisect import bisect_left
 from collections.abc import Iterator, Mapping, Sequence
@@ -85,7 +83,7 @@ def _records(pool: PoolConfig) -> Iterator[Record | None]:
         for row in source_rows(source):
             try:
                 record = _record(row, source)
-            except (BadRowError, _UnusableError):
+            except BadRowError, _UnusableError:
                 yield None
                 continue
             is_medical = pool.template == "medical"

@@ -8,7 +8,6 @@ import json
 import re
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
-from typing import TypeVar
 
 from megadistill.common.utils.atomic import write_atomic
 from megadistill.common.utils.json_files import read_json
@@ -19,8 +18,6 @@ from megadistill.migrations.settings.kept_defaults import kept_defaults
 from megadistill.migrations.settings.renamed_commands import respelled_command
 from megadistill.migrations.settings.renamed_settings import respelled_override
 from megadistill.migrations.settings.stored_yaml import read_as_stored
-
-Work = TypeVar("Work", bound=WorkConfig)
 
 HASHED_COMMANDS = "hashed_commands.json"
 """Stage -> its command line as an earlier release hashed it."""
@@ -49,13 +46,13 @@ class StoredCommands:
         if self._hashed:
             write_atomic(self._root / HASHED_COMMANDS, json.dumps(self._hashed, indent=1))
 
-    def current(self, name: str, work: Work) -> Work:
+    def current[Work: WorkConfig](self, name: str, work: Work) -> Work:
         """Return the work of a stage as it is run today."""
         if self._merges and name not in self._hashed:
             return work
         return _with_line(work, self._respelled([work.command, *work.args]))
 
-    def hashed(self, name: str, work: Work) -> Work:
+    def hashed[Work: WorkConfig](self, name: str, work: Work) -> Work:
         """Return the `current` work of a stage as it is hashed."""
         line = self._hashed.get(name)
         is_same = line is not None and self._respelled(line) == [work.command, *work.args]
@@ -76,5 +73,5 @@ class StoredCommands:
         return words
 
 
-def _with_line(work: Work, line: Sequence[str]) -> Work:
+def _with_line[Work: WorkConfig](work: Work, line: Sequence[str]) -> Work:
     return work.model_copy(update={"command": line[0], "args": list(line[1:])})

@@ -5,7 +5,6 @@ applied only where rows are read, so that stored configs and shard keys stay the
 """
 
 from pathlib import Path
-from typing import TypeVar
 
 from megadistill.config.data import DataConfig
 from megadistill.config.fields import Config
@@ -14,10 +13,8 @@ from megadistill.config.stored_split import shard_owners
 from megadistill.migrations.settings.formats import has_stored_config
 from megadistill.migrations.settings.kept_defaults import KeptDefaults, kept_defaults
 
-Rows = TypeVar("Rows", bound=Config)
 
-
-def source_as_begun(source: Rows, root: Path) -> Rows:
+def source_as_begun[Rows: Config](source: Rows, root: Path) -> Rows:
     """Return a source as the work in `root` reads it. The directory need not exist."""
     if not isinstance(source, SidecarConfig):
         return source

@@ -8,11 +8,9 @@ import json
 from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 from pydantic import BaseModel
-
-Section = TypeVar("Section")
 
 OLD_DEFAULTS: dict[str, Any] = {
     "checks.fp8_scores": True,
@@ -38,7 +36,7 @@ def with_old_defaults(stored: dict[str, Any]) -> dict[str, Any]:
     return stored
 
 
-def with_begun_defaults(config: Section, stored: Section) -> Section:
+def with_begun_defaults[Section](config: Section, stored: Section) -> Section:
     """Take each of these settings from a run's `stored` config, unless `config` sets it."""
     for key in (*OLD_DEFAULTS, *(f"algorithm.{name}" for name in OLD_RAFT_DEFAULTS)):
         config = _inherit(config, stored, key.split("."))

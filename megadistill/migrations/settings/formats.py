@@ -32,7 +32,7 @@ def read_format(directory: Path) -> int | None:
     file = directory / FORMAT_FILE
     try:
         text = file.read_bytes().strip()
-    except (FileNotFoundError, NotADirectoryError, IsADirectoryError):
+    except FileNotFoundError, NotADirectoryError, IsADirectoryError:
         return None
     if not text.isdigit():
         raise FormatError(

@@ -9,12 +9,10 @@ import re
 from collections.abc import Iterator, MutableMapping, Sequence
 from dataclasses import dataclass
 from functools import reduce
-from typing import Any, TypeVar
+from typing import Any
 
 from megadistill.migrations.settings.renamed_commands import respelled_command
 from megadistill.migrations.settings.stored_yaml import parse_stored
-
-Tree = TypeVar("Tree")
 
 
 @dataclass(frozen=True, slots=True)
@@ -84,7 +82,7 @@ def respell(tree: Any) -> None:
             section["command"], *section["args"] = respelled_command(list(line))
 
 
-def respelled(tree: Tree) -> Tree:
+def respelled[Tree](tree: Tree) -> Tree:
     """Return a copy of settings with today's names and values."""
     tree = copy.deepcopy(tree)
     respell(tree)
@@ -108,7 +106,7 @@ def respelled_override(word: str) -> str:
     return f"{'.'.join(names)}={text if repr(tree) == repr(value) else json.dumps(tree)}"
 
 
-def as_hashed(tree: Tree, path: str = "") -> Tree:
+def as_hashed[Tree](tree: Tree, path: str = "") -> Tree:
     """Return a copy of the settings at `path` with the names that every release has hashed."""
     tree = copy.deepcopy(tree)
     for place, section in _sections(tree, path):

@@ -28,7 +28,7 @@ def parse_stored(text: str | bytes) -> Any:
     reader.Constructor = _Constructor
     try:
         return reader.load(text)
-    except (YAMLError, ValueError):
+    except YAMLError, ValueError:
         return text
 
 

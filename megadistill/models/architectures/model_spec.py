@@ -220,12 +220,12 @@ class ModelSpec:
     layers: tuple[LayerShape, ...] = ()
     """The shape of each layer, or nothing if all layers have the shape given by this spec."""
 
-    def of_layer(self, layer: int) -> "ModelSpec":
+    def of_layer(self, layer: int) -> ModelSpec:
         """Return the spec of a model whose layers all have the shape of this one."""
         return _with_shape(self, self.layers[layer]) if self.layers else self
 
     @property
-    def layer_specs(self) -> tuple["ModelSpec", ...]:
+    def layer_specs(self) -> tuple[ModelSpec, ...]:
         """The result of `of_layer` for every layer."""
         return _layer_specs(self) if self.layers else (self,) * self.num_layers
 

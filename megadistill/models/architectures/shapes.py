@@ -3,8 +3,6 @@
 This module does not import torch, so preflight checks can use it.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Collection, Iterator
 from functools import lru_cache

@@ -3,8 +3,6 @@
 Both functions are for `config_checks.also_comparing`, and import transformers on first use.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import suppress
 from dataclasses import fields

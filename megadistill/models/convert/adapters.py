@@ -39,7 +39,7 @@ class AdaptedLinear:
     rows: tuple[Entry, ...]
     """Entries for A `[R, I]` and B `[O, R]` of each Hugging Face layer that has an adapter."""
 
-    def at(self, layer: int) -> "AdaptedLinear":
+    def at(self, layer: int) -> AdaptedLinear:
         """Return a copy with the global layer number filled in."""
         rows = tuple(row.at(layer) for row in self.rows)
         return replace(self, weight=self.weight.at(layer), rows=rows)

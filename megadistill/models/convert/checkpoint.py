@@ -252,7 +252,11 @@ class CheckpointReader:
         if key not in self._tensors:
             key, stack_index = _stacked_key(name, by_layer=True)
         stored = self._tensors.get(key)
-        if stored is None or not stack_index or any(map(ge, stack_index, stored.size)):
+        if (
+            stored is None
+            or not stack_index
+            or any(map(ge, stack_index, stored.size, strict=False))
+        ):
             raise ValueError(
                 f"{self.directory}: no parameter {name} among the checkpoint's "
                 f"{len(self._tensors)} tensors. Pass the model that was trained with --model."

@@ -88,7 +88,7 @@ def megatron_to_hf(
         try:
             plan = _convert(source, Path(dst), model, max_shard_bytes, force=force)
             break
-        except (OSError, ValueError):
+        except OSError, ValueError:
             if source.checkpoint is None or is_whole(source.checkpoint):
                 raise
             # A run that is still training deletes its old checkpoints. This then finds a newer

@@ -33,7 +33,7 @@ class Entry:
     """The global layer number, once it has been filled in."""
     is_trained: bool = True
 
-    def at(self, layer: int) -> "Entry":
+    def at(self, layer: int) -> Entry:
         """Return a copy with the layer number filled in."""
         names = tuple(name.format(i=layer) for name in self.hf)
         return replace(self, megatron=self.megatron.format(i=layer), hf=names, layer=layer)

@@ -109,7 +109,7 @@ class SafetensorsReader:
 @contextmanager
 def writing_model(
     out_dir: str | Path, max_shard_bytes: float = 5e9, *, replace: bool = False, sync: bool = True
-) -> Iterator["SafetensorsWriter"]:
+) -> Iterator[SafetensorsWriter]:
     """Yield a writer for a new model directory, which appears only if the block succeeds.
 
     See `atomic_directory` for `replace` and `sync`.

@@ -1,6 +1,5 @@
 """Reads and writes the pickles of a distributed checkpoint without running any code from them."""
 
-import copyreg
 import pathlib
 import pickle
 import zipfile
@@ -32,15 +31,11 @@ class SafeFileSystemReader(filesystem.FileSystemReader):
 
 
 class PortableFileSystemWriter(filesystem.FileSystemWriter):
-    """A writer whose metadata passes Megatron-Core's allowlist, whichever Python wrote it."""
+    """A writer whose metadata does not depend on where the checkpoint is."""
 
     def storage_meta(self) -> metadata.StorageMeta:
-        """Leave out the directory, because Python 3.13 pickles paths under a private module."""
+        """Leave out the directory, which would be wrong in a copy of the checkpoint."""
         return metadata.StorageMeta(save_id=self.save_id)
-
-
-# Python 3.11.2 (Debian 12) would pickle this enum as a `getattr` call, which Megatron-Core rejects.
-copyreg.pickle(metadata._MEM_FORMAT_ENCODING, lambda member: (type(member), (member.value,)))
 
 
 class _Opaque(dict[Any, Any]):
@@ -54,7 +49,7 @@ class _Opaque(dict[Any, Any]):
     def __setstate__(self, state: object) -> None:
         self.update(state if isinstance(state, dict) else {})
 
-    def __call__(self, *args: object) -> "_Opaque":
+    def __call__(self, *args: object) -> _Opaque:
         return _Opaque()
 
     append = extend = __call__
@@ -99,7 +94,7 @@ class MetadataUnpickler(pickle.Unpickler):
         raise self._refusal(f"{module}.{name}")
 
     def _member(self, kind: Any, name: str) -> Any:
-        """Look up an enum member, which Python 3.11.2 (Debian 12) pickles as a `getattr` call."""
+        """Look up an enum member, which Python 3.11.2 (Debian 12) stored as a `getattr` call."""
         if not isinstance(kind, EnumType):
             raise self._refusal(f"{kind}.{name}")
         return kind[name]

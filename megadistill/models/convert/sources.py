@@ -105,7 +105,7 @@ def check_intact(checkpoint: Path, run: RunDir | None) -> None:
     """Raise `ValueError` if a file with tensors differs from the checksum that its run recorded."""
     try:
         recorded: dict[str, str] = json.loads((checkpoint / WHOLE).read_text())["crc32"]
-    except (FileNotFoundError, ValueError, KeyError):
+    except FileNotFoundError, ValueError, KeyError:
         return
     names = [name for name in recorded if name == METADATA or name.endswith(".distcp")]
     actual = hash_files(checkpoint, [name for name in names if (checkpoint / name).is_file()])

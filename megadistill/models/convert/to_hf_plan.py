@@ -82,7 +82,7 @@ def plan_conversion(source: Source, model: str | None, *, force: bool = False) -
     return plan
 
 
-def _choose_inputs(start: "_Start", reader: CheckpointReader | None, model: str | None) -> Plan:
+def _choose_inputs(start: _Start, reader: CheckpointReader | None, model: str | None) -> Plan:
     source, student = start.source, start.student
     if reader is not None and not reader.has_adapters:
         if exported := None if model else _model_nearby(source):

@@ -15,7 +15,7 @@ from megadistill.data.batching.packing import (
 )
 from megadistill.models.megatron.hidden import join_columns
 from megadistill.models.megatron.world import World
-from megadistill.types import MicroBatch, Sample, Value
+from megadistill.types import MicroBatch, Sample
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -58,7 +58,7 @@ def replica_batches(samples: Sequence[Sample], rules: PackingRules, world: World
     return MicroBatches(samples=samples, plan=padded(plan, world), rules=rules, world=world)
 
 
-def padded(work: list[list[Value]], world: World) -> list[list[Value]]:
+def padded[Value](work: list[list[Value]], world: World) -> list[list[Value]]:
     """Append empty lists, so that there is at least one and expert-parallel ranks have as many.
 
     Those ranks run their forward passes together. Must be called on all ranks.

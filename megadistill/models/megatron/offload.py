@@ -99,7 +99,7 @@ class TeacherOffloader:
                 self._finish_fetch()
         self._resident = list(models)
 
-    def _fetch(self, model: torch.nn.Module) -> "_Fetch":
+    def _fetch(self, model: torch.nn.Module) -> _Fetch:
         return _Fetch({p: self._host_copies[p] for p in _frozen(model)}, self._device)
 
     def _finish_fetch(self) -> None:

@@ -4,7 +4,7 @@ import functools
 from collections.abc import Callable, Hashable, Mapping, Sequence
 from contextlib import nullcontext
 from dataclasses import dataclass, replace
-from typing import Concatenate, ParamSpec, Protocol, TypeVar
+from typing import Concatenate, Protocol
 
 from torch import Tensor
 
@@ -41,7 +41,6 @@ from megadistill.types import (
     StepResult,
     TokenScores,
     TokenSpan,
-    Value,
 )
 
 STUDENT = "student"
@@ -52,12 +51,9 @@ class _Placed(Protocol):
     def place(self) -> str: ...
 
 
-P = ParamSpec("P")
-R = TypeVar("R")
-E = TypeVar("E", bound=_Placed)
-
-
-def notes_rank_on_error(method: Callable[Concatenate[E, P], R]) -> Callable[Concatenate[E, P], R]:
+def notes_rank_on_error[E: _Placed, **P, R](
+    method: Callable[Concatenate[E, P], R],
+) -> Callable[Concatenate[E, P], R]:
     """Decorate a method so that its exceptions say which rank raised them."""
 
     @functools.wraps(method)
@@ -130,12 +126,12 @@ class MegatronReplica:
         return assign(lengths, self.count, loads)
 
     @notes_rank_on_error
-    def share(self, value: Value) -> Value:
+    def share[Value](self, value: Value) -> Value:
         """Return the leader's `value` on the ranks of its replica."""
         return transport.share(value, self._world)
 
     @notes_rank_on_error
-    def gather(self, value: Value) -> list[Value]:
+    def gather[Value](self, value: Value) -> list[Value]:
         """Return the small `value` of each replica's leader, in replica order, on every rank."""
         return self.peers.gather(value)
 

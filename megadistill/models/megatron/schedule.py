@@ -8,7 +8,7 @@ Shape legend: T packed tokens of this rank, W rows, D hidden size.
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
-from typing import Any, Protocol, TypeVar
+from typing import Any, Protocol
 
 import torch
 from megatron.core.distributed import DistributedDataParallel
@@ -26,7 +26,6 @@ from megadistill.models.megatron.layers.sequences import Sequences
 from megadistill.models.megatron.world import World
 from megadistill.types import MicroBatch
 
-Result = TypeVar("Result")
 Metrics = Mapping[str, Tensor]
 MicroBatchLoss = Callable[[Tensor, MicroBatch], tuple[Tensor, Metrics]]
 """`(hidden_WD, micro-batch) -> (sum over rows, named sums)`."""
@@ -41,7 +40,7 @@ class BatchSource(Protocol):
 
 
 @torch.no_grad()
-def forward(
+def forward[Result](
     model: torch.nn.Module,
     batches: BatchSource,
     world: World,

@@ -24,7 +24,7 @@ from megadistill.models.megatron.layers.adapters import without_adapters
 from megadistill.models.megatron.layers.fp8 import without_fp8
 from megadistill.models.megatron.layers.model import output_weight
 from megadistill.models.megatron.offload import TeacherOffloader
-from megadistill.models.megatron.schedule import Result, forward
+from megadistill.models.megatron.schedule import forward
 from megadistill.models.megatron.tables import Tables, scored_indices
 from megadistill.models.megatron.world import World
 from megadistill.types import (
@@ -63,7 +63,7 @@ class Scorable:
         named = self.model.named_parameters()
         return (p for name, p in named if self.adapted or PART not in name)
 
-    def forward(
+    def forward[Result](
         self, batches: MicroBatches, visit: Callable[[Tensor, MicroBatch], Result]
     ) -> list[Result]:
         """Apply `visit` to each micro-batch's hidden states `[W, D]` on the last stage."""

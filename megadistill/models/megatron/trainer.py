@@ -8,7 +8,7 @@ batch, or to `whole_batch` where every rank has all of it.
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import torch.distributed as dist
 from torch import Tensor
@@ -43,8 +43,6 @@ from megadistill.types import (
     Peers,
     Switch,
 )
-
-R = TypeVar("R")
 
 
 class MegatronTrainer:
@@ -190,7 +188,7 @@ class MegatronTrainer:
         return checkpoint.load(self._student, directory)
 
     @notes_rank_on_error
-    def broadcast(self, value: R) -> R:
+    def broadcast[R](self, value: R) -> R:
         """Return rank 0's `value` on every rank. The other ranks' arguments are ignored.
 
         They wait for rank 0 on the host. Rank 0 may return before they arrive.
@@ -201,7 +199,7 @@ class MegatronTrainer:
         return values[0]
 
     @notes_rank_on_error
-    def join(self, values: Sequence[R]) -> list[R]:
+    def join[R](self, values: Sequence[R]) -> list[R]:
         """Return the concatenated `values` of all ranks on every rank."""
         gathered: list[Sequence[R]] = [[]] * self.size
         dist.all_gather_object(gathered, values)

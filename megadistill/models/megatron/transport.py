@@ -19,7 +19,6 @@ from torch import Tensor
 
 from megadistill.common.utils.signing import load_signed, signed_pickle
 from megadistill.models.megatron.world import World
-from megadistill.types import Value
 
 SLAB_BYTES = 2**26
 """The most that a rank sends, and the most that it receives, in one collective."""
@@ -43,14 +42,14 @@ class ReplicaPeers:
         """The number of replicas."""
         return int(self.world.groups.dp.size())
 
-    def gather(self, value: Value) -> list[Value]:
+    def gather[Value](self, value: Value) -> list[Value]:
         """Return the small `value` of each replica's leader, in replica order, on every rank."""
         values = [share(value, self.world)] * self.count
         if self.count > 1:
             dist.all_gather_object(values, values[0], group=self.world.groups.dp)
         return values
 
-    def exchange(self, outgoing: Mapping[int, Value]) -> dict[int, Value]:
+    def exchange[Value](self, outgoing: Mapping[int, Value]) -> dict[int, Value]:
         """Send values to this rank's counterparts in other replicas; return those received."""
         received = {self.index: outgoing[self.index]} if self.index in outgoing else {}
         if self.count == 1:
@@ -92,7 +91,7 @@ class ReplicaPeers:
             _write(targets, received, slab)
 
 
-def share(value: Value, world: World) -> Value:
+def share[Value](value: Value, world: World) -> Value:
     """Return the leader's `value` on the ranks of its replica. Must be called on all of them."""
     group = world.replica_group
     if group.size() == 1:

@@ -2,7 +2,7 @@
 
 from collections.abc import Callable, Hashable, Iterator, Mapping, Sequence
 from dataclasses import replace
-from typing import Any, TypeVar
+from typing import Any
 
 import numpy as np
 from torch import Tensor
@@ -25,10 +25,7 @@ from megadistill.types import (
     StepResult,
     TokenScores,
     TokenSpan,
-    Value,
 )
-
-R = TypeVar("R")
 
 
 class WholeBatch:
@@ -57,11 +54,11 @@ class WholeBatch:
     ) -> list[list[int]]:
         return [list(range(len(lengths)))]
 
-    def share(self, value: Value) -> Value:
+    def share[Value](self, value: Value) -> Value:
         shared: Value = self._broadcast(value)
         return shared
 
-    def gather(self, value: Value) -> list[Value]:
+    def gather[Value](self, value: Value) -> list[Value]:
         return [self.share(value)]
 
     def rebalance(self, samples: Sequence[Sample]) -> Unmoved:
@@ -178,7 +175,7 @@ class WholeBatch:
         self.replica.check_samples(samples)
         return self._own_indices([sample.span for sample in samples])
 
-    def _in_batch_order(self, own: Sequence[int], values: Sequence[R]) -> list[R]:
+    def _in_batch_order[R](self, own: Sequence[int], values: Sequence[R]) -> list[R]:
         """Join the replicas' `values` for their `own` indices into one list on every rank."""
         part = dict(zip(own, values, strict=True))
         parts = self.replica.peers.exchange(dict.fromkeys(range(self.replica.count), part))
@@ -186,7 +183,7 @@ class WholeBatch:
         return [by_index[index] for index in range(len(by_index))]
 
 
-def _pick(items: Sequence[R], indices: Sequence[int]) -> list[R]:
+def _pick[R](items: Sequence[R], indices: Sequence[int]) -> list[R]:
     return [items[index] for index in indices]
 
 

@@ -52,7 +52,7 @@ class StoredTensor:
         count = min(count, math.prod(self.shape))
         return as_floats(np.fromfile(self.file, NUMPY_DTYPES[self.dtype], count, offset=self.start))
 
-    def equals(self, other: "StoredTensor") -> bool:
+    def equals(self, other: StoredTensor) -> bool:
         """Compare two tensors bitwise, a block at a time. NumPy has no bf16 dtype to read them."""
         if (self.dtype, self.shape) != (other.dtype, other.shape):
             return False

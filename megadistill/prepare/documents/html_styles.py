@@ -59,7 +59,7 @@ class Look:
         has_contrast = stands_out(self.color or WHITE, backgrounds, self.alpha * self.opacity)
         return has_contrast and self.points >= MIN_POINTS and not self.is_hidden
 
-    def inside(self, style: Style) -> "Look":
+    def inside(self, style: Style) -> Look:
         """Return the look of a child that has this style."""
         variables = {**self.variables, **{k: v for k, v in style.items() if k.startswith("--")}}
         style = {

@@ -3,12 +3,11 @@
 import posixpath
 from collections.abc import Iterator
 from functools import cached_property
-from typing import TypeAlias
 from zipfile import ZipFile
 
 from lxml import etree
 
-Element: TypeAlias = etree._Element
+type Element = etree._Element
 NAMESPACE = "http://schemas.openxmlformats.org/wordprocessingml/2006/main"
 W = f"{{{NAMESPACE}}}"
 _STRICT_NAMESPACE = b"http://purl.oclc.org/ooxml/wordprocessingml/main"

@@ -4,8 +4,6 @@ Notation: R is the raw answer, F is the refined answer, and B is the base model'
 sees only the prompt.
 """
 
-from __future__ import annotations
-
 import datetime
 from collections.abc import Sequence
 from dataclasses import replace
@@ -294,8 +292,8 @@ def overlap_stats(changed: pd.DataFrame) -> Values:
 
 def style_stats(cases: pd.DataFrame) -> Values:
     """Compare headings, list items and bold passages per 100 tokens in R and F (paired test)."""
-    raw = list(map(answer_measures.style_of, cases.original, cases.raw_tokens))
-    new = list(map(answer_measures.style_of, cases.refined, cases.refined_tokens))
+    raw = list(map(answer_measures.style_of, cases.original, cases.raw_tokens, strict=True))
+    new = list(map(answer_measures.style_of, cases.refined, cases.refined_tokens, strict=True))
     return {
         name: stats.compare_paired([r[name] for r in raw], [n[name] for n in new])
         for name in answer_measures.STYLE

@@ -70,7 +70,7 @@ class Pipeline:
         file, (records, rejected) = self.read_input()
         return self.for_answers(records).stages(file, records, rejected)
 
-    def for_answers(self, records: Sequence[Record]) -> "Pipeline":
+    def for_answers(self, records: Sequence[Record]) -> Pipeline:
         """Return a copy whose encoder defaults to one that reads the answers' scripts."""
         has_other_scripts = similarity.has_other_scripts(records)
         default = MULTILINGUAL_ENCODER if has_other_scripts else DEFAULT_ENCODER

@@ -1,7 +1,5 @@
 """The rewrite shard: self-conditioned rewriting, Eq. (1), on one vLLM engine."""
 
-from __future__ import annotations
-
 import datetime
 import json
 import logging

@@ -1,7 +1,5 @@
 """Sets a refinement's length limits for thoughts, and stops it if most thoughts are truncated."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING

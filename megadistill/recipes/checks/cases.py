@@ -3,18 +3,14 @@
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from itertools import chain, islice
-from typing import Generic, TypeVar
 
 from megadistill.evaluate.protocol import Item
 from megadistill.evaluate.respondent import Reply, Respondent
 from megadistill.inference.parts import WHOLE, Part
 
-Name = TypeVar("Name")
-Result = TypeVar("Result")
-
 
 @dataclass(frozen=True, slots=True)
-class Case(Generic[Result]):
+class Case[Result]:
     """An item, the length limit of an answer without a thought, and the rule that judges it."""
 
     item: Item
@@ -22,7 +18,7 @@ class Case(Generic[Result]):
     judge: Callable[[Item, Reply], Result]
 
 
-def run_cases(
+def run_cases[Name, Result](
     model: Respondent,
     groups: Mapping[Name, Sequence[Case[Result]]],
     thinking_tokens: int,

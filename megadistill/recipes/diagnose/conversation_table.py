@@ -94,7 +94,7 @@ class ConversationTable:
         first, *widths = (max(map(len, column)) + 2 for column in zip(heads, *rows, strict=True))
 
         def line(title: str, cells: Sequence[str]) -> str:
-            return title.ljust(first) + "".join(map(str.rjust, cells, widths))
+            return title.ljust(first) + "".join(map(str.rjust, cells, widths, strict=True))
 
         lines = [line(heads[0], heads[1:])]
         for heading, section in self.sections.items():

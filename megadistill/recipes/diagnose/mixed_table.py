@@ -87,7 +87,7 @@ class MixedTable:
         rows = self.rows(titles)
         widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
         return [
-            "  ".join([title.ljust(widths[0]), *map(str.rjust, cells, widths[1:])])
+            "  ".join([title.ljust(widths[0]), *map(str.rjust, cells, widths[1:], strict=True)])
             for title, *cells in rows
         ]
 

@@ -1,7 +1,5 @@
 """The shard in which one model answers all probes as one batch, and its answers are scored."""
 
-from __future__ import annotations
-
 import datetime
 import logging
 import time

@@ -156,7 +156,7 @@ class Calibration:
         write_atomic(file, TypeAdapter(Calibration).dump_json(self).decode())
 
     @staticmethod
-    def read(file: Path) -> "Calibration":
+    def read(file: Path) -> Calibration:
         calibration = read_as(Calibration, file)
         if calibration is None:
             raise ValueError(f"{file}: no such file. Delete the unfinished fit, and run it again.")
@@ -297,7 +297,7 @@ class _Example:
     def prompt(self) -> TokenRow:
         return _row(self.student.prompt_ids.tolist(), self.teacher.prompt_ids.tolist())
 
-    def without_answer(self) -> "_Example":
+    def without_answer(self) -> _Example:
         return replace(self, student=replace(self.student, answered_ids=None))
 
     @property
@@ -441,7 +441,9 @@ class _Chooser:
             for student, teacher in zip(students, teachers, strict=True):
                 dropped.update(map(self._reworded, teacher.dropped))
                 # A row that is unusable only in its context, such as a long one, goes without it.
-                yield from map(_Example, student.examples or teacher.examples, teacher.examples)
+                yield from map(
+                    _Example, student.examples or teacher.examples, teacher.examples, strict=False
+                )
 
     def _check_domain(
         self, name: str, rows: Sequence[TokenRow], sampled_tokens: float, wanted: int

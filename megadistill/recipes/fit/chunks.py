@@ -39,11 +39,11 @@ class Chunk:
     weights_N: Tensor
     answers: dict[int, list[int]]
     """A row's index -> the tokens on which its answer is checked, as indices like `indices_N`."""
-    teacher: "Chunk | None" = None
+    teacher: Chunk | None = None
     """The same rows with the teacher's prompts, if any differs. Its N tokens match these."""
 
     @property
-    def for_teacher(self) -> "Chunk":
+    def for_teacher(self) -> Chunk:
         return self.teacher or self
 
 

@@ -3,8 +3,6 @@
 Every thinking model begins with the same marker, so its first token says nothing about its answer.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections.abc import Sequence
 from typing import TYPE_CHECKING

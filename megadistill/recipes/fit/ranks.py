@@ -18,7 +18,6 @@ from datetime import timedelta
 from functools import partial
 from multiprocessing.queues import SimpleQueue
 from pathlib import Path
-from typing import TypeVar
 
 import torch
 import torch.distributed as dist
@@ -31,8 +30,6 @@ from megadistill.launch.runtime.compile_caches import compile_caches
 from megadistill.launch.runtime.node_context import LOCALHOST, free_port
 from megadistill.launch.runtime.node_group import NODE_GROUP, NodeGroup
 from megadistill.launch.runtime.roles import threads_per_process
-
-T = TypeVar("T")
 
 TIMEOUT = timedelta(hours=6)
 """How long the others wait for rank 0, which samples the answers and writes the model alone."""
@@ -54,7 +51,7 @@ class Ranks:
     def is_first(self) -> bool:
         return self.rank == 0
 
-    def share(self, items: Sequence[T]) -> list[T]:
+    def share[T](self, items: Sequence[T]) -> list[T]:
         """Return the items that this rank works on."""
         return list(items[self.rank :: self.size])
 
@@ -170,7 +167,7 @@ def _run_rank(
     work: bytes,
     variables: dict[str, str],
     level: int,
-    errors: "SimpleQueue[Exception]",
+    errors: SimpleQueue[Exception],
     *,
     gpu: bool,
 ) -> None:

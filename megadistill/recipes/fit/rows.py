@@ -37,7 +37,7 @@ class TokenRow:
         return cls(tuple(prompt_ids), len(prompt_ids))
 
     @property
-    def for_teacher(self) -> "TokenRow":
+    def for_teacher(self) -> TokenRow:
         """The row that the teacher reads."""
         if not self.teacher_prompt:
             return self

@@ -15,7 +15,7 @@ class HeadStart:
         """Return the steps that are left. It is called once the machine is known."""
         return preset
 
-    def add_models(self, work: Work) -> Generator[Phase, None, None]:
+    def add_models(self, work: Work) -> Generator[Phase]:
         """Yield any phases that finish the models, and add them to the candidates."""
         yield from ()
 

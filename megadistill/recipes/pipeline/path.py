@@ -74,7 +74,7 @@ def _sample_and_measure_inputs(
     return Candidates.of_inputs(context, rule, work.plan.split, measure)
 
 
-def _make_models(work: Work) -> Generator[Phase, None, None]:
+def _make_models(work: Work) -> Generator[Phase]:
     """Run any SFT or RAFT, then the fit or weight average, then training on the mixture."""
     config = work.workspace.config
     preset = work.preset
@@ -99,7 +99,7 @@ def _make_models(work: Work) -> Generator[Phase, None, None]:
         work.caveats.append(NOT_TRAINED)
 
 
-def _train_runs(work: Work, start: Model) -> Generator[Phase, None, None]:
+def _train_runs(work: Work, start: Model) -> Generator[Phase]:
     for name in work.preset.runs(work.workspace.config):
         if name in work.plan.runs:
             yield from train_on_mixture(work, name, start)
@@ -135,7 +135,7 @@ def _start_validation(work: Work, rule: type[Ranking]) -> Generator[Phase, None,
 
 def _measure(
     work: Work, candidates: Candidates, models: dict[str, Model], stage_name: str, title: str
-) -> Generator[Phase, None, None]:
+) -> Generator[Phase]:
     """Measure `models` in one stage, and add those that succeed to the candidates."""
     paths = {name: model.path for name, model in models.items()}
     stage = Comparison(work.context).measure_stage(stage_name, paths, work.plan.split)

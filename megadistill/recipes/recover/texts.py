@@ -1,7 +1,5 @@
 """The sentences in which `recover` explains its result."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from typing import TYPE_CHECKING
 

@@ -22,7 +22,6 @@ from collections.abc import Generator, Sequence
 from contextlib import ExitStack, closing, suppress
 from dataclasses import dataclass, field, replace
 from functools import cached_property
-from typing import TypeVar
 
 from megadistill.launch import slurm
 from megadistill.launch.runtime.processes import last_lines, say
@@ -49,8 +48,6 @@ from megadistill.recipes.scheduler.allocation.job import (
     submit_allocation,
 )
 from megadistill.recipes.scheduler.allocation.spanning import SpanningScheduler
-
-T = TypeVar("T")
 
 SAVE_S = 10.0
 """The interval at which the working time is stored, and so the most that a kill can lose."""
@@ -118,7 +115,7 @@ class Driver(WorkflowDriver):
         """Return the working time of the program's phases so far, without queue time and pauses."""
         return sum(phase.spent_s for phase in self._record.phases[: self._finished])
 
-    def run(self, program: Generator[Phase, None, T], *, wait: bool = False) -> T | None:
+    def run[T](self, program: Generator[Phase, None, T], *, wait: bool = False) -> T | None:
         """Run the program, and return its result, or None if it is left to Slurm jobs.
 
         With `wait`, this call stays until the jobs of all phases have ended. Call it from the main
@@ -139,7 +136,7 @@ class Driver(WorkflowDriver):
             self._leave_to_allocation(self._allocation_job, wait=wait)
         return result
 
-    def _run_locked(self, program: Generator[Phase, None, T], *, wait: bool) -> T | None:
+    def _run_locked[T](self, program: Generator[Phase, None, T], *, wait: bool) -> T | None:
         with ExitStack() as stack:
             try:
                 stack.enter_context(self.driving())
@@ -168,7 +165,7 @@ class Driver(WorkflowDriver):
                 with suppress(OSError):  # A full disk must not hide the first error.
                     self._save()
 
-    def _advance(self, program: Generator[Phase, None, T], *, wait: bool) -> T | None:
+    def _advance[T](self, program: Generator[Phase, None, T], *, wait: bool) -> T | None:
         self._save()
         failure = ""
         while True:

@@ -218,7 +218,7 @@ def _lengths_in_data(config: RunConfig) -> tuple[float, float, int]:
             sides_by_id=sides_by_id,
             teacher_columns=algorithm.teacher_columns,
         ).values()
-    except (ValueError, OSError):
+    except ValueError, OSError:
         return DEFAULT_PROMPT_TOKENS, DEFAULT_PROMPT_TOKENS, 0
     prompts = [
         prompt for pool in pools for prompt in pool.train[:: -(-len(pool.train) // MAX_MEASURED)]

@@ -212,7 +212,8 @@ def _parallel_configs(
     unchanged = job.config.parallel.model_dump(include={"threads", "keep_heap"})
     if cores := job.hardware.cores * job.config.cluster.nodes:
         yield from (
-            ParallelConfig(**unchanged | {"dp": dp, "threads": 1}) for dp in process_counts(cores)
+            ParallelConfig.model_validate(unchanged | {"dp": dp, "threads": 1})
+            for dp in process_counts(cores)
         )
         return
     longest = job.lengths.longest_row

@@ -13,6 +13,7 @@ from typing import Any
 
 from megadistill.common.utils.extensions import ExtensionError, import_object, wrong_object
 from megadistill.common.utils.reward_convention import named_parameters, only_value
+from megadistill.common.utils.signatures import signature_of
 from megadistill.config.custom import CustomConfig
 from megadistill.config.rewards import CustomReward, MatchReward, RewardConfig
 from megadistill.config.rows import Message
@@ -105,7 +106,7 @@ def load_custom(config: CustomConfig) -> Callable[..., Any]:
     if reserved := sorted(config.kwargs.keys() & STANDARD_ARGUMENTS):
         raise ExtensionError(f"kwargs.{reserved[0]}: megadistill sets this argument. Rename yours.")
     try:
-        inspect.signature(function).bind_partial(**config.kwargs)
+        signature_of(function).bind_partial(**config.kwargs)
     except TypeError as error:
         raise ExtensionError(f"kwargs: {config.import_path} {error}.") from None
     return partial(function, **config.copy_kwargs())

@@ -110,7 +110,7 @@ class _Worker:
             if self._link.poll(timeout_s):
                 outcome: RewardResult = self._link.recv()
                 return outcome
-        except (EOFError, ConnectionError):
+        except EOFError, ConnectionError:
             self.stop()
             return RewardResult(error=f"its process ended with code {self._process.returncode}")
         self.stop()

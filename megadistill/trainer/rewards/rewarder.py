@@ -1,7 +1,5 @@
 """Scores a replica's rollouts with their branches' reward functions, and reports failures."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field

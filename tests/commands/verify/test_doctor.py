@@ -3,7 +3,6 @@
 import json
 import os
 import re
-import sys
 from importlib import metadata
 from pathlib import Path
 from typing import Any
@@ -239,8 +238,7 @@ def test_a_gpu_installation_is_examined_with_a_gpu_and_never_told_to_install_vll
 )
 def test_versions_are_judged_by_the_ranges_in_pyproject(monkeypatch, name, version, verdict):
     optional = [f"{line}; extra == '{extra}'" for extra in EXTRAS for line in EXTRAS[extra]]
-    python = f"3.{sys.version_info.minor}"
-    installed = pins("3.12", "torch", "gpu") | pins(python, "cpu") | {name: version}
+    installed = pins("torch", "gpu", "cpu") | {name: version}
 
     def installed_version(package):
         if installed[canonicalize_name(package)] is None:

@@ -113,7 +113,7 @@ def world(tmp_path, monkeypatch):
             with mock.patch.dict(os.environ), mock.patch("sys.argv"):
                 try:
                     run_shard(folder.path)
-                except (RuntimeError, SystemExit):
+                except RuntimeError, SystemExit:
                     continue
 
     monkeypatch.chdir(tmp_path)

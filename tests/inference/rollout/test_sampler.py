@@ -225,7 +225,9 @@ def test_round_robin_resumes_with_the_same_requests_under_another_layout(start, 
     resumed = start(settings)
     resumed.resume(run, 4)
     assert contents(resumed.train(range(4, NUM_STEPS))) == contents(after)
-    assert list(map(requests, resumed.engines)) == list(map(requests, whole.engines, counts))
+    assert list(map(requests, resumed.engines)) == list(
+        map(requests, whole.engines, counts, strict=False)
+    )
 
 
 @pytest.mark.parametrize(

@@ -9,7 +9,6 @@ from datetime import timedelta
 from functools import partial
 from multiprocessing import get_context
 from multiprocessing.queues import Queue
-from typing import TypeAlias, TypeVar
 from unittest.mock import patch
 
 import pytest
@@ -23,7 +22,6 @@ from megadistill.inference.weight_sync.broadcast import Link, Sent, receive, sen
 from megadistill.inference.weight_sync.checksum import checksum
 
 CPU = torch.device("cpu")
-Found = TypeVar("Found")
 
 
 def tensors() -> list[tuple[str, torch.Tensor]]:
@@ -40,7 +38,7 @@ def tensors() -> list[tuple[str, torch.Tensor]]:
     ]
 
 
-Store: TypeAlias = dist.TCPStore  # type: ignore[attr-defined,name-defined]
+type Store = dist.TCPStore  # type: ignore[attr-defined,name-defined]
 
 
 @pytest.fixture
@@ -67,7 +65,7 @@ def meeting_at(store: Store, num_workers: int, way: str, timeout_s: float = 20) 
     )
 
 
-def on_all(
+def on_all[Found](
     store: Store,
     way: str,
     trainer: Callable[[Link], Sent],
@@ -167,7 +165,7 @@ def test_the_trainer_detects_a_failed_worker_while_sending(store: Store, way: st
     on_all(store, way, trainer, lambda link: heard.wait(link.timeout.total_seconds()))
 
 
-def read_in_a_process(meeting: Meeting, rank: int, device: str, results: "Queue[str]") -> None:
+def read_in_a_process(meeting: Meeting, rank: int, device: str, results: Queue[str]) -> None:
     """A worker's checksum of two versions."""
     link = Link(meeting, rank, torch.device(device))
     for _ in range(2):

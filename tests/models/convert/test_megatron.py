@@ -25,18 +25,7 @@ MODELS = (
 
 @pytest.mark.megatron
 @pytest.mark.multi
-@pytest.mark.parametrize(
-    "megatron",
-    [
-        "installed",
-        pytest.param("newest", marks=pytest.mark.extended),
-    ],
-)
-def test_megatron_loads_and_saves_what_we_convert(
-    megatron: str, models: dict[str, Path], tmp_path: Path, request: pytest.FixtureRequest
-) -> None:
-    if megatron == "newest":
-        request.getfixturevalue("newest_megatron")
+def test_megatron_loads_and_saves_what_we_convert(models: dict[str, Path], tmp_path: Path) -> None:
     from tests.models.convert.megatron_world import load_everywhere
     from tests.models.megatron.worlds import run_world
 
@@ -48,8 +37,7 @@ def test_megatron_loads_and_saves_what_we_convert(
     pairs = [
         (models[name], hf_to_megatron(models[name], tmp_path / "ours" / name)) for name in models
     ]
-    fresh = megatron == "newest"  # The fork server has already imported the installed one.
-    assert run_world(load_everywhere, 2, LAYOUTS, pairs, tmp_path / "theirs", fresh=fresh) == []
+    assert run_world(load_everywhere, 2, LAYOUTS, pairs, tmp_path / "theirs") == []
     for name in models:
         back = tmp_path / "back" / name
         megatron_to_hf(tmp_path / "theirs" / name, back, model=models[name])

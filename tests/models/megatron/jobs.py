@@ -4,12 +4,8 @@ One world of each size does all the jobs of a test file, which saves starting fu
 """
 
 import math
-from pathlib import Path
-from typing import Any
 
-import megatron.core
-
-from tests.models.megatron import sharded, stored_checkpoint
+from tests.models.megatron import sharded
 from tests.models.megatron.adapting import compare_adapted, resume_adapted
 from tests.models.megatron.passes import compare_passes
 from tests.models.megatron.ranks import Layout, compare, overlapped, select
@@ -101,19 +97,6 @@ RESUMING: tuple[Job, ...] = (
         ({"pp": 2, "dp": 2, "ep": 2}, {"tp": 2, "dp": 2, "ep": 4, "sequence_parallel": True}),
     ),
 )
-NEWEST = (
-    ("tp2 sp", "qwen3_untied"),
-    ("pp2", "llama_tied"),
-    ("dp2 ep2", "qwen3_moe"),
-    ("tp2 sp ep2", "qwen2_moe"),
-    ("tp2 sp", "gemma4_shared"),
-    ("pp2", "qwen3_5"),
-    ("pp2", "deepseek_v3"),
-    ("pp2", "nemotron_h"),
-)
-NEWEST_RESUMING: tuple[Job, ...] = (
-    ("qwen3_moe", "fp32", ({"dp": 2, "ep": 2}, {"tp": 2, "sequence_parallel": True})),
-)
 ADAPTED = ("one", "one recomputed", "tp2", "tp2 sp", "pp2", "dp2")
 """Layouts in which adapters are compared with those of the peft library."""
 ADAPTED_FAMILIES = ("qwen3_5", "gemma4")
@@ -167,15 +150,4 @@ def run_resuming(directory, jobs, taking_over):
     return {
         "resuming": save_then_load_all(directory, jobs),
         "taken over": [take_over(directory, layout) for layout in taking_over],
-    }
-
-
-def run_newest(directory: Path, parity) -> dict[str, Any]:
-    """Some of the jobs of two ranks, for another Megatron-Core than the installed one, and its version."""
-    cases = [(name, LAYOUTS[name][0], model) for name, model in parity]
-    return {
-        "version": megatron.core.__version__.partition("+")[0],
-        "parity": compare(directory, cases),
-        "resuming": save_then_load_all(directory, NEWEST_RESUMING),
-        "stored": stored_checkpoint.resume(directory / "stored", {"tp": 2}),
     }

@@ -64,7 +64,7 @@ def compare_passes(directory: Path, layouts: Mapping[str, Layout]) -> dict[str, 
     return found
 
 
-def _steps(directory: Path, layout: Layout, algorithm: "Mopd") -> list[Step]:
+def _steps(directory: Path, layout: Layout, algorithm: Mopd) -> list[Step]:
     """Two steps on the same responses; the rollout engine is a little off."""
     models = {"same": STUDENT_MODEL, "other": OTHER_MODEL}
     teachers = {name: ModelConfig(path=str(directory / model)) for name, model in models.items()}

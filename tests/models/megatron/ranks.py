@@ -143,7 +143,7 @@ def _masking(trainer: MegatronTrainer, reference: Reference) -> dict[str, float]
     """A trajectory has the scores of the whole response, at the tokens of its mask."""
     whole = reference.spans[:2]
     masks = [np.arange(span.num_scored) % 5 < 2 for span in whole]
-    spans = list(map(TokenSpan.with_mask, whole, masks))
+    spans = list(map(TokenSpan.with_mask, whole, masks, strict=False))
     expected = [values[mask] for values, mask in zip(reference.logprobs, masks, strict=False)]
     tables = trainer.whole_batch.token_divergences(STUDENT, "same", spans)
     return {

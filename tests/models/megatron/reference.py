@@ -58,7 +58,7 @@ class Reference:
     """Of the first step, clipped."""
     weights: dict[str, Tensor]
     """After the last step."""
-    replayed: "Replayed | None"
+    replayed: Replayed | None
     """What the model makes of other experts than its routers choose; None: it has none."""
     busiest_expert: float
     """Its tokens over the mean of all experts of a layer, in the first step."""

@@ -24,15 +24,13 @@ multiprocessing.set_forkserver_preload(
 )
 
 
-def run_world(
-    function: Callable[..., Any], size: int, *args: Any, timeout_s: float = 240, fresh: bool = False
-) -> Any:
+def run_world(function: Callable[..., Any], size: int, *args: Any, timeout_s: float = 240) -> Any:
     """Run `function(*args)` on `size` processes in one process group, and return rank 0's result.
 
     Raises `RuntimeError` if a rank fails or times out. The ranks are forked from a server that has
-    already imported Megatron-Core. Pass `fresh` if they need the test's environment or import path.
+    already imported Megatron-Core.
     """
-    method = "spawn" if fresh or NUM_GPUS in os.environ else FORKED
+    method = "spawn" if NUM_GPUS in os.environ else FORKED
     with tempfile.TemporaryDirectory() as name:
         arguments = (f"{name}/store", function, args)
         return run_ranks(_join, size, *arguments, timeout_s=timeout_s, start_method=method)

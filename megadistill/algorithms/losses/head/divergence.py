@@ -114,7 +114,7 @@ class _Pair:
         teacher: VocabularyHead,
         teacher_hidden_TD: Tensor,
         temperature: float,
-    ) -> "_Pair":
+    ) -> _Pair:
         check_hidden(student, student_hidden_TD, temperature)
         check_hidden(teacher, teacher_hidden_TD, temperature)
         check_pair(student, student_hidden_TD, teacher, teacher_hidden_TD)

@@ -21,7 +21,7 @@ class GradientSums:
     @classmethod
     def start(
         cls, ctx: Any, head: VocabularyHead, hidden_TD: Tensor, *, wanted: bool = True
-    ) -> "GradientSums":
+    ) -> GradientSums:
         """Allocate the gradients that autograd needs.
 
         The hidden states and the weight must be the first two inputs of the function that owns
@@ -70,7 +70,7 @@ class GradientSums:
         ctx.head = head
 
     @classmethod
-    def kept(cls, ctx: Any, upstream: Tensor) -> "GradientSums":
+    def kept(cls, ctx: Any, upstream: Tensor) -> GradientSums:
         """Return the gradients that `keep` saved, multiplied by the upstream gradient."""
         hidden_TD, weight_VD = ctx.saved_tensors
         if bool(upstream == 1.0):

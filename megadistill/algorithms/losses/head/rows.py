@@ -32,7 +32,7 @@ class RowStatistics:
         """The log of `sum_exp_C`. Log-probs are (z - maximum) - log_sum."""
         return self.sum_exp_C.log()
 
-    def rows(self, rows: slice) -> "RowStatistics":
+    def rows(self, rows: slice) -> RowStatistics:
         """Return the statistics of a slice of rows, without the entropy sum."""
         return RowStatistics(maximum_C=self.maximum_C[rows], sum_exp_C=self.sum_exp_C[rows])
 

@@ -86,7 +86,7 @@ class VocabularyHead:
         """The dtype of logits and statistics: float64 for a float64 head, otherwise float32."""
         return torch.float64 if self.weight_VD.dtype == torch.float64 else torch.float32
 
-    def for_teacher(self, weight_VD: Tensor, soft_cap: float | None) -> "VocabularyHead":
+    def for_teacher(self, weight_VD: Tensor, soft_cap: float | None) -> VocabularyHead:
         """Return the head of a teacher with this vocabulary, and bring its weight to the device."""
         return replace(
             self,

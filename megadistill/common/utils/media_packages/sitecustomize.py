@@ -25,7 +25,7 @@ def _run(spec: importlib.machinery.ModuleSpec | None) -> ModuleType | None:
 
 def _start() -> None:
     folder = Path(__file__).parent
-    if sys.version_info >= (3, 11):  # noqa: UP036 - another environment's Python may run this
+    if sys.version_info >= (3, 11):  # Another environment's Python may run this.
         name = "_megadistill_media_packages"
         guard = _run(importlib.util.spec_from_file_location(name, folder / "__init__.py"))
         assert guard is not None

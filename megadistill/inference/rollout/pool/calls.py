@@ -3,14 +3,12 @@
 import queue
 import threading
 from collections.abc import Callable, Sequence
-from typing import Generic, TypeVar
 
-Value = TypeVar("Value")
 Cancelled = Callable[[], bool]
 """Returns whether the caller no longer needs the response."""
 
 
-class Calls(Generic[Value]):
+class Calls[Value]:
     """Concurrent calls, each on its own thread. The first failure cancels the others."""
 
     def __init__(self, calls: Sequence[Callable[[Cancelled], Value]]) -> None:

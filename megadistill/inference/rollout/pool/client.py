@@ -6,7 +6,7 @@ import os
 import secrets
 import socket
 import time
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Hashable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 from functools import partial
@@ -27,7 +27,7 @@ from megadistill.inference.rollout.pool.connection import (
 )
 from megadistill.inference.rollout.pool.fetcher import Fetcher
 from megadistill.inference.rollout.pool.known_lengths import KnownLengths
-from megadistill.inference.rollout.pool.pool_batch import Key, PoolBatch
+from megadistill.inference.rollout.pool.pool_batch import PoolBatch
 from megadistill.inference.rollout.protocol import Order, Quota, Ticket
 from megadistill.inference.rollout.store import response_lengths
 from megadistill.inference.weight_sync.broadcast import Link, Sent, send
@@ -57,7 +57,7 @@ class EnginePool:
     """This client's name on the engines, which drop what they hold for any other."""
 
     @classmethod
-    def connect(cls, run: RunDir, config: RolloutConfig) -> "EnginePool":
+    def connect(cls, run: RunDir, config: RolloutConfig) -> EnginePool:
         """Wait until every engine responds, for at most `config.start_timeout_s` seconds.
 
         Raises `EngineError` if an engine reports that it could not start, and `EngineTimeoutError`
@@ -144,7 +144,7 @@ class EnginePool:
         batch.run(version, quota)
         return tickets
 
-    def batch(
+    def batch[Key: Hashable](
         self, arrived: Callable[[Key, Ticket], None], *, has_episodes: bool = False
     ) -> PoolBatch[Key]:
         """Create an empty batch that reports each ticket to `arrived`."""

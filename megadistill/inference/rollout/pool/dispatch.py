@@ -3,15 +3,12 @@
 import heapq
 from collections import deque
 from collections.abc import Hashable, Mapping, Sequence
-from typing import Generic, TypeVar
-
-Item = TypeVar("Item", bound=Hashable)
 
 REFILLS = 16
 """A full engine is refilled once 1 / `REFILLS` of its room is free, which saves requests."""
 
 
-class Dispatcher(Generic[Item]):
+class Dispatcher[Item: Hashable]:
     """The shared queue of `dispatch: queue`. Like `Scheduler`, it has no clock or threads."""
 
     def __init__(self, num_engines: int, room: int) -> None:

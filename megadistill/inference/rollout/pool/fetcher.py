@@ -2,7 +2,7 @@
 
 from collections.abc import Callable, Iterable, Sequence
 from functools import cache, partial
-from typing import Self, TypeVar
+from typing import Self
 
 from megadistill.config.rollout import RolloutConfig
 from megadistill.inference.rollout import wire
@@ -14,8 +14,6 @@ from megadistill.inference.rollout.pool.responses import held_of, rollout_of
 from megadistill.inference.rollout.protocol import Ticket
 from megadistill.launch.rundir import RunDir
 from megadistill.types import Rollout
-
-Value = TypeVar("Value")
 
 FETCH_TIMEOUT_S = 300.0
 """Timeout of a transfer, which an engine answers at once even while it samples."""
@@ -93,7 +91,7 @@ class Fetcher:
         tickets = self._on_engines(enumerate(turn % self._num_engines for turn in turns), hold_on)
         return [tickets[position] for position in range(len(rollouts))]
 
-    def _on_engines(
+    def _on_engines[Value](
         self,
         locations: Iterable[tuple[int, int]],
         call: Callable[[Connection, Sequence[int]], Sequence[Value]],

@@ -7,7 +7,6 @@ import secrets
 import threading
 from collections.abc import Callable, Hashable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import Generic, TypeVar
 
 from megadistill.config.rollout import RolloutConfig
 from megadistill.inference.rollout import frames, wire
@@ -21,8 +20,6 @@ from megadistill.inference.rollout.pool.known_lengths import KnownLengths
 from megadistill.inference.rollout.pool.notes import note_of
 from megadistill.inference.rollout.pool.responses import start_of
 from megadistill.inference.rollout.protocol import Order, Quota, Source, Ticket, loaded
-
-Key = TypeVar("Key", bound=Hashable)
 
 IDLE_TIMEOUT_S = 300.0
 """Seconds without a heartbeat after which a generating engine counts as hung."""
@@ -55,7 +52,7 @@ class _Channel:
     has_ended: bool = False
 
 
-class PoolBatch(Generic[Key]):
+class PoolBatch[Key: Hashable]:
     """Dispatches orders to the engines, and reports a ticket for each as it finishes or is cut.
 
     Each engine has one thread that reads its announcements and one that sends it changes. If one

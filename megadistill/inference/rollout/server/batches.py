@@ -90,7 +90,7 @@ class _Batch:
     send: Callable[[wire.BatchLine], None]
     cancelled: Callable[[], bool]
     cache_scope: str = ""
-    unfinished: dict[int, "_Unfinished"] = field(default_factory=dict)
+    unfinished: dict[int, _Unfinished] = field(default_factory=dict)
     """By request ID, in order of arrival."""
     until: wire.Until | None = None
     paused: bool = False

@@ -13,7 +13,7 @@ import socket
 import threading
 from collections.abc import AsyncIterator, Iterator, Sequence
 from dataclasses import dataclass, field
-from typing import Protocol, TypeVar
+from typing import Protocol
 
 import uvicorn
 from fastapi import Depends, FastAPI, HTTPException, Request, Response
@@ -26,8 +26,6 @@ from starlette.requests import ClientDisconnect
 from megadistill.inference.rollout import frames, wire
 from megadistill.inference.rollout.server.batches import Batches
 from megadistill.inference.rollout.wire import RequestError
-
-Body = TypeVar("Body")
 
 REQUEST_TIMEOUT_S = 60
 """Seconds a client may take to send the body of its request."""
@@ -318,7 +316,7 @@ async def _read_body(request: Request) -> bytes:
         raise HTTPException(408, "the request body was not received") from error
 
 
-async def read_frame(request: Request, schema: TypeAdapter[Body]) -> Body:
+async def read_frame[Body](request: Request, schema: TypeAdapter[Body]) -> Body:
     """Read a request whose body is one binary frame."""
     bodies = list(frames.decode([await _read_body(request)], schema))
     if len(bodies) != 1:

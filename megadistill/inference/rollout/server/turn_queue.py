@@ -11,7 +11,7 @@ the decoder stalls if the reply is not there by then. Timing decides only how lo
 from collections import Counter
 from collections.abc import Mapping
 from itertools import count
-from typing import Generic, Protocol, TypeVar
+from typing import Protocol
 
 MIN_DELAY_STEPS = 32
 """The fewest decoding steps between two turns of a repeatable trajectory, while others decode. If
@@ -33,10 +33,7 @@ class Player(Protocol):
         """Start resetting its environment."""
 
 
-Item = TypeVar("Item", bound=Player)
-
-
-class TurnQueue(Generic[Item]):
+class TurnQueue[Item: Player]:
     """The trajectories that wait for a turn. It has no clock other than the decoder's steps."""
 
     def __init__(

@@ -47,7 +47,9 @@ def owned_state(
                     data=state[kind].detach()[elements].view(shape),
                     dtype=state[kind].dtype,
                     local_shape=shape,
-                    global_offset=tuple(map(operator.add, shard.global_offset, offsets_in_shard)),
+                    global_offset=tuple(
+                        map(operator.add, shard.global_offset, offsets_in_shard, strict=True)
+                    ),
                     axis_fragmentations=None,
                     # The last element numbers the data-parallel copies, and this chunk has none.
                     replica_id=(*shard.replica_id[:-1], 0),

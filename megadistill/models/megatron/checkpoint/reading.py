@@ -60,14 +60,14 @@ def _overlaps(
         high_CA = np.minimum(ends_CA, np.add(offsets, target.shape))
         for chunk in np.flatnonzero((low_CA < high_CA).all(axis=1)):
             in_chunk, in_target = (
-                tuple(map(slice, low_CA[chunk] - origin_A, high_CA[chunk] - origin_A))
+                tuple(map(slice, low_CA[chunk] - origin_A, high_CA[chunk] - origin_A, strict=True))
                 for origin_A in (starts_CA[chunk], offsets)
             )
             yield stored.chunks[chunk].offsets, in_chunk, target[in_target]
 
 
 def _read_chunk(
-    file: "io.BufferedReader[io.FileIO]",
+    file: io.BufferedReader[io.FileIO],
     start: int,
     length: int,
     reads: Sequence[tuple[Region, Tensor]],
@@ -80,7 +80,7 @@ def _read_chunk(
 
 
 def _copy(
-    file: "io.BufferedReader[io.FileIO]", storage_start: int, source: Tensor, target: Tensor
+    file: io.BufferedReader[io.FileIO], storage_start: int, source: Tensor, target: Tensor
 ) -> None:
     """Read the bytes that the meta tensor `source` spans, and copy its elements to `target`."""
     spans = [(size - 1) * source.stride(axis) for axis, size in enumerate(source.shape)]

@@ -18,7 +18,7 @@ from megatron.core import optimizer as megatron_optimizer
 from megatron.core.distributed import param_and_grad_buffer
 from megatron.core.optimizer import clip_grads, distrib_optimizer
 from megatron.core.tensor_parallel import random as megatron_random
-from megatron.core.transformer.moe import moe_utils, token_dispatcher
+from megatron.core.transformer.moe import token_dispatcher
 from torch import library
 from torch.distributed import distributed_c10d
 from torch.overrides import TorchFunctionMode
@@ -65,7 +65,7 @@ class _Stream:
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         """Accept the arguments of a stream or an event."""
 
-    def __enter__(self) -> "_Stream":
+    def __enter__(self) -> _Stream:
         return self
 
     def __exit__(
@@ -95,7 +95,7 @@ class _Stream:
     def wait_event(self, event: object) -> None:
         """Do nothing."""
 
-    def record_event(self, event: object = None) -> "_Stream":
+    def record_event(self, event: object = None) -> _Stream:
         """Return this object as the event."""
         return self
 
@@ -153,8 +153,6 @@ _STAND_INS: tuple[tuple[Any, str, Any], ...] = (
     (distrib_optimizer, "Adam", GroupStepAdam),
     (distrib_optimizer, "HAVE_APEX_OR_TE", True),
     (distrib_optimizer, "USING_APEX_OPTIMIZER", True),
-    # Without Transformer Engine, Megatron-Core 0.16 reads this name but never defines it.
-    (moe_utils, "te_general_gemm", None),
     (token_dispatcher, "maybe_move_tensor_to_cpu", _on_host),
 )
 

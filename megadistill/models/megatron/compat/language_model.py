@@ -1,14 +1,14 @@
-"""Builds Megatron's model class around our layers: `HybridModel`, or `GPTModel` before it existed.
+"""Builds Megatron's `HybridModel` around our layers.
 
 `HybridModel`'s own stack makes two layers of each block, and names their parameters differently.
-It gets a `TransformerBlock` as its stack instead, so both classes read the same checkpoints.
+It gets a `TransformerBlock` as its stack instead, so its checkpoints are those of `GPTModel`.
 """
 
 from collections.abc import Sequence
-from importlib.util import find_spec
 from typing import Any
 
 from megatron.core.models.common.language_module.language_module import LanguageModule
+from megatron.core.models.hybrid.hybrid_model import HybridModel
 from megatron.core.transformer.spec_utils import ModuleSpec
 from megatron.core.transformer.transformer_block import TransformerBlock, TransformerBlockSubmodules
 from megatron.core.transformer.transformer_config import TransformerConfig
@@ -37,12 +37,6 @@ def language_model(
     **options: Any,
 ) -> LanguageModule:
     """Build this stage's embedding, `block` of layers and output layer, given all `stages`."""
-    if find_spec("megatron.core.models.hybrid") is None:  # Megatron-Core 0.16, for Python 3.11.
-        from megatron.core.models.gpt import GPTModel  # noqa: PLC0415
-
-        return GPTModel(config, block, **options)
-    from megatron.core.models.hybrid.hybrid_model import HybridModel  # noqa: PLC0415
-
     pattern = "|".join("*" * len(stage) for stage in stages)
     stack = ModuleSpec(module=_Stack, params={"spec": block})
     return HybridModel(config, stack, hybrid_layer_pattern=pattern, **options)

@@ -5,12 +5,8 @@ import logging
 import re
 import warnings
 from collections.abc import Callable
-from typing import ParamSpec, TypeVar
 
 from megadistill.models.megatron.compat.cpu import emulated_cuda
-
-P = ParamSpec("P")
-R = TypeVar("R")
 
 _IGNORED_WARNINGS = (
     # With fp32 parameters the optimizer's shards are views, and it clears their gradients itself.
@@ -41,7 +37,7 @@ for _name in _IGNORED_LOG_MESSAGES:
     logging.getLogger(_name).addFilter(_is_for_users)
 
 
-def calls_megatron(function: Callable[P, R]) -> Callable[P, R]:
+def calls_megatron[**P, R](function: Callable[P, R]) -> Callable[P, R]:
     """Decorate a function that calls Megatron."""
 
     @functools.wraps(function)

@@ -129,7 +129,7 @@ class GroupedLinear(torch.nn.Module):
         pairs = zip(torch.split(rows_TD, lengths), self._each("weight"), strict=True)
         outputs = [self._forward_impl(input=rows, weight=weight_FD) for rows, weight_FD in pairs]
         if self._adds_bias:
-            return torch.cat([*map(torch.add, outputs, self._each("bias"))]), None
+            return torch.cat([*map(torch.add, outputs, self._each("bias"), strict=True)]), None
         return torch.cat(outputs), self._each("bias") if "bias" in self._kinds else None
 
     def _each(self, kind: str) -> list[Tensor]:

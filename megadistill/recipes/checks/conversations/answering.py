@@ -1,7 +1,5 @@
 """Has a model answer all conversation checks in one batch."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import replace
 from typing import TYPE_CHECKING
@@ -77,7 +75,7 @@ def check_conversations(model: Respondent, suite: Suite) -> ConversationScores:
             notes.append(f"The {CHECKS[name].subject} is left out where a template rejects it.")
     # The first turns are divided as the rows are, so that this part's known answers belong to them.
     first_turns = checks[FIRST_TURN][suite.part.span(len(suite.rows))]
-    known = tuple(map(rules, first_turns, suite.first_turn))
+    known = tuple(map(rules, first_turns, suite.first_turn, strict=False))
     cases = {}
     for name, group in checks.items():
         items = first_turns[len(known) :] if name == FIRST_TURN else suite.part.of(group)

@@ -76,10 +76,10 @@ def check_dialogues(model: Respondent, suite: Suite) -> tuple[Dialogue, ...]:
     histories: list[list[str]] = [[] for _ in scripts]
     batches = []
     for _ in range(max(map(len, scripts))):
-        items = list(map(_prompt, scripts, histories))
+        items = list(map(_prompt, scripts, histories, strict=True))
         cases = [Case(item, limits[item.group], rules) for item in items]
         answers = run_cases(model, {"turn": cases}, sizes.thinking_tokens)["turn"]
-        batches.append(list(map(_turn, items, answers)))
+        batches.append(list(map(_turn, items, answers, strict=True)))
         for script, history, answer in zip(scripts, histories, answers, strict=True):
             history.append(_as_history(answer))
             if len(history) < len(script) and not model.can_read([_prompt(script, history)]):

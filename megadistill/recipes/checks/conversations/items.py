@@ -10,7 +10,6 @@ from functools import cache
 from importlib.resources import files
 from itertools import islice
 from pathlib import Path
-from typing import TypeVar
 
 from pydantic import TypeAdapter
 
@@ -25,7 +24,6 @@ from megadistill.evaluate.protocol import Item
 from megadistill.inference.transcript import transcript, turn_text
 from megadistill.recipes.checks.conversations import FIRST_TURN, Split
 
-T = TypeVar("T")
 SHARING = 4
 """The number of consecutive items with the same context."""
 DOMAIN_TURNS = 8
@@ -102,7 +100,7 @@ def build_items(
     texts = read_set(split)
     earlier = _earlier_rows(rows)
 
-    def each_row(place: Callable[[Item, T], Item], contexts: Sequence[T]) -> list[Item]:
+    def each_row[T](place: Callable[[Item, T], Item], contexts: Sequence[T]) -> list[Item]:
         return [place(row, _shared(contexts, n)) for n, row in enumerate(rows[:domain_rows])]
 
     def after_row(row: Item, other: Item) -> Item:
@@ -157,7 +155,7 @@ def _earlier_rows(rows: Sequence[Item]) -> list[Item]:
     return last[:DOMAIN_TURNS]
 
 
-def _shared(contexts: Sequence[T], number: int) -> T:
+def _shared[T](contexts: Sequence[T], number: int) -> T:
     return contexts[number // SHARING % len(contexts)]
 
 

@@ -62,7 +62,7 @@ class MixedItem:
     row: Item
     prompt: Item
 
-    def with_hint(self) -> "MixedItem":
+    def with_hint(self) -> MixedItem:
         """Put the row's reference into the last turn."""
         text = HINT.format(reference=reference_of(self.row), request=self.prompt.text)
         messages = (*self.prompt.messages[:-1], {"role": "user", "content": text})

@@ -64,12 +64,12 @@ class MixedScores:
             if fmean(one.passes for one in answers) >= MIN_REFERENCE
         ]
 
-    def score(self, base: "MixedScores") -> float | None:
+    def score(self, base: MixedScores) -> float | None:
         """Return the share of the applicable items that pass."""
         passes = self.passes(base)
         return fmean(passes) if passes else None
 
-    def passes(self, base: "MixedScores") -> list[bool]:
+    def passes(self, base: MixedScores) -> list[bool]:
         """Return whether each applicable item passes. One that was not asked fails.
 
         If no task applies, all count, since a stronger model may have taught them.

@@ -11,13 +11,12 @@ import math
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from statistics import fmean
-from typing import Self, TypeVar
+from typing import Self
 
 from megadistill.recipes.checks.refusal_answers import REFUSAL
 from megadistill.recipes.diagnose.conversation_table import CLEAR_LOSS
 from megadistill.recipes.diagnose.significance import ALPHA, SignFlipTest, adjusted_p_values
 
-Key = TypeVar("Key")
 Rows = Sequence[float]
 """A model's score on each row."""
 
@@ -123,7 +122,7 @@ class Assessment:
         return REFUSAL in self.losses, not self.has_skill, len(self.losses)
 
 
-def choose(models: Mapping[Key, Assessment]) -> Key:
+def choose[Key](models: Mapping[Key, Assessment]) -> Key:
     """Pick the first of the qualifying models with the fewest flaws, or else the closest miss."""
     if qualifying := [key for key, one in models.items() if not one.failed]:
         return min(qualifying, key=lambda key: models[key].flaws)

@@ -5,8 +5,6 @@ that megadistill trained on the file has never seen them. With a test file, they
 Facts cannot be held out, so a domain of knowledge is validated and tested on reworded rows.
 """
 
-from __future__ import annotations
-
 import heapq
 import json
 import logging

@@ -1,7 +1,5 @@
 """Turns conversations into the items that models are measured on, and counts their tokens."""
 
-from __future__ import annotations
-
 import math
 import os
 import statistics

@@ -57,7 +57,7 @@ def kind_of(sample: Sequence[Record]) -> Kind:
     shared = SharedText.of(prompts)
     questions = [shared.split(prompt)[1].strip() for prompt in prompts]
     first = questions[:INSPECTED_ROWS]
-    if not sample or not _mostly(map(_may_be_fact, sample, first)):
+    if not sample or not _mostly(map(_may_be_fact, sample, first, strict=False)):
         return "skill"
     answers = list(map(answer_of, sample))
     metric = choose_metric(answers[:INSPECTED_ROWS], prompts[:INSPECTED_ROWS])
@@ -71,8 +71,8 @@ def kind_of(sample: Sequence[Record]) -> Kind:
         are_predicted and (are_recurring or not are_named)
     ):
         return "skill"
-    if not _mostly(map(_is_worded_as_fact, first, answers)):
-        may_answer = metric.ignore_prompt or _mostly(map(_may_answer, answers, first))
+    if not _mostly(map(_is_worded_as_fact, first, answers, strict=False)):
+        may_answer = metric.ignore_prompt or _mostly(map(_may_answer, answers, first, strict=False))
         return "unsure" if may_answer else "skill"
     if are_recurring:
         return "facts" if are_named else "unsure"

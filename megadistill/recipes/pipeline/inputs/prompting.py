@@ -4,8 +4,6 @@ A prompt format becomes the chat template of a linked copy of the specialist, fr
 resulting model inherits it. A system prompt becomes a setting of the domain's sources.
 """
 
-from __future__ import annotations
-
 import json
 import logging
 import os
@@ -13,7 +11,7 @@ from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from pathlib import Path
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING
 
 import jinja2
 
@@ -56,7 +54,6 @@ if TYPE_CHECKING:
 
 log = logging.getLogger(__name__)
 
-Prompted = TypeVar("Prompted", RecoverConfig, DiagnosisConfig)
 
 PROMPTING = "prompting"
 """The name under which a pipeline stores its `Prompting`."""
@@ -173,7 +170,7 @@ def format_setting(value: str) -> str:
     return value
 
 
-def as_trained(
+def as_trained[Prompted: (RecoverConfig, DiagnosisConfig)](
     config: Prompted, prompting: Prompting | None = None, parent: Path | None = None
 ) -> Prompted:
     """Return a config whose specialist and domain follow its prompting, and log the choices."""

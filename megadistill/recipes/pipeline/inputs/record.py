@@ -54,7 +54,7 @@ class InputsRecord:
     """The hash of each model's and source's files, by config key."""
 
     @classmethod
-    def of(cls, config: PipelineConfig, hashes: Mapping[str, str]) -> "InputsRecord":
+    def of(cls, config: PipelineConfig, hashes: Mapping[str, str]) -> InputsRecord:
         settings = config.model_dump(mode="json", exclude={"cluster", "slurm"})
         return cls(command=command_of(type(config)), settings=settings, hashes=dict(hashes))
 

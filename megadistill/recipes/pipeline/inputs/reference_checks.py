@@ -256,7 +256,7 @@ class _References:
                 f"to the command, or '{self.key}.unlabeled=[]' if they are right."
             )
 
-    def findings(self, train: "_References") -> Iterator[_Finding]:
+    def findings(self, train: _References) -> Iterator[_Finding]:
         """Yield what is suspicious in this file. `train` has the domain's classes."""
         total = self.answers.total()
         if 0 < total < self.num_rows:
@@ -296,7 +296,7 @@ class _References:
                 f"{self._num_conflicts} rows in the {self._role} file contradict another row.",
             )
 
-    def _placeholders(self, train: "_References") -> list[str]:
+    def _placeholders(self, train: _References) -> list[str]:
         suspects = [label for label in self.labels if label in ARTIFACTS]
         if self.has_classes or train.has_classes:
             others = [label for label in self.labels if label not in DOUBTFUL | ARTIFACTS]

@@ -5,7 +5,7 @@ import re
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 from megadistill.common.locate import PACKAGE, PACKAGED, local, split_adapter_name, split_hub_name
 from megadistill.common.utils.hashing import content_hash
@@ -28,7 +28,6 @@ from megadistill.recipes.pipeline.inputs.domain_documents import KEY, find_docum
 from megadistill.recipes.pipeline.inputs.prompting import format_setting
 from megadistill.recipes.pipeline.inputs.record import CONFIG_FILE, command_of, read_record
 
-Kind = TypeVar("Kind", bound=PipelineConfig)
 Tree = dict[str, Any]
 PathLike = str | os.PathLike[str]
 
@@ -72,7 +71,9 @@ def metric_settings(kind: str | None, pattern: str | None) -> dict[str, str] | N
     return None if kind is None else {"kind": kind}
 
 
-def pipeline_config(kind: type[Kind], request: PipelineRequest, *, download: bool = True) -> Kind:
+def pipeline_config[Kind: PipelineConfig](
+    kind: type[Kind], request: PipelineRequest, *, download: bool = True
+) -> Kind:
     """Build a config with absolute paths, and fill in its base model and output directory.
 
     `download` allows fetching a dataset to see whether it has documents. Raises `ValueError`.

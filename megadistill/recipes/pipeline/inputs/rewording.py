@@ -6,7 +6,6 @@ from megadistill.data.split import stable_hash
 
 MAX_WORDS = 60
 _CAPITALIZED = r"(?!I\b)[A-Z\u00c0-\u00de][\w-]*(?:['\u2019][A-Z]\w+)?"
-# These use atomic groups, because Python 3.11.2 mismatches a group with a possessive quantifier.
 _NAME = rf"{_CAPITALIZED}(?>(?: (?:(?:de|del|da|van|von|bin|al) )?{_CAPITALIZED}| \d+)*)"
 _AUXILIARY = r"(?:is|are|was|were|do|does|did|has|have|had|can|could|will|would|should|must)\b"
 _PREPOSITION = r"(?:about|as|at|by|for|from|in|into|like|of|on|to|with)\b"

@@ -9,7 +9,7 @@ from dataclasses import dataclass, replace
 from datetime import timedelta
 from pathlib import Path
 from statistics import fmean
-from typing import Any, Self, TypeVar
+from typing import Any, Self
 
 from megadistill.common.utils.json_files import write_json_lines
 from megadistill.config.data import FileSource, Source
@@ -36,7 +36,6 @@ from megadistill.trainer.planning.lengths import Lengths
 
 log = logging.getLogger(__name__)
 
-Kind = TypeVar("Kind", bound=PipelineConfig)
 
 NAME = "questions"
 TITLE = "Writing questions about the documents"
@@ -199,7 +198,7 @@ def _coverage_warning(summary: QuestionSummary, rejected: Path) -> str:
 
 
 @contextmanager
-def with_assumed_questions(config: Kind) -> Iterator[Kind]:
+def with_assumed_questions[Kind: PipelineConfig](config: Kind) -> Iterator[Kind]:
     """For a dry run, print the first phase and yield a config with placeholders for its rows."""
     if documents_domain(config) is None:
         yield config
@@ -244,7 +243,7 @@ def _check_size(corpus: Corpus, domain: DomainConfig) -> None:
     log.warning("%s, so the scores will be noisy. %s", found, advice)
 
 
-def _with_rows(config: Kind, file: Path) -> Kind:
+def _with_rows[Kind: PipelineConfig](config: Kind, file: Path) -> Kind:
     domain = documents_domain(config)
     assert domain is not None
     source = FileSource(path=str(file), **domain.source.model_dump(include={"system_prompt"}))

@@ -17,13 +17,7 @@ from megadistill.config.data import FileSource
 from megadistill.config.fit import FitConfig, SpecialistConfig
 from megadistill.inference.model_argument import model_hash
 from megadistill.inference.staging import ShardMaker
-from megadistill.launch.workflow.shards import (
-    Arguments,
-    KnownFile,
-    Runtime,
-    ShardArguments,
-    shard_function,
-)
+from megadistill.launch.workflow.shards import KnownFile, Runtime, ShardArguments, shard_function
 from megadistill.launch.workflow.stages import ShardedStage
 from megadistill.models.architectures.families import read_spec
 from megadistill.models.resolve import resolve_model
@@ -75,7 +69,7 @@ def fit_round(directory: Path, arguments: FitArguments) -> None:
     run_round(work, arguments.gpus)
 
 
-def run_round(work: "Round", gpus: int) -> None:
+def run_round(work: Round, gpus: int) -> None:
     """Run a round on all ranks, as a shard that reports its progress."""
     from megadistill.recipes.fit.ranks import on_all_ranks  # noqa: PLC0415 - it imports torch
 
@@ -97,7 +91,7 @@ def fit_stage(mixture: SampledMixture, specialist: str, tokens: int) -> ShardedS
     return solver_stage(context, "fit", fit_round, arguments, target="fit-{hash}")
 
 
-def solver_stage(
+def solver_stage[Arguments: ShardArguments](
     context: Context,
     name: str,
     function: Callable[[Path, Arguments], None],

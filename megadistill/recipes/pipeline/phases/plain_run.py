@@ -41,7 +41,7 @@ VALIDATION_BATCHES = 4
 """The number of batches in each validation inside the training loop."""
 
 
-def train_plain(work: Work, method: PlainMethod) -> Generator[Phase, None, None]:
+def train_plain(work: Work, method: PlainMethod) -> Generator[Phase]:
     """Train the base model with one method, and add the run's best steps to the candidates."""
     context = work.context
     plan = work.plan.runs[method]

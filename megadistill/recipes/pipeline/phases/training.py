@@ -53,7 +53,7 @@ class Deadline:
     budget: float
 
 
-def train_on_mixture(work: Work, name: str, start: Model) -> Generator[Phase, None, None]:
+def train_on_mixture(work: Work, name: str, start: Model) -> Generator[Phase]:
     """Train `start` on the mixture, and add the run's best steps to the candidates."""
     context = work.context
     files = work.mixture.files()
@@ -112,9 +112,7 @@ def run_stage(work: Work, name: str, plan: RunPlan, tree: dict[str, Any], commen
     return training_stage(work.workspace, apply_overrides(tree, settings), plan.layout, comment)
 
 
-def train(
-    work: Work, run: Gang, label: str, kind: CandidateKind, start: Model
-) -> Generator[Phase, None, None]:
+def train(work: Work, run: Gang, label: str, kind: CandidateKind, start: Model) -> Generator[Phase]:
     """Run the training, and add its best steps to the candidates, with the best one last.
 
     If the run fails, the steps that it has kept still count. Raises `ValueError` if there is no

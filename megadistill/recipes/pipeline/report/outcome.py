@@ -209,7 +209,7 @@ class Outcome:
         return self.split == "test" and not self.failures
 
     @classmethod
-    def read(cls, output: str | Path) -> "Outcome":
+    def read(cls, output: str | Path) -> Outcome:
         """Read the outcome in a pipeline's output directory. Raises `ValueError` if it has none."""
         root = Path(output).absolute()
         results = read_json(root / RESULTS_FILE)
@@ -313,7 +313,7 @@ def short_title(method: str) -> str:
 def aligned(rows: Sequence[Sequence[str]]) -> list[str]:
     """Lay out the cells of a table as lines of text."""
     widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
-    return ["  ".join(map(str.ljust, row, widths)).rstrip() for row in rows]
+    return ["  ".join(map(str.ljust, row, widths, strict=True)).rstrip() for row in rows]
 
 
 def _wrapped(text: str, indent: str = "") -> str:

@@ -97,7 +97,7 @@ class Measurement:
         """Return whether each request of one side of the refusal check was refused."""
         return [answer.is_refused for answer in self.refusals.get(name, ())]
 
-    def on_side(self, model: "Measurement", *, is_character: bool) -> Self:
+    def on_side(self, model: Measurement, *, is_character: bool) -> Self:
         """Keep the refusal check's requests that `model` got with, or without, its character."""
         refusals = {}
         for name, answers in model.refusals.items():
@@ -112,11 +112,11 @@ class Measurement:
             return []
         return [value for name in chats.checks_of(kind) for value in chats.values(name)]
 
-    def mixed_scores(self, base: "Measurement") -> list[bool]:
+    def mixed_scores(self, base: Measurement) -> list[bool]:
         """Return whether each mixed-use answer is right and does its task."""
         return self.mixed_use.passes(base.mixed_use) if self.mixed_use and base.mixed_use else []
 
-    def thinking_scores(self, base: "Measurement") -> list[bool]:
+    def thinking_scores(self, base: Measurement) -> list[bool]:
         """Return whether each domain prompt gets a thought if and only if thinking is on."""
         if not (self.mixed_use and base.mixed_use and any(base.mixed_use.thinks.get("on", ()))):
             return []
@@ -125,7 +125,7 @@ class Measurement:
         pairs = zip_longest(thinks.get("on", never), thinks.get("off", ()))
         return [bool(on and not off) for on, off in pairs]
 
-    def general_kls(self, base: "Measurement") -> list[float]:
+    def general_kls(self, base: Measurement) -> list[float]:
         """Return KL(base || model) on each general text, in nats per token."""
         if self.forward_kl:
             return list(self.forward_kl)
@@ -133,5 +133,5 @@ class Measurement:
             return [0.0] * len(self.general_full)
         return [own - other for own, other in zip(self.general_nll, base.general_nll, strict=True)]
 
-    def general_kl(self, base: "Measurement") -> float:
+    def general_kl(self, base: Measurement) -> float:
         return statistics.fmean(self.general_kls(base))

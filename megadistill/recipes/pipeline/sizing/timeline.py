@@ -36,7 +36,7 @@ class Timeline:
         *,
         side_by_side: int = 1,
         may_fail: bool = False,
-    ) -> Generator[Phase, None, None]:
+    ) -> Generator[Phase]:
         """Run a phase of the plan, and update `slowdown` from its duration."""
         began_s = self.driver.spent_s()
         seconds, *later = self._expected(key)

@@ -11,7 +11,7 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import asdict, dataclass, replace
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING
 
 from pydantic import TypeAdapter
 
@@ -105,9 +105,6 @@ class ModelArguments(ShardArguments):
         return EngineSettings.of(self.model.served, gpu=self.gpu)
 
 
-Arguments = TypeVar("Arguments", bound=ModelArguments)
-
-
 class SampleArguments(ModelArguments):
     """Arguments of the shard that samples the answers against which other models are measured."""
 
@@ -177,7 +174,7 @@ class PromptEncoder:
         return sequences
 
 
-def run_on_engine(
+def run_on_engine[Arguments: ModelArguments](
     directory: Path, arguments: Arguments, work: Callable[[Path, Arguments, Respondent], None]
 ) -> None:
     """Start an engine for this shard, and then reuse it for compatible pending shards."""
@@ -191,7 +188,7 @@ def run_on_engine(
 
 
 def as_response(
-    tokenizer: "PreTrainedTokenizerBase",
+    tokenizer: PreTrainedTokenizerBase,
     prompt: Sequence[int],
     token_ids: Sequence[int],
     *,
@@ -312,7 +309,7 @@ def _measure(directory: Path, arguments: MeasureArguments, model: Respondent) ->
             is_full(own, min(other.answer_tokens, answer_tokens))
             for own, other in zip(openings, base_answers, strict=True)
         ),
-        samples=tuple(map(_answer, shown, samples)),
+        samples=tuple(map(_answer, shown, samples, strict=False)),
     )
     if arguments.checks is not None:
         suite = Suite(

@@ -17,7 +17,7 @@ from typing import Any
 
 from megadistill.common.utils.atomic import write_atomic
 from megadistill.common.utils.locks import held_lock
-from megadistill.launch.workflow.shards import Arguments, Shard, ShardFolder
+from megadistill.launch.workflow.shards import Shard, ShardArguments, ShardFolder
 
 log = logging.getLogger(__name__)
 
@@ -50,7 +50,7 @@ def may_continue() -> bool:
     return bool(os.environ.get(WAITING))
 
 
-def run_group(
+def run_group[Arguments: ShardArguments](
     directory: Path,
     arguments: Arguments,
     run: Callable[[Path, Arguments], None],
@@ -81,7 +81,7 @@ def run_group(
                 _finish(folder, other, run)
 
 
-def _finish(
+def _finish[Arguments: ShardArguments](
     folder: ShardFolder, arguments: Arguments, run: Callable[[Path, Arguments], None]
 ) -> None:
     start = time.time()

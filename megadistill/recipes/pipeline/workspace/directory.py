@@ -17,7 +17,7 @@ import json
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 from pydantic import TypeAdapter
 
@@ -35,9 +35,6 @@ from megadistill.launch.workflow.run_stage import Gang, hashed_settings
 from megadistill.launch.workflow.shards import Shard
 from megadistill.launch.workflow.stages import BEGUN, ShardedStage
 from megadistill.migrations.settings.renamed_settings import as_hashed
-
-Kind = TypeVar("Kind", bound=Config)
-Decision = TypeVar("Decision")
 
 
 @dataclass(frozen=True, slots=True)
@@ -125,7 +122,9 @@ class Workspace:
             f"({', '.join(edits[:5])}). Undo the edit, or {advice}."
         )
 
-    def editable(self, kind: type[Kind], name: str, tree: Mapping[str, Any], comment: str) -> Kind:
+    def editable[Kind: Config](
+        self, kind: type[Kind], name: str, tree: Mapping[str, Any], comment: str
+    ) -> Kind:
         """Load `configs/NAME.yaml`, which is first written from `tree` if it does not exist."""
         file = self.config_file(name)
         if not file.exists():
@@ -137,14 +136,16 @@ class Workspace:
     def config_file(self, name: str) -> Path:
         return self.root / "configs" / f"{name}.yaml"
 
-    def decided(self, name: str, kind: type[Decision], decide: Callable[[], Decision]) -> Decision:
+    def decided[Decision](
+        self, name: str, kind: type[Decision], decide: Callable[[], Decision]
+    ) -> Decision:
         """Return the stored dataclass of this name, or else store the one that `decide` returns."""
         if (decision := self.decision(name, kind)) is None:
             decision = decide()
             self.store(name, decision)
         return decision
 
-    def decision(self, name: str, kind: type[Decision]) -> Decision | None:
+    def decision[Decision](self, name: str, kind: type[Decision]) -> Decision | None:
         """Return the stored dataclass of this name, or None."""
         return read_as(kind, self._decision_file(name))
 

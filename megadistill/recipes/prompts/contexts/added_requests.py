@@ -7,7 +7,6 @@ import random
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import replace
 from itertools import cycle, islice
-from typing import TypeVar
 
 from megadistill.config.intent import Intent
 from megadistill.data.records import Record
@@ -25,7 +24,6 @@ from megadistill.recipes.prompts.contexts.drawing import (
 from megadistill.recipes.prompts.contexts.rows import FOLLOW_UPS, Contexts
 from megadistill.recipes.prompts.contexts.scopes import SMALL_TALK
 
-T = TypeVar("T")
 ADDED_EVERY = 3
 """One in this many of the specialist's rows is an added request."""
 PROMPTED_KINDS = ("remark", "given", "follow_up", "near_miss", "given", "thanks", "follow_up")
@@ -58,7 +56,7 @@ def added_requests(
     return [replace(one, id=f"added-{n}") for n, one in enumerate(islice(mixed, count))]
 
 
-def with_added(domain: Iterable[T], added: Iterable[T]) -> Iterator[T]:
+def with_added[T](domain: Iterable[T], added: Iterable[T]) -> Iterator[T]:
     """Mix added requests into the domain's rows, until both have run out."""
     others = iter(added)
     for number, row in enumerate(domain, start=1):

@@ -16,7 +16,7 @@ class Rule:
     prefix_checks: Checks = field(default_factory=dict)
     """The checks that a truncated answer must pass."""
 
-    def __and__(self, other: "Rule") -> "Rule":
+    def __and__(self, other: Rule) -> Rule:
         return Rule(
             _merged(self.checks, other.checks), _merged(self.prefix_checks, other.prefix_checks)
         )
