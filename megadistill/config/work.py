@@ -38,7 +38,9 @@ class LimitsConfig(Config):
     """Limits on work that is divided into shards or array tasks."""
 
     concurrency: PositiveInt = 4
-    """Maximum number of shards that run at the same time."""
+    """Maximum number of shards that run at the same time. Without Slurm, shards that use no GPU are
+    also limited to one per core.
+    """
     tries: PositiveInt = 3
     """Maximum number of attempts for each shard."""
 
@@ -61,7 +63,9 @@ class WorkConfig(LimitsConfig):
     task is a single-node run.
     """
     concurrency: PositiveInt = 8
-    """Maximum number of array tasks that run at the same time."""
+    """Maximum number of array tasks that run at the same time. Without Slurm, shards that use no GPU are
+    also limited to one per core.
+    """
     resources: ResourcesConfig = Field(default_factory=ResourcesConfig)
 
     @property

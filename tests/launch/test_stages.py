@@ -192,6 +192,18 @@ def test_no_more_shards_run_at_once_than_there_are_gpus(
     assert [(directory / "gpus").read_text() for directory in result.outputs] == ["5", "5"]
 
 
+@pytest.mark.parametrize(("cores", "concurrency", "slots"), [(2, 4, 2), (8, 4, 4), (2, 1, 1)])
+def test_no_more_cpu_shards_run_at_once_than_there_are_cores(
+    tmp_path, monkeypatch, cores, concurrency, slots
+):
+    used = []
+    monkeypatch.setattr(os, "sched_getaffinity", lambda _: set(range(cores)))
+    monkeypatch.setattr(stages.Worker, "work", lambda worker, _: used.append(worker.slots))
+    shards = [replace(items_shard(tmp_path, part), gpus=0) for part in range(5)]
+    run(tmp_path, shards, concurrency=concurrency)
+    assert used == [slots]
+
+
 def test_the_gpu_count_is_zero_when_nvidia_smi_hangs(monkeypatch: pytest.MonkeyPatch) -> None:
     def hang(command: list[str], **_: Any) -> None:
         raise subprocess.TimeoutExpired(command, 60)

@@ -252,6 +252,8 @@ class ShardedStage:
             slots = self.limits.concurrency
             if gpus:
                 slots = max(1, min(slots, count_gpus() // gpus))
+            elif gpus == 0:
+                slots = min(slots, len(os.sched_getaffinity(0)))
             worker = Worker(
                 slots=slots,
                 tries=self.limits.tries,
