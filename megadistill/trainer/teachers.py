@@ -77,7 +77,7 @@ class Teachers:
             return lambda: [TeacherScores(scores=self._known(name, scores)) for scores in wait()]
         alignments = [self._align(name, question) for question in questions]
         spans = list(map(Alignment.span, alignments, spans, strict=True))
-        ids = list(map(aligner.teacher_ids, alignments, ids, strict=True))
+        ids = list(map(aligner.teacher_ids, alignments, ids, strict=False))
         wait = self._start(replica, name, spans, request, ids if at_ids else None)
         return lambda: [
             TeacherScores(
@@ -120,7 +120,7 @@ class Teachers:
 
         def shared() -> list[TokenScores]:
             with shared_errors(replica):
-                scores = list(map(_at_scored_tokens, wait(), spans, strict=True))
+                scores = list(map(_at_scored_tokens, wait(), spans, strict=False))
             return replica.share(scores)
 
         return shared

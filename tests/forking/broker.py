@@ -10,15 +10,14 @@ import socket
 import subprocess
 import sys
 import tempfile
-from collections import defaultdict
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
 from tests.forking.proxy import ROOT
 from tests.forking.server import MAX_BYTES, MAX_FILES
 
-MAX_SERVERS = 6
-"""Per preload. Each holds up to half a gigabyte, and the least recently used one stops first."""
+MAX_SERVERS = 18
+"""Each holds up to 0.7 GB, and the least recently used one stops first."""
 READ_AFTER_IMPORT = (
     *("MEGADISTILL_", "_MEGADISTILL_", "PYTEST_", "SLURM", "SRUN_", "SBATCH_", "SUBMITIT_"),
     *("RANK", "WORLD_SIZE", "LOCAL_RANK", "LOCAL_WORLD_SIZE", "MASTER_", "GLOO_SOCKET_IFNAME"),
@@ -51,7 +50,7 @@ def running_broker():
 
 def main():
     listener = socket.socket(fileno=int(sys.argv[1]))
-    servers = defaultdict(dict)
+    servers = {}
     while sys.stdin not in select.select([sys.stdin, listener], [], [])[0]:
         files = []
         # Closing the connection makes the proxy start cold, which shows any import error.
@@ -59,7 +58,7 @@ def main():
             message, files, _, _ = socket.recv_fds(connection, MAX_BYTES, MAX_FILES)
             if message:
                 request = json.loads(message)
-                server = _server_for(request, servers[request["preload"]])
+                server = _server_for(request, servers)
                 socket.send_fds(server, [message], [connection.fileno(), *files])
         for file in files:
             os.close(file)
@@ -71,7 +70,7 @@ def _server_for(request, servers):
         for name, value in request["environment"].items()
         if name != "_" and not name.startswith(READ_AFTER_IMPORT)
     }
-    key = (Path(request["executable"]).parent, frozenset(environment.items()))
+    key = (request["preload"], Path(request["executable"]).parent, frozenset(environment.items()))
     servers[key] = servers.pop(key, None) or _start_server(request, environment)
     if len(servers) > MAX_SERVERS:
         servers.pop(next(iter(servers))).close()  # It still serves the requests that it has.

@@ -5,6 +5,7 @@ rendezvous store says which buffer holds a piece and how many workers have copie
 """
 
 import base64
+import ctypes
 import itertools
 import json
 import os
@@ -45,7 +46,7 @@ class Buffer:
             with without_expandable_segments():
                 memory = torch.empty(size, dtype=torch.uint8, device=device)
             return cls(memory, [_offer_of(memory) for _ in range(num_workers)])
-        file = os.memfd_create("weights")
+        file = _anonymous_file()
         path = f"/proc/{os.getpid()}/fd/{file}"
         memory = _mapped(path, size)
         weakref.finalize(memory, os.close, file)
@@ -137,6 +138,15 @@ def _synchronize(device: torch.device) -> None:
     """Wait for the queued copies, but not for NCCL's stream, which a dead peer would block."""
     if device.type == "cuda":
         torch.cuda.current_stream(device).synchronize()
+
+
+def _anonymous_file() -> int:
+    """Open a file in memory. Portable builds of Python, such as conda's, lack `os.memfd_create`."""
+    close_on_exec = 1
+    file: int = ctypes.CDLL(None, use_errno=True).memfd_create(b"weights", close_on_exec)
+    if file < 0:
+        raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))
+    return file
 
 
 def _mapped(path: str, size: int) -> Tensor:
