@@ -63,9 +63,7 @@ class WorkConfig(LimitsConfig):
     task is a single-node run.
     """
     concurrency: PositiveInt = 8
-    """Maximum number of array tasks that run at the same time. Without Slurm, shards that use no GPU are
-    also limited to one per core.
-    """
+    """Maximum number of array tasks that run at the same time."""
     resources: ResourcesConfig = Field(default_factory=ResourcesConfig)
 
     @property

@@ -157,7 +157,7 @@ def test_shared_memory_counts_toward_the_disk_limit_or_is_unavailable() -> None:
         "    except OSError:\n        return False\n"
         "print([made(lambda: libc.shmget(0, 1 << 20, 0o1600)),"
         " made(lambda: libc.msgget(0, 0o1600)), made(lambda: libc.semget(0, 1, 0o1600)),"
-        " made(lambda: os.memfd_create('x')), made(lambda: libc.mq_open(b'/x', 66, 0o600, None))])"
+        " made(lambda: libc.memfd_create(b'x', 0)), made(lambda: libc.mq_open(b'/x', 66, 0o600, None))])"
     )
     assert run(kept).stdout == f"{[False] * 5}\n"
     shared = (
