@@ -229,10 +229,13 @@ class Usage:
 class _CheckedClient(openai.DefaultAsyncHttpxClient):
     """Turns a slow attempt, or a malformed or aborted completion, into an error that is retried."""
 
-    def __init__(self, name: str, base_url: str, config: EndpointConfig | ServedConfig) -> None:
+    def __init__(
+        self, name: str, base_url: str, key: str, config: EndpointConfig | ServedConfig
+    ) -> None:
         access = endpoint_access(base_url)
         super().__init__(timeout=None, trust_env=access.trust_env, verify=access.verify)
         self._name = name
+        self._key = key
         self._timeout_s = config.timeout_s
 
     async def send(self, request: httpx2.Request, **options: Any) -> httpx2.Response:
@@ -248,7 +251,8 @@ class _CheckedClient(openai.DefaultAsyncHttpxClient):
         except TimeoutError:
             problem = f"no response within {self._timeout_s:g} s"
         except ValidationError:  # Gateways also report errors with status 200.
-            problem = f"the response is not a chat completion: {quoted_body(response)!r}"
+            body = quoted_body(response, self._key)
+            problem = f"the response is not a chat completion: {body!r}"
         except httpx2.RequestError as error:
             problem = f"{type(error).__name__}: {error}"
         else:
@@ -296,7 +300,7 @@ class ChatModel:
         self._unanswered = Streak(self.name)
         self._unread = Streak(self.name)
         self._slots = asyncio.Semaphore(self.config.concurrency)
-        http_client = _CheckedClient(self.name, self.base_url, self.config)
+        http_client = _CheckedClient(self.name, self.base_url, self.key, self.config)
         self._defaults = ServerDefaults(http_client, self.base_url, self.key)
         if isinstance(self.config, ServedConfig):  # Our own servers start without defaults.
             self._defaults.fields = {}
@@ -430,7 +434,9 @@ class ChatModel:
                 usage.retries += 1
                 return await self._post(body, usage, is_optional=is_optional)
             if isinstance(failure, openai.APIStatusError) and _exceeds_context(failure):
-                log.info("%s: request too long: %s", self.name, quoted_body(failure.response))
+                log.info(
+                    "%s: request too long: %s", self.name, quoted_body(failure.response, self.key)
+                )
                 raise ContextError from failure
             usage.failed += 1
             self._give_up(failure, is_optional=is_optional)
@@ -518,7 +524,7 @@ class ChatModel:
         problem = str(error.__cause__ or error)
         if isinstance(error, openai.APIStatusError):
             status = error.status_code
-            body = quoted_body(error.response)
+            body = quoted_body(error.response, self.key)
             problem = f"status {status}: {body}"
             if status in REFUSED:
                 # Dropping a sampling setting would change the results, so the user must choose it.
@@ -543,9 +549,8 @@ class ChatModel:
         await self._client.close()
 
 
-def quoted_body(response: httpx2.Response) -> str:
+def quoted_body(response: httpx2.Response, key: str) -> str:
     """Return the start of a response for a message, without the API key that it may echo."""
-    key = response.request.headers.get("Authorization", "").removeprefix("Bearer ")
     text = response.text if key in ("", NO_KEY) else response.text.replace(key, "***")
     return text[:MAX_QUOTED]
 

@@ -82,6 +82,14 @@ def test_an_endpoint_is_contacted_only_on_request(tmp_path, server, monkeypatch)
     assert {name.lower(): value for name, value in headers.items()}["authorization"] == "Bearer abc"
 
 
+@pytest.mark.parametrize("status", [200, 400, 401, 503])
+def test_a_key_that_the_endpoint_echoes_is_hidden(tmp_path, server, monkeypatch, status):
+    monkeypatch.setenv("MOCK_KEY", "sk-1234")
+    server.script = lambda number, body: (status, "wrong key: sk-1234")
+    file = write(tmp_path, evaluation(server.url, api_key_env="MOCK_KEY"))
+    assert "wrong key: ***" in problem_of(file, with_models=False, with_endpoints=True)
+
+
 @pytest.mark.parametrize(
     ("reply", "settings", "expected"),
     [

@@ -13,7 +13,7 @@ from megadistill.config.credentials import hide_in_text
 from megadistill.config.fields import Config
 from megadistill.config.inference import EndpointConfig
 from megadistill.config.teachers import TeacherEndpointConfig
-from megadistill.inference.chat import ChatError, Usage, open_endpoint, quoted_body
+from megadistill.inference.chat import ChatError, ChatModel, Usage, open_endpoint, quoted_body
 from megadistill.inference.requests import ChatRequest, SamplingParams
 from megadistill.inference.rollout.pool.connection import EngineError
 from megadistill.inference.rollout.teachers.endpoint import TeacherEndpoint
@@ -62,12 +62,13 @@ def _check_chat_model(section: str, name: str, config: EndpointConfig) -> None:
     limits = {"give_up_after": 2, "max_repeated_errors": 2}
     url = hide_in_text(config.base_url)
     try:
-        asyncio.run(_ask(name, config.model_copy(update=_one_attempt(config) | limits)))
+        model = open_endpoint(name, config.model_copy(update=_one_attempt(config) | limits))
+        asyncio.run(_ask(model))
     except ChatError as error:
         cause = error.__cause__ or error
         why = str(cause.__cause__ or cause)
         if isinstance(cause, openai.APIStatusError):
-            why = f"status {cause.status_code}: {quoted_body(cause.response)}"
+            why = f"status {cause.status_code}: {quoted_body(cause.response, model.key)}"
         raise ValueError(
             f"{key}: {url} did not answer a short request ({why}). Check base_url, "
             "model and extra_body, and that the server is running."
@@ -78,8 +79,7 @@ def _check_chat_model(section: str, name: str, config: EndpointConfig) -> None:
         raise ValueError(key + str(error).removeprefix(f"models.{name}")) from None
 
 
-async def _ask(name: str, config: EndpointConfig) -> None:
-    model = open_endpoint(name, config)
+async def _ask(model: ChatModel) -> None:
     request = ChatRequest(
         messages=[{"role": "user", "content": "Say OK."}],
         sampling=SamplingParams(max_tokens=MAX_TOKENS),
