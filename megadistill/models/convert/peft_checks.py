@@ -212,7 +212,7 @@ def check_adapter(
     if empty := [key for key, tensor in tensors.items() if tensor.is_empty]:
         raise ValueError(f"{file}: found {len(empty)} empty tensors {empty[:3]}. {_SAVE_AGAIN}")
     required = _lora_shapes(settings, base) | _token_shapes(settings, base)
-    required |= {PEFT_PREFIX + name: base[name] for name in base if is_saved(settings, name)}
+    required |= {PEFT_PREFIX + name: base[name] for name in base if _must_be_saved(settings, name)}
     allowed = {key: shape for name, shape in base.items() for key in replacing_keys(name)}
     if is_tied:
         shared = _shared_head_shapes(settings, base)
@@ -260,7 +260,7 @@ def _lora_shapes(settings: Settings, base: Mapping[str, Shape]) -> dict[str, Sha
     shapes: dict[str, Shape] = {}
     for name, shape in base.items():
         module = name.removesuffix(".weight")
-        if len(shape) != 2 or not _is_targeted(settings, module) or is_saved(settings, name):
+        if len(shape) != 2 or not _is_targeted(settings, module) or _must_be_saved(settings, name):
             continue
         num_outputs, num_inputs = shape
         rank = module_setting(settings, "rank_pattern", module, settings.get("r", _DEFAULT_RANK))
@@ -305,6 +305,14 @@ def _shared_head_shapes(settings: Settings, base: Mapping[str, Shape]) -> dict[s
 def is_saved(settings: Settings, name: str) -> bool:
     """Return whether a parameter is inside a module whose name ends with a `modules_to_save`."""
     return any(f"{module}." in name for module in settings.get("modules_to_save") or ())
+
+
+def _must_be_saved(settings: Settings, name: str) -> bool:
+    """Return whether every version of peft saves a parameter in full.
+
+    For `norm`, older versions also save `input_layernorm`. Newer ones compare whole names.
+    """
+    return any(f".{module}." in f".{name}" for module in settings.get("modules_to_save") or ())
 
 
 def _is_targeted(settings: Settings, module: str) -> bool:

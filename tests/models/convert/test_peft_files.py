@@ -228,6 +228,14 @@ def test_modules_are_selected_as_peft_selects_them(
     torch.testing.assert_close(read_all(merge_adapter(tmp_path / "a", tmp_path / "out")), expected)
 
 
+def test_modules_that_an_older_peft_saved_for_their_ending_are_merged(models, tmp_path):
+    base = in_fp32(models["qwen2-untied"], tmp_path / "b")
+    norms = ["norm", "input_layernorm", "post_attention_layernorm"]
+    expected = adapter(base, tmp_path / "a", modules_to_save=norms)
+    edit_settings(tmp_path / "a" / ADAPTER_CONFIG, modules_to_save=["norm"])
+    torch.testing.assert_close(read_all(merge_adapter(tmp_path / "a", tmp_path / "out")), expected)
+
+
 @pytest.fixture(scope="module")
 def saved(base: Path, tmp_path_factory: pytest.TempPathFactory) -> Path:
     adapter(base, directory := tmp_path_factory.mktemp("saved"))
