@@ -75,8 +75,7 @@ def quantile(peers: Replicas, values_N: npt.NDArray[np.floating[Any]], fraction:
     if any(has_nan for _, has_nan in parts):
         return math.nan
     last = sum(count for count, _ in parts) - 1
-    # NumPy computes the position in the dtype of the values.
-    position = float(last * values_N.dtype.type(fraction))
+    position = last * float(fraction)
     ranks_2 = np.minimum(math.floor(position) + np.arange(2), last)
     return float(np.quantile(_order_statistics(peers, values_N, ranks_2), position % 1))
 

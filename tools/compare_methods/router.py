@@ -10,8 +10,8 @@ from tools.compare_methods.config import DomainConfig, ScoringConfig
 from tools.compare_methods.exam import Exam, Section
 from tools.compare_methods.results import Result, packed
 
-PENALTIES = (1.0, 30.0)
-"""The inverse strengths of regularization, between which cross-validation chooses."""
+PENALTIES = (1.0, 1 / 30)
+"""The strengths of regularization, between which cross-validation chooses."""
 
 
 class RouterArguments(ShardArguments):
@@ -56,7 +56,7 @@ def routed_scores(
 
     search = GridSearchCV(
         LogisticRegression(class_weight="balanced", max_iter=1000),
-        {"C": PENALTIES},
+        {"alpha": PENALTIES},
         scoring="balanced_accuracy",
         cv=StratifiedKFold(shuffle=True, random_state=0),
     )

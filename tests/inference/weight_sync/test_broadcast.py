@@ -38,7 +38,7 @@ def tensors() -> list[tuple[str, torch.Tensor]]:
     ]
 
 
-type Store = dist.TCPStore  # type: ignore[attr-defined,name-defined]
+Store = dist.TCPStore
 
 
 @pytest.fixture
