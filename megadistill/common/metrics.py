@@ -4,13 +4,14 @@ import json
 import logging
 import os
 import secrets
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from functools import partial
 from pathlib import Path
 from typing import Any, Literal
 
 from megadistill.common.utils.atomic import write_atomic
 from megadistill.common.utils.background import BackgroundCalls
+from megadistill.common.utils.escaping import terminal_text
 from megadistill.common.utils.json_files import parse_json_lines, read_json_lines
 from megadistill.config.credentials import shareable
 from megadistill.config.schema import LogConfig, RunConfig
@@ -72,6 +73,11 @@ class MetricWriter:
             # Use our own step metric: wandb's would drop the steps that a resumed run repeats.
             self._calls.submit(lambda: self._wandb.log(row))
 
+    def write_table(self, step: int, name: str, records: Sequence[Row]) -> None:
+        """Send a table to Weights & Biases. It is not written to `metrics.jsonl`."""
+        if self._calls is not None:
+            self._calls.submit(partial(self._send_table, step, name, records))
+
     def show_warnings(self, warnings: Mapping[str, str]) -> None:
         """Show the run's current warnings, by title, in Weights & Biases.
 
@@ -99,6 +105,9 @@ class MetricWriter:
         import wandb  # noqa: PLC0415 - slow to import, and most runs do not need it
 
         os.environ.setdefault("WANDB_SILENT", "true")
+        if config.samples:  # By default, wandb would keep copies of the tables in the user's home.
+            for variable in ("WANDB_DATA_DIR", "WANDB_CACHE_DIR"):
+                os.environ.setdefault(variable, str(self._file.parent / "wandb"))
         mode: Literal["online", "offline"] = "online" if config.wandb == "online" else "offline"
         start = partial(
             wandb.init,
@@ -126,6 +135,15 @@ class MetricWriter:
                 error,
             )
         self._wandb.define_metric("*", step_metric="step")
+
+    def _send_table(self, step: int, name: str, records: Sequence[Row]) -> None:
+        import wandb  # noqa: PLC0415 - slow to import
+
+        data = [
+            [terminal_text(cell) if isinstance(cell, str) else cell for cell in record.values()]
+            for record in records
+        ]
+        self._wandb.log({"step": step, name: wandb.Table(columns=list(records[0]), data=data)})
 
     def _send_warnings(self, warnings: Mapping[str, str], earlier: Mapping[str, str]) -> None:
         self._wandb.summary["warnings"] = "\n".join(warnings.values()) or "none"

@@ -421,6 +421,10 @@ class LogConfig(Config):
     """Weights & Biases mode."""
     project: str = "megadistill"
     """Weights & Biases project."""
+    samples: NaturalInt = added_setting(0)
+    """Number of each branch's responses to send to Weights & Biases as a table, with their prompts,
+    reference answers and gaps. A branch gets at most about 50 tables, spread over the run.
+    """
     profile: NaturalInt = 0
     """Number of steps to record with the PyTorch profiler on rank 0, starting at the second step of
     each attempt. Traces are written to `RUN/profile`.

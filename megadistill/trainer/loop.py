@@ -376,6 +376,8 @@ def log_step(
     if parts.config.minutes is not None:
         values |= {"progress": plan.progress, "time/used": parts.clock.seconds}
     write_metrics(parts, steps_taken, {"branch": batch.branch, **values}, history)
+    if parts.sample_tables is not None:
+        parts.sample_tables.write(steps_taken, plan.total_steps, batch)
     report_progress(parts, steps_taken, plan.total_steps, batch.branch)
     for line in step_lines(parts.run, history):
         log.info("%s", line)

@@ -15,6 +15,7 @@ from megadistill.trainer.collect import Collector
 from megadistill.trainer.planning.utilisation import Utilisation
 from megadistill.trainer.rewards.rewarder import Rewarder
 from megadistill.trainer.rollout_log import RolloutLog
+from megadistill.trainer.sample_tables import SampleTables
 from megadistill.trainer.teachers import Teachers
 from megadistill.trainer.timing import Clock
 from megadistill.types import Replica
@@ -41,6 +42,7 @@ class TrainerParts:
     """The FLOPs counter behind the MFU metrics."""
     rollout_log: RolloutLog | None = None
     """The writer of this replica's rollouts, which only its leader has."""
+    sample_tables: SampleTables | None = None
     teachers: Teachers = field(default_factory=Teachers)
     rewarder: Rewarder | None = None
     start_metrics: Mapping[str, float] = field(default_factory=dict)

@@ -66,6 +66,9 @@ class _Entry:
     scores: Mapping[str, Any]
     """The values of the columns that `ROLLOUT_SCHEMA` lacks."""
 
+    def row(self) -> dict[str, Any]:
+        return {**columns(self.rollout), **self.scores}
+
 
 class RolloutLog:
     """The writer of one replica's rollouts, which works in the background on one step at a time.
@@ -145,6 +148,11 @@ def open_rollout_log(run: RunDir, replica: Replica) -> RolloutLog | None:
     return RolloutLog(run, replica.index, replica.count) if replica.is_leader else None
 
 
+def logged_rows(batch: Batch) -> Iterator[tuple[int, dict[str, Any]]]:
+    """Yield the global position and the row of each of the batch's local rollouts, in order."""
+    return ((entry.index, entry.row()) for entry in _entries(batch))
+
+
 def _entries(batch: Batch) -> list[_Entry]:
     """Return the entries of the batch's local rollouts, in the order of the global batch."""
     selected = set(batch.selection.selected)
@@ -177,7 +185,7 @@ def _by_token(values_R: npt.NDArray[Any] | None, rollout: Rollout) -> npt.NDArra
 
 
 def _batches(entries: Sequence[_Entry]) -> Iterator[pa.RecordBatch]:
-    return record_batches(({**columns(entry.rollout), **entry.scores} for entry in entries), SCHEMA)
+    return record_batches((entry.row() for entry in entries), SCHEMA)
 
 
 def _write_step(file: Path, batches: Iterator[pa.RecordBatch]) -> None:

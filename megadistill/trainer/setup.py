@@ -44,6 +44,7 @@ from megadistill.trainer.planning.utilisation import Utilisation
 from megadistill.trainer.pools import open_pools, read_pools, share_pools, wait_for_pools
 from megadistill.trainer.rewards.rewarder import Rewarder
 from megadistill.trainer.rollout_log import open_rollout_log
+from megadistill.trainer.sample_tables import open_sample_tables
 from megadistill.trainer.scoring import RolloutScorer
 from megadistill.trainer.state import RunState, fingerprint, model_fingerprints, restore
 from megadistill.trainer.teacher_noise import measure_noise
@@ -162,6 +163,7 @@ def _build(  # noqa: PLR0913 - everything that `assemble` has loaded
         utilisation=Utilisation(config, trainer.size, gpu=trainer.world.device.type == "cuda"),
         fetcher=fetcher,
         rollout_log=open_rollout_log(run, replica),
+        sample_tables=open_sample_tables(run, config, metrics),
         teachers=teachers,
         rewarder=rewarder,
     )

@@ -1,4 +1,4 @@
-"""A handle on a training run: its status, metrics and exported model; waiting and cancelling."""
+"""A handle on a training run: its status, metrics, samples and export; waiting and cancelling."""
 
 import os
 import time
@@ -164,6 +164,48 @@ class Run:
 
         rows = read_metrics(self._run.metrics_file)
         return pd.DataFrame(rows) if rows else pd.DataFrame(columns=["step"])
+
+    def samples(
+        self,
+        step: int | None = None,
+        *,
+        branch: str | None = None,
+        tokens: bool = False,
+        tokenizer: str | None = None,
+    ) -> pd.DataFrame:
+        """Return the prompts, responses and gaps of one step, with a row per response.
+
+        A token's gap is the teacher's log-prob minus the student's, in nats. The columns are:
+
+        - `step`, `position` (in the step's batch), `branch` and `prompt_id`.
+        - `prompt` and `response`, as the student saw them, with its chat template's control tokens
+          and any environment's replies. `answer` is the prompt's reference answer.
+        - `gap`, the mean over the tokens that a teacher scored. It is NaN if there are none.
+        - `score` and `selected`: the selection score, and whether the step trained on the response.
+        - `fixed`, which is true for a fixed answer that the student did not sample.
+        - `length`, in the model's own tokens, and `finish_reason`.
+        - `rewards`, a dict by name, and an environment's `episode_reward`.
+
+        Args:
+            step: The step, counted from 1. By default it is the latest stored one of `branch`.
+            branch: The only branch to return.
+            tokens: Whether to add the lists `tokens` and `token_gaps`, with each token's text and
+                its gap or None. This is slower.
+            tokenizer: A model with the student's tokenizer, if neither the student nor the export
+                is on this machine.
+
+        Raises:
+            ValueError: The step is not stored, it lacks the branch, or there is no tokenizer.
+        """
+        import pandas as pd  # noqa: PLC0415 - slow to import
+
+        from megadistill.evaluate.report import responses  # noqa: PLC0415 - imports pyarrow
+
+        step = responses.stored_step(self._run, step, branch)
+        decoder = responses.required_decoder(self._run, tokenizer)
+        stored = responses.read_responses(self._run, step, branch)
+        frame = pd.DataFrame(response.record(decoder, tokens=tokens) for response in stored)
+        return frame.astype(dict.fromkeys(("gap", "score", "episode_reward"), float))
 
     def wait(self, timeout_s: float | None = None, *, poll_s: float = 5.0) -> RunStatus:
         """Wait until the run is done, through time in the queue and requeues.

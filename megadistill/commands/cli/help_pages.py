@@ -11,7 +11,7 @@ from typer.core import TyperCommand, TyperGroup
 SECTIONS = {
     "Check the installation": ("doctor", "verify"),
     "Train with CaMOPD or RAFT": ("download", "prepare", "refine", "train", "submit"),
-    "Follow a run": ("status", "cancel", "report", "share"),
+    "Follow a run": ("status", "cancel", "report", "samples", "share"),
     "Convert and evaluate the result": ("convert", "push", "eval"),
     "Configure your own run": ("new", "recipes", "config", "data", "plan"),
     "Compare and analyze runs": ("campaign", "study", "gradients", "profile"),

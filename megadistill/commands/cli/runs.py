@@ -1,7 +1,7 @@
 """Commands that start a training run, follow it and report on it."""
 
 from pathlib import Path
-from typing import Annotated
+from typing import Annotated, Literal
 
 from typer import Argument, Option
 
@@ -137,7 +137,8 @@ def report(
         Option(
             "--plot",
             metavar="FILE",
-            help="The PNG file to write. By default, a single run's plot goes to RUN/report.",
+            help="The PNG file to write. By default it goes to RUN/report, except for a comparison "
+            "with --page.",
         ),
     ] = None,
     page: Annotated[
@@ -159,8 +160,9 @@ def report(
     """Summarize a run's results, or compare several runs.
 
     For one run, this prints its held-out metrics and warnings, and writes a plot and an HTML page
-    with its results and cost. For several, it writes a page that compares them. For a finished
-    refinement, evaluation, study or recipe, it prints the results.
+    with its results and cost. For several, it prints one table of their differing settings and
+    their results, and writes one plot and a page. For a finished refinement, evaluation, study or
+    recipe, it prints the results.
     """
     from megadistill.commands.api.inputs import existing_run
     from megadistill.commands.api.run import is_staged
@@ -187,6 +189,64 @@ def report(
     write_report(run_dirs, picture, page)
     for run, side_by_side in answered.items():
         print_answers(run, side_by_side)
+
+
+@command(
+    app,
+    example=[
+        "samples runs/camopd_medical --step 40 --sort gap",
+        "samples runs/camopd_medical --branch domain --count 1 --tokens",
+        "samples runs/camopd_medical --step 40 --output step40.csv",
+    ],
+)
+def samples(  # noqa: PLR0913 - one argument per option
+    run: Run,
+    *,
+    step: Annotated[
+        int | None, Option(metavar="N", help="The step, from 1. Defaults to the latest.")
+    ] = None,
+    branch: Annotated[str | None, Option(metavar="NAME", help="Read only this branch.")] = None,
+    count: Annotated[
+        int | None,
+        Option(min=1, metavar="N", help="Responses per branch. Defaults to 3, or all in a file."),
+    ] = None,
+    sort: Annotated[
+        Literal["batch", "gap", "length"],
+        Option(help="Keep the batch's order, or start with the lowest mean gap or the longest."),
+    ] = "batch",
+    full: Annotated[bool, Option("--full", help="Do not shorten long texts.")] = False,
+    tokens: Annotated[bool, Option("--tokens", help="List every token with its gap.")] = False,
+    output: Annotated[
+        str | None, Option(metavar="FILE", help="Write a .csv or .jsonl file instead of printing.")
+    ] = None,
+    tokenizer: Annotated[
+        str | None,
+        Option(metavar="MODEL", help="A model with the student's tokenizer, if that has moved."),
+    ] = None,
+) -> None:
+    """Print the prompts, responses and gaps of a training step.
+
+    A token's gap is the teacher's log-prob minus the student's, so it is negative where the teacher
+    would rather have written something else. This loads no model, and also works during the run.
+    """
+    from megadistill.commands.api.inputs import existing_run
+    from megadistill.evaluate.report import response_output, responses
+
+    stored = existing_run(run)
+    step = responses.stored_step(stored, step, branch)
+    decoder = responses.required_decoder(stored, tokenizer)
+    chosen, total = response_output.choose(
+        responses.read_responses(stored, step, branch), sort, count or (None if output else 3)
+    )
+    summary = f"{len(chosen)} of {total} responses of step {step}"
+    if output:
+        records = (response.record(decoder, tokens=tokens) for response in chosen)
+        response_output.write_records(Path(output), records)
+        echo(f"Wrote {summary} to {output}")
+        return
+    for response in chosen:
+        echo("\n".join(response_output.response_lines(response, decoder, full=full, tokens=tokens)))
+    echo(f"{summary}.{' --count shows more.' if len(chosen) < total else ''}")
 
 
 @command(app, example="gradients runs/camopd_medical --every --jobs")

@@ -74,6 +74,7 @@ FAMILIES = {
 }
 """Metric pattern -> plot title. Each match is one curve, named after the part that `*` matches."""
 
+DIRECTIONS = {"forward_kl": "teacher ‖ student", "reverse_kl": "student ‖ teacher"}
 LIKELIHOOD = "held-out answers: negative log-likelihood, nats per token"
 
 FIRST_BRANCHES = ("general", "domain")
@@ -119,7 +120,8 @@ def compared_curves(runs: Sequence[tuple[str, Sequence[Row]]]) -> Iterator[Curve
     all_rows = [row for _, rows in runs for row in rows]
     names = heldout_names(all_rows)
     titles = {
-        f"heldout/{name}/reverse_kl": f"held-out {name}: KL(student ‖ teacher), nats per token"
+        f"heldout/{name}/{key}": f"held-out {name}: KL({direction}), nats per token"
+        for key, direction in DIRECTIONS.items()
         for name in names
     }
     titles |= {f"heldout/{name}/nll": f"{name}: {LIKELIHOOD}" for name in names}

@@ -523,7 +523,9 @@ def _add_legends(figure: Any) -> None:
     legends = [axes.get_legend_handles_labels() for axes in figure.axes]
     handles, labels = legends[0]
     if len(legends) > 1 and all(others == labels for _, others in legends):
-        figure.legend(handles, labels, loc="outside lower center", ncols=min(len(labels), 4) or 1)
+        entry_inches = 0.8 + 0.085 * max(map(len, labels), default=0)
+        columns = min(len(labels), 4, int(figure.get_figwidth() / entry_inches))
+        figure.legend(handles, labels, loc="outside lower center", ncols=columns or 1)
         return
     for axes, (_, axes_labels) in zip(figure.axes, legends, strict=True):
         if len(axes_labels) > MAX_INSIDE:

@@ -1,21 +1,16 @@
 """Example rollouts for the report, with each token shaded by its teacher-student gap."""
 
-import json
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+import math
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from itertools import groupby, islice
-from pathlib import Path
 from typing import Any
-
-import numpy as np
-import pyarrow as pa
 
 from megadistill.common.metrics import read_metrics
 from megadistill.config import RunConfig
-from megadistill.inference.rollout.store import read_rows
+from megadistill.evaluate.report.decoding import ID_DECODER, Decoder, student_decoder
+from megadistill.evaluate.report.responses import Response, read_responses
 from megadistill.launch.rundir import RunDir
-from megadistill.models.resolve import resolve_model
-from megadistill.types import FIXED_VERSION
 
 MAX_TOKENS = 320
 """Number of tokens to show of a response, or of each turn and reply of a trajectory."""
@@ -25,9 +20,6 @@ MAX_CHARACTERS = 600
 MAX_GROUPS = 8
 SHADE_BOUNDS = (0.1, 0.5, 1.0, 2.0)
 """Thresholds of |gap|, in nats, for the four shades."""
-
-Decode = Callable[[Sequence[int]], list[str]]
-"""A function from token IDs to the text of each token."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -72,11 +64,10 @@ def sample_groups(run: RunDir, config: RunConfig) -> list[ExampleGroup]:
     wanted = _steps_to_show(run)
     if not wanted:
         return []
-    student = config.student.path
-    decode = load_decoder([str(run.working_directory(config) / student), student, str(run.export)])
+    decoder = student_decoder(run, config) or ID_DECODER
     groups = []
     for step, branch in wanted[:MAX_GROUPS]:
-        examples = _examples(run.rollout_file(step), branch, decode)
+        examples = _examples(run, step, branch, decoder)
         if examples:
             groups.append(ExampleGroup(branch=branch, step=step, examples=examples))
     return groups
@@ -86,31 +77,6 @@ def shade(gap: float) -> str:
     """Return the CSS class for a token's gap."""
     strength = sum(abs(gap) >= bound for bound in SHADE_BOUNDS)
     return f"{'p' if gap > 0 else 'n'}{strength}" if strength else ""
-
-
-def load_decoder(models: Iterable[str]) -> Decode:
-    """Load the first available tokenizer of `models`. Without one, token IDs are shown instead."""
-    from megadistill.models.tokenizers import load_tokenizer  # noqa: PLC0415 - slow to import
-
-    for model in models:
-        try:
-            tokenizer = load_tokenizer(resolve_model(model, download=False))
-        except OSError, ValueError:  # The model is missing, or has no tokenizer.
-            continue
-        return lambda ids: _texts(tokenizer, ids)
-    return lambda ids: [f"<{token_id}>" for token_id in ids]
-
-
-def _texts(tokenizer: Any, ids: Sequence[int]) -> list[str]:
-    """Decode each token together with its predecessor, so that leading spaces are preserved."""
-    texts = []
-    before: list[int] = []
-    for token_id in ids:
-        both = str(tokenizer.decode([*before, token_id], clean_up_tokenization_spaces=False))
-        alone = tokenizer.decode(before, clean_up_tokenization_spaces=False) if before else ""
-        texts.append(both[len(alone) :] or both)
-        before = [token_id]
-    return texts
 
 
 def _steps_to_show(run: RunDir) -> list[tuple[int, str]]:
@@ -127,61 +93,26 @@ def _steps_to_show(run: RunDir) -> list[tuple[int, str]]:
     ]
 
 
-def _examples(file: Path, branch: str, decode: Decode) -> list[RolloutExample]:
+def _examples(run: RunDir, step: int, branch: str, decoder: Decoder) -> list[RolloutExample]:
     """Choose a branch's examples. The file is read twice, so that it need not fit in memory."""
     summaries = []
     means = []
     try:
-        for row in _branch_rows(file, branch):
-            reward = sum(filter(None, _rewards(row).values())) if row.get("rewards") else None
+        for response in _sampled(run, step, branch):
+            row = response.row
+            reward = sum(filter(None, response.rewards.values())) if response.rewards else None
             summaries.append({"selected": row["selected"], "score": row["score"], "reward": reward})
-            means.append(_mean_gap(row))
+            means.append(response.mean_gap)
         chosen = _chosen(summaries, means)
-        rows = {i: row for i, row in enumerate(_branch_rows(file, branch)) if i in chosen}
-    except pa.ArrowInvalid, OSError:  # The file is truncated or was deleted.
+        kept = {i: one for i, one in enumerate(_sampled(run, step, branch)) if i in chosen}
+    except ValueError, OSError:  # The file is truncated or was deleted.
         return []
-    return [
-        _example(_with_lists(rows[index]), _gaps(rows[index]), " · ".join(why), decode)
-        for index, why in chosen.items()
-    ]
+    return [_example(kept[index], " · ".join(why), decoder) for index, why in chosen.items()]
 
 
-def _branch_rows(file: Path, branch: str) -> Iterator[dict[str, Any]]:
+def _sampled(run: RunDir, step: int, branch: str) -> Iterator[Response]:
     """Yield a branch's sampled responses. Its fixed answers say nothing about the student."""
-    rows = (row for row in read_rows(file) if row["branch"] == branch)
-    return (row for row in rows if row.get("policy_version") != FIXED_VERSION)
-
-
-def _gaps(row: Mapping[str, Any]) -> Any:
-    gap_R = np.asarray(row["teacher_logprobs"], dtype=np.float64) - row["student_logprobs"]
-    return np.where(_aligned(row), gap_R, 0.0)
-
-
-def _aligned(row: Mapping[str, Any]) -> Any:
-    """Return the mask of the tokens that the teacher scored."""
-    return _mask(row, "aligned") & _mask(row, "sampled")
-
-
-def _mask(row: Mapping[str, Any], column: str) -> Any:
-    """Return a mask over the response's tokens. If it is null or absent, it covers them all."""
-    mask = row.get(column)
-    return np.ones(len(row["response_ids"]), bool) if mask is None else np.asarray(mask, bool)
-
-
-def _mean_gap(row: Mapping[str, Any]) -> float | None:
-    gaps = _gaps(row)[_aligned(row)]
-    return float(gaps.mean()) if len(gaps) else None
-
-
-def _rewards(row: Mapping[str, Any]) -> dict[str, float | None]:
-    return dict(json.loads(row.get("rewards") or "{}"))
-
-
-def _with_lists(row: Mapping[str, Any]) -> dict[str, Any]:
-    return {
-        name: value.tolist() if isinstance(value, np.ndarray) else value
-        for name, value in row.items()
-    }
+    return (response for response in read_responses(run, step, branch) if not response.is_fixed)
 
 
 def _chosen(rows: Sequence[dict[str, Any]], means: Sequence[float | None]) -> dict[int, list[str]]:
@@ -207,24 +138,24 @@ def _chosen(rows: Sequence[dict[str, Any]], means: Sequence[float | None]) -> di
     return chosen
 
 
-def _example(row: dict[str, Any], gap_R: Any, why: str, decode: Decode) -> RolloutExample:
-    ids = row["response_ids"]
-    aligned_R = _aligned(row)
+def _example(response: Response, why: str, decoder: Decoder) -> RolloutExample:
+    row = response.row
+    ids = response.ids
+    gap_R = response.gap_R
     tokens: list[Token] = []
     start = 0
     shown_end = 0
     # The model's turns alternate with the environment's replies.
-    for is_sampled, run in islice(groupby(_mask(row, "sampled")), 2 * MAX_TURNS - 1):
+    for is_sampled, run in islice(groupby(response.sampled_R), 2 * MAX_TURNS - 1):
         if start > shown_end:
             note = f" … {start - shown_end} more tokens"
             tokens.append(Token(text=note, shade="faint", numbers="not shown"))
         length = len(list(run))
         shown_end = start + min(length, MAX_TOKENS)
-        texts = decode(ids[start:shown_end])
+        texts = decoder.tokens(ids[start:shown_end])
         if is_sampled:
             for index, text in enumerate(texts, start):
-                gap = float(gap_R[index]) if aligned_R[index] else None
-                tokens.append(_token(row, index, text, gap))
+                tokens.append(_token(row, index, text, float(gap_R[index])))
         else:
             numbers = f"{length} tokens from the environment and the template, not trained"
             tokens.append(Token(text="".join(texts).strip("\n"), shade="reply", numbers=numbers))
@@ -234,15 +165,15 @@ def _example(row: dict[str, Any], gap_R: Any, why: str, decode: Decode) -> Rollo
         prompt=prompt_text(row["messages"]),
         tokens=tokens,
         num_hidden=len(ids) - shown_end,
-        mean_gap=_mean_gap(row),
-        rewards=_rewards(row),
+        mean_gap=response.mean_gap,
+        rewards=response.rewards,
         row=row,
     )
 
 
-def _token(row: Mapping[str, Any], index: int, text: str, gap: float | None) -> Token:
+def _token(row: Mapping[str, Any], index: int, text: str, gap: float) -> Token:
     student = f"student {row['student_logprobs'][index]:.3f}"
-    if gap is None:
+    if math.isnan(gap):
         return Token(text=text, shade="", numbers=f"not scored by a teacher: {student}")
     numbers = (
         f"gap {gap:+.3f}: teacher {row['teacher_logprobs'][index]:.3f}, {student}, "

@@ -12,7 +12,8 @@ import pandas as pd
 
 from megadistill.common.metrics import read_metrics
 from megadistill.evaluate.report.curves import measured_rows
-from megadistill.evaluate.report.groups import grouped, unique_names
+from megadistill.evaluate.report.differences import labels
+from megadistill.evaluate.report.groups import grouped
 from megadistill.evaluate.report.plots import Curves, Point, Series
 from megadistill.evaluate.report.stats import MeanWithCI, mean_with_ci
 from megadistill.launch.rundir import RunDir
@@ -108,7 +109,7 @@ def tradeoff_curves(runs: Sequence[RunDir]) -> list[Curves]:
     colors = {
         run.path: index for index, members in enumerate(grouped(runs).values()) for run in members
     }
-    names = list(zip(unique_names(runs), runs, strict=True))
+    names = list(zip(labels(runs), runs, strict=True))
     return [
         Curves(
             title=f"KL to the {divergence} teacher vs. gain on {likelihood}, nats per token",

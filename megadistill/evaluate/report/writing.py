@@ -3,18 +3,26 @@
 import os
 import sys
 from collections.abc import Sequence
+from itertools import batched
 from pathlib import Path
 
 import pandas as pd
-from rich.console import Console
+from rich.console import Console, JustifyMethod
 from rich.table import Table
+from rich.text import Text
 
-from megadistill.common.metrics import read_metrics
+from megadistill.common.metrics import read_metrics, recent_metrics
 from megadistill.common.utils.terminal import plain_console, plain_text
 from megadistill.evaluate.report.answers import SideBySide, answer_tables
-from megadistill.evaluate.report.compare import comparison_picture, write_comparison
+from megadistill.evaluate.report.compare import (
+    comparison_panels,
+    comparison_picture,
+    side_by_side,
+    write_comparison,
+)
 from megadistill.evaluate.report.curves import measured_rows
 from megadistill.evaluate.report.effect import effect_picture, effect_table, effects
+from megadistill.evaluate.report.groups import unique_names
 from megadistill.evaluate.report.metric_history import History
 from megadistill.evaluate.report.page import write_page
 from megadistill.evaluate.report.status import alarm_lines
@@ -23,48 +31,73 @@ from megadistill.launch.rundir import RunDir
 
 FILE_WIDTH = 160
 """Table width in a job's log, where there is no terminal to measure."""
+KEY_WIDTH = 28
+RUN_WIDTH = 16
+"""The characters that a comparison reserves for its first column, and for each run."""
 
 
 def write_report(runs: Sequence[RunDir], picture: str | None, page: str | None) -> None:
-    """Print each run's table and warnings, and write a run's plot and page, or a comparison.
+    """Print the table and warnings of a run or of a comparison, and write its plot and page.
 
-    A comparison gets a plot only if `picture` is given. Raises `ValueError` for a run without
-    metrics.
+    Raises `ValueError` for a run without metrics.
     """
-    console = _console()
-    first = runs[0]
     for run in runs:
-        rows = read_metrics(run.metrics_file)
-        if not rows:
+        if not recent_metrics(run.metrics_file, 1):
             raise ValueError(
                 f"{run.path}: the run has no metrics yet; check it with `megadistill status`"
             )
-        run.report.mkdir(mode=0o700, exist_ok=True)
-        steps = [row["step"] for row in measured_rows(rows)]
-        if len(steps) > 1:
-            title = f"{run.path.name}: held-out metrics at steps {steps[0]} and {steps[-1]}"
-            console.print(terminal_table(effect_table(effects(run)), title, num_texts=2))
-        else:
-            message = f"{run.path.name}: no held-out evaluation after training yet"
-            console.print(message)
-        history = History(run.look_at_config(), rows)
-        texts = (*history.gaps.lines(), *history.skip_lines())
-        for line in (*map(plain_text, texts), *alarm_lines(history.warnings.alarms)):
-            console.print(line)
+    console = _console()
+    folder = runs[0].report
+    folder.mkdir(mode=0o700, exist_ok=True)
+    drawn = None
     if len(runs) > 1:
-        curves = forgetting_curves(runs)
-        if curves:
-            title = "NLL gain on held-out answers, and KL to the initial model"
-            console.print(terminal_table(trade_table(curves), title, num_texts=3))
-        if picture:
-            drawn = comparison_picture(runs, Path(picture))
-            console.print(f"plot: {drawn}", soft_wrap=True, highlight=False)
-        written = write_comparison(runs, Path(page or first.report / "comparison.html"))
+        _print_comparison(console, runs)
+        # With only a `page`, nothing is written to the runs, which may be a colleague's.
+        if picture or (not page and comparison_panels(runs)):
+            drawn = comparison_picture(runs, Path(picture or folder / "comparison.png"))
+        written = write_comparison(runs, Path(page or folder / "comparison.html"))
     else:
-        drawn = effect_picture(first, Path(picture or first.report / "effect.png"))
+        _print_run(console, runs[0])
+        drawn = effect_picture(runs[0], Path(picture or folder / "effect.png"))
+        written = write_page(runs[0], Path(page or folder / "report.html"))
+    if drawn:
         console.print(f"plot: {drawn}", soft_wrap=True, highlight=False)
-        written = write_page(first, Path(page or first.report / "report.html"))
     console.print(f"page: {written}", soft_wrap=True, highlight=False)
+
+
+def _print_run(console: Console, run: RunDir) -> None:
+    rows = read_metrics(run.metrics_file)
+    steps = [row["step"] for row in measured_rows(rows)]
+    if len(steps) > 1:
+        title = f"{run.path.name}: held-out metrics at steps {steps[0]} and {steps[-1]}"
+        console.print(terminal_table(effect_table(effects(run)), title, num_texts=2))
+    else:
+        console.print(f"{run.path.name}: no held-out evaluation after training yet")
+    for line in _remarks(run):
+        console.print(line)
+
+
+def _print_comparison(console: Console, runs: Sequence[RunDir]) -> None:
+    table = side_by_side(runs)
+    title = "Settings that differ, and results in nats per token"
+    # Runs that do not fit the terminal continue in a further table.
+    per_table = max((console.width - KEY_WIDTH) // RUN_WIDTH, 2)
+    for columns in batched(range(1, len(runs) + 1), per_table, strict=False):
+        part = table.iloc[:, [0, *columns]]
+        console.print(terminal_table(part, title, num_texts=len(part.columns)))
+    if curves := forgetting_curves(runs):
+        title = "NLL gain on held-out answers, and KL to the initial model"
+        console.print(terminal_table(trade_table(curves), title, num_texts=3))
+    for name, run in zip(unique_names(runs), runs, strict=True):
+        for line in _remarks(run):
+            console.print(Text.assemble(plain_text(f"{name}: ", "bold"), line))
+
+
+def _remarks(run: RunDir) -> list[Text]:
+    """Return the lines about a run's closed gaps, skipped steps and warnings."""
+    history = History(run.look_at_config(), read_metrics(run.metrics_file))
+    texts = (*history.gaps.lines(), *history.skip_lines())
+    return [*map(plain_text, texts), *alarm_lines(history.warnings.alarms)]
 
 
 def print_answers(run: RunDir, answers: SideBySide) -> None:
@@ -81,7 +114,8 @@ def terminal_table(frame: pd.DataFrame, title: str, num_texts: int) -> Table:
     """Build a terminal table in which all but the first `num_texts` columns are right-aligned."""
     table = Table(title=plain_text(title, "table.title"))
     for number, head in enumerate(frame.columns):
-        table.add_column(head, justify="left" if number < num_texts else "right")
+        justify: JustifyMethod = "left" if number < num_texts else "right"
+        table.add_column(plain_text(head), justify=justify, overflow="fold")
     for row in frame.itertuples(index=False):
         table.add_row(*map(plain_text, row))
     return table

@@ -14,8 +14,10 @@ import yaml
 from megadistill.common.metrics import read_metrics
 from megadistill.evaluate.report import samples
 from megadistill.evaluate.report.curves import FAMILIES, METRICS, compared_curves
+from megadistill.evaluate.report.decoding import Decoder, load_decoder
 from megadistill.evaluate.report.page import write_page
-from megadistill.evaluate.report.samples import load_decoder, shade
+from megadistill.evaluate.report.responses import Response
+from megadistill.evaluate.report.samples import shade
 from megadistill.launch.rundir import RunDir
 from tests.evaluate.report.runs import (
     ROWS,
@@ -128,7 +130,9 @@ def test_model_outputs_and_logs_are_escaped(run: RunDir) -> None:
 def test_a_token_that_is_a_tag_is_shown_as_text(run: RunDir, monkeypatch: Any) -> None:
     finished(run)
     write_rollouts(run, 1)
-    monkeypatch.setattr(samples, "load_decoder", lambda _: lambda ids: ["</b><script>"] * len(ids))
+    monkeypatch.setattr(
+        samples, "student_decoder", lambda *_: Decoder(lambda ids: "</b><script>" * len(ids))
+    )
     page = page_of(run)
     assert "&lt;/b&gt;&lt;script&gt;" in page
     assert "<script" not in page
@@ -153,7 +157,10 @@ def test_gaps_map_to_the_expected_shades(gap: float, name: str) -> None:
 
 
 def test_without_a_tokenizer_the_ids_are_shown(tmp_path: Path) -> None:
-    assert load_decoder([str(tmp_path / "none"), "org/none"])([3, 14]) == ["<3>", "<14>"]
+    run = make_run(tmp_path / "run", camopd_tree(student={"path": "org/none"}))
+    write_rows(run, ROWS)
+    write_rollouts(run, 1)
+    assert ">&lt;20&gt;</b>" in page_of(run)
 
 
 def test_the_tokenizer_of_a_hub_student_is_loaded_from_the_cache(
@@ -164,7 +171,7 @@ def test_the_tokenizer_of_a_hub_student_is_loaded_from_the_cache(
     write_tokenizer(folder / "snapshots" / ("a" * 40), "fig")
     (folder / "refs").mkdir()
     (folder / "refs" / "main").write_text("a" * 40)
-    assert load_decoder(["org/name"])([5]) == ["fig"]
+    assert load_decoder("org/name").tokens([5]) == ["fig"]
 
 
 @pytest.mark.parametrize("rows", [[], ROWS[:1], ROWS[:2]], ids=["none", "start", "one step"])
@@ -244,7 +251,8 @@ def test_each_turn_of_a_long_trajectory_is_truncated_separately(monkeypatch):
         "student_logprobs": [0.0] * 10,
         "rollout_logprobs": [0.0] * 10,
     }
-    example = samples._example(row, samples._gaps(row), "", lambda ids: list(map(chr, ids)))
+    decoder = Decoder(lambda ids: "".join(map(chr, ids)))
+    example = samples._example(Response(step=1, index=0, row=row), "", decoder)
     assert [one.text for one in example.tokens] == ["A", "B", " … 1 more tokens", "de", "F", "G"]
     assert example.tokens[-1].numbers.startswith("gap -6.000")
     assert example.num_hidden == len("HiJ")
