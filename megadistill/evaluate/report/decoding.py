@@ -66,7 +66,7 @@ def load_decoder(model: str) -> Decoder:
     if file.is_file():  # This avoids importing transformers, which takes seconds.
         return _file_decoder(file)
     tokenizer = read_tokenizer(directory)
-    return Decoder(lambda ids: str(tokenizer.decode(ids, clean_up_tokenization_spaces=False)))
+    return Decoder(lambda ids: str(tokenizer.decode([*ids], clean_up_tokenization_spaces=False)))
 
 
 def _file_decoder(file: Path) -> Decoder:

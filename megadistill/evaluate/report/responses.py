@@ -159,9 +159,10 @@ def _stored_steps(run: RunDir) -> list[int]:
 
 def _latest_of_branch(run: RunDir, steps: list[int], branch: str) -> int:
     trained = {row["step"] for row in read_metrics(run.metrics_file) if branch in branches_of(row)}
-    if not trained.intersection(steps):
+    stored = [step for step in steps if step in trained]
+    if not stored:
         raise ValueError(f"{run.path}: no step of branch {branch!r} is stored yet")
-    return max(trained.intersection(steps))
+    return stored[-1]
 
 
 def _ranges(steps: list[int]) -> str:

@@ -84,6 +84,13 @@ def test_a_step_has_its_texts_and_gaps(run):
         assert f"`{column}`" in Run.samples.__doc__
 
 
+def test_the_manuals_example_prints_the_response_with_the_lowest_gap(run, capsys):
+    page = (Path(__file__).parents[3] / "docs/python.md").read_text()
+    code = page.partition("## Read a step's samples")[2].split("```")[1].removeprefix("python")
+    exec(code, {"run": Run(run.path)})
+    assert capsys.readouterr().out == "the start zzzz -2.0625\n"
+
+
 def test_the_default_is_the_latest_step_of_the_branch(run):
     assert list(Run(run.path).samples().step) == [3]
     assert list(Run(run.path).samples(branch="domain").response) == ["k"]
