@@ -5,7 +5,8 @@
 #
 # CONFIG defaults to configs/camopd/medical.yaml, which the #SBATCH options below are sized for.
 # Override them on the command line, e.g. sbatch --nodes=3 --partition=hopper slurm/...
-# That config's layout follows the number of nodes. See docs/camopd.md.
+# That config's layout follows the number of nodes. So does that of the far cheaper
+# configs/camopd/medical_short.yaml, which needs only --nodes=1. See docs/camopd.md.
 # 15 minutes before the time limit, or on preemption, the run checkpoints and requeues itself. It
 # resumes automatically until it is done. See slurm/env.sh for site settings.
 #SBATCH --job-name=camopd-medical

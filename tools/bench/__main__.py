@@ -11,6 +11,7 @@ BENCHMARKS = {
     "head": "the fused LM head, against bare matmuls and other libraries",
     "long_run": "the CPU time and memory of step 10,000, against those of step 100",
     "passes": "the student's forward passes, and shared prefixes",
+    "published_runs": "the planner's step times, against other people's measured runs",
     "scale": "host time, host memory and simulated GPU idle time as the batch grows",
     "scale.idle_search": "the simulated GPU-hours of each rollout policy",
     "scaling": "the modeled cost of the medical run on 8 to 128 GPUs",

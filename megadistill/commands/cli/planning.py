@@ -12,6 +12,10 @@ from megadistill.config import RunConfig, kind_of, load
 from megadistill.trainer.planning.hardware import HardwareName
 
 Kind = Literal["camopd", "mopd", "raft", "sft", "anchored", "replayed"]
+Budget = Annotated[
+    float | None,
+    Option(min=0, metavar="GPU_HOURS", help="Also show what fits in this many GPU-hours."),
+]
 
 
 @command(app, example="plan configs/camopd/medical.yaml --hardware h200 --price 2.5")
@@ -39,7 +43,8 @@ def plan(  # noqa: PLR0913 - each is an option
         Option(
             min=1,
             metavar="N",
-            help="The mean response length. By default it is estimated from rollout.max_tokens.",
+            help="The mean response length before rollout.max_tokens cuts it. By default it is "
+            "taken from the run's rollouts or the data's answers, or else assumed.",
         ),
     ] = None,
     price: Annotated[
@@ -53,11 +58,13 @@ def plan(  # noqa: PLR0913 - each is an option
             "ones.",
         ),
     ] = None,
+    budget: Budget = None,
 ) -> int:
     """Estimate a run's memory, time and cost.
 
-    The figures come from an analytical model, and nothing is trained. For a run directory, the
-    estimates are shown next to the run's measurements. CONFIG may also describe a fit.
+    The figures come from an analytical model, and nothing is trained. On GPUs, other numbers of
+    GPUs are compared too. For a run directory, the estimates use the run's response lengths, and
+    are shown next to its measurements. CONFIG may also describe a fit.
 
     The exit code is 1 if the config does not fit in memory, or its layout is not supported.
     """
@@ -69,22 +76,28 @@ def plan(  # noqa: PLR0913 - each is an option
             raise ValueError(f"{option}: does not apply to a fit. Set `tokens` instead.")
         if rates is not None:
             raise ValueError("--rates: does not apply to a fit, whose speed `verify` does not time")
+        if budget is not None:
+            raise ValueError("--budget: does not apply to a fit")
         return show_plan(fit_config([config], (), {}, overrides or ()), hardware, price)
     from megadistill.commands.cli.working_directory import in_working_directory
     from megadistill.launch.rundir import RunDir
     from megadistill.trainer.planning import plan as planning
+    from megadistill.trainer.planning.costs import check_budget
 
     run = RunDir(Path(config).absolute()) if Path(config).is_dir() else None
     settings = load(RunConfig, run.config_file if run else config, overrides or ())
-    lengths = {
-        "prompt_tokens": prompt_tokens,
-        "response_tokens": response_tokens
-        or (planning.response_tokens(run, settings) if run else None),
-    }
     report = None if rates is None else Path(rates).absolute()
     with in_working_directory(run, settings):
-        job = planning.make_job(settings, hardware, rates=report, **lengths)
-    return 0 if planning.show_plan(job, price, run) else 1
+        job = planning.make_job(
+            settings,
+            hardware,
+            prompt_tokens=prompt_tokens,
+            response_tokens=response_tokens,
+            rates=report,
+            earlier=run or RunDir.of(settings),
+        )
+    check_budget(job, budget)
+    return 0 if planning.show_plan(job, price, run, budget) else 1
 
 
 @command(
@@ -152,10 +165,12 @@ def new(  # noqa: PLR0913 - each is an option
             "judges the result. Without one, the rewrites are used as they are.",
         ),
     ] = None,
+    budget: Budget = None,
 ) -> None:
     """Generate a config for your own model, data and hardware.
 
     This prints a commented YAML config whose parallel layout is estimated to fit in memory.
+    Its last comments give the run's cost, and the cheapest and the fastest number of GPUs.
     Redirect it to a file, and pass that file to `train` or `submit`, or to `campaign submit`.
     """
     from megadistill.trainer.planning.new import NewRunOptions, new_run
@@ -169,7 +184,10 @@ def new(  # noqa: PLR0913 - each is an option
         nodes=nodes,
         gpus=gpus,
         hardware=hardware,
+        budget=budget,
     )
+    if campaign and budget is not None:
+        raise ValueError("--budget: applies to a single run. Remove it or --campaign.")
     if campaign:
         from megadistill.trainer.planning.new_campaign import new_campaign
 

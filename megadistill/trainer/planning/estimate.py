@@ -6,7 +6,7 @@ T is the number of tokens and H is the hidden size.
 
 import math
 from collections import Counter
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 
 from megadistill.config import RunConfig
@@ -30,6 +30,7 @@ from megadistill.trainer.planning.sampling import (
     batch_s,
     blockwise_s,
     continuous_s,
+    late_share,
     tail_s,
 )
 from megadistill.trainer.preflight import num_trained
@@ -83,6 +84,10 @@ class PlannedJob:
     """The teachers that the job serves, if their architectures are known."""
     host_limit: HostLimit | None = None
     """The host memory that the job may use on each node, if that is known."""
+    origins: Sequence[str] = ()
+    """Sentences that say which lengths were measured and which are assumed."""
+    data_warnings: Sequence[str] = ()
+    """Settings that do not suit the run's data."""
 
     @property
     def specs(self) -> dict[str, ModelSpec]:
@@ -162,8 +167,8 @@ def step_seconds(job: PlannedJob) -> dict[str, float]:
     return seconds
 
 
-def fixed_shares(config: RunConfig) -> dict[str, float]:
-    """Return the fraction of a run's prompts that are each branch's fixed answers, if it has any.
+def branch_shares(config: RunConfig) -> dict[str, float]:
+    """Return the fraction of a run's prompts that each branch draws.
 
     An adaptive schedule is assumed to keep its initial shares.
     """
@@ -176,12 +181,17 @@ def fixed_shares(config: RunConfig) -> dict[str, float]:
         turns = Counter(schedule.order)
     elif isinstance(schedule, ScheduleConfig):
         turns = schedule.model_dump()
-    shares = {
-        name: branch.fixed_warmup + (1 - branch.fixed_warmup) * branch.fixed_share
-        for name, branch in branches.items()
+    return {name: turns[name] / sum(turns.values()) for name in branches}
+
+
+def fixed_shares(config: RunConfig) -> dict[str, float]:
+    """Return the fraction of a run's prompts that are each branch's fixed answers, if any."""
+    return {
+        name: (branch.fixed_warmup + (1 - branch.fixed_warmup) * branch.fixed_share)
+        * branch_shares(config)[name]
+        for name, branch in config.algorithm.all_branches().items()
         if branch.fixed is not None
     }
-    return {name: share * turns[name] / sum(turns.values()) for name, share in shares.items()}
 
 
 def _fixed_s(job: PlannedJob, shares: Mapping[str, float]) -> tuple[float, float]:
@@ -348,7 +358,8 @@ def _waiting_s(job: PlannedJob, seconds: Mapping[str, float]) -> float:
     overlapped_s = _overlapped_share(job) * score_s
     if not ahead:
         sampling_s = batch_s(work, carry)
-        return sampling_s - min(overlapped_s, OVERLAP_SHARE * sampling_s)
+        early_s = (1 - late_share(work)) * score_s
+        return sampling_s - min(overlapped_s, early_s, OVERLAP_SHARE * sampling_s)
     trainer_s = score_s + seconds["train"]
     after_s = trainer_s - overlapped_s
     if carry is None:

@@ -2,6 +2,7 @@
 
 import math
 import re
+import textwrap
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
@@ -23,10 +24,11 @@ from megadistill.models.architectures.families import read_spec
 from megadistill.models.architectures.model_spec import ModelSpec
 from megadistill.models.convert.model_card import render
 from megadistill.models.resolve import resolve_model
+from megadistill.trainer.planning.costs import check_budget, cost_advice, gpu_hours, hours
 from megadistill.trainer.planning.estimate import PlannedJob
 from megadistill.trainer.planning.hardware import HardwareName
 from megadistill.trainer.planning.learning_rate import default_rate
-from megadistill.trainer.planning.plan import make_job
+from megadistill.trainer.planning.plan import make_job, run_warnings
 from megadistill.trainer.planning.suggest import best_fit, problems
 
 Kind = Literal["camopd", "mopd", "raft", "sft", "anchored", "replayed"]
@@ -56,6 +58,8 @@ class NewRunOptions:
     gpus: int = 0
     """GPUs per node, or 0 for a CPU run."""
     hardware: HardwareName | None = None
+    budget: float | None = None
+    """The GPU-hours for which the config's comments show what fits."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -93,7 +97,19 @@ def new_run(wishes: NewRunOptions) -> str:
     values = _template_values(wishes)
     with unused.silenced():  # The planner reads the files a second time.
         job = make_job(parse(RunConfig, read_yaml(render(TEMPLATE, values))), wishes.hardware)
-    return render(TEMPLATE, values | fitted_layout(job))
+    check_budget(job, wishes.budget)
+    best = fitted(job)
+    return render(TEMPLATE, values | layout_values(best)) + _comments(best, wishes.budget)
+
+
+def _comments(job: PlannedJob, budget: float | None) -> str:
+    """Return the job's cost, its warnings and its alternatives as comments for the file's end."""
+    cost = f"{hours(job):.1f} h"
+    if not job.hardware.cores:
+        cost += f", or {gpu_hours(job):,.1f} GPU-hours on {job.hardware.name}"
+    sentences = [f"This run is estimated to take {cost}.", *job.origins, *run_warnings(job)]
+    lines = [line for text in sentences for line in textwrap.wrap(text, 98)]
+    return "".join(f"\n# {line}" for line in (*lines, *cost_advice(job, job, budget))) + "\n"
 
 
 def check_hardware(wishes: NewRunOptions) -> None:
@@ -123,15 +139,20 @@ def first_layout(wishes: NewRunOptions, response_tokens: int) -> dict[str, Any]:
     }
 
 
-def fitted_layout(job: PlannedJob) -> dict[str, Any]:
-    """Return the quickest layout that fits, as values of a template. Raises `ValueError`."""
+def fitted(job: PlannedJob) -> PlannedJob:
+    """Return the job in the quickest layout that fits. Raises `ValueError` if none does."""
     best = best_fit(job)
     if best is None:
         raise ValueError(
             f"No layout fits in memory. {' '.join(problems(job))} You can also increase --nodes "
             "or --gpus."
         )
-    chosen = best.config
+    return best
+
+
+def layout_values(job: PlannedJob) -> dict[str, Any]:
+    """Return the job's layout as values of a template."""
+    chosen = job.config
     return {
         "micro_batch": chosen.batch.micro_batch_tokens,
         "parallel": flow_style(chosen.parallel),

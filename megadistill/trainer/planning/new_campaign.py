@@ -23,7 +23,7 @@ from megadistill.data.rows.conversion import to_record
 from megadistill.data.sources import source_rows
 from megadistill.data.tokens.controls import UnreadableTextError
 from megadistill.data.tokens.targets import record_target
-from megadistill.data.tokens.thoughts import leading_thought, may_think
+from megadistill.data.tokens.thoughts import may_think
 from megadistill.data.tokens.tokenizer import chat_options
 from megadistill.models.architectures.families import read_spec
 from megadistill.models.architectures.model_spec import ModelSpec
@@ -33,9 +33,10 @@ from megadistill.models.tokenizers import load_tokenizer
 from megadistill.trainer.planning import new
 from megadistill.trainer.planning.estimate import GIB
 from megadistill.trainer.planning.hardware import GPUS
+from megadistill.trainer.planning.inputs import MAX_MEASURED, has_reasoning
 from megadistill.trainer.planning.learning_rate import default_rate
 from megadistill.trainer.planning.lengths import Lengths
-from megadistill.trainer.planning.plan import MAX_MEASURED, make_job
+from megadistill.trainer.planning.plan import make_job
 from megadistill.trainer.planning.suggest import SIZES
 from megadistill.types import Int64Array
 
@@ -75,7 +76,9 @@ def new_campaign(options: new.NewRunOptions, fuser: str | None = None) -> str:
     spec = read_spec(resolve_model(options.student, key="--student", files=["config.json"]))
     tokenizer = load_tokenizer(with_tokenizer(options.student, key="--student"))
     domain = new.read_prompts("--domain-prompts", options.domain_prompts, needs_answers=True)
-    is_direct = may_think(tokenizer) and not any(map(_has_reasoning, domain.records))
+    is_direct = may_think(tokenizer) and not any(
+        has_reasoning(record.raw_answer, record.answer_fields) for record in domain.records
+    )
     thinking = False if is_direct else None
     prompts_N, answers_N = _token_counts(domain.records, tokenizer, thinking)
     limits = _limits(prompts_N, answers_N, spec, options.gpus, may_think(tokenizer, thinking))
@@ -96,7 +99,7 @@ def new_campaign(options: new.NewRunOptions, fuser: str | None = None) -> str:
             answer=answer,
             longest_prompt=min(limits.example, float((prompts_N + answers_N).max())),
         )
-        values[name] = new.fitted_layout(replace(job, lengths=lengths))
+        values[name] = new.layout_values(new.fitted(replace(job, lengths=lengths)))
     return render(TEMPLATE, values)
 
 
@@ -173,10 +176,6 @@ def _refinement_input(source: FileSource, records: Sequence[Record]) -> InputCon
         f"--domain-prompts: the rows of {source.path} cannot be refined as they are. Write them "
         "as chats, or as questions with answers in free text."
     )
-
-
-def _has_reasoning(record: Record) -> bool:
-    return bool(record.answer_fields.get("reasoning_content") or leading_thought(record.raw_answer))
 
 
 def _token_counts(

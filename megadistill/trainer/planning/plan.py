@@ -1,11 +1,9 @@
-"""`megadistill plan`: print a run's estimates, what does not fit, and a faster layout if any."""
+"""`megadistill plan`: print a run's estimates, what does not fit, and the cheaper layouts."""
 
 import logging
-import math
 import statistics
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from contextlib import suppress
-from itertools import takewhile
 from pathlib import Path
 
 from rich.table import Table
@@ -13,40 +11,32 @@ from rich.table import Table
 from megadistill.common.metrics import read_metrics
 from megadistill.common.utils.terminal import plain_console
 from megadistill.config import RunConfig
-from megadistill.data.pools import answer_ids, make_pools
 from megadistill.evaluate.report.ledger import allocated_gpus
 from megadistill.launch.layout import layout
 from megadistill.launch.run_inputs import trainer_model_paths
 from megadistill.launch.rundir import RunDir
 from megadistill.launch.runtime.node import gpus_per_node
-from megadistill.migrations.files.id_split import sides_by_id
 from megadistill.models.architectures.families import read_spec
 from megadistill.models.architectures.model_spec import ModelSpec
 from megadistill.models.architectures.parallel_checks import parallel_problems
 from megadistill.models.architectures.quantization import declared_quantization
 from megadistill.models.resolve import resolve_model
-from megadistill.models.tokenizers import load_tokenizer
+from megadistill.trainer.planning.costs import cost_advice, num_steps, time_limit_warning
 from megadistill.trainer.planning.estimate import GIB, PlannedJob, step_seconds, trainer_memory
 from megadistill.trainer.planning.gpus import requested_gpu
 from megadistill.trainer.planning.hardware import GPUS, HardwareName, measured_cpu
 from megadistill.trainer.planning.host import host_memory, host_problems, node_memory
 from megadistill.trainer.planning.host_limit import requested_memory
-from megadistill.trainer.planning.lengths import Lengths
+from megadistill.trainer.planning.inputs import RunInputs
 from megadistill.trainer.planning.measured import measured_gpu
 from megadistill.trainer.planning.served import describe_scorers
-from megadistill.trainer.planning.suggest import best_fit, differences, problems
-from megadistill.trainer.preflight import data_problems, setting_problems
+from megadistill.trainer.planning.suggest import best_fit, differences, problems, step_s
+from megadistill.trainer.preflight import setting_problems
 
 log = logging.getLogger(__name__)
 
 PHASES = ("rollout", "score", "train", "publish")
 """The phases of a step. Runs log each as `time/PHASE`; "publish" is weight sync."""
-DEFAULT_PROMPT_TOKENS = 256
-"""The assumed prompt length if the data is not available."""
-MAX_MEASURED = 2000
-"""The number of prompts per pool, evenly spaced, whose lengths are averaged."""
-SHORT_RESPONSE_TOKENS = 1024
-"""Responses are assumed to reach a token limit up to this size, and a quarter of a larger one."""
 ASSUMED_RATES = "Modeled from assumed GPU rates (pass those of `megadistill verify` with --rates)"
 
 
@@ -57,13 +47,14 @@ def make_job(
     prompt_tokens: float | None = None,
     response_tokens: float | None = None,
     rates: Path | None = None,
+    earlier: RunDir | None = None,
 ) -> PlannedJob:
     """Collect everything that the estimates need.
 
     `hardware` defaults to the GPUs that `cluster` describes, or else to H100s, if the run has GPUs.
     `rates` is a report of `verify`, whose GPU and measured rates are then used instead.
-    The mean lengths default to those of the data and to an assumption based on
-    `rollout.max_tokens`. Only the models' configs are downloaded.
+    `response_tokens` is the mean length before `rollout.max_tokens` cuts it. `RunInputs.lengths`
+    describes the defaults, which prefer the `earlier` run. Only the models' configs are downloaded.
     Raises `ValueError` for an invalid model or layout.
     """
     specs = {
@@ -91,16 +82,20 @@ def make_job(
             log.warning("%s", gpu.assumption)
     else:
         machine = measured_cpu(student, config.precision, config.batch.micro_batch_tokens)
+    inputs = RunInputs(config)
+    lengths, origins = inputs.lengths(prompt_tokens, response_tokens, earlier)
     return PlannedJob(
         config=config,
         student=student,
         teachers={key.removeprefix("teachers."): spec for key, spec in specs.items()},
-        lengths=_lengths(config, prompt_tokens, response_tokens),
+        lengths=lengths,
         hardware=machine,
         layout=layout(config, config.cluster.nodes, gpus if machine.name != "cpu" else 0),
         kept=kept_fraction(config),
         served=_served_specs(config),
         host_limit=requested_memory(config.cluster),
+        origins=origins,
+        data_warnings=list(inputs.warnings()),
     )
 
 
@@ -123,13 +118,19 @@ def kept_fraction(config: RunConfig) -> float:
     return statistics.fmean(branch.mass or 1.0 for branch in branches) if branches else 1.0
 
 
-def show_plan(job: PlannedJob, price: float | None = None, run: RunDir | None = None) -> bool:
+def show_plan(
+    job: PlannedJob,
+    price: float | None = None,
+    run: RunDir | None = None,
+    budget: float | None = None,
+) -> bool:
     """Print the estimates and any suggestions, and return whether the job can run as it is.
 
-    The measurements of `run` are shown next to the estimates.
+    The measurements of `run` are shown next to the estimates. `budget` is in GPU-hours.
     """
     console = plain_console(highlight=False)
-    console.print(_headline(job), soft_wrap=True)
+    for line in (_headline(job), *job.origins):
+        console.print(line, soft_wrap=True, markup=False)
     if not job.hardware.cores:
         console.print(job.hardware.provenance or ASSUMED_RATES, soft_wrap=True)
         console.print(_memory("GPU memory per trainer rank", trainer_memory(job)))
@@ -138,8 +139,8 @@ def show_plan(job: PlannedJob, price: float | None = None, run: RunDir | None = 
     seconds = step_seconds(job)
     console.print(host, _phases(seconds, _measured(run) if run else {}))
     console.print(_totals(job, sum(seconds.values()), price), soft_wrap=True)
-    if note := _time_limit_note(job.config, sum(seconds.values())):
-        console.print(note, soft_wrap=True)
+    for warning in run_warnings(job):
+        console.print(warning, soft_wrap=True, markup=False)
     if job.config.rollout and job.config.rollout.speculative:
         console.print("The effect of rollout.speculative on time and memory is not modeled.")
     for line in describe_scorers(job):
@@ -155,100 +156,42 @@ def show_plan(job: PlannedJob, price: float | None = None, run: RunDir | None = 
     for problem in unsupported:
         console.print(f"Not supported: {problem}", soft_wrap=True)
     can_run = not (memory_problems or unsupported)
-    best = best_fit(job)
-    if best is None and not can_run:
-        console.print(
-            "No change of the layout alone makes this run fit. Increase cluster.nodes, or reduce "
-            "its memory with student.lora or a lower rollout.max_tokens.",
-            soft_wrap=True,
-        )
-    elif best is not None and (changes := differences(job, best)):
-        step_s = sum(step_seconds(best).values())
-        if not can_run or step_s < 0.95 * sum(seconds.values()):
-            suggestion = f"Suggested overrides ({step_s:.1f} s per step): {' '.join(changes)}"
-            console.print(suggestion, soft_wrap=True)
+    for line in _advice(job, budget, can_run=can_run):
+        console.print(line, soft_wrap=True, markup=False)
     return can_run
 
 
-def _lengths(
-    config: RunConfig, prompt_tokens: float | None, response_tokens: float | None
-) -> Lengths:
-    algorithm = config.algorithm
-    rollout = config.rollout
-    samples = algorithm.needs_rollouts or algorithm.generating_branches
-    cap = rollout.max_tokens if rollout and samples else 0
-    if cap and (response_tokens or 0) > cap:
-        raise ValueError(
-            f"--response-tokens: found {response_tokens:.0f}, expected at most {cap} "
-            "(rollout.max_tokens)"
+def _advice(job: PlannedJob, budget: float | None, *, can_run: bool) -> Iterator[str]:
+    """Suggest a better layout on the job's own GPUs, and then compare other numbers of GPUs."""
+    best = best_fit(job)
+    if best is None and not can_run:
+        yield (
+            "No change of the layout alone makes this run fit. Increase cluster.nodes, or reduce "
+            "its memory with student.lora or a lower rollout.max_tokens."
         )
-    prompt, answer, prefix = _lengths_in_data(config)
-    return Lengths(
-        prompt=prompt_tokens or prompt,
-        response=response_tokens
-        or (cap if cap <= SHORT_RESPONSE_TOKENS else max(SHORT_RESPONSE_TOKENS, cap / 4)),
-        longest=cap,
-        answer=answer,
-        prefix=prefix,
-    )
+    is_better = best is not None and (not can_run or step_s(best) < 0.95 * step_s(job))
+    if best and is_better and (changes := differences(job, best)):
+        yield f"Suggested overrides ({step_s(best):.1f} s per step): {' '.join(changes)}"
+    yield from cost_advice(job, best, budget)
 
 
-def _lengths_in_data(config: RunConfig) -> tuple[float, float, int]:
-    """Return the mean prompt length, mean answer length and shared prefix length, in tokens.
-
-    Falls back on defaults if the data or the tokenizer is not on this machine.
-    """
-    algorithm = config.algorithm
-    if data_problems(config):
-        return DEFAULT_PROMPT_TOKENS, DEFAULT_PROMPT_TOKENS, 0
-    try:
-        tokenizer = load_tokenizer(resolve_model(config.student.path, download=False))
-        names = set(config.algorithm.pools.values())
-        pools = make_pools(
-            RunDir.of(config).as_begun(config).data,
-            tokenizer,
-            config.seed,
-            names,
-            max_answered=algorithm.longest_answered,
-            answered=algorithm.answered_pools,
-            distilled=algorithm.distilled_pools,
-            supervised=() if algorithm.all_branches() else names,
-            with_columns=algorithm.pools_with_columns,
-            split_by_columns=algorithm.reset_pools,
-            sides_by_id=sides_by_id,
-            teacher_columns=algorithm.teacher_columns,
-        ).values()
-    except ValueError, OSError:
-        return DEFAULT_PROMPT_TOKENS, DEFAULT_PROMPT_TOKENS, 0
-    prompts = [
-        prompt for pool in pools for prompt in pool.train[:: -(-len(pool.train) // MAX_MEASURED)]
-    ]
-    answered = [p for p in prompts if p.pool in algorithm.answered_pools and p.answer is not None]
-    answers = [len(answer_ids(prompt, tokenizer)) for prompt in answered]
-    length = statistics.fmean(len(prompt.token_ids) for prompt in prompts)
-    positions = zip(*(prompt.token_ids for prompt in prompts), strict=False)
-    prefix = list(takewhile(lambda ids: len(set(ids)) == 1, positions))
-    return length, statistics.fmean(answers or [0]), len(prefix)
+def run_warnings(job: PlannedJob) -> list[str]:
+    """Return the warnings about the job's data and its time limit."""
+    late = time_limit_warning(job.config, sum(step_seconds(job).values()))
+    return [f"Warning: {text}" for text in (*job.data_warnings, late) if text]
 
 
 def _headline(job: PlannedJob) -> str:
-    lengths = job.lengths
     cluster = job.config.cluster
     engines = job.config.rollout.engines if job.config.rollout else 0
     devices = f"{cluster.gpus_per_node} x {job.hardware.name}"
     if job.hardware.cores:
         rate = job.hardware.flops / 1e9
         devices = f"{job.hardware.cores} cores (measured here at {rate:.0f} GFLOP/s each)"
-    assumed = f"prompts of {lengths.prompt:.0f} tokens"
-    if job.config.algorithm.answered_pools:
-        assumed += f", answers of {lengths.answer:.0f}"
-    if lengths.longest:
-        assumed += f", responses of {lengths.response:.0f}, at most {lengths.longest:.0f}"
     return (
         f"{job.config.name}: {job.student.num_parameters / 1e9:.2f}B parameters on "
         f"{cluster.nodes} node(s) of {devices}; {job.layout.trainer_world} trainer(s), "
-        f"{engines} engine(s)\n"
-        f"Assuming {assumed} (change with --prompt-tokens and --response-tokens)"
+        f"{engines} engine(s)"
     )
 
 
@@ -278,49 +221,19 @@ def _measured(run: RunDir) -> dict[str, float]:
     return {name: _median(run, f"time/{name}") for name in PHASES}
 
 
-def response_tokens(run: RunDir, config: RunConfig) -> float | None:
-    """Return the mean length of a run's sampled responses, or None before its second step."""
-    tokens = _median(run, "rollout/tokens") + _median(run, "rollout/reply_tokens")
-    return tokens / (config.batch.size * config.batch.responses) or None
-
-
 def _median(run: RunDir, key: str) -> float:
     rows = [row for row in read_metrics(run.metrics_file) if row["step"] > 1]
     return statistics.median(row.get(key, 0.0) for row in rows) if rows else 0.0
 
 
-def _num_steps(config: RunConfig, step_s: float) -> int:
-    """Return the number of steps that the run takes within its time budget, if it has one."""
-    if config.minutes is None:
-        return config.steps
-    return min(config.steps, max(int(60 * config.minutes / step_s), 1))
-
-
-def _time_limit_note(config: RunConfig, step_s: float) -> str | None:
-    """Say what happens at Slurm's time limit, unless the run ends in its first job."""
-    cluster = config.cluster
-    limit = f"cluster.time_minutes ({cluster.time_minutes})"
-    steps_per_job = (60 * cluster.time_minutes - cluster.warning_s) // step_s
-    if not steps_per_job:
-        return f"Warning: Under Slurm, not even one step ends within {limit}. Raise it."
-    jobs = math.ceil(_num_steps(config, step_s) / steps_per_job)
-    if jobs == 1:
-        return None
-    note = f"Warning: The run exceeds {limit}, so under Slurm it needs at least {jobs} jobs."
-    if jobs > cluster.max_attempts + 1:
-        return f"{note} It stops early unless cluster.max_attempts is at least {jobs - 1}."
-    how = "requeues itself" if cluster.requeue else "submits a successor (cluster.requeue=false)"
-    return f"{note} A job that runs out of time saves a checkpoint and {how}."
-
-
-def _totals(job: PlannedJob, step_s: float, price: float | None) -> str:
+def _totals(job: PlannedJob, seconds: float, price: float | None) -> str:
     lengths = job.lengths
-    steps = _num_steps(job.config, step_s)
+    steps = num_steps(job.config, seconds)
     tokens = job.sequences * (lengths.response or lengths.answer)
     gpus = 0 if job.hardware.cores else allocated_gpus(job.config)
-    hours = steps * step_s / 3600
+    hours = steps * seconds / 3600
     text = (
-        f"A step takes {step_s:.1f} s ({tokens / step_s:,.0f} tokens/s). "
+        f"A step takes {seconds:.1f} s ({tokens / seconds:,.0f} tokens/s). "
         f"{steps} steps take {hours:.1f} h"
     )
     if gpus:

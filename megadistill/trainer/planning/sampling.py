@@ -136,6 +136,17 @@ def tail_s(work: Workload) -> float:
     return work.lengths.longest_of(work.count * work.engines) * _weights_s(work, 1)
 
 
+def late_share(work: Workload) -> float:
+    """Return the fraction of a batch's tokens whose responses end together, at the token limit.
+
+    If an engine has no room for its whole share, only the last ones that it starts do.
+    """
+    lengths = work.lengths
+    cut_tokens = lengths.cut_fraction * (lengths.prompt + lengths.longest)
+    running = min(1.0, _concurrency(work) / work.count)
+    return running * cut_tokens / (lengths.prompt + lengths.response)
+
+
 def _tokens_s(work: Workload) -> float:
     """Return the seconds of an engine's work that do not depend on how responses are batched."""
     return work.count * float(_responses_s(work).mean())

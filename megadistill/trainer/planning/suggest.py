@@ -1,12 +1,14 @@
 """Find what does not fit in memory, and search all candidate layouts for the fastest that does."""
 
 import json
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import replace
 from itertools import product
 from typing import Literal
 
 from megadistill.config import RunConfig
+from megadistill.config.auto_layout import COLOCATED_FRACTION, DERIVED
+from megadistill.config.rollout import RolloutConfig
 from megadistill.config.schema import ParallelConfig
 from megadistill.inference.weight_sync.memory import sync_problems
 from megadistill.launch.layout import layout
@@ -104,13 +106,57 @@ def quickest(job: PlannedJob) -> PlannedJob | None:
     has_experts = any(spec.mixture for spec in job.specs.values())
     expert_sizes = (SIZES, *zip(WIDE_SIZES)) if has_experts else [(1,)]
     for pps, eps in product((SIZES, OTHER_DEPTHS), expert_sizes):
-        options = _candidates(job, pps, eps)
-        if fitting := [one for one in options if not (problems(one) or host_problems(one))]:
-            return min(fitting, key=lambda other: sum(step_seconds(other).values()))
+        fitting = _fitting(_candidates(job, pps, eps))
+        for candidate in sorted(fitting, key=step_s):
+            if not any(candidate.config.contradictions()):  # This is slow, so it comes last.
+                return candidate
     return None
 
 
 def best_fit(job: PlannedJob) -> PlannedJob | None:
+    """Return the quickest layout on the job's nodes, with colocated or with separate engines."""
+    found = (_with_any_fraction(replace(job, config=one)) for one in _either_placement(job))
+    return min(filter(None, found), key=step_s, default=None)
+
+
+def step_s(job: PlannedJob) -> float:
+    """Estimate the seconds of a whole step."""
+    return sum(step_seconds(job).values())
+
+
+def differences(job: PlannedJob, other: PlannedJob) -> list[str]:
+    """Return the command-line overrides that turn `job` into `other`.
+
+    On GPUs they include the unchanged settings that `auto_layout` might otherwise derive anew.
+    """
+    old, new = (leaves(each.config.model_dump(mode="json")) for each in (job, other))
+    keys = {key for key, value in new.items() if value != old[key]}
+    if keys and not job.hardware.cores:
+        keys |= {f"{section}.{key}" for section, names in DERIVED.items() for key in names}
+    return [f"{key}={json.dumps(value).strip('"')}" for key, value in new.items() if key in keys]
+
+
+def _either_placement(job: PlannedJob) -> Iterator[RunConfig]:
+    """Yield the job's config, and then the same with its engines colocated or no longer so."""
+    config = job.config
+    rollout = config.rollout
+    yield config
+    if rollout is None or job.hardware.cores or config.cluster.rollout_gpus_per_node:
+        return
+    cluster = config.cluster.model_copy(update={"rollout_nodes": 0})
+    config = config.model_copy(update={"cluster": cluster})
+    if rollout.placement != "colocated":
+        if not rollout.max_staleness:
+            shared = {"memory_fraction": COLOCATED_FRACTION, "weight_sync": "broadcast"}
+            yield _with_rollout(config, placement="colocated", **shared)
+    elif config.algorithm.needs_rollouts:  # Otherwise, separate engines would idle after startup.
+        fraction = RolloutConfig().memory_fraction
+        yield _with_rollout(
+            config, placement="dedicated", memory_fraction=fraction, weight_sync="auto"
+        )
+
+
+def _with_any_fraction(job: PlannedJob) -> PlannedJob | None:
     """Return the quickest layout, changing `rollout.memory_fraction` only if none fits with it."""
     best = quickest(job)
     if best is not None or job.config.rollout is None or job.hardware.cores:
@@ -119,21 +165,33 @@ def best_fit(job: PlannedJob) -> PlannedJob | None:
     return next(filter(None, (quickest(replace(job, config=one)) for one in configs)), None)
 
 
-def differences(job: PlannedJob, other: PlannedJob) -> list[str]:
-    """Return the command-line overrides that turn `job` into `other`."""
-    old, new = (leaves(each.config.model_dump(mode="json")) for each in (job, other))
-    return [f"{key}={json.dumps(value)}" for key, value in new.items() if value != old[key]]
+def _fitting(candidates: Iterable[PlannedJob]) -> Iterator[PlannedJob]:
+    """Yield the candidates that fit, except those that only recompute more than an earlier one."""
+    seen = set()
+    for job in candidates:
+        config = job.config
+        parallel = config.parallel
+        rollout = config.rollout
+        engines = rollout and (rollout.placement, rollout.engines, rollout.tp)
+        trainers = (parallel.tp, parallel.pp, parallel.cp, parallel.ep, parallel.dp)
+        key = (engines, trainers, config.batch.micro_batch_tokens)
+        if key not in seen and not (problems(job) or host_problems(job)):
+            seen.add(key)
+            yield job
 
 
 def _candidates(job: PlannedJob, pps: Sequence[int], eps: Sequence[int]) -> Iterator[PlannedJob]:
     """Yield every plausible layout, simplest first, so that the simplest wins a tie."""
     nodes = job.config.cluster.nodes
     gpus = 0 if job.hardware.cores else job.config.cluster.gpus_per_node
+    supported = [
+        parallel
+        for parallel in _parallel_configs(job, pps, eps)
+        if not any(_model_problems(job, parallel, gpu=gpus > 0))
+    ]
     for placed in _placements(job.config, nodes * job.hardware.cores, gpus):
-        for parallel in _parallel_configs(job, pps, eps):
+        for parallel in supported:
             config = placed.model_copy(update={"parallel": parallel})
-            if any(_model_problems(job, parallel, gpu=gpus > 0)):
-                continue
             try:
                 candidate_layout = layout(config, nodes, gpus)
             except ValueError:  # sizes that do not divide the GPUs
@@ -141,8 +199,7 @@ def _candidates(job: PlannedJob, pps: Sequence[int], eps: Sequence[int]) -> Iter
             for tokens in MICRO_BATCHES:
                 batch = config.batch.model_copy(update={"micro_batch_tokens": tokens})
                 chosen = config.model_copy(update={"batch": batch})
-                if not any(chosen.contradictions()):
-                    yield replace(job, config=chosen, layout=candidate_layout)
+                yield replace(job, config=chosen, layout=candidate_layout)
 
 
 def _model_problems(job: PlannedJob, parallel: ParallelConfig, *, gpu: bool) -> Iterator[str]:

@@ -107,6 +107,7 @@ def test_the_plan_shows_host_memory_and_what_it_does_not_model(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.setattr(plan, "best_fit", replace)
+    monkeypatch.setattr(plan, "cost_advice", lambda *_: ())
     changes = f"{FULL} cluster.memory_gib=64 rollout.speculative.method=ngram"
     plan.show_plan(medical_job("medical_dedicated", changes))
     printed = capsys.readouterr().out

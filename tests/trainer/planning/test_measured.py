@@ -105,6 +105,7 @@ def test_an_edited_report_is_not_misread(write_report):
 
 def test_the_command_says_where_its_rates_come_from(write_report, tmp_path, monkeypatch, capsys):
     monkeypatch.setattr(plan, "best_fit", replace)
+    monkeypatch.setattr(plan, "cost_advice", lambda *_: ())
     model = write_model_config(tmp_path / "model", **QWEN3_8B)
     paths = [f"{key}.path={model}" for key in ("student", "teachers.general", "teachers.domain")]
     command = ["plan", str(CAMOPD_CONFIGS / "medical.yaml"), *paths]

@@ -99,7 +99,8 @@ def test_many_long_rows_get_three_epochs_and_longer_limits():
     assert 300 < raft.rollout.max_tokens < 600 < refine.rewrite.max_tokens < 1000
     assert evaluate.benchmarks["domain"].max_tokens == refine.rewrite.max_tokens
     assert (refine.fusion.judges, refine.models["fuser"].path) == (["fuser"], "./base")
-    assert (sft.cluster.nodes, sft.cluster.rollout_nodes, raft.cluster.rollout_nodes) == (2, 0, 1)
+    assert (sft.cluster.nodes, sft.cluster.rollout_nodes, raft.cluster.nodes) == (2, 0, 2)
+    assert raft.rollout.placement == "colocated"
     assert refine.shards.count == 4
     assert refine.cluster is evaluate.cluster is None  # They would submit jobs despite --local.
 

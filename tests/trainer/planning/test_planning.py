@@ -374,8 +374,8 @@ def test_the_suggestion_lowers_the_engines_memory_if_only_that_fits(plan_8b):
     words = ["cluster.nodes=1", "cluster.rollout_nodes=0", "rollout.placement=colocated"]
     code, text = plan_8b(*words)
     assert code == 1
-    assert "cluster.nodes" not in text
-    suggested = shlex.split(text.partition("per step): ")[2])
+    assert "Increase cluster.nodes" not in text
+    suggested = shlex.split(text.partition("per step): ")[2].splitlines()[0])
     assert any(word.startswith("rollout.memory_fraction=") for word in suggested)
     code, text = plan_8b(*words, *suggested)
     assert code == 0
@@ -406,6 +406,7 @@ def test_plan_counts_the_jobs_that_the_time_limit_needs(plan_8b, monkeypatch, wo
         "megadistill.trainer.planning.plan.step_seconds", lambda _: {"train": 4200.0}
     )
     monkeypatch.setattr("megadistill.trainer.planning.plan.best_fit", lambda _: None)
+    monkeypatch.setattr("megadistill.trainer.planning.plan.cost_advice", lambda *_: ())
     _, text = plan_8b(*words.split())
     assert re.search(expected, text) if expected else "time_minutes" not in text
 

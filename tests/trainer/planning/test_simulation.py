@@ -16,6 +16,7 @@ from megadistill.trainer.planning.estimate import (
 from megadistill.trainer.planning.lengths import Lengths
 from megadistill.trainer.planning.sampling import EngineModel
 from megadistill.trainer.planning.suggest import problems, quickest
+from tools.bench.published_runs import lightning_runs, simopd_runs
 from tools.bench.scale.idle import MODES
 from tools.bench.scale.idle_engine import Response, SimulatedEngine
 from tools.bench.scale.idle_jobs import CAMOPD_CONFIGS, LENGTHS, QWEN3_8B, medical_job
@@ -40,6 +41,36 @@ def test_the_plan_is_close_to_the_simulation(layout: str, mode: str) -> None:
     job = medical_job("medical_dedicated", f"{LAYOUTS[layout]} {MODES[mode]}")
     planned_s = sum(step_seconds(job).values())
     assert planned_s == pytest.approx(simulate(job).step_s, rel=TOLERANCE)
+
+
+def with_its_limit(job: PlannedJob) -> PlannedJob:
+    return replace(job, lengths=job.lengths.with_limit(job.config.rollout.max_tokens))
+
+
+@pytest.mark.parametrize("queued", ["", "rollout.max_num_seqs=16"])
+def test_responses_that_end_together_at_the_limit_are_scored_after_sampling(queued: str) -> None:
+    job = medical_job("medical_dedicated", f"steps=4 rollout.max_tokens=4096 {queued}")
+    job = with_its_limit(job)
+    assert sum(step_seconds(job).values()) == pytest.approx(simulate(job).step_s, rel=0.06)
+
+
+@pytest.mark.parametrize(("nodes", "gpu_hours"), [(1, 31), (4, 43)])
+def test_the_short_job_fits_and_costs_what_the_manual_says(nodes: int, gpu_hours: int) -> None:
+    paper = medical_job("medical").config
+    job = with_its_limit(medical_job("medical_short", f"cluster.nodes={nodes} steps=8"))
+    for section in ("algorithm", "batch", "optimizer", "data", "student", "teachers"):
+        assert getattr(job.config, section) == getattr(paper, section)
+    longest_prompts = replace(job.lengths, prompt=paper.data.max_prompt_tokens)
+    smaller = replace(job.hardware, memory=72e9)
+    assert not problems(replace(job, lengths=longest_prompts, hardware=smaller))
+    assert 8 * nodes * paper.steps * simulate(job).step_s / 3600 == pytest.approx(gpu_hours, abs=1)
+
+
+def test_the_errors_on_other_peoples_runs_are_within_the_published_range() -> None:
+    """The bounds are those of docs/benchmarks.md#planner-accuracy."""
+    for runs, low, high in ((simopd_runs(), -27, 22), (lightning_runs(), -33, -31)):
+        errors = [round(100 * (run.same_work_s() / run.step_s - 1)) for run in runs]
+        assert (min(errors), max(errors)) == (low, high)
 
 
 def test_the_asynchronous_variant_fits_and_trains_on_the_same_responses() -> None:

@@ -64,11 +64,11 @@ data:
       turns: all  # every assistant turn of a chat is used, not only the last
 {% endif %}
 {% endfor %}
-batch: {size: {{ batch }}, micro_batch_tokens: {{ micro_batch }}}
+batch: {size: {{ batch }}, micro_batch_tokens: {{ micro_batch }}}  # size assumed
 optimizer: {lr: {{ lr }}{{ ", warmup_steps: %d, decay: cosine" % (steps // 20) if kind in ("sft", "anchored", "replayed") }}}  # assumed; tune this first
 parallel: {{ parallel }}
 {% if rollout %}
-rollout: {{ rollout }}
+rollout: {{ rollout }}  # max_tokens assumed
 {% endif %}
 {% if heldout or answers %}
 evaluate:

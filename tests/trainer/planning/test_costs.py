@@ -1,0 +1,110 @@
+"""`plan` and `new` offer cheaper runs, whose overrides give the cost that they promise."""
+
+import json
+import re
+import shlex
+
+import pytest
+import yaml
+
+from tests.commands.test_cli import run_cli
+from tests.helpers.tiny import write_model_config
+from tools.bench.scale.idle_jobs import CAMOPD_CONFIGS, QWEN3_8B
+
+pytestmark = pytest.mark.integration
+
+QWEN2_7B = QWEN3_8B | {"hidden_size": 3584, "num_attention_heads": 28, "num_key_value_heads": 4}
+OFFER = re.compile(r"^(?:# )?(.+) \(([\d.]+) h, ([\d.]+) GPU-hours\): (.*)$", re.MULTILINE)
+
+
+@pytest.fixture(autouse=True)
+def few_layouts(monkeypatch):
+    monkeypatch.setattr("megadistill.trainer.planning.suggest.MICRO_BATCHES", (8192,))
+
+
+@pytest.fixture
+def plan(capsys):
+    """Runs `plan`, and returns the exit code and the output."""
+    return lambda *words: (run_cli("plan", *map(str, words)), capsys.readouterr().out)
+
+
+def medical(folder, shape):
+    model = write_model_config(folder / "model", **shape)
+    paths = [f"{key}.path={model}" for key in ("student", "teachers.general", "teachers.domain")]
+    return [CAMOPD_CONFIGS / "medical.yaml", *paths]
+
+
+def offers(text):
+    """Returns each offer's hours, GPU-hours and overrides, by title."""
+    return {
+        title: (float(hours), float(cost), [] if words == "no change" else shlex.split(words))
+        for title, hours, cost, words in OFFER.findall(text)
+    }
+
+
+def totals(text):
+    hours, cost = re.search(r"take ([\d.]+) h, or (\d+) GPU-hours", text).groups()
+    return float(hours), float(cost)
+
+
+def check_offers(plan, command, text):
+    """Plans each offer as a user would, with later overrides replacing those of `command`."""
+    for hours, cost, changes in offers(text).values():
+        code, again = plan(*command, *changes)
+        assert code == 0, again
+        assert totals(again) == (hours, pytest.approx(cost, abs=0.55))
+
+
+@pytest.mark.parametrize("shape", [QWEN3_8B, QWEN2_7B], ids=["32 heads", "28 heads"])
+def test_the_offers_for_a_student_that_no_config_lists_can_be_run(plan, tmp_path, shape):
+    command = [*medical(tmp_path, shape), "cluster.nodes=2"]
+    _, text = plan(*command)
+    cheapest, fastest, short = offers(text).values()
+    hours, cost = totals(text)
+    assert short[1] < cheapest[1] < 0.6 * cost
+    assert fastest[0] < 0.6 * hours
+    assert {"rollout.placement=colocated", "cluster.nodes=1"} <= set(cheapest[2])
+    assert "rollout.max_tokens=4096" in short[2]
+    check_offers(plan, command, text)
+
+
+def test_a_budget_buys_the_fastest_layout_or_else_a_shorter_run(plan, tmp_path):
+    command = [*medical(tmp_path, QWEN3_8B), "cluster.nodes=1", "auto_layout=true"]
+    _, text = plan(*command, "--budget=150")
+    rows = re.findall(r"^  \d+ x \d+ .* ([\d.]+) +([\d.]+)$", text, re.MULTILINE)
+    affordable = [(float(hours), float(cost)) for hours, cost in rows if float(cost) <= 150]
+    assert 1 < len(affordable) < len(rows)
+    assert offers(text)["Fastest within 150 GPU-hours"][:2] == min(affordable)
+
+    _, text = plan(*command, "--budget=40")
+    cheapest, _, short = offers(text).values()
+    assert f" {int(120 * 40 / cheapest[1])} of the 120 steps" in text
+    assert short[1] <= 40
+    assert "rollout.max_tokens=4096" in short[2]
+
+
+def test_more_nodes_are_offered_if_nothing_fits(plan, tmp_path):
+    command = [*medical(tmp_path, QWEN3_8B), "cluster.nodes=1", "cluster.gpus_per_node=1"]
+    code, text = plan(*command, "auto_layout=true")
+    assert code == 1
+    assert plan(*command, *offers(text)["Cheapest"][2])[0] == 0
+
+
+@pytest.mark.parametrize("setting", ["minutes=60", "cluster.rollout_gpus_per_node=8"])
+def test_a_budget_is_refused_if_sizes_cannot_be_compared(tmp_path, capsys, setting):
+    assert run_cli("plan", *map(str, medical(tmp_path, QWEN3_8B)), setting, "--budget=9") == 2
+    assert re.search(rf"--budget: .*{setting.partition('=')[0]}", capsys.readouterr().err)
+
+
+def test_new_colocates_and_names_the_cheaper_run(plan, tmp_path, capsys):
+    models = [write_model_config(tmp_path / name, **QWEN3_8B) for name in ("mine", "base")]
+    rows = tmp_path / "rows.jsonl"
+    rows.write_text("\n".join(json.dumps({"question": f"a {n}"}) for n in range(200)))
+    options = [f"--student={models[0]}", f"--general={models[1]}", f"--domain-prompts={rows}"]
+    assert run_cli("new", "camopd", *options, "--nodes=2", "--gpus=8", "--budget=1000") == 0
+    text = capsys.readouterr().out
+    assert yaml.safe_load(text)["rollout"]["placement"] == "colocated"
+    assert "cluster.nodes=1" in offers(text)["Cheapest"][2]
+    assert "Fastest within 1000 GPU-hours" in offers(text)
+    (tmp_path / "new.yaml").write_text(text)
+    check_offers(plan, [tmp_path / "new.yaml"], text)
