@@ -1,7 +1,7 @@
 # yaml-language-server: $schema=../schemas/run.json
 # Self-distillation fine-tuning (SDFT, arXiv:2601.19897): on-policy distillation from a copy of the model that sees the
 # reference answer. The model and the teacher's prompt are the paper's, and the other settings are from its sweep.
-# Our teacher is frozen, while the paper's is a moving average of the student; see docs/methods.md.
+# This teacher is frozen. For the paper's moving average of the student, set teachers.base.ema_rate; see docs/methods.md.
 name: sdft
 steps: 20  # 2 epochs of the example's rows. For yours, use 2 x rows / batch.size.
 precision: bf16

@@ -54,6 +54,41 @@ def teacher_problems(config: RunConfig) -> Iterator[str]:
             yield from equal_teacher_problems(config, name)
 
 
+def moving_teacher_problems(config: RunConfig) -> Iterator[str]:
+    """Report the moving teachers that do not start as the student, or that must not move.
+
+    Held-out metrics compare steps with each other, and keep a teacher's answers and hidden states
+    from the start of the run. `fixed.generate` keeps its answers too.
+    """
+    student = config.student
+    moving = {name: one for name, one in config.teachers.items() if one.ema_rate is not None}
+    for name, teacher in moving.items():
+        precisions = (model.precision or config.precision for model in (teacher, student))
+        for key, found, expected in (
+            ("path", teacher.path, student.path),
+            ("precision", *precisions),
+        ):
+            if found != expected:
+                yield (
+                    f"teachers.{name}.{key}: found {found}, expected the student's {expected}, "
+                    "because `ema_rate` makes this teacher an average of the student"
+                )
+    for metric, name in config.evaluate.teachers.items():
+        if name in moving:
+            section = "heldout" if metric in config.evaluate.heldout else "answers"
+            yield (
+                f"evaluate.{section}.{metric}.teacher: found {name!r}, which follows the student, "
+                "so the metric could not compare steps. Name a teacher without `ema_rate` here."
+            )
+    for name, branch in config.algorithm.generating_branches.items():
+        if branch.teacher in moving:
+            yield (
+                f"{config.algorithm.generate_key(name)}: teacher {branch.teacher!r} has an "
+                "`ema_rate`, but would answer only once, before the first step. Use a frozen "
+                "teacher, or store the initial model's answers with `megadistill data answer`."
+            )
+
+
 def generation_problems(config: RunConfig) -> Iterator[str]:
     """Report the branches with `fixed.generate` whose answers the rollout engines cannot write."""
     for name, branch in config.algorithm.generating_branches.items():

@@ -11,6 +11,7 @@ from megadistill.config.auto_layout import with_auto_layout
 from megadistill.config.capabilities import (
     environment_problems,
     generation_problems,
+    moving_teacher_problems,
     reward_problems,
     teacher_problems,
 )
@@ -68,7 +69,7 @@ class StudentConfig(ModelConfig):
 
 
 class TeacherConfig(ModelConfig):
-    """A frozen model that scores the student's responses."""
+    """A model that scores the student's responses."""
 
     chat_template: Literal["student", "own"] | None = added_setting(None)
     """The chat template in which this teacher reads a prompt: the `student`'s, or its `own`. If
@@ -87,6 +88,11 @@ class TeacherConfig(ModelConfig):
     """Score with a vLLM server outside the job. `path` must then name the model that it serves, of
     which only the config and the tokenizer are read.
     """
+    ema_rate: Annotated[float, Field(gt=0, le=1)] | None = added_setting(None)
+    """Make this teacher an exponential moving average of the student, whose `path` it must have.
+    After each optimizer step, it moves this fraction of the way to the student, so 0.01 is a decay
+    of 0.99. By default, the teacher is frozen.
+    """
 
     @property
     def is_served(self) -> bool:
@@ -101,6 +107,11 @@ class TeacherConfig(ModelConfig):
     def contradictions(self) -> Iterator[str]:
         if self.serve is not None and self.endpoint is not None:
             yield "endpoint: cannot be combined with `serve`. Use one of them."
+        if self.ema_rate is not None and (self.is_served or self.tokenizer == "own"):
+            yield (
+                f"ema_rate: found {self.ema_rate}, but a moving average runs in the trainer with "
+                "the student's tokenizer. Remove it, or remove `serve`, `endpoint` and `tokenizer`."
+            )
         if self.tokenizer == "own" and self.chat_template == "student":
             yield "chat_template: found student with tokenizer own, expected own"
         if self.endpoint is not None and self.precision is not None:
@@ -452,7 +463,7 @@ class RunConfig(Config):
     """
     student: StudentConfig
     teachers: dict[str, TeacherConfig] = Field(default_factory=dict)
-    """The frozen teacher models, by name."""
+    """The teacher models, by name."""
     algorithm: AlgorithmConfig
     data: DataConfig
     batch: BatchConfig = Field(default_factory=BatchConfig)
@@ -544,6 +555,7 @@ class RunConfig(Config):
             yield "student.offload: found true with `rollout`, expected a run on fixed answers only"
         yield from algorithm.misfits(self.batch.size, self.batch.responses)
         yield from teacher_problems(self)
+        yield from moving_teacher_problems(self)
         yield from generation_problems(self)
         yield from reward_problems(self)
         yield from environment_problems(self)

@@ -68,7 +68,8 @@ def _teacher_problems(config: RunConfig, directories: Directories) -> Iterator[s
     # A teacher that preserves a domain is the specialist, so it comes second.
     for base, specialist in combinations(sorted(roles, key=lambda n: "preserve" in roles[n]), 2):
         first, second = (directories[_key(name)] for name in (base, specialist))
-        if first == second and roles[base] == roles[specialist]:
+        moves = any(config.teachers[name].ema_rate for name in (base, specialist))
+        if first == second and (moves or roles[base] == roles[specialist]):
             continue  # One model under two names is a choice, such as of two precisions.
         if _prompts_differ(config, directories, base, specialist):
             continue

@@ -29,6 +29,7 @@ from tests.models.convert.megatron_world import load_everywhere
 from tests.models.megatron import resuming, sharded
 from tests.models.megatron.adapting import compare_adapted
 from tests.models.megatron.depths import models_for
+from tests.models.megatron.following import Case, follow
 from tests.models.megatron.ranks import compare, masked_gradient_error, nll, run_config
 from tests.models.megatron.reference import random_samples, random_spans
 from tests.models.megatron.worlds import renew_world
@@ -65,6 +66,7 @@ def run_needed(directory, needed, fp32_cases, bf16_cases, fp8_cases, large_cases
             for recompute, has_adapters in (("none", False), ("full", True))
         ],
         "offloading": lambda: offloading.with_and_without(models_for(directory, SP)),
+        **{name: partial(follow, directory, name, case) for name, case in FOLLOWING.items()},
         "sharded": lambda: [
             sharded.in_layout(directory, {"dp": 2}, sharded.transfers),
             sharded.in_layout(directory, {"tp": 2}, sharded.transfers, sharded.device_peaks),
@@ -81,6 +83,17 @@ def run_needed(directory, needed, fp32_cases, bf16_cases, fp8_cases, large_cases
 SP = {"tp": 2, "sequence_parallel": True}
 WIDE_SAMPLES = random_samples((30, 19))
 CONVERTED = ("qwen3_untied", "qwen2_moe")
+FOLLOWING = {
+    "following": Case("shallow", {"dp": 2}, {"tp": 2}),
+    "following offloaded": Case("shallow", {"tp": 2}, {"dp": 2}, offload=True),
+    "following adapters": Case("shallow", {"dp": 2}, SP, has_adapters=True, offload=True),
+    "following in fp8": Case(
+        "whole_blocks",
+        {"dp": 2},
+        SP,
+        settings={"precision": "fp8_current", "checks": {"fp8_scores": True}},
+    ),
+}
 
 
 @contextlib.contextmanager

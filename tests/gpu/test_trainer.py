@@ -23,6 +23,7 @@ from tests.gpu.conftest import emulated_gpus
 from tests.gpu.jobs import SP
 from tests.helpers.shared_jobs import needed_jobs
 from tests.models.megatron import peft_oracle, resuming
+from tests.models.megatron.average_oracle import assert_follows, assert_pairs_equal
 from tests.models.megatron.conftest import LENGTHS, write_references
 from tests.models.megatron.depths import models_for
 from tests.models.megatron.oracle import CASES
@@ -346,6 +347,26 @@ def test_teachers_add_nothing_to_the_memory_of_an_offloaded_student(measured, tr
     assert offloaded["added by a teacher"] < 0.1 * resident["model bytes"]
     own = [] if trained == "adapters" else ["same"]
     assert offloaded["copies"] == [*own, "first", "second", "student"]
+
+
+@pytest.mark.parametrize(
+    "job",
+    [
+        pytest.param("following", marks=pytest.mark.needs("following")),
+        *(
+            pytest.param(job, marks=[pytest.mark.needs(job), pytest.mark.extended])
+            for job in ("following offloaded", "following adapters")
+        ),
+    ],
+)
+def test_a_moving_teacher_is_the_dense_average_wherever_its_weights_are(job, measured, tmp_path):
+    assert_follows(measured[job], tmp_path)
+
+
+@pytest.mark.extended
+@pytest.mark.needs("following in fp8")
+def test_a_moving_teacher_quantizes_its_current_weights(measured):
+    assert_pairs_equal(measured["following in fp8"])
 
 
 @pytest.mark.needs("activations")

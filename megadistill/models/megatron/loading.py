@@ -65,20 +65,29 @@ def load_student(config: RunConfig, vocab_size: int, world: World) -> tuple[Scor
 def load_teachers(
     config: RunConfig, student: Scorable, offloader: TeacherOffloader
 ) -> dict[str, Scorable]:
-    """Load the frozen teachers by name. Names with the same files and precision share one model.
+    """Load the teachers by name. Frozen ones with the same files and precision share one model.
 
-    With LoRA, a teacher that has the student's files is the student with its adapters disabled.
+    With LoRA, a teacher that has the student's files is the student with its adapters disabled. If
+    it is a moving average, it has a copy of the adapters instead.
     """
+
+    def load(name: str, model: TeacherConfig) -> Scorable:
+        teacher, _ = _load(config, model, student.vocab_size, student.world)
+        teacher.model.requires_grad_(False)
+        offloader.park(name, teacher.model)
+        return teacher
+
     loaded: dict[tuple[Path, Precision], Scorable] = {}
     if config.student.lora is not None:
         loaded[_identity(config, config.student)] = replace(student, adapted=False)
     teachers: dict[str, Scorable] = {}
     for name, model in config.trainer_teachers.items():
+        if model.ema_rate is not None:
+            teachers[name] = _copy_adapters(student) if config.student.lora else load(name, model)
+            continue
         key = _identity(config, model)
         if key not in loaded:
-            loaded[key], _ = _load(config, model, student.vocab_size, student.world)
-            loaded[key].model.requires_grad_(False)
-            offloader.park(name, loaded[key].model)
+            loaded[key] = load(name, model)
         teachers[name] = loaded[key]
         if model.tokenizer == "own":
             teachers[name] = replace(loaded[key], vocab_size=spec_of(config, model).vocab_size)
@@ -92,6 +101,13 @@ def weights_gib(scorables: Iterable[Scorable]) -> tuple[float, float]:
     shared_gib = sum(parameter.nbytes for parameter in set(used)) / 2**30
     unshared_gib = sum(parameter.nbytes for parameter in used) / 2**30
     return shared_gib, unshared_gib
+
+
+def _copy_adapters(student: Scorable) -> Scorable:
+    named = student.model.named_parameters()
+    return replace(
+        student, adapters={name: p.detach().clone() for name, p in named if p.requires_grad}
+    )
 
 
 def _directory(config: RunConfig, model: ModelConfig) -> Path:

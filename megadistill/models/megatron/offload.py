@@ -23,7 +23,7 @@ class TeacherOffloader:
         self._moves = device.type == "cuda" if moves is None else moves
         self._names: dict[torch.nn.Module, str] = {}
         self._on_leave: dict[torch.nn.Module, Callable[[], None]] = {}
-        self._host_copies: dict[torch.nn.Parameter, Tensor] = {}
+        self._host_copies: dict[Tensor, Tensor] = {}
         self._resident: list[torch.nn.Module] = []
         self._incoming: tuple[torch.nn.Module, _Fetch] | None = None
         self._switches: list[Switch] = []
@@ -80,6 +80,14 @@ class TeacherOffloader:
         if parameter in resident or parameter not in self._host_copies:
             return parameter.detach()
         return self._host_copies[parameter].to(self._device, non_blocking=True)
+
+    def overwrite(self, weight: Tensor, values: Tensor) -> None:
+        """Set a teacher's weight in host memory, and on the device if it is there."""
+        self._finish_fetch()  # It would otherwise install the old values later.
+        weight.data.copy_(values)
+        host = self._host_copies.get(weight)
+        if host is not None and host.data_ptr() != weight.data_ptr():
+            host.copy_(values)
 
     def switches(self) -> list[Switch]:
         """Return the copies to the device since the last call, in order."""

@@ -18,6 +18,7 @@ from megadistill.models.megatron.batches import MicroBatches, replica_batches
 from megadistill.models.megatron.hidden import num_columns, own_columns
 from megadistill.models.megatron.layers.fp8 import without_fp8
 from megadistill.models.megatron.layers.model import output_weight
+from megadistill.models.megatron.moving_average import MovingAverage
 from megadistill.models.megatron.offload import TeacherOffloader
 from megadistill.models.megatron.sample_shapes import check_shapes
 from megadistill.models.megatron.schedule import MicroBatchLoss
@@ -78,6 +79,8 @@ class Models:
     scorable: Callable[[str], Scorable]
     """Looks up a model by name, in the precision in which it scores now."""
     rules: Callable[[], PackingRules]
+    averages: Sequence[MovingAverage]
+    """The teachers that follow the student after each step."""
 
 
 class MegatronReplica:
@@ -211,6 +214,8 @@ class MegatronReplica:
             total, grad_norm, metrics, taken = self._student.step(
                 batches, recording, learning_rate, accepts
             )
+        for average in self.models.averages if taken else ():
+            average.update()
         return StepResult(
             loss=total,
             grad_norm=grad_norm,

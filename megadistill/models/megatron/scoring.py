@@ -4,7 +4,7 @@ Shape legend: R scored tokens of a span, W rows of a micro-batch, D hidden size,
 """
 
 import contextlib
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 
 import numpy as np
@@ -20,7 +20,7 @@ from megadistill.models.convert.adapters import PART
 from megadistill.models.megatron.batches import MicroBatches, padded, replica_batches
 from megadistill.models.megatron.compat.megatron_call import calls_megatron
 from megadistill.models.megatron.hidden import num_columns, own_columns
-from megadistill.models.megatron.layers.adapters import without_adapters
+from megadistill.models.megatron.layers.adapters import with_other_adapters, without_adapters
 from megadistill.models.megatron.layers.fp8 import without_fp8
 from megadistill.models.megatron.layers.model import output_weight
 from megadistill.models.megatron.offload import TeacherOffloader
@@ -54,14 +54,23 @@ class Scorable:
     backend: HeadBackend = "auto"
     adapted: bool = True
     """Whether the model's adapters, if it has any, are enabled."""
+    adapters: Mapping[str, Tensor] | None = None
+    """A teacher's own weights for the adapters of the student's model, by parameter name."""
     fp8: bool = True
     """Whether an FP8 model scores in FP8 rather than in the dtype of its weights."""
     soft_cap: float | None = None
 
-    def parameters(self) -> Iterator[torch.nn.Parameter]:
+    def parameters(self) -> Iterator[Tensor]:
         """Yield the parameters in use, which excludes disabled adapters."""
         named = self.model.named_parameters()
-        return (p for name, p in named if self.adapted or PART not in name)
+        return (self.weight(name) for name, _ in named if self.adapted or PART not in name)
+
+    def weight(self, name: str) -> Tensor:
+        """Return the tensor that holds this model's values of a parameter."""
+        if self.adapters is not None and name in self.adapters:
+            return self.adapters[name]
+        parameter: Tensor = self.model.get_parameter(name)
+        return parameter
 
     def forward[Result](
         self, batches: MicroBatches, visit: Callable[[Tensor, MicroBatch], Result]
@@ -71,6 +80,9 @@ class Scorable:
         with contextlib.ExitStack() as stack:
             if not self.adapted:
                 stack.enter_context(without_adapters(self.model))
+            if self.adapters is not None:
+                stack.enter_context(with_other_adapters(self.model, self.adapters))
+            if not self.adapted or self.adapters is not None:
                 # This is a teacher, so it must not replay the student's expert routing.
                 batches = replace(batches, replays_routing=False)
             if not self.fp8:

@@ -25,6 +25,7 @@ from megadistill.models.megatron.loading import (
     precision_of,
     weights_gib,
 )
+from megadistill.models.megatron.moving_average import MovingAverage
 from megadistill.models.megatron.offload import TeacherOffloader
 from megadistill.models.megatron.replica import (
     STUDENT,
@@ -77,6 +78,11 @@ class MegatronTrainer:
             self._offloader.park(STUDENT, student.model, self._student.drop_gradients)
         teachers = load_teachers(config, student, self._offloader)
         self._scorables: dict[str, Scorable] = {STUDENT: student, **teachers}
+        self._averages = [
+            MovingAverage(name, teacher.ema_rate, self._student, teachers[name], self._offloader)
+            for name, teacher in config.teachers.items()
+            if teacher.ema_rate is not None
+        ]
         self._saving: Saving | None = None
         self.scores_fp8 = config.checks.fp8_scores and any(
             precision_of(config, model).startswith("fp8")
@@ -97,6 +103,7 @@ class MegatronTrainer:
             offloader=self._offloader,
             scorable=self._scorable,
             rules=lambda: packing_rules(self.config, self._specs, self.world),
+            averages=self._averages,
         )
         return MegatronReplica(models, peers)
 
@@ -166,13 +173,14 @@ class MegatronTrainer:
     def save(
         self, directory: Path, extra: Mapping[str, Any], complete: Complete = lambda _: None
     ) -> None:
-        """Start writing the weights, optimizer, RNG states and JSON `extra` to `directory`.
+        """Start writing the weights, averages, optimizer, RNG states and `extra` to `directory`.
 
         Rank 0's arguments are used, and all ranks must be able to reach the directory. This first
         waits for the previous checkpoint.
         """
         self.await_save(wait=True)
-        self._saving = Saving(checkpoint.plan(self._student, directory, extra), complete)
+        plan = checkpoint.plan(self._student, directory, extra, self._averages)
+        self._saving = Saving(plan, complete)
 
     @notes_rank_on_error
     def await_save(self, *, wait: bool) -> None:
@@ -185,7 +193,10 @@ class MegatronTrainer:
     def load(self, directory: Path) -> dict[str, Any]:
         """Restore a checkpoint that was saved in any layout, and return its `extra`."""
         self.await_save(wait=True)
-        return checkpoint.load(self._student, directory)
+        extra = checkpoint.load(self._student, directory, self._averages)
+        for average in self._averages:
+            average.copy_to_teacher()
+        return extra
 
     @notes_rank_on_error
     def broadcast[R](self, value: R) -> R:

@@ -574,6 +574,9 @@ def trainer_memory(job: PlannedJob) -> dict[str, float]:
     parallel = config.parallel
     parameters = _local_parameters(spec, parallel)
     adapters = job.trained * parameters if config.student.lora else 0.0
+    # A moving teacher has its own adapters, and an fp32 average that is sharded like the optimizer.
+    averages = sum(teacher.ema_rate is not None for teacher in config.teachers.values())
+    state_bytes = 12 + 4 * averages
     gradient_bytes = 4 * job.trained * parameters
     sizes = teacher_parameters(job)
     # A GPU holds one teacher at a time. The others are offloaded to host memory.
@@ -589,9 +592,9 @@ def trainer_memory(job: PlannedJob) -> dict[str, float]:
     batch_tokens = min(batch_tokens, config.batch.micro_batch_tokens)
     tokens = max(lengths.longest_row, batch_tokens)
     return {
-        "weights": job.weight_bytes * (parameters + adapters),
+        "weights": job.weight_bytes * (parameters + (1 + averages) * adapters),
         "gradients": gradient_bytes,
-        "optimizer": 12 * job.trained * spec.num_parameters / job.layout.trainer_world,
+        "optimizer": state_bytes * job.trained * spec.num_parameters / job.layout.trainer_world,
         "teacher": job.weight_bytes * resident,
         "activations": tokens / parallel.cp * _activation_bytes(job) + _copies_bytes(job),
         "head": HEAD_BYTES if not job.hardware.cores else HEAD_BYTES / 12,
@@ -618,7 +621,12 @@ def offloaded_parameters(job: PlannedJob) -> float:
 def teacher_parameters(job: PlannedJob) -> list[float]:
     """Count the parameters that one trainer rank holds of each distinct teacher."""
     config = job.config
-    teachers = {model.path: job.teachers[name] for name, model in config.trainer_teachers.items()}
+    teachers = {
+        f"teachers.{name}"
+        if model.ema_rate and not config.student.lora
+        else model.path: job.teachers[name]
+        for name, model in config.trainer_teachers.items()
+    }
     if config.student.lora is not None:
         teachers.pop(config.student.path, None)  # it is the student with its adapters disabled
     return [_local_parameters(teacher, config.parallel) for teacher in teachers.values()]

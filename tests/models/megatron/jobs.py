@@ -7,6 +7,7 @@ import math
 
 from tests.models.megatron import sharded
 from tests.models.megatron.adapting import compare_adapted, resume_adapted
+from tests.models.megatron.following import Case, follow
 from tests.models.megatron.passes import compare_passes
 from tests.models.megatron.ranks import Layout, compare, overlapped, select
 from tests.models.megatron.resuming import HANDED_OVER, Job, save_then_load_all, take_over
@@ -104,6 +105,19 @@ ADAPTED_FAMILIES = ("qwen3_5", "gemma4")
 IN_ONE_PASS = ("one", "tp2", "dp2")
 """Layouts in which gap and loss come from one forward."""
 ADAPTED_RESUMING: tuple[Layout, ...] = ({"tp": 2, "sequence_parallel": True}, {"pp": 2}, {"dp": 2})
+_SP: Layout = {"tp": 2, "sequence_parallel": True}
+FOLLOWING = {
+    "pp2, then cp2": Case("qwen2_tied", {"pp": 2}, {"cp": 2}),
+    "dp2 ep2, then tp2 sp": Case("qwen3_moe", {"dp": 2, "ep": 2}, _SP),
+    "adapters, tp2 sp, then dp2": Case("qwen2_tied", _SP, {"dp": 2}, has_adapters=True),
+    "adapters, cp2, then pp2": Case("qwen2_tied", {"cp": 2}, {"pp": 2}, has_adapters=True),
+    "pp2 dp2, then tp2 cp2": Case("llama_tied", {"pp": 2, "dp": 2}, _SP | {"cp": 2}),
+    **{
+        name: Case(name, _SP | {"ep": 2}, {"dp": 2})
+        for name in ("deepseek_v3", "gpt_oss", "nemotron_h", "qwen3_5_moe")
+    },
+}
+"""The runs with a teacher that is a moving average of the student. CI has the first three."""
 
 
 def world_size(layout: Layout) -> int:
@@ -127,6 +141,11 @@ def run_jobs(size, directory, needed):
         "parity": lambda: compare(directory, cases("parity")),
         "passes": lambda: compare_passes(directory, layouts("passes")),
         "adapted": lambda: compare_adapted(directory, layouts("adapted")),
+        "following": lambda: {
+            name: follow(directory, name, FOLLOWING[name])
+            for name in (one["name"] for one in needed["following"])
+            if world_size(FOLLOWING[name].layout) == size
+        },
     }
     if size <= 2:
         jobs["selection"] = lambda: select(directory, "qwen3_untied", "llama3_untied")

@@ -9,12 +9,14 @@ import pytest
 
 from tests.helpers.shared_jobs import needed_jobs
 from tests.models.megatron import adapting, passes, peft_oracle, sharded
+from tests.models.megatron.average_oracle import assert_follows
 from tests.models.megatron.conftest import LENGTHS, write_references
 from tests.models.megatron.depths import models_for
 from tests.models.megatron.jobs import (
     ADAPTED,
     ADAPTED_FAMILIES,
     EXTENDED_PARITY,
+    FOLLOWING,
     IN_ONE_PASS,
     LAYOUTS,
     PARITY,
@@ -148,6 +150,12 @@ def test_adapters_resume_from_a_checkpoint_in_any_layout(measured: Measured) -> 
     for gaps in others:
         assert gaps["weights"] == 0.0
         assert max(gaps.values()) <= 2e-6
+
+
+@pytest.mark.parametrize("name", in_tiers(FOLLOWING, extended=list(FOLLOWING)[3:]))
+@pytest.mark.needs("following")
+def test_a_moving_teacher_is_the_dense_average_and_resumes_in_any_layout(name, measured, tmp_path):
+    assert_follows(measured(world_size(FOLLOWING[name].layout))["following"][name], tmp_path)
 
 
 @pytest.mark.needs("selection")

@@ -33,7 +33,7 @@ from megadistill.trainer.planning.estimate import (
     trainer_memory,
 )
 from megadistill.trainer.planning.hardware import GPUS, product_rate
-from megadistill.trainer.planning.host import engine_memory
+from megadistill.trainer.planning.host import engine_memory, host_memory
 from megadistill.trainer.planning.lengths import Lengths
 from megadistill.trainer.planning.plan import _phases, show_plan
 from megadistill.trainer.planning.suggest import differences, problems, process_counts, quickest
@@ -147,6 +147,29 @@ def test_lora_memory_counts_only_adapter_gradients_and_shares_the_base_with_the_
         step_seconds(job(1, 2, student=own)) for own in (student, {"path": "cache:domain"})
     )
     assert adapted["train"] < 0.7 * full["train"]
+
+
+@pytest.mark.parametrize("lora", [None, {"rank": 32, "alpha": 64}])
+def test_a_moving_teacher_adds_a_sharded_fp32_average_and_a_rounded_copy(lora) -> None:
+    """The other teacher has the same files, which it shares with a frozen one. There are 4 ranks."""
+    model = {"path": "cache:domain"}
+    frozen, moving = (
+        job(
+            1,
+            8,
+            student=model | {"lora": lora},
+            teachers={"general": model, "domain": model | rate},
+        )
+        for rate in ({}, {"ema_rate": 0.01})
+    )
+    trained = 32 * 32 * 81920 if lora else 8.03e9
+    on_gpu, on_host = (
+        sum(memory(moving).values()) - sum(memory(frozen).values())
+        for memory in (trainer_memory, host_memory)
+    )
+    average = 4 * trained / 4
+    assert on_gpu == pytest.approx(average + (2 * trained if lora else 0), rel=1e-3)
+    assert on_host == pytest.approx(average + (0 if lora else 2 * trained), rel=1e-3)
 
 
 @pytest.mark.parametrize(("responses", "computed"), [(1, 40 + 8 * 60), (4, 40 + 2 * 40 + 8 * 20)])

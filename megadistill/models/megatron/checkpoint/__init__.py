@@ -1,9 +1,9 @@
 """Checkpoints of the student's weights, optimizer and RNG states, loadable in any layout."""
 
 import json
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
-from typing import Any
+from typing import Any, Protocol
 
 import torch
 import torch.distributed as dist
@@ -12,6 +12,7 @@ from megatron.core.dist_checkpointing.mapping import (
     LocalNonpersistentObject,
     ShardedObject,
     ShardedStateDict,
+    ShardedTensor,
 )
 from megatron.core.dist_checkpointing.strategies.fully_parallel import (
     FullyParallelSaveStrategyWrapper,
@@ -33,8 +34,17 @@ from megadistill.models.megatron.world import World
 Extra = Mapping[str, Any]  # JSON data that the caller gets back from `load`.
 
 
+class WeightState(Protocol):
+    """Further state of the trained weights, which a checkpoint holds beside the optimizer's."""
+
+    def shards(self, model_state: ShardedStateDict) -> Iterator[ShardedTensor]:
+        """Yield views of this rank's part, which are written and read in place."""
+
+
 @calls_megatron
-def plan(student: Student, directory: Path, extra: Extra) -> RankSavePlan:
+def plan(
+    student: Student, directory: Path, extra: Extra, further: Sequence[WeightState] = ()
+) -> RankSavePlan:
     """Plan this rank's share of a checkpoint in an empty or new directory.
 
     Rank 0's `directory` and `extra` are used. All ranks must be able to reach the directory, and
@@ -52,6 +62,7 @@ def plan(student: Student, directory: Path, extra: Extra) -> RankSavePlan:
     if student.optimizer is not None:
         state["optimizer"] = settings_state(student.optimizer, _metadata(student), is_loading=False)
         strategy.stage(owned_state(student.optimizer, state["model"]))
+    strategy.stage(shard for one in further for shard in one.shards(state["model"]))
     # Data-parallel ranks hold copies of the same weights, so each writes a share of them.
     parallel_strategy = FullyParallelSaveStrategyWrapper(strategy, student.world.groups.dp_cp)
     dist_checkpointing.save(
@@ -67,7 +78,7 @@ def plan(student: Student, directory: Path, extra: Extra) -> RankSavePlan:
 
 
 @calls_megatron
-def load(student: Student, directory: Path) -> dict[str, Any]:
+def load(student: Student, directory: Path, further: Sequence[WeightState] = ()) -> dict[str, Any]:
     """Load a checkpoint into the current layout, and return its `extra`.
 
     A student without an optimizer loads only the weights. RNG states are restored only if the
@@ -96,6 +107,7 @@ def load(student: Student, directory: Path) -> dict[str, Any]:
         reader.fill(owned_state(student.optimizer, model))
         copy_master_weights(student.optimizer)
         student.parallel_model.start_param_sync(force_sync=True)
+    reader.fill(shard for one in further for shard in one.shards(model))
     _restore_random_states(student.world, state["random_states"])
     extra: dict[str, Any] = json.loads(state["extra"])
     return extra

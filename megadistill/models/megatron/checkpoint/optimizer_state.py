@@ -11,7 +11,7 @@ a parameter into rectangular chunks, which that rank alone writes and reads in p
 
 import math
 import operator
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
 from typing import Any
@@ -30,17 +30,26 @@ KINDS = ("param", "exp_avg", "exp_avg_sq")
 
 Box = tuple[tuple[int, ...], tuple[int, ...]]
 """The offsets and the shape of a rectangular part of a tensor."""
+OwnedSlice = tuple[Tensor, slice, Mapping[str, Tensor]]
+"""A parameter, the slice of its flat elements that this rank owns, and their state by kind."""
 
 
 def owned_state(
     optimizer: MegatronOptimizer, model_state: ShardedStateDict
 ) -> Iterator[ShardedTensor]:
     """Yield views of this rank's optimizer state, under the keys that Megatron gives them."""
+    return owned_shards(owned_slices(optimizer), model_state)
+
+
+def owned_shards(
+    slices: Iterable[OwnedSlice], model_state: ShardedStateDict
+) -> Iterator[ShardedTensor]:
+    """Yield views of the slices' state, as chunks of tensors in the parameters' shapes."""
     entries = {id(entry.data): entry for entry in model_state.values()}
-    for parameter, owned, state in _owned_slices(optimizer):
+    for parameter, owned, state in slices:
         for shard, (offsets, shape), elements in _chunks(entries[id(parameter)], owned):
             offsets_in_shard = (0,) * shard.prepend_axis_num + offsets
-            for kind in KINDS:
+            for kind in state:
                 yield replace(
                     shard,
                     key=state_key(kind, shard.key),
@@ -57,7 +66,7 @@ def owned_state(
 
 
 def state_key(kind: str, weight_key: str) -> str:
-    """Return the checkpoint's key for one of the `KINDS` of a weight's state."""
+    """Return the checkpoint's key for one kind of a weight's state."""
     return f"optimizer.state.{kind}.{weight_key}"
 
 
@@ -97,19 +106,17 @@ def settings_state(
 
 def copy_master_weights(optimizer: MegatronOptimizer) -> None:
     """Round this rank's master weights into its slices of the model, as every step does."""
-    for parameter, owned, state in _owned_slices(optimizer):
+    for parameter, owned, state in owned_slices(optimizer):
         parameter.data.view(-1)[owned].copy_(state["param"].detach())
 
 
-def _owned_slices(
-    optimizer: MegatronOptimizer,
-) -> Iterator[tuple[Tensor, slice, dict[str, Tensor]]]:
-    """Yield each parameter of which this rank owns a slice, the slice, and its state by kind."""
+def owned_slices(optimizer: MegatronOptimizer) -> Iterator[OwnedSlice]:
+    """Yield this rank's slices of the parameters, with the `KINDS` of their optimizer state."""
     for part in optimizer.chained_optimizers:
         for parameter in part.model_param_group_index_map if part.optimizer is not None else ():
             owned = part._get_model_param_range_map(parameter)["param"]
             state = part._get_main_param_and_optimizer_states(parameter)
-            yield parameter, slice(owned.start, owned.end), state
+            yield parameter, slice(owned.start, owned.end), {kind: state[kind] for kind in KINDS}
 
 
 def _chunks(

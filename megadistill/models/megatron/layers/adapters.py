@@ -10,7 +10,7 @@ Hugging Face layers fused into one Megatron layer.
 import contextlib
 import hashlib
 import math
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from dataclasses import replace
 
 import torch
@@ -109,6 +109,20 @@ def without_adapters(model: LanguageModule) -> Iterator[None]:
     finally:
         for module in adapters:
             module.enabled = True
+
+
+@contextlib.contextmanager
+def with_other_adapters(model: LanguageModule, weights: Mapping[str, Tensor]) -> Iterator[None]:
+    """Give the model's adapters these weights, by parameter name, within this context."""
+    parameters = {name: model.get_parameter(name) for name in weights}
+    own = {name: parameter.data for name, parameter in parameters.items()}
+    for name, parameter in parameters.items():
+        parameter.data = weights[name]
+    try:
+        yield
+    finally:
+        for name, parameter in parameters.items():
+            parameter.data = own[name]
 
 
 def sharded_adapters(
