@@ -64,10 +64,8 @@ def moving_teacher_problems(config: RunConfig) -> Iterator[str]:
     moving = {name: one for name, one in config.teachers.items() if one.ema_rate is not None}
     for name, teacher in moving.items():
         precisions = (model.precision or config.precision for model in (teacher, student))
-        for key, found, expected in (
-            ("path", teacher.path, student.path),
-            ("precision", *precisions),
-        ):
+        settings = {"path": (teacher.path, student.path), "precision": tuple(precisions)}
+        for key, (found, expected) in settings.items():
             if found != expected:
                 yield (
                     f"teachers.{name}.{key}: found {found}, expected the student's {expected}, "

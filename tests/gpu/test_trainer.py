@@ -359,8 +359,8 @@ def test_teachers_add_nothing_to_the_memory_of_an_offloaded_student(measured, tr
         ),
     ],
 )
-def test_a_moving_teacher_is_the_dense_average_wherever_its_weights_are(job, measured, tmp_path):
-    assert_follows(measured[job], tmp_path)
+def test_a_moving_teacher_is_the_dense_average_wherever_its_weights_are(job, measured):
+    assert_follows(measured[job])
 
 
 @pytest.mark.extended

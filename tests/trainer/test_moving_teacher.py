@@ -10,6 +10,7 @@ import torch
 
 from megadistill.config import ConfigError
 from megadistill.config.schema import TeacherConfig
+from megadistill.models.convert.conversion import megatron_to_hf
 from megadistill.models.megatron.trainer import MegatronTrainer
 from megadistill.models.run_pairs import unchanged_model_problems
 from tests.helpers.tiny import make_config
@@ -50,7 +51,9 @@ def tree(model, tmp_path):
     return tree | {"student": {"path": str(model)}, "steps": 3, "batch": {"size": 4}}
 
 
-def test_a_run_with_a_privileged_prompt_matches_a_dense_training_loop(model, tree, monkeypatch):
+def test_a_run_with_a_privileged_prompt_matches_a_dense_training_loop(
+    model, tree, monkeypatch, tmp_path
+):
     tree["optimizer"] = {"lr": 1e-3, "beta2": 0.999, "weight_decay": 0.0, "clip_grad": 1.0}
     result = train_here(monkeypatch, model, tree)
 
@@ -76,6 +79,14 @@ def test_a_run_with_a_privileged_prompt_matches_a_dense_training_loop(model, tre
         teacher.update_parameters(student)
     assert len(curve) == 3
     np.testing.assert_allclose(result.curve, curve, rtol=1e-4)
+
+    # The checkpoint also holds the average, which must not end up in the converted model.
+    megatron_to_hf(result.run.checkpoint(3), tmp_path / "converted")
+    converted, trained = (
+        distributions(one, shown, ids).detach()
+        for one in (in_float64(tmp_path / "converted"), student)
+    )
+    np.testing.assert_allclose(converted, trained, atol=1e-3)
 
 
 @pytest.mark.parametrize("rounding", ["nearest", "stochastic"])

@@ -215,7 +215,7 @@ class MegatronReplica:
                 batches, recording, learning_rate, accepts
             )
         for average in self.models.averages if taken else ():
-            average.update()
+            average.update(self.models.offloader)
         return StepResult(
             loss=total,
             grad_norm=grad_norm,

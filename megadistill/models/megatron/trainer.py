@@ -79,7 +79,7 @@ class MegatronTrainer:
         teachers = load_teachers(config, student, self._offloader)
         self._scorables: dict[str, Scorable] = {STUDENT: student, **teachers}
         self._averages = [
-            MovingAverage(name, teacher.ema_rate, self._student, teachers[name], self._offloader)
+            MovingAverage(name, teacher.ema_rate, self._student, teachers[name])
             for name, teacher in config.teachers.items()
             if teacher.ema_rate is not None
         ]
@@ -179,8 +179,8 @@ class MegatronTrainer:
         waits for the previous checkpoint.
         """
         self.await_save(wait=True)
-        plan = checkpoint.plan(self._student, directory, extra, self._averages)
-        self._saving = Saving(plan, complete)
+        averages = (one for average in self._averages for one in average.slices())
+        self._saving = Saving(checkpoint.plan(self._student, directory, extra, averages), complete)
 
     @notes_rank_on_error
     def await_save(self, *, wait: bool) -> None:
@@ -193,9 +193,10 @@ class MegatronTrainer:
     def load(self, directory: Path) -> dict[str, Any]:
         """Restore a checkpoint that was saved in any layout, and return its `extra`."""
         self.await_save(wait=True)
-        extra = checkpoint.load(self._student, directory, self._averages)
+        averages = (one for average in self._averages for one in average.slices())
+        extra = checkpoint.load(self._student, directory, averages)
         for average in self._averages:
-            average.copy_to_teacher()
+            average.copy_to_teacher(self._offloader)
         return extra
 
     @notes_rank_on_error

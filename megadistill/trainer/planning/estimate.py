@@ -621,12 +621,10 @@ def offloaded_parameters(job: PlannedJob) -> float:
 def teacher_parameters(job: PlannedJob) -> list[float]:
     """Count the parameters that one trainer rank holds of each distinct teacher."""
     config = job.config
-    teachers = {
-        f"teachers.{name}"
-        if model.ema_rate and not config.student.lora
-        else model.path: job.teachers[name]
-        for name, model in config.trainer_teachers.items()
-    }
+    teachers = {}
+    for name, model in config.trainer_teachers.items():
+        is_own_copy = model.ema_rate is not None and config.student.lora is None
+        teachers[f"teachers.{name}" if is_own_copy else model.path] = job.teachers[name]
     if config.student.lora is not None:
         teachers.pop(config.student.path, None)  # it is the student with its adapters disabled
     return [_local_parameters(teacher, config.parallel) for teacher in teachers.values()]

@@ -1,24 +1,22 @@
 """Checks a moving teacher against transformers and peft, on a float64 average of the exports."""
 
-import shutil
-
 import numpy as np
 import peft
 import torch
-from safetensors.torch import save_file
 
+from megadistill.commands.verify.hugging_face import by_expert
 from tests.models.megatron import oracle, peft_oracle
 from tests.models.megatron.following import RATE, SPANS
 
 
-def assert_follows(followed, scratch, limit=1e-5):
+def assert_follows(followed, limit=1e-5):
     average = {name: tensor.astype(np.float64) for name, tensor in followed.weights[0].items()}
     for weights, scores in zip(followed.weights, followed.scores, strict=True):
         average = {
             name: (1 - RATE) * average[name] + RATE * weights[name].astype(np.float64)
             for name in average
         }
-        expected = dense_scores(followed.model_dir, average, scratch)
+        expected = dense_scores(followed.model_dir, average)
         np.testing.assert_allclose(scores, expected, rtol=0, atol=limit)
     assert np.abs(np.diff(followed.scores, axis=0)).max(1).min() > 100 * limit
     assert_pairs_equal(followed)
@@ -34,14 +32,15 @@ def assert_pairs_equal(followed):
 
 
 @torch.no_grad()
-def dense_scores(model_dir, average, scratch):
-    tensors = {name: torch.tensor(tensor).float().contiguous() for name, tensor in average.items()}
+def dense_scores(model_dir, average):
+    tensors = {name: torch.tensor(tensor).float() for name, tensor in average.items()}
     if any("lora_A" in name for name in tensors):
         model = peft_oracle.adapted_model(model_dir)
         assert tensors.keys() == peft.get_peft_model_state_dict(model).keys()
         peft.set_peft_model_state_dict(model, tensors)
     else:
-        shutil.copy(model_dir / "config.json", scratch)
-        save_file(tensors, scratch / "model.safetensors")
-        model = oracle.read_model(scratch)
+        model = oracle.read_model(model_dir)
+        views = by_expert(model.state_dict())
+        for name, tensor in tensors.items():
+            views[name].copy_(tensor)
     return torch.cat([oracle.scored(oracle.token_logprobs(model, span), span) for span in SPANS])

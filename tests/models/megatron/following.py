@@ -66,7 +66,7 @@ def follow(directory, name, case):
         for number in range(3):
             if number == 2:
                 trainer.save(checkpoint, {})
-            # The teacher is on its way to the device, in host memory, and on the device.
+            # On a GPU, another teacher evicts the moving one before the first two updates.
             loss = step(trainer, prefetched=("live", "frozen", "moving")[number])
             scores.append(score(trainer, "moving"))
             weights.append(exported(trainer))

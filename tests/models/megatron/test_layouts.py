@@ -154,8 +154,8 @@ def test_adapters_resume_from_a_checkpoint_in_any_layout(measured: Measured) -> 
 
 @pytest.mark.parametrize("name", in_tiers(FOLLOWING, extended=list(FOLLOWING)[3:]))
 @pytest.mark.needs("following")
-def test_a_moving_teacher_is_the_dense_average_and_resumes_in_any_layout(name, measured, tmp_path):
-    assert_follows(measured(world_size(FOLLOWING[name].layout))["following"][name], tmp_path)
+def test_a_moving_teacher_is_the_dense_average_and_resumes_in_any_layout(name, measured):
+    assert_follows(measured(world_size(FOLLOWING[name].layout))["following"][name])
 
 
 @pytest.mark.needs("selection")

@@ -54,6 +54,19 @@ def test_only_one_offloaded_model_is_on_the_device_at_a_time() -> None:
     assert offloader.switches() == []
 
 
+@pytest.mark.parametrize("place", ["host", "on its way", "device"])
+def test_an_overwritten_weight_keeps_its_values_wherever_it_was(place) -> None:
+    offloader, (model,), _ = parked(1)
+    if place == "on its way":
+        offloader.prefetch(model)
+    with offloader.on_device(*[model] * (place == "device")):
+        offloader.overwrite(model.bias, torch.full((3,), 7.0))
+    for _ in range(2):
+        with offloader.on_device(model):
+            assert model.bias.tolist() == [7.0] * 3
+        offloader.leave()
+
+
 def test_two_models_can_be_on_the_device_together() -> None:
     offloader, models, hosts = parked(3)
     with offloader.on_device(models[0], models[2]):

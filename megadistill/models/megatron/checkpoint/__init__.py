@@ -1,9 +1,9 @@
 """Checkpoints of the student's weights, optimizer and RNG states, loadable in any layout."""
 
 import json
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Mapping
 from pathlib import Path
-from typing import Any, Protocol
+from typing import Any
 
 import torch
 import torch.distributed as dist
@@ -12,7 +12,6 @@ from megatron.core.dist_checkpointing.mapping import (
     LocalNonpersistentObject,
     ShardedObject,
     ShardedStateDict,
-    ShardedTensor,
 )
 from megatron.core.dist_checkpointing.strategies.fully_parallel import (
     FullyParallelSaveStrategyWrapper,
@@ -20,7 +19,9 @@ from megatron.core.dist_checkpointing.strategies.fully_parallel import (
 from megatron.core.tensor_parallel.random import get_cuda_rng_tracker
 
 from megadistill.models.megatron.checkpoint.optimizer_state import (
+    OwnedSlice,
     copy_master_weights,
+    owned_shards,
     owned_state,
     settings_state,
 )
@@ -34,16 +35,9 @@ from megadistill.models.megatron.world import World
 Extra = Mapping[str, Any]  # JSON data that the caller gets back from `load`.
 
 
-class WeightState(Protocol):
-    """Further state of the trained weights, which a checkpoint holds beside the optimizer's."""
-
-    def shards(self, model_state: ShardedStateDict) -> Iterator[ShardedTensor]:
-        """Yield views of this rank's part, which are written and read in place."""
-
-
 @calls_megatron
 def plan(
-    student: Student, directory: Path, extra: Extra, further: Sequence[WeightState] = ()
+    student: Student, directory: Path, extra: Extra, averages: Iterable[OwnedSlice]
 ) -> RankSavePlan:
     """Plan this rank's share of a checkpoint in an empty or new directory.
 
@@ -62,7 +56,7 @@ def plan(
     if student.optimizer is not None:
         state["optimizer"] = settings_state(student.optimizer, _metadata(student), is_loading=False)
         strategy.stage(owned_state(student.optimizer, state["model"]))
-    strategy.stage(shard for one in further for shard in one.shards(state["model"]))
+    strategy.stage(owned_shards(averages, state["model"]))
     # Data-parallel ranks hold copies of the same weights, so each writes a share of them.
     parallel_strategy = FullyParallelSaveStrategyWrapper(strategy, student.world.groups.dp_cp)
     dist_checkpointing.save(
@@ -78,8 +72,8 @@ def plan(
 
 
 @calls_megatron
-def load(student: Student, directory: Path, further: Sequence[WeightState] = ()) -> dict[str, Any]:
-    """Load a checkpoint into the current layout, and return its `extra`.
+def load(student: Student, directory: Path, averages: Iterable[OwnedSlice]) -> dict[str, Any]:
+    """Load a checkpoint into the current layout and the teachers' `averages`; return its `extra`.
 
     A student without an optimizer loads only the weights. RNG states are restored only if the
     number of ranks is unchanged; adapter dropout is the only part of a step that uses them.
@@ -107,7 +101,7 @@ def load(student: Student, directory: Path, further: Sequence[WeightState] = ())
         reader.fill(owned_state(student.optimizer, model))
         copy_master_weights(student.optimizer)
         student.parallel_model.start_param_sync(force_sync=True)
-    reader.fill(shard for one in further for shard in one.shards(model))
+    reader.fill(owned_shards(averages, model))
     _restore_random_states(student.world, state["random_states"])
     extra: dict[str, Any] = json.loads(state["extra"])
     return extra
