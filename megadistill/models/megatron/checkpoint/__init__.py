@@ -1,7 +1,7 @@
 """Checkpoints of the student's weights, optimizer and RNG states, loadable in any layout."""
 
 import json
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from pathlib import Path
 from typing import Any
 
@@ -19,7 +19,9 @@ from megatron.core.dist_checkpointing.strategies.fully_parallel import (
 from megatron.core.tensor_parallel.random import get_cuda_rng_tracker
 
 from megadistill.models.megatron.checkpoint.optimizer_state import (
+    OwnedSlice,
     copy_master_weights,
+    owned_shards,
     owned_state,
     settings_state,
 )
@@ -34,7 +36,9 @@ Extra = Mapping[str, Any]  # JSON data that the caller gets back from `load`.
 
 
 @calls_megatron
-def plan(student: Student, directory: Path, extra: Extra) -> RankSavePlan:
+def plan(
+    student: Student, directory: Path, extra: Extra, averages: Iterable[OwnedSlice]
+) -> RankSavePlan:
     """Plan this rank's share of a checkpoint in an empty or new directory.
 
     Rank 0's `directory` and `extra` are used. All ranks must be able to reach the directory, and
@@ -52,6 +56,7 @@ def plan(student: Student, directory: Path, extra: Extra) -> RankSavePlan:
     if student.optimizer is not None:
         state["optimizer"] = settings_state(student.optimizer, _metadata(student), is_loading=False)
         strategy.stage(owned_state(student.optimizer, state["model"]))
+    strategy.stage(owned_shards(averages, state["model"]))
     # Data-parallel ranks hold copies of the same weights, so each writes a share of them.
     parallel_strategy = FullyParallelSaveStrategyWrapper(strategy, student.world.groups.dp_cp)
     dist_checkpointing.save(
@@ -67,8 +72,8 @@ def plan(student: Student, directory: Path, extra: Extra) -> RankSavePlan:
 
 
 @calls_megatron
-def load(student: Student, directory: Path) -> dict[str, Any]:
-    """Load a checkpoint into the current layout, and return its `extra`.
+def load(student: Student, directory: Path, averages: Iterable[OwnedSlice]) -> dict[str, Any]:
+    """Load a checkpoint into the current layout and the teachers' `averages`; return its `extra`.
 
     A student without an optimizer loads only the weights. RNG states are restored only if the
     number of ranks is unchanged; adapter dropout is the only part of a step that uses them.
@@ -96,6 +101,7 @@ def load(student: Student, directory: Path) -> dict[str, Any]:
         reader.fill(owned_state(student.optimizer, model))
         copy_master_weights(student.optimizer)
         student.parallel_model.start_param_sync(force_sync=True)
+    reader.fill(owned_shards(averages, model))
     _restore_random_states(student.world, state["random_states"])
     extra: dict[str, Any] = json.loads(state["extra"])
     return extra
