@@ -16,6 +16,13 @@ SHORT_LIMITS = (16384, 8192, 4096, 2048)
 """The values of `rollout.max_tokens` to try for a budget."""
 SHORT_LIMIT = 4096
 """The limit with which arXiv:2604.13010 distills 4B and 8B reasoning models."""
+BRIEF_HOURS = 0.1
+"""The duration below which startup, which is not modeled, outweighs what more GPUs would save."""
+
+
+def tenths(amount: float) -> str:
+    """Format hours or GPU-hours, without showing a small amount as zero."""
+    return f"{amount:,.1f}" if amount >= 0.05 else "<0.1"
 
 
 def num_steps(config: RunConfig, seconds_per_step: float) -> int:
@@ -66,6 +73,8 @@ def cost_advice(job: PlannedJob, best: PlannedJob | None, budget: float | None) 
     """
     if _why_incomparable(job) or not (options := sizes_that_fit(job, best)):
         return
+    brief = next((n for n, one in enumerate(options) if hours(one) < BRIEF_HOURS), len(options))
+    options = options[: brief + 1]
     yield "The quickest layout for each number of GPUs:"
     yield f"  {'nodes x GPUs':<14}{'engines':<20}{'hours':>8}{'GPU-hours':>12}"
     for option in options:
@@ -73,14 +82,15 @@ def cost_advice(job: PlannedJob, best: PlannedJob | None, budget: float | None) 
         rollout = option.config.rollout
         size = f"{cluster.nodes} x {cluster.gpus_per_node}"
         engines = f"{rollout.engines} x {rollout.tp}, {rollout.placement}" if rollout else "none"
-        yield f"  {size:<14}{engines:<20}{hours(option):>8,.1f}{gpu_hours(option):>12,.1f}"
+        cost = f"{tenths(hours(option)):>8}{tenths(gpu_hours(option)):>12}"
+        yield f"  {size:<14}{engines:<20}{cost}"
     cheapest = min(options, key=gpu_hours)
     yield _offer("Cheapest", job, cheapest)
     yield _offer("Fastest", job, min(options, key=hours))
     if budget is not None:
         yield from _budget_advice(job, options, budget)
-    elif job.lengths.longest > SHORT_LIMIT:
-        short = with_limit(cheapest, SHORT_LIMIT)
+        return
+    for short in _shortened(cheapest, [SHORT_LIMIT]):
         if gpu_hours(short) < 0.75 * gpu_hours(cheapest):
             yield _shorter_offer(job, short)
 
@@ -107,12 +117,14 @@ def sizes_that_fit(job: PlannedJob, best: PlannedJob | None) -> list[PlannedJob]
     return options
 
 
-def with_limit(job: PlannedJob, limit: int) -> PlannedJob:
-    """Return the job with another `rollout.max_tokens`."""
-    assert job.config.rollout is not None
-    rollout = job.config.rollout.model_copy(update={"max_tokens": limit})
-    config = job.config.model_copy(update={"rollout": rollout})
-    return replace(job, config=config, lengths=job.lengths.with_limit(limit))
+def _shortened(job: PlannedJob, limits: Sequence[int]) -> Iterator[PlannedJob]:
+    """Yield the job with each lower `rollout.max_tokens` that its other settings allow."""
+    for limit in (one for one in limits if one < job.lengths.longest):
+        assert job.config.rollout is not None
+        rollout = job.config.rollout.model_copy(update={"max_tokens": limit})
+        config = job.config.model_copy(update={"rollout": rollout})
+        if not any(config.contradictions()):
+            yield replace(job, config=config, lengths=job.lengths.with_limit(limit))
 
 
 def _why_incomparable(job: PlannedJob) -> str | None:
@@ -152,7 +164,7 @@ def _budget_advice(job: PlannedJob, options: Sequence[PlannedJob], budget: float
         f"No layout stays within {budget:g} GPU-hours, which pay for {steps} of the "
         f"{job.config.steps} steps in the cheapest."
     )
-    shorter = (with_limit(cheapest, one) for one in SHORT_LIMITS if one < job.lengths.longest)
+    shorter = _shortened(cheapest, SHORT_LIMITS)
     if short := next((one for one in shorter if gpu_hours(one) <= budget), None):
         yield _shorter_offer(job, short)
 
@@ -166,4 +178,4 @@ def _shorter_offer(job: PlannedJob, short: PlannedJob) -> str:
 def _offer(title: str, job: PlannedJob, other: PlannedJob) -> str:
     """Describe the cost of `other`, with the overrides that turn `job` into it."""
     changes = " ".join(differences(job, other)) or "no change"
-    return f"{title} ({hours(other):,.1f} h, {gpu_hours(other):,.1f} GPU-hours): {changes}"
+    return f"{title} ({tenths(hours(other))} h, {tenths(gpu_hours(other))} GPU-hours): {changes}"

@@ -36,6 +36,8 @@ THINKING = Lengths(prompt=0, response=8192, longest=32768)
 """The assumed responses of a model that thinks."""
 DIRECT = Lengths(prompt=0, response=512, longest=math.inf)
 """The assumed responses of a model that does not think."""
+LABEL_TOKENS = 32
+"""The median length below which answers are labels or results, of which a model writes far more."""
 MAX_MEASURED = 2000
 """The number of prompts per pool, evenly spaced, whose lengths are measured."""
 MEASURED_STEPS = 8
@@ -89,12 +91,11 @@ class RunInputs:
         sentences = [f"Planning for {' and '.join(parts)}."]
         if not self._writing or self._config.rollout is None:
             return lengths, sentences
-        responses, origin = self._responses(
-            self._config.rollout.max_tokens, response_tokens, earlier
-        )
+        responses, origin = self._responses(_limit(self._config), response_tokens, earlier)
         sentences.append(
             f"Responses average {responses.response:,.0f} tokens, and {responses.cut_fraction:.0%} "
             f"are cut at {responses.longest:,.0f}. Their lengths are {origin}."
+            + ("" if response_tokens else " `plan --response-tokens` sets another mean.")
         )
         prompts = {"prompt": lengths.prompt, "answer": lengths.answer, "prefix": lengths.prefix}
         return replace(responses, **prompts), sentences
@@ -156,13 +157,17 @@ class RunInputs:
             return sampled.with_limit(limit), f"{how} run {earlier.path.name}"
         assumed = (THINKING if self._thinks else DIRECT).with_limit(limit)
         model = "a model that thinks" if self._thinks else "a model that does not think"
-        guess = f"assumed for {model} (`plan --response-tokens` changes that)"
+        guess = f"assumed for {model}"
         answers = {
             pool: self._answers(pool)
             for pool in self._writing.values()
             if self._reasons(pool) == self._thinks
         }
-        answers = {pool: sizes for pool, sizes in answers.items() if sizes}
+        answers = {
+            pool: sizes
+            for pool, sizes in answers.items()
+            if sizes and statistics.median(sizes) >= LABEL_TOKENS
+        }
         if not answers:
             return assumed, guess
         shares = branch_shares(self._config)
@@ -193,7 +198,7 @@ class RunInputs:
         is_same_mode = stored.data.enable_thinking == config.data.enable_thinking
         if stored.rollout is None or not (is_same_model and is_same_mode):
             return None
-        unknown = Lengths(prompt=0, response=0, longest=stored.rollout.max_tokens)
+        unknown = Lengths(prompt=0, response=0, longest=_limit(stored))
         return unknown.with_responses(lengths_N)
 
     def _answered(self, pool: str) -> Sequence[Prompt]:
@@ -217,6 +222,18 @@ class RunInputs:
 def has_reasoning(answer: str, fields: Mapping[str, Any]) -> bool:
     """Return whether an answer has a thought, in its text or in its turn's other `fields`."""
     return bool(fields.get("reasoning_content") or leading_thought(answer))
+
+
+def _limit(config: RunConfig) -> int:
+    """Return the highest token limit under which any model of the run writes."""
+    assert config.rollout is not None
+    default = config.rollout.max_tokens
+    if config.algorithm.needs_rollouts:
+        return default
+    branches = config.algorithm.all_branches().values()
+    return max(
+        (one.generate.max_tokens or default for one in branches if one.generate), default=default
+    )
 
 
 def _pool_shares(config: RunConfig) -> Mapping[str, float]:

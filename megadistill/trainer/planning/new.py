@@ -24,7 +24,7 @@ from megadistill.models.architectures.families import read_spec
 from megadistill.models.architectures.model_spec import ModelSpec
 from megadistill.models.convert.model_card import render
 from megadistill.models.resolve import resolve_model
-from megadistill.trainer.planning.costs import check_budget, cost_advice, gpu_hours, hours
+from megadistill.trainer.planning.costs import check_budget, cost_advice, gpu_hours, hours, tenths
 from megadistill.trainer.planning.estimate import PlannedJob
 from megadistill.trainer.planning.hardware import HardwareName
 from megadistill.trainer.planning.learning_rate import default_rate
@@ -104,9 +104,9 @@ def new_run(wishes: NewRunOptions) -> str:
 
 def _comments(job: PlannedJob, budget: float | None) -> str:
     """Return the job's cost, its warnings and its alternatives as comments for the file's end."""
-    cost = f"{hours(job):.1f} h"
+    cost = f"{tenths(hours(job))} h"
     if not job.hardware.cores:
-        cost += f", or {gpu_hours(job):,.1f} GPU-hours on {job.hardware.name}"
+        cost += f", or {tenths(gpu_hours(job))} GPU-hours on {job.hardware.name}"
     sentences = [f"This run is estimated to take {cost}.", *job.origins, *run_warnings(job)]
     lines = [line for text in sentences for line in textwrap.wrap(text, 98)]
     return "".join(f"\n# {line}" for line in (*lines, *cost_advice(job, job, budget))) + "\n"

@@ -21,7 +21,7 @@ from megadistill.models.architectures.model_spec import ModelSpec
 from megadistill.models.architectures.parallel_checks import parallel_problems
 from megadistill.models.architectures.quantization import declared_quantization
 from megadistill.models.resolve import resolve_model
-from megadistill.trainer.planning.costs import cost_advice, num_steps, time_limit_warning
+from megadistill.trainer.planning.costs import cost_advice, num_steps, tenths, time_limit_warning
 from megadistill.trainer.planning.estimate import GIB, PlannedJob, step_seconds, trainer_memory
 from megadistill.trainer.planning.gpus import requested_gpu
 from megadistill.trainer.planning.hardware import GPUS, HardwareName, measured_cpu
@@ -172,7 +172,7 @@ def _advice(job: PlannedJob, budget: float | None, *, can_run: bool) -> Iterator
     is_better = best is not None and (not can_run or step_s(best) < 0.95 * step_s(job))
     if best and is_better and (changes := differences(job, best)):
         yield f"Suggested overrides ({step_s(best):.1f} s per step): {' '.join(changes)}"
-    yield from cost_advice(job, best, budget)
+    yield from cost_advice(job, best or (job if can_run else None), budget)
 
 
 def run_warnings(job: PlannedJob) -> list[str]:
@@ -234,10 +234,10 @@ def _totals(job: PlannedJob, seconds: float, price: float | None) -> str:
     hours = steps * seconds / 3600
     text = (
         f"A step takes {seconds:.1f} s ({tokens / seconds:,.0f} tokens/s). "
-        f"{steps} steps take {hours:.1f} h"
+        f"{steps} steps take {tenths(hours)} h"
     )
     if gpus:
-        text += f", or {gpus * hours:,.0f} GPU-hours"
+        text += f", or {tenths(gpus * hours)} GPU-hours"
     if gpus and price is not None:
         text += f", and cost {gpus * hours * price:,.0f} at {price:g} per GPU-hour"
     return f"{text}. Startup and evaluation are not included."

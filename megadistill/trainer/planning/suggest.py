@@ -1,6 +1,7 @@
 """Find what does not fit in memory, and search all candidate layouts for the fastest that does."""
 
 import json
+import math
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import replace
 from itertools import product
@@ -224,7 +225,7 @@ def _placements(config: RunConfig, cores: int, gpus: int) -> Iterator[RunConfig]
         return
     for tp in (size for size in SIZES if size <= gpus):
         if rollout.placement == "colocated":
-            yield _with_rollout(config, engines=nodes * (gpus // tp), tp=tp)
+            yield _with_rollout(config, engines=_engines(config, nodes, gpus, tp), tp=tp)
         elif nodes == 1:
             for engine_gpus in {gpus // 4, gpus // 2, 3 * gpus // 4} - {0}:
                 if engine_gpus // tp:
@@ -238,15 +239,20 @@ def _node_placements(config: RunConfig, tp: int, gpus: int) -> Iterator[RunConfi
     assert config.rollout is not None
     nodes = config.cluster.nodes
     for engine_nodes in {nodes // 4, nodes // 2, 3 * nodes // 4} - {0}:
-        placed = _with_rollout(
-            config, engines=engine_nodes * (gpus // tp), tp=tp, placement="dedicated"
-        )
+        engines = _engines(config, engine_nodes, gpus, tp)
+        placed = _with_rollout(config, engines=engines, tp=tp, placement="dedicated")
         cluster = placed.cluster.model_copy(update={"rollout_nodes": engine_nodes})
         yield placed.model_copy(update={"cluster": cluster})
     if config.rollout.max_staleness:  # The slower side sets the pace, so half nodes matter.
         for eighths in (3, 5):
             if engines := nodes * gpus * eighths // 8 // tp:
                 yield _with_rollout(config, engines=engines, tp=tp, placement="split")
+
+
+def _engines(config: RunConfig, nodes: int, gpus: int, tp: int) -> int:
+    """Count the engines for the GPUs that served teachers leave. `layout` rejects a full node."""
+    served = sum(server.tp for _, server in config.teacher_servers)
+    return max(nodes * (gpus // tp) - math.ceil(served / tp), 1)
 
 
 def _with_rollout(config: RunConfig, **changes: object) -> RunConfig:

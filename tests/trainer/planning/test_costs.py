@@ -43,7 +43,7 @@ def offers(text):
 
 
 def totals(text):
-    hours, cost = re.search(r"take ([\d.]+) h, or (\d+) GPU-hours", text).groups()
+    hours, cost = re.search(r"take ([\d.]+) h, or ([\d.]+) GPU-hours", text).groups()
     return float(hours), float(cost)
 
 
@@ -52,7 +52,7 @@ def check_offers(plan, command, text):
     for hours, cost, changes in offers(text).values():
         code, again = plan(*command, *changes)
         assert code == 0, again
-        assert totals(again) == (hours, pytest.approx(cost, abs=0.55))
+        assert totals(again) == (hours, cost)
 
 
 @pytest.mark.parametrize("shape", [QWEN3_8B, QWEN2_7B], ids=["32 heads", "28 heads"])
@@ -81,6 +81,31 @@ def test_a_budget_buys_the_fastest_layout_or_else_a_shorter_run(plan, tmp_path):
     assert f" {int(120 * 40 / cheapest[1])} of the 120 steps" in text
     assert short[1] <= 40
     assert "rollout.max_tokens=4096" in short[2]
+
+
+def test_the_offers_leave_gpus_to_a_served_teacher(plan, tmp_path):
+    served = ["teachers.general.serve={tp: 2}", "algorithm.general.mass=1", "evaluate={}"]
+    command = [*medical(tmp_path, QWEN3_8B), *served, "cluster.nodes=2"]
+    _, text = plan(*command, "--budget=1000")
+    assert "Fastest within 1000 GPU-hours" in offers(text)
+    check_offers(plan, command, text)
+
+
+def test_no_offer_cuts_responses_below_the_limit_of_generated_answers(plan, tmp_path):
+    _, *paths = medical(tmp_path, QWEN3_8B)
+    limits = [
+        "rollout.max_tokens=16384",
+        "algorithm.branches.domain.fixed.generate.max_tokens=8192",
+    ]
+    command = [CAMOPD_CONFIGS / "medical_replayed.yaml", *paths, *limits]
+    _, text = plan(*command)
+    assert list(offers(text)) == ["Cheapest", "Fastest"]
+
+
+def test_a_run_of_minutes_is_offered_no_further_gpus(plan, tmp_path):
+    _, text = plan(*medical(tmp_path, QWEN3_8B), "steps=1", "batch.size=32", "--response-tokens=50")
+    assert len(re.findall(r"^  \d+ x \d+ .*<0\.1", text, re.MULTILINE)) == 1
+    assert " 0.0 h" not in text
 
 
 def test_more_nodes_are_offered_if_nothing_fits(plan, tmp_path):

@@ -23,6 +23,7 @@ from tests.helpers.tiny import camopd_tree, write_model
 pytestmark = pytest.mark.integration
 
 DRAWS_N = np.random.default_rng(0).lognormal(math.log(300), 0.5, 200_000).round()
+ANSWER = " ".join("c" * 35)
 
 
 @pytest.mark.parametrize("limit", [50, 300, 1000, 10**6])
@@ -82,12 +83,12 @@ def test_a_thinking_models_responses_do_not_depend_on_the_limit(config_with, mea
 
 
 def test_pools_count_with_their_answers_and_their_share_of_the_steps(config_with):
-    config = config_with("a b " * 40, "c")
-    general, domain = (answer_tokens(config, text) for text in ("a b " * 40, "c"))
+    config = config_with("a b " * 80, ANSWER)
+    general, domain = (answer_tokens(config, text) for text in ("a b " * 80, ANSWER))
     job = make_job(config)
     assert job.lengths.response == pytest.approx(0.75 * general + 0.25 * domain, abs=1.5)
     assert "assumed" not in " ".join(job.origins)
-    partly = make_job(config_with(None, "c"))
+    partly = make_job(config_with(None, ANSWER))
     assert partly.lengths.response == pytest.approx(0.75 * 512 + 0.25 * domain, rel=0.01)
     assert re.search(r"pool medical, .*assumed", partly.origins[1])
 
@@ -95,10 +96,10 @@ def test_pools_count_with_their_answers_and_their_share_of_the_steps(config_with
 @pytest.mark.parametrize(
     ("answer", "switch", "is_used", "warning"),
     [
-        ("c", None, False, "data.enable_thinking=false"),
-        ("c", False, True, None),
-        ("<think>a b</think>c", None, True, None),
-        ("<think>a b</think>c", False, False, "data.enable_thinking is false"),
+        (ANSWER, None, False, "data.enable_thinking=false"),
+        (ANSWER, False, True, None),
+        (f"<think>a b</think>{ANSWER}", None, True, None),
+        (f"<think>a b</think>{ANSWER}", False, False, "data.enable_thinking is false"),
     ],
 )
 def test_answers_in_another_thinking_mode_give_a_warning_and_no_lengths(
@@ -107,6 +108,19 @@ def test_answers_in_another_thinking_mode_give_a_warning_and_no_lengths(
     job = make_job(config_with(answer, answer, thinks=True, switch=switch))
     assert (job.lengths.response < 100) == is_used
     assert [warning in text for text in job.data_warnings] == ([True, True] if warning else [])
+
+
+def test_labels_say_nothing_about_the_length_of_a_response(config_with):
+    job = make_job(config_with("1234", "c"))
+    assert job.lengths.response == pytest.approx(512, rel=0.01)
+    assert re.search(r"assumed.*--response-tokens", job.origins[1])
+
+
+def test_generated_answers_are_cut_at_their_own_limit(config_with):
+    branch = {"pool": "general", "teacher": "general", "fixed": {"generate": {"max_tokens": 64}}}
+    algorithm = {"kind": "mopd", "branches": {"general": branch}, "loss": {"kind": "forward_kl"}}
+    lengths = make_job(config_with(algorithm=algorithm, evaluate={"every": 0})).lengths
+    assert 60 < lengths.response <= lengths.longest == 64
 
 
 def test_only_a_pool_that_is_repeated_often_gets_a_warning(config_with):
