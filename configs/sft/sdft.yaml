@@ -29,7 +29,7 @@ data:
   pools:
     domain:
       sources: [{kind: packaged, name: medical}]  # A small example. Replace it with your prompts and answers.
-batch: {size: 32, micro_batch_tokens: 16384}
+batch: {size: 32, micro_batch_tokens: 8192}  # This leaves memory for a moving average.
 optimizer: {lr: 1.0e-5, warmup_steps: 10, decay: cosine, weight_decay: 0.0}
 rollout: {engines: 4, placement: split, dispatch: queue, max_tokens: 2048, temperature: 1.0, top_p: 1.0}
 parallel: {tp: 2, sequence_parallel: true, recompute: selective}

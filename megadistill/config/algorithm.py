@@ -543,7 +543,7 @@ class RaftConfig(BaseAlgorithmConfig):
     pool: str
     """Name of the pool in `data.pools`. Its records must have answers, normally refined ones."""
     teacher: str
-    """Name of the teacher in `teachers`, which is a frozen copy of the original model."""
+    """Name of the teacher in `teachers`, which starts as a copy of the original model."""
     max_tokens: PositiveInt = 8192
     """Maximum tokens of a prompt plus its answer, capped so that a response still fits in the
     context. Longer records are dropped and counted."""

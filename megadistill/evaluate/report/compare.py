@@ -9,7 +9,7 @@ from megadistill.common.metrics import read_metrics, recent_metrics
 from megadistill.common.utils.atomic import write_atomic
 from megadistill.evaluate.report.curves import compared_curves
 from megadistill.evaluate.report.differences import ABSENT, differing_settings, labels
-from megadistill.evaluate.report.effect import QUANTITIES, effects
+from megadistill.evaluate.report.effect import QUANTITIES, compared_steps, effects
 from megadistill.evaluate.report.groups import grouped, unique_names
 from megadistill.evaluate.report.page import render, shown
 from megadistill.evaluate.report.plots import Curves, save_png
@@ -73,6 +73,8 @@ def _results(run: RunDir) -> dict[str, str]:
     """Describe how far a run has come, and each held-out metric before and after training."""
     last_step = max((row["step"] for row in recent_metrics(run.metrics_file, 1)), default=0)
     results = {"steps taken": str(last_step)}
+    if steps := compared_steps(run):
+        results["evaluated at steps"] = steps
     for row in effects(run).itertuples(index=False):
         quantity = "NLL" if row.direction == QUANTITIES["nll"] else f"KL({row.direction})"
         change = f"{row.before:.4f} -> {row.after:.4f} ± {row.after_error:.4f}"

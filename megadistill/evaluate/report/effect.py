@@ -4,7 +4,7 @@ from pathlib import Path
 
 import pandas as pd
 
-from megadistill.common.metrics import read_metrics
+from megadistill.common.metrics import Row, read_metrics
 from megadistill.evaluate.report.curves import heldout_names, measured_rows, run_curves
 from megadistill.evaluate.report.plots import save_png
 from megadistill.launch.rundir import RunDir
@@ -27,9 +27,7 @@ def effects(run: RunDir) -> pd.DataFrame:
     The table is empty until there has been a second evaluation to compare the first with. If the
     run has exported an earlier step as its best, that step takes the place of the last.
     """
-    rows = measured_rows(read_metrics(run.metrics_file))
-    if exported := run.exported_step(0):
-        rows = [row for row in rows if row["step"] <= exported]
+    rows = _evaluations(run)
     columns = ["name", "direction", "before", "before_error", "after", "after_error"]
     records = [
         (name, label, *(row[f"{key}{part}"] for row in (rows[0], rows[-1]) for part in PARTS))
@@ -38,6 +36,18 @@ def effects(run: RunDir) -> pd.DataFrame:
         if len(rows) > 1 and (key := f"heldout/{name}/{quantity}") in rows[0] and key in rows[-1]
     ]
     return pd.DataFrame(records, columns=columns)
+
+
+def compared_steps(run: RunDir) -> str | None:
+    """Name the two steps that `effects` compares, if there are two."""
+    rows = _evaluations(run)
+    return f"{rows[0]['step']} and {rows[-1]['step']}" if len(rows) > 1 else None
+
+
+def _evaluations(run: RunDir) -> list[Row]:
+    rows = measured_rows(read_metrics(run.metrics_file))
+    exported = run.exported_step(0)
+    return [row for row in rows if not exported or row["step"] <= exported]
 
 
 def effect_table(found: pd.DataFrame) -> pd.DataFrame:

@@ -77,7 +77,9 @@ class BranchGap:
         self._name = name
         self._has_context = branch.teacher_context is not None
         # After a warmup on fixed answers, the first responses no longer show the initial gap.
-        self._samples_from_start = not branch.fixed_warmup
+        # A teacher that follows the student closes the gap itself, or keeps it open.
+        is_frozen = config.teachers[branch.teacher or ""].ema_rate is None
+        self._samples_show_progress = is_frozen and not branch.fixed_warmup
         self._is_evaluated_late = config.evaluate.every > SPARSE_EVALUATION * config.steps
         count = responses_per_step(config, name) or 1
         self._first_steps = min(math.ceil(FIRST_RESPONSES / count), MAX_FIRST_STEPS)
@@ -104,7 +106,7 @@ class BranchGap:
             self.has_no_gap = True
         if self.has_no_gap:
             self.heldout = None
-        elif self._samples_from_start and math.isfinite(row.get(f"{self._name}/gap", math.nan)):
+        elif self._samples_show_progress and math.isfinite(row.get(f"{self._name}/gap", math.nan)):
             self._add_sample(row["step"], -row[f"{self._name}/gap"])
 
     def _add_sample(self, step: int, gap: float) -> None:

@@ -1,6 +1,7 @@
 """Groups runs that repeat one experiment with different seeds."""
 
 from collections.abc import Sequence
+from pathlib import Path
 
 from megadistill.launch.rundir import MAY_CHANGE, RunDir, leaves
 
@@ -20,12 +21,16 @@ def grouped(runs: Sequence[RunDir]) -> dict[str, list[RunDir]]:
 
 
 def unique_names(runs: Sequence[RunDir]) -> list[str]:
-    """Return the runs' names, prefixed with the parent directory where they would be ambiguous."""
-    names = [run.path.name for run in runs]
-    return [
-        name if names.count(name) == 1 else f"{run.path.parent.name}/{name}"
-        for name, run in zip(names, runs, strict=True)
-    ]
+    """Return the runs' names, with as many parent directories as it takes to tell them apart."""
+    paths = {run.path for run in runs}
+
+    def name(path: Path) -> str:
+        endings = (path.parts[-count:] for count in range(1, len(path.parts)))
+        others = [other.parts for other in paths - {path}]
+        own = (one for one in endings if all(parts[-len(one) :] != one for parts in others))
+        return str(Path(*next(own, path.parts)))
+
+    return [name(run.path) for run in runs]
 
 
 def _settings(run: RunDir) -> str:

@@ -20,8 +20,7 @@ from megadistill.evaluate.report.compare import (
     side_by_side,
     write_comparison,
 )
-from megadistill.evaluate.report.curves import measured_rows
-from megadistill.evaluate.report.effect import effect_picture, effect_table, effects
+from megadistill.evaluate.report.effect import compared_steps, effect_picture, effect_table, effects
 from megadistill.evaluate.report.groups import unique_names
 from megadistill.evaluate.report.metric_history import History
 from megadistill.evaluate.report.page import write_page
@@ -48,11 +47,12 @@ def write_report(runs: Sequence[RunDir], picture: str | None, page: str | None) 
             )
     console = _console()
     folder = runs[0].report
-    folder.mkdir(mode=0o700, exist_ok=True)
+    # A comparison with a `page` writes nothing to the runs, which may be a colleague's.
+    if not (page and (picture or len(runs) > 1)):
+        folder.mkdir(mode=0o700, exist_ok=True)
     drawn = None
     if len(runs) > 1:
         _print_comparison(console, runs)
-        # With only a `page`, nothing is written to the runs, which may be a colleague's.
         if picture or (not page and comparison_panels(runs)):
             drawn = comparison_picture(runs, Path(picture or folder / "comparison.png"))
         written = write_comparison(runs, Path(page or folder / "comparison.html"))
@@ -66,10 +66,8 @@ def write_report(runs: Sequence[RunDir], picture: str | None, page: str | None) 
 
 
 def _print_run(console: Console, run: RunDir) -> None:
-    rows = read_metrics(run.metrics_file)
-    steps = [row["step"] for row in measured_rows(rows)]
-    if len(steps) > 1:
-        title = f"{run.path.name}: held-out metrics at steps {steps[0]} and {steps[-1]}"
+    if steps := compared_steps(run):
+        title = f"{run.path.name}: held-out metrics at steps {steps}"
         console.print(terminal_table(effect_table(effects(run)), title, num_texts=2))
     else:
         console.print(f"{run.path.name}: no held-out evaluation after training yet")

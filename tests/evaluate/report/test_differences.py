@@ -74,6 +74,16 @@ def test_one_table_and_one_plot_show_the_settings_with_the_results(runs_of, caps
     assert legend == ["r0 (optimizer.lr=0.1)", "r1 (optimizer.lr=0.2)"]
 
 
+def test_a_comparison_names_the_evaluated_steps_and_leaves_the_runs_alone(runs_of, tmp_path):
+    runs = runs_of(with_lr(0.1), with_lr(0.2))
+    write_rows(runs[1], ROWS[:-1])
+    before = sorted(runs[0].path.rglob("*"))
+    write_report(runs, None, str(tmp_path / "a.html"))
+    row = "<td>evaluated at steps</td><td>0 and 4</td><td>0 and 2</td>"
+    assert row in (tmp_path / "a.html").read_text()
+    assert sorted(runs[0].path.rglob("*")) == before
+
+
 def test_settings_that_would_crowd_a_legend_are_left_out(runs_of):
     assert labels(runs_of(sft_tree(), camopd_tree())) == ["r0", "r1"]
 

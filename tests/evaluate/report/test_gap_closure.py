@@ -195,6 +195,17 @@ def test_without_an_evaluation_the_noisy_on_policy_gap_decides():
     assert len(warned(lambda _: 0.48)) >= 8
 
 
+def test_a_steady_gap_to_a_teacher_that_follows_the_student_is_no_stall():
+    context = {"teacher_context": {"kind": "template", "text": "Be brief. {prompt}"}}
+    branch = {"pool": "general", "teacher": "general", **context}
+    rows = run_rows([], gap=lambda _: 0.48)
+    for rate in (None, 0.01):
+        teachers = {"general": camopd_tree()["student"] | {"ema_rate": rate}}
+        run_config = config(teachers=teachers, evaluate={}, **mopd(general=branch))
+        assert bool(stalls(run_config, rows)) == (rate is None)
+        assert bool(History(run_config, rows).gaps.lines()) == (rate is None)
+
+
 def test_the_on_policy_gap_stands_in_only_for_an_evaluation_that_comes_late():
     rows = run_rows([], gap=lambda _: 0.48)
     rows[0]["heldout/general/forward_kl"] = 0.48

@@ -112,3 +112,5 @@ def test_the_comparison_shows_every_run(tmp_path: Path) -> None:
 def test_runs_with_the_same_name_get_distinct_labels() -> None:
     runs = [RunDir(Path(name)) for name in ("/a/x", "/b/x", "/b/y")]
     assert unique_names(runs) == ["a/x", "b/x", "y"]
+    runs = [RunDir(Path(name)) for name in ("/a/runs/x", "/b/runs/x", "/runs/x")]
+    assert unique_names(runs) == ["a/runs/x", "b/runs/x", "/runs/x"]
