@@ -7,6 +7,7 @@ from pathlib import Path
 
 import pytest
 
+from megadistill.common.utils.logs import without_library_warnings
 from megadistill.launch.rundir import RunDir
 from megadistill.launch.runtime.final_errors import is_final
 from tests.helpers.tiny import make_config, make_tokenizer, sft_tree, write_model_config
@@ -31,7 +32,7 @@ def test_a_user_error_prints_one_line_and_saves_the_traceback_to_a_file(tmp_path
     )
     assert done.returncode == 2
     assert done.stdout == ""
-    (line,) = done.stderr.splitlines()
+    (line,) = without_library_warnings(done.stderr).splitlines()
     assert line.startswith(f"megadistill: student.path: {student} ")
     assert "chat template" in line
     traceback = (run.path / "logs" / "trainer-0.0.traceback").read_text()

@@ -13,7 +13,9 @@ from tests.migrations.support import contents, unpack
 
 
 @pytest.fixture
-def runs_of(tmp_path):
+def runs_of(tmp_path, monkeypatch):
+    monkeypatch.setenv("COLUMNS", "160")
+
     def runs_of(*trees):
         runs = [make_run(tmp_path / f"r{n}", t | {"name": f"r{n}"}) for n, t in enumerate(trees)]
         for number, run in enumerate(runs):
