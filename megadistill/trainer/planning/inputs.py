@@ -1,4 +1,4 @@
-"""What a run's data and rollouts tell the planner: its lengths, and settings that do not suit them.
+"""Measures prompt and response lengths, and warns about the thinking mode and repeated pools.
 
 Shape legend: N responses.
 """
@@ -19,14 +19,14 @@ import pyarrow.parquet as pq
 from transformers import PreTrainedTokenizerBase
 
 from megadistill.config import RunConfig
-from megadistill.data.pools import PromptPool, answer_ids, make_pools
+from megadistill.data.pools import PromptPool, answer_ids
 from megadistill.data.tokens.thoughts import leading_thought, may_think
 from megadistill.launch.rundir import RunDir
-from megadistill.migrations.files.id_split import sides_by_id
 from megadistill.models.resolve import resolve_model
 from megadistill.models.tokenizers import load_tokenizer
 from megadistill.trainer.planning.estimate import branch_shares
 from megadistill.trainer.planning.lengths import Lengths
+from megadistill.trainer.pools import read_pools
 from megadistill.trainer.preflight import data_problems
 from megadistill.types import FIXED_VERSION, Prompt
 
@@ -56,7 +56,8 @@ class RunInputs:
         with suppress(ValueError, OSError):
             self._tokenizer = load_tokenizer(resolve_model(config.student.path, download=False))
             if not data_problems(config):
-                self._pools = _read_pools(config, self._tokenizer)
+                names = sorted(set(config.algorithm.pools.values()))
+                self._pools = read_pools(config, self._tokenizer, names)
         self._prompts = {
             name: list(pool.train[:: math.ceil(len(pool.train) / MAX_MEASURED)])
             for name, pool in self._pools.items()
@@ -245,22 +246,3 @@ def _pool_shares(config: RunConfig) -> Mapping[str, float]:
     for name, share in branch_shares(config).items():
         shares[branches[name].pool] += share
     return shares
-
-
-def _read_pools(config: RunConfig, tokenizer: PreTrainedTokenizerBase) -> Mapping[str, PromptPool]:
-    algorithm = config.algorithm
-    names = set(algorithm.pools.values())
-    return make_pools(
-        RunDir.of(config).as_begun(config).data,
-        tokenizer,
-        config.seed,
-        names,
-        max_answered=algorithm.longest_answered,
-        answered=algorithm.answered_pools,
-        distilled=algorithm.distilled_pools,
-        supervised=() if algorithm.all_branches() else names,
-        with_columns=algorithm.pools_with_columns,
-        split_by_columns=algorithm.reset_pools,
-        sides_by_id=sides_by_id,
-        teacher_columns=algorithm.teacher_columns,
-    )

@@ -110,6 +110,18 @@ def test_answers_in_another_thinking_mode_give_a_warning_and_no_lengths(
     assert [warning in text for text in job.data_warnings] == ([True, True] if warning else [])
 
 
+def test_the_planner_reads_the_pools_with_the_trainers_length_limits(config_with):
+    """A pool that is only sampled keeps its long answers, although another pool's are limited."""
+    long = "a b " * 80
+    branches = {
+        "general": {"pool": "general", "teacher": "general"},
+        "domain": {"pool": "medical", "fixed": {}},
+    }
+    algorithm = {"kind": "mopd", "branches": branches, "max_tokens": 64}
+    config = config_with(long, "c", algorithm=algorithm, evaluate={"every": 0})
+    assert make_job(config).lengths.response == pytest.approx(answer_tokens(config, long), abs=1.5)
+
+
 def test_labels_say_nothing_about_the_length_of_a_response(config_with):
     job = make_job(config_with("1234", "c"))
     assert job.lengths.response == pytest.approx(512, rel=0.01)
