@@ -128,7 +128,7 @@ def step_s(job: PlannedJob) -> float:
 def differences(job: PlannedJob, other: PlannedJob) -> list[str]:
     """Return the command-line overrides that turn `job` into `other`.
 
-    On GPUs they include the unchanged settings that `auto_layout` might otherwise derive anew.
+    On GPUs they include all `DERIVED` settings, so that `auto_layout` does not recompute them.
     """
     old, new = (leaves(each.config.model_dump(mode="json")) for each in (job, other))
     keys = {key for key, value in new.items() if value != old[key]}

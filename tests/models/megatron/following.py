@@ -1,4 +1,4 @@
-"""What ranks do to train with teachers that follow the student. `average_oracle.py` checks it.
+"""Trains with moving-average teachers on each rank. `average_oracle.py` checks the results.
 
 Runs in the spawned processes, so it imports neither transformers nor peft.
 """
@@ -43,7 +43,7 @@ class Case:
 
 @dataclass(frozen=True, kw_only=True)
 class Followed:
-    """What rank 0 saw of a case. Scores are the log-probs of `SPANS`, concatenated."""
+    """Rank 0's weights and scores for a case. Scores are the log-probs of `SPANS`, concatenated."""
 
     model_dir: Path
     weights: list[dict[str, FloatArray]]
