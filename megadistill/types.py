@@ -39,6 +39,8 @@ class ChatOptions:
     """Template variables, such as `enable_thinking`."""
     date: datetime.date | None = None
     """The date that the template sees as today. None means the real date."""
+    max_image_tokens: int | None = None
+    """The limit on each image's tokens. None means that a chat must have no images."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -58,6 +60,7 @@ class Prompt:
     pool: str
     messages: tuple[Message, ...]
     token_ids: tuple[int, ...]
+    """The tokens of an image have negative IDs (see `megadistill.data.images`)."""
     answer: str | None = None
     """The reference answer, used by SFT, RAFT, fixed answers and the held-out NLL. It is never
     part of `messages` or `token_ids`.

@@ -184,7 +184,7 @@ if [[ $kind == gpu ]]; then
   remove_outdated_kernels
   install_transformer_engine
 else
-  "$venv/bin/python" -c "import torch" 2>/dev/null ||
+  "$venv/bin/python" -c "import torch, torchvision" 2>/dev/null ||
     "${pip[@]}" install --no-compile -r "${torch[0]}" "${torch[@]:1}"
   # Source packages are built with setuptools, which the other process must not be replacing at that moment.
   sed -n '/^setuptools==/p' "$temporary/list.txt" >"$temporary/build.txt"

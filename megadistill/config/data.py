@@ -177,6 +177,10 @@ class DataConfig(Config):
     """Maximum prompt length in tokens. A longer chat loses its oldest turns; a prompt that still
     does not fit is dropped and counted.
     """
+    max_image_tokens: Annotated[int, Field(ge=16)] | None = added_setting(None)
+    """Maximum tokens per image, to which larger images are scaled down. They count toward
+    `max_prompt_tokens`. If unset, no vision tower is loaded, and a row with an image is an error.
+    """
     heldout_fraction: Annotated[float, Field(ge=0, lt=1)] = 0.1
     """Fraction of each pool that is held out from training."""
     split: Literal["content", "id"] | None = added_setting(None)

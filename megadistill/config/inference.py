@@ -9,6 +9,7 @@ from megadistill.config.fields import (
     Fraction,
     PositiveFloat,
     PositiveInt,
+    added_setting,
 )
 
 
@@ -75,6 +76,8 @@ class ServedConfig(Config):
     """Compute precision."""
     max_model_len: PositiveInt = 8192
     """Context length in tokens."""
+    max_image_tokens: Annotated[int, Field(ge=16)] = added_setting(1024)
+    """Maximum tokens per image, if a benchmark has images. Use the value that trained the model."""
     engine: EngineConfig = Field(default_factory=EngineConfig)
     concurrency: PositiveInt = 64
     """Maximum number of concurrent requests per shard."""

@@ -163,7 +163,8 @@ class _Conversation:
         self._settings = settings
         self._record = self._without_unsupported_calls(record)
         self._messages = self._record.conversation
-        self._options = chat_options(record, settings.data.enable_thinking, settings.data.date)
+        data = settings.data
+        self._options = chat_options(record, data.enable_thinking, data.date, data.max_image_tokens)
         self._first = 1 if self._messages[0]["role"] == "system" else 0
         self._indices = self._select_turns()
         self._chat: Chat | None = None

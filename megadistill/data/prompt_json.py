@@ -16,6 +16,8 @@ def encode_fields(source: Prompt | Record, chat: ChatOptions) -> dict[str, Any]:
         "variables": dict(chat.variables),
         "date": chat.date and chat.date.isoformat(),
     }
+    if chat.max_image_tokens:
+        values["max_image_tokens"] = chat.max_image_tokens
     if source.columns:
         values["columns"] = dict(source.columns)
     if source.teacher_prompts:
@@ -28,7 +30,12 @@ def decode_fields(values: Mapping[str, Any]) -> dict[str, Any]:
     date = values["date"] and datetime.date.fromisoformat(values["date"])
     return {
         "answer_fields": values["answer_fields"],
-        "chat": ChatOptions(tools=tuple(values["tools"]), variables=values["variables"], date=date),
+        "chat": ChatOptions(
+            tools=tuple(values["tools"]),
+            variables=values["variables"],
+            date=date,
+            max_image_tokens=values.get("max_image_tokens"),
+        ),
         "columns": values.get("columns", {}),
         "teacher_prompts": values.get("teacher_prompts", {}),
     }

@@ -52,6 +52,11 @@ class PromptTable(Sequence[Prompt]):
         """The number of trained tokens in each prompt's answer, or 0 if it was not tokenized."""
         return np.asarray(self._table["num_trained"].to_numpy())
 
+    @property
+    def num_image_tokens(self) -> Int64Array:
+        """The number of tokens in each prompt that stand for images."""
+        return np.array([(ids.values.to_numpy() < 0).sum() for ids in self._table["token_ids"]])
+
     def contents(self) -> Iterator[bytes]:
         """Serialize what is trained on, for hashing. Stored manifests depend on these bytes."""
         for record, ids in zip(self._table["record"], self._table["token_ids"], strict=True):

@@ -70,7 +70,7 @@ def choose_fields(
     has_chats |= _first(table, [REQUEST]) is not None
     if has_chats and _first(table, ["prompt"]):  # As in UltraChat, where it is the first turn.
         source = _changed(source, ignore=("prompt", *source.ignore))
-    records = [to_record(row, source) for row in rows]
+    records = [to_record(row, source, reads_images=True) for row in rows]
     all_cells = [Cells(standard_values(row, source), settings=source) for row in rows]
     drafts = [read_source(cells, source) for cells in all_cells]
     used = {name.strip().casefold() for cells in all_cells for name in cells.used}
@@ -259,7 +259,7 @@ def _first(table: Sequence[dict[str, Any]], names: Iterable[str]) -> str | None:
 def _records(rows: Sequence[Row], fields: FileSource | RowConfig) -> list[Record] | None:
     """Return the records that the settings give, or None if they do not fit every row."""
     try:
-        return [to_record(row, fields) for row in rows]
+        return [to_record(row, fields, reads_images=True) for row in rows]
     except BadRowError:
         return None
 

@@ -34,8 +34,10 @@ from megadistill.data.rows.cells import Cells, json_value
 from megadistill.data.rows.conversion import extra_columns, to_record
 from megadistill.data.rows.document_rows import SAMPLE_ROWS, may_be_document, warn_of_documents
 from megadistill.data.rows.field_names import standard_values
+from megadistill.data.rows.images import is_image_field
 from megadistill.data.rows.teacher_columns import hidden_from_student, read_teacher_prompts
 from megadistill.data.rows.unused import UnusedFields
+from megadistill.data.tokens.images import images_in
 
 COMPOSITE = "composite"
 """The reasoning-gym task that mixes other tasks. It needs a config, so it is not a default."""
@@ -311,6 +313,7 @@ def _to_records(  # noqa: PLR0913 - those of `source_records`
             medical=medical,
             for_rewards=for_rewards,
             keeps_unfinished=keeps_unfinished,
+            reads_images=True,
             unused=unused,
         )
         if teacher_columns:
@@ -319,9 +322,9 @@ def _to_records(  # noqa: PLR0913 - those of `source_records`
             cells = Cells(standard_values(row, fields))
             unseen = {name for name in unseen - cells.values.keys() if cells.peek(name) is None}
         if columns:
-            others = {
-                k: v for k, v in row.values.items() if k not in (source.prompt, *fields.ignore)
-            }
+            omitted = [source.prompt, *fields.ignore]
+            omitted += filter(is_image_field, row.values) if images_in(record.messages) else ()
+            others = {k: v for k, v in row.values.items() if k not in omitted}
             record = replace(record, columns=json_value(others, is_padded=False))
         yield record
     if unseen and row is not None:  # Some rows may lack a field, but if all do, it is a typo.
@@ -333,7 +336,7 @@ def _to_records(  # noqa: PLR0913 - those of `source_records`
 
 def _dataset_rows(source: DatasetSource) -> Iterator[Row]:
     name = "/".join(part for part in (source.path, source.subset, source.split) if part)
-    dataset = _load_dataset(source)
+    dataset = _with_encoded_images(_load_dataset(source))
     names = class_names(dataset.features.arrow_schema)
     rows = (with_class_names(values, names) for values in dataset)
     return (
@@ -341,6 +344,19 @@ def _dataset_rows(source: DatasetSource) -> Iterator[Row]:
         for number, values in enumerate(rows, start=1)
         if not repeats_header(values)
     )
+
+
+def _with_encoded_images(dataset: Any) -> Any:  # `datasets` has no type annotations
+    """Keep `datasets` from opening images itself, which would fetch those that are URLs."""
+    from datasets import Image  # noqa: PLC0415 - slow to import, rarely needed
+
+    features = list(dataset.info.features.values())
+    for feature in features:  # It grows by the nested ones.
+        if isinstance(feature, Image):
+            feature.decode = False
+        features += feature.values() if isinstance(feature, dict) else ()
+        features += [feature.feature] if hasattr(feature, "feature") else ()
+    return dataset
 
 
 def _custom_rows(source: CustomSource) -> Iterator[Row]:

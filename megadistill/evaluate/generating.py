@@ -13,6 +13,7 @@ from megadistill.config.evaluate import BenchmarkKind
 from megadistill.config.fields import added_setting
 from megadistill.config.inference import ServedConfig
 from megadistill.data.tokens.controls import UnreadableTextError
+from megadistill.data.tokens.images import images_in
 from megadistill.data.tokens.thoughts import (
     OPENING_TOKENS,
     THOUGHT,
@@ -184,12 +185,17 @@ def write_all(
     """
     tokenizer = load_tokenizer(model.path)
     parse = call_parser(tokenizer) if get_benchmark(arguments.kind).score_calls else None
+    settings = EngineSettings.of(model, gpu=arguments.gpu)
+    if any(images_in(draw.item.messages) for draw in draws):
+        settings = replace(settings, max_image_tokens=model.max_image_tokens)
 
     def requests() -> Iterator[BatchRequest]:
         for position in blocks.missing():
             draw = draws[position]
             try:
-                token_ids = prompt_ids(draw.item, tokenizer, model.thinking, arguments.date)
+                token_ids = prompt_ids(
+                    draw.item, tokenizer, model.thinking, arguments.date, settings.max_image_tokens
+                )
                 problem = "prompt_too_long" if len(token_ids) >= model.max_model_len else None
             except UnreadableTextError as error:
                 log.warning("item %r: %s", draw.item.id, error)
@@ -202,7 +208,7 @@ def write_all(
     max_tokens = min(arguments.sampling.max_tokens, model.max_model_len)
     sampling = replace(arguments.sampling, max_tokens=max_tokens)
     longest = min(arguments.thinking_limit, model.max_model_len)
-    with OfflineModel(EngineSettings.of(model, gpu=arguments.gpu), tokenizer) as offline:
+    with OfflineModel(settings, tokenizer) as offline:
         for prompt, response in offline.stream(requests(), sampling, longest):
             item = draws[response.key].item
             blocks.add(response.key, response_row(item, prompt, response, tokenizer, parse))

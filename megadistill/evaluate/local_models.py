@@ -23,6 +23,7 @@ def prompt_ids(
     tokenizer: PreTrainedTokenizerBase,
     enable_thinking: bool | None,
     date: datetime.date | None,
+    max_image_tokens: int | None = None,
 ) -> list[int]:
     """Tokenize an item's prompt. Raises `UnreadableTextError`.
 
@@ -33,7 +34,9 @@ def prompt_ids(
     is_prefill = last["role"] == "assistant" and not last.get("tool_calls")
     messages = with_tools_in_turns(item.messages, item.tools, tokenizer)
     to_ids = prefill_ids if is_prefill else generation_ids
-    return to_ids(messages, tokenizer, chat_options(record, enable_thinking, date))
+    return to_ids(
+        messages, tokenizer, chat_options(record, enable_thinking, date, max_image_tokens)
+    )
 
 
 def within_limit(item: Item, encode: Callable[[Item], list[int]], limit: int | None) -> list[int]:

@@ -49,7 +49,7 @@ def read_record(row: Mapping[str, Any], layout: RowConfig | RowsSource = AUTO) -
     if isinstance(row, BenchmarkRow):
         row.is_record = True
         original = replace(row.original, content=dict(row))
-        record = to_record(original, layout, unused=row.unused)
+        record = to_record(original, layout, reads_images=True, unused=row.unused)
     else:
         record = to_record(Row(source="", stem="", number=0, content=dict(row)), layout)
     return replace(record, id=str(row["row"] if is_blank(row.get("id")) else row["id"]))

@@ -7,6 +7,7 @@ from functools import partial
 from typing import TYPE_CHECKING
 
 from megadistill.config.rows import Message, Tool
+from megadistill.data.images.token_ids import decode_around_images
 from megadistill.data.records import Record, trainable_turns
 from megadistill.data.tokens.system_tools import reads_system_tools, with_system_tools
 from megadistill.data.tokens.targets import record_target
@@ -118,7 +119,8 @@ def with_written_calls(record: Record, tokenizer: PreTrainedTokenizerBase) -> Re
 
 def verbatim(token_ids: Sequence[int], tokenizer: PreTrainedTokenizerBase) -> str:
     """Decode tokens with their special tokens, which mark calls, and their exact spacing."""
-    return str(tokenizer.decode(list(token_ids), clean_up_tokenization_spaces=False))
+    decode = partial(tokenizer.decode, clean_up_tokenization_spaces=False)
+    return decode_around_images(lambda ids: str(decode(ids)), token_ids)
 
 
 def text_before_calls(

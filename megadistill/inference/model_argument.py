@@ -27,6 +27,7 @@ class ModelArgument(ShardArguments):
                 "context": config.max_model_len,
                 "extra_body": config.extra_body,
                 "options": config.options,
+                **config.model_dump(include={"max_image_tokens"}),
             }
         return cls(name=name, identity=identity, config=config)
 

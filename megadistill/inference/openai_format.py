@@ -6,6 +6,8 @@ from itertools import count
 from typing import Any
 
 from megadistill.config.rows import Message
+from megadistill.data.images.store import data_url, split_at_images
+from megadistill.data.tokens.images import images_in
 
 
 def openai_messages(messages: Sequence[Message]) -> list[dict[str, Any]]:
@@ -33,6 +35,13 @@ def openai_messages(messages: Sequence[Message]) -> list[dict[str, Any]]:
             call_id = message.get("tool_call_id") or next(iter(candidates or unanswered), None)
             message["tool_call_id"] = call_id or next(new_ids)
             unanswered.pop(message["tool_call_id"], None)
+        elif images_in([turn]):
+            message["content"] = [
+                {"type": "text", "text": part}
+                if isinstance(part, str)
+                else {"type": "image_url", "image_url": {"url": data_url(part[1])}}
+                for part in split_at_images(turn["content"])
+            ]
         converted.append(message)
     return converted
 

@@ -13,11 +13,12 @@ from vllm.sampling_params import RequestOutputKind
 
 from megadistill.inference.backend.model_files import eos_token_ids, read_model_config
 from megadistill.inference.backend.vllm_arguments import IN_PROCESS, EngineSettings, vllm_arguments
+from megadistill.inference.backend.vllm_images import EngineInputs
 from megadistill.inference.backend.vllm_start import start_vllm
 from megadistill.inference.backend.vllm_worker import BACKEND, WorkerExtension
 from megadistill.inference.requests import BatchRequest, BatchResponse, SamplingParams
 from megadistill.models.weight_checks import check_before_serving
-from megadistill.models.weights.weight_files import weight_map
+from megadistill.models.weights.weight_files import weight_paths
 
 QUEUED = 4
 """Number of unfinished requests to keep in the engine, in multiples of `max_num_seqs`.
@@ -36,8 +37,8 @@ class VllmBatch:
         self._stop_ids = eos_token_ids(settings.model)
         vocab_size = read_model_config(settings.model).get("vocab_size", NEXT_TOKENS)
         self._num_next = min(NEXT_TOKENS, vocab_size)
-        arguments = vllm_arguments(settings) | IN_PROCESS | {"max_logprobs": self._num_next}
-        if reloadable:
+        arguments = IN_PROCESS | vllm_arguments(settings) | {"max_logprobs": self._num_next}
+        if reloadable or settings.max_image_tokens:
             arguments |= {
                 "weight_transfer_config": WeightTransferConfig(backend=BACKEND),
                 "worker_extension_cls": f"{WorkerExtension.__module__}.{WorkerExtension.__name__}",
@@ -46,6 +47,7 @@ class VllmBatch:
             # OMP_NUM_THREADS has no effect if torch was imported before it was set.
             torch.set_num_threads(settings.limits.threads)
         self._engine = start_vllm({"model": str(settings.model), **arguments})
+        self._inputs = EngineInputs(self._engine, settings)
 
     def generate(
         self, requests: Iterable[BatchRequest], sampling: SamplingParams
@@ -101,11 +103,12 @@ class VllmBatch:
     def load_weights(self, model: Path) -> None:
         """Replace the weights of an idle, reloadable engine with those of a model of its shape."""
         check_before_serving(model)
-        files = sorted({str(model / name) for name in weight_map(model).values()})
+        files = weight_paths(model)
         call = self._engine.collective_rpc
         call("start_weight_update")
         call("update_weights", kwargs={"update_info": {"files": files}})
         call("finish_weight_update")
+        self._inputs.load_tower(files)
         if not self._engine.reset_prefix_cache():
             raise RuntimeError(f"{model}: vLLM could not clear the previous model's prefix cache.")
 
@@ -122,7 +125,7 @@ class VllmBatch:
         while True:
             free_slots = self._max_queued - self._engine.get_num_unfinished_requests()
             for request in islice(waiting, free_slots):
-                prompt = {"type": "token", "prompt_token_ids": list(request.token_ids)}
+                prompt = self._inputs.of(request.token_ids)
                 self._engine.add_request(str(request.key), prompt, params_of(request))
             if not self._engine.has_unfinished_requests():
                 return

@@ -59,6 +59,7 @@ from megadistill.models.resolve import resolve_model, teacher_directory
 from megadistill.models.run_pairs import unchanged_model_problems
 from megadistill.models.weight_checks import check_model_weights, check_served_weights
 from megadistill.models.weights.lineage import pretrained_warning
+from megadistill.trainer.image_checks import image_problems
 
 log = logging.getLogger(__name__)
 
@@ -256,6 +257,7 @@ def _architecture_problems(specs: Mapping[str, ModelSpec], config: RunConfig) ->
         *_support_problems(specs, config),
         *setting_problems(config),
         *_device_problems(config),
+        *image_problems(specs, config),
         *_lora_problems(specs, config),
         *_replay_problems(specs, config),
         *draft_problems(specs, config),

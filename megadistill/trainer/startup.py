@@ -3,6 +3,7 @@
 import json
 import logging
 from collections.abc import Callable, Mapping, Sequence
+from itertools import takewhile
 
 import numpy as np
 from transformers import PreTrainedTokenizerBase
@@ -232,7 +233,9 @@ def check_equal_start(
     spans = [
         TokenSpan(
             token_ids_N=np.asarray(prompt.token_ids, dtype=np.int32),
-            num_scored=min(MAX_CHECK_TOKENS, len(prompt.token_ids) - 1),
+            num_scored=len(
+                [*takewhile(lambda i: i >= 0, prompt.token_ids[:0:-1][:MAX_CHECK_TOKENS])]
+            ),
         )
         for prompt in prompts
     ]

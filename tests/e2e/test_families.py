@@ -21,6 +21,7 @@ from megadistill.commands.verify.small_run import (
 )
 from megadistill.common.metrics import read_metrics
 from megadistill.launch.rundir import RunDir
+from megadistill.models.resolve import resolve_model
 from tests.helpers.family_models import MODELS, WITHOUT_CPU_KERNELS, write_pair
 from tests.tiers import runs_all
 
@@ -43,6 +44,7 @@ def test_a_model_is_sampled_trained_and_exported(name, tmp_path):
     if "qwen3_5" in name:
         weights["mtp.fc.weight"] = torch.randn(4, 4)
         save_file(weights, source / "model.safetensors", {"format": "pt"})
+    weights = load_file(resolve_model(str(source)) / "model.safetensors")  # It may rename a tower.
     config = write_run(tmp_path, name, checkpoint={"every": 2})
     command = [*train_command(config), "data.max_prompt_tokens=96"]
     run = RunDir(tmp_path / "runs" / name)

@@ -356,7 +356,7 @@ def test_torch_comes_from_the_index_that_the_user_names(tmp_path: Path) -> None:
     venv.mkdir(parents=True)
     log = tmp_path / "log"
     write_command(venv / "pip", f'echo "$@" >>{log}')
-    write_command(venv / "python", '[[ $2 != "import torch" ]]')
+    write_command(venv / "python", '[[ $2 != "import torch, torchvision" ]]')
     path = tmp_path / "bin"
     for name in ("sha256sum", "mktemp", "rm", "cc", "touch"):
         write_command(path / name, f'exec /usr/bin/{name} "$@"' if name != "cc" else "exit 0")

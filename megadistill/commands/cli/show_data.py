@@ -22,6 +22,7 @@ from megadistill.data.prompt_table import PromptTable
 from megadistill.data.tokens.targets import with_target
 from megadistill.data.tokens.teacher_view import TeacherViews
 from megadistill.data.tokens.tokenizer import read_tokenizer
+from megadistill.inference.call_format import verbatim
 from megadistill.launch.rundir import RunDir
 from megadistill.trainer.pools import read_pools
 from megadistill.trainer.preflight import used_pools
@@ -73,11 +74,11 @@ def show_data(
             if is_answered:
                 console.print(_answered_text(with_target(prompt, tokenizer), tokenizer, full=full))
             else:
-                text = _passage(_decode(prompt.token_ids, tokenizer), full=full)
+                text = _passage(verbatim(prompt.token_ids, tokenizer), full=full)
                 console.print(text.append(f"{OPEN}the sampled response{CLOSE}", TRAINED))
             for branch, token_ids in _teacher_prompts(config, prompt, tokenizer):
                 console.print(plain_text(f"The teacher of branch {branch} sees:", "bold"))
-                console.print(_passage(_decode(token_ids, tokenizer), full=full))
+                console.print(_passage(verbatim(token_ids, tokenizer), full=full))
         _print_statistics(console, built)
         if playing:
             console.print("These lengths exclude the environment's tools and opening text.")
@@ -159,13 +160,9 @@ def _passages(prompt: Prompt, tokenizer: PreTrainedTokenizerBase) -> Iterator[tu
     weights = [0.0, *(weight for weight, _ in runs)]
     ends = np.cumsum([len(prompt.token_ids), *(length for _, length in runs)])
     # Decoding a run on its own would lose a leading space with SentencePiece.
-    prefixes = ["", *(_decode(ids[:end], tokenizer) for end in ends)]
+    prefixes = ["", *(verbatim(ids[:end], tokenizer) for end in ends)]
     for (before, after), weight in zip(pairwise(prefixes), weights, strict=True):
         yield after[len(before) :], weight
-
-
-def _decode(ids: Sequence[int], tokenizer: PreTrainedTokenizerBase) -> str:
-    return str(tokenizer.decode(list(ids), clean_up_tokenization_spaces=False))
 
 
 def _passage(text: str, style: str = "", *, full: bool) -> Text:
@@ -190,6 +187,8 @@ def _print_statistics(console: Console, pool: PromptPool) -> None:
     for title in PERCENTILES:
         table.add_column(title, justify="right")
     rows = {"prompt" if train[0].target is None else "whole sequence": train.num_tokens}
+    if (image_tokens := train.num_image_tokens).any():
+        rows["images"] = image_tokens
     if train.num_trained.any():
         rows["trained"] = train.num_trained
     for title, lengths in rows.items():

@@ -7,6 +7,7 @@ users' files can hold any JSON.
 import datetime
 from collections.abc import Iterable, Mapping
 from contextlib import suppress
+from pathlib import Path
 from typing import Any
 
 from megadistill.config.rows import SidecarConfig
@@ -27,9 +28,11 @@ class Cells:
 
     __slots__ = (
         "for_rewards",
+        "image_folder",
         "is_padded",
         "keeps_unfinished",
         "notes",
+        "num_image_parts",
         "settings",
         "used",
         "values",
@@ -52,6 +55,10 @@ class Cells:
         """Whether the answer is only a reference for rewards, which prefer a ground truth."""
         self.keeps_unfinished = keeps_unfinished
         """Whether an answer that was cut off is used, as it can be in a divergence."""
+        self.image_folder: Path | None = None
+        """The directory at which the paths of images start, or None if images are rejected."""
+        self.num_image_parts = 0
+        """The number of content parts whose image is in a field of its own."""
         self.used: set[str] = set()
         self.notes: list[str] = []
         """Sentences that tell the user what else of the row is not used."""

@@ -11,6 +11,7 @@ from megadistill.data.readers.limits import check_turns
 from megadistill.data.readers.literals import parsed
 from megadistill.data.records import ACCEPTED
 from megadistill.data.rows.cells import Cells, has_keys, is_absent, is_blank, json_value
+from megadistill.data.rows.images import PLACEHOLDER, part_text
 from megadistill.data.rows.masks import TURN_KEYS, note_unused_masks, turn_weight
 from megadistill.data.rows.responses_api import as_entry, is_item
 from megadistill.data.rows.structured_answers import json_text
@@ -39,6 +40,9 @@ _KEYS = {
     "assistant": _COMMON_KEYS | {*REASONING, "tool_calls", "function_call", "refusal", ACCEPTED},
 }
 """The keys that are read from a turn of each role."""
+MEDIA_NOTE = (
+    "Audio and video are not supported, and only training and evaluation read images, in user turns"
+)
 _MEDIA = ("image", "audio", "video", "file", "document")
 _PART_KEYS = {
     *("text", "value", "refusal", "thinking", "thought", "thoughtSignature", "signature"),
@@ -137,6 +141,7 @@ def _normalize(raw: Turn, name: str, cells: Cells, *, is_padded: bool) -> list[T
         turn = {"role": role, "content": content}
         if isinstance(content, list):
             separator = _part_separator(raw, content)
+            turn["content"] = [_with_marker(part, role, name, cells) for part in content]
             results = _read_parts(turn, name, is_padded=is_padded, separator=separator)
     if turn["role"] == "assistant":
         _add_answer_fields(turn, raw, name, cells, is_padded=is_padded)
@@ -150,9 +155,12 @@ def _normalize(raw: Turn, name: str, cells: Cells, *, is_padded: bool) -> list[T
 
 
 def _part_separator(raw: Turn, parts: list[Any]) -> str:
-    """Return the text between content parts: a line break as in vLLM, or none as in Tinker."""
+    """Return the text between content parts: a line break as in vLLM, or none as in Tinker.
+
+    The chat templates of the models that read images also put none.
+    """
     are_outputs = all(isinstance(p, dict) and p.get("type") == "output_text" for p in parts)
-    return "" if are_outputs or "trainable" in raw else "\n"
+    return "" if are_outputs or "trainable" in raw or any(map(_is_image, parts)) else "\n"
 
 
 def _is_data(content: Any) -> bool:
@@ -236,8 +244,7 @@ def _read_parts(turn: Turn, name: str, *, is_padded: bool, separator: str = "\n"
         value = next((part[key] for key in keys if part.get(key) is not None), None)
         if _is_media(part):
             why = (
-                f"has a turn in {name!r} whose `content` has a part of type {kind!r}. Only text is "
-                "supported, not images, audio or video"
+                f"has a turn in {name!r} whose `content` has a part of type {kind!r}. {MEDIA_NOTE}"
             )
             raise BadRowError("not_text", why)
         if kind in ("tool_use", "tool_call") and turn["role"] == "assistant":
@@ -253,6 +260,19 @@ def _read_parts(turn: Turn, name: str, *, is_padded: bool, separator: str = "\n"
             texts.append(_text(value, name))
     turn["content"] = separator.join(texts) if parts else None
     return results
+
+
+def _is_image(part: Any) -> bool:
+    return isinstance(part, dict) and part.get("type") in ("image", "image_url", "input_image")
+
+
+def _with_marker(part: Any, role: str, name: str, cells: Cells) -> Any:
+    """Replace a user's image part with the text that stands for it, if images are read."""
+    if role != "user" or cells.image_folder is None or not _is_image(part):
+        return part
+    text = part_text(part, name, cells.image_folder)
+    cells.num_image_parts += text == PLACEHOLDER
+    return text
 
 
 def _is_media(part: Turn) -> bool:

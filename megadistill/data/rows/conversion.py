@@ -8,6 +8,7 @@ prompt. In a chat, everything after the answer is dropped.
 import re
 from collections.abc import Callable, Mapping
 from functools import lru_cache, partial
+from pathlib import Path
 from typing import Any, get_args
 
 from megadistill.config.data import RowsSource
@@ -20,6 +21,7 @@ from megadistill.data.rows.chats import REASONING, Turns, read_turns, split_turn
 from megadistill.data.rows.drafts import Draft
 from megadistill.data.rows.field_names import standard_values
 from megadistill.data.rows.ground_truths import GROUND_TRUTHS
+from megadistill.data.rows.images import place_images
 from megadistill.data.rows.invisible import remove_hidden_messages
 from megadistill.data.rows.layouts import ANSWERS, CHOSEN, read_format, read_source
 from megadistill.data.rows.numbering import check_numbering
@@ -42,6 +44,7 @@ def to_record(  # noqa: PLR0913 - all but two are optional keywords
     medical: bool = False,
     for_rewards: bool = False,
     keeps_unfinished: bool = False,
+    reads_images: bool = False,
     unused: UnusedFields | None = None,
 ) -> Record:
     """Convert a row to a record, using the field names and format in `fields`.
@@ -49,7 +52,8 @@ def to_record(  # noqa: PLR0913 - all but two are optional keywords
     With `answered`, the row must have an answer. With `prompt_only`, its answer is not read. With
     `medical`, a question gets CaMOPD's medical prompt. With `for_rewards`, a ground truth takes
     precedence over a written answer. With `keeps_unfinished`, an answer that was cut off is not
-    masked. `unused` collects what the record omits. Raises `BadRowError` with the row's location.
+    masked. With `reads_images`, markers in the text stand for the row's images. `unused` collects
+    what the record omits. Raises `BadRowError` with the row's location.
     """
     if isinstance(fields, RowConfig) and not prompt_only:
         check_numbering(row, fields)
@@ -63,6 +67,7 @@ def to_record(  # noqa: PLR0913 - all but two are optional keywords
             for_rewards=for_rewards,
             keeps_unfinished=keeps_unfinished,
         )
+        cells.image_folder = Path(row.source).parent if reads_images else None
         name = _record_name(cells, fields) or row.name
         draft = _read(cells, fields, prompt_only=prompt_only)
         split_key = row_key(values, draft.turns)
@@ -115,6 +120,8 @@ def _read(cells: Cells, fields: RowConfig | RowsSource, *, prompt_only: bool) ->
     sidecars.add_system_and_history(draft, cells)
     sidecars.add_reasoning(draft, cells)
     sidecars.fill_placeholders(draft, cells)
+    if cells.image_folder is not None:
+        place_images(draft.turns, cells, cells.image_folder)
     sidecars.reject_media(draft, cells)
     return draft
 

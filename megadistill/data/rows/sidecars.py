@@ -14,7 +14,7 @@ from megadistill.data.readers.limits import check_turns
 from megadistill.data.readers.literals import parsed
 from megadistill.data.rows import responses_api
 from megadistill.data.rows.cells import Cells, as_scalar, as_text, is_blank, json_value
-from megadistill.data.rows.chats import REASONING, Turn, is_chat, read_turns
+from megadistill.data.rows.chats import MEDIA_NOTE, REASONING, Turn, is_chat, read_turns
 from megadistill.data.rows.drafts import Draft
 from megadistill.data.rows.layouts import CHOSEN, RATINGS, REJECTED, input_text
 from megadistill.data.rows.masks import excludes_answer, mask_turns, select_turns
@@ -228,7 +228,7 @@ def reject_media(draft: Draft, cells: Cells) -> None:
     if name is None or parsed(cells.peek(name)) == []:
         return
     if any(_PLACEHOLDER.search(turn["content"]) for turn in draft.turns):
-        why = f"has media in {name!r}. Only text is supported, not images, audio or video"
+        why = f"has media in {name!r}. {MEDIA_NOTE}"
         raise BadRowError("not_text", why)
 
 

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING
 import numpy as np
 
 from megadistill.data.tokens.controls import NONCE
+from megadistill.data.tokens.images import with_image_ids, without_labels
 from megadistill.types import Int32Array
 
 if TYPE_CHECKING:
@@ -47,8 +48,8 @@ class Encoder:
         if self._waiting:
             self.flush()
         if segment not in self._ids:  # It has placeholders, and an error concerns only its chat.
-            ids = self._template.controls.encode_escaped(segment)
-            self._ids[segment] = np.array(ids, dtype=np.int32)
+            ids = self._template.controls.encode_escaped(without_labels(segment))
+            self._ids[segment] = with_image_ids(np.array(ids, dtype=np.int32), segment)
         return self._ids[segment]
 
     def _tokenize(self, segments: list[str]) -> list[list[int]]:

@@ -3,7 +3,8 @@
 import json
 import re
 from collections.abc import Callable, Iterator, Sequence
-from functools import cached_property, lru_cache
+from functools import cached_property, lru_cache, partial
+from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import jinja2
@@ -18,6 +19,7 @@ from megadistill.data.tokens.controls import (
     any_of,
     listed_stop_ids,
 )
+from megadistill.data.tokens.images import images_in, render_with_images, without_labels
 from megadistill.data.tokens.prefills import prefill_of
 from megadistill.data.tokens.template_date import on_date
 from megadistill.types import ChatOptions
@@ -37,7 +39,7 @@ Turns = list[dict[str, Any]]
 
 _MARKER = "megadistill"
 """A word whose place in a rendered chat shows how the template treats the field that holds it."""
-_USER = {"role": "user", "content": "?"}
+_USER: dict[str, Any] = {"role": "user", "content": "?"}
 _ANSWER = {"role": "assistant", "content": "!"}
 _RESULT = {"role": "tool", "name": "f", "content": "."}
 _NO_OPTIONS = ChatOptions()
@@ -77,7 +79,7 @@ def render(
     )
     if add_generation_prompt:
         text = template.with_prefill(text, prefill_of(options))
-    return template.controls.unescape(text)
+    return template.controls.unescape(without_labels(text))
 
 
 class ChatTemplate:
@@ -90,6 +92,11 @@ class ChatTemplate:
         self._reasoning_keys = [
             key for key in ("thinking", "reasoning") if re.search(rf"""[.'"]{key}\b""", source)
         ]
+        self._needs_parts = False
+        plain, parted = (
+            self._try([_USER | {"content": text}]) for text in (_MARKER, _part(_MARKER))
+        )
+        self._needs_parts = _MARKER in parted and _MARKER not in plain  # As in SmolVLM's template.
         self._two_answers = self._try_plain([_USER, _ANSWER, _USER, _ANSWER])
         self.controls = Controls(tokenizer, self._two_answers)
         self._answered = self._try_plain([_USER, {"role": "assistant", "content": _MARKER}])
@@ -97,8 +104,14 @@ class ChatTemplate:
         self.channels = channels_in(self._answered)
         """The headers of a reply's messages, if it has any."""
 
-    def render(self, turns: Turns, **arguments: Any) -> str:
+    def render(self, turns: Turns, *, max_image_tokens: int | None = None, **arguments: Any) -> str:
         """Render the results of `turns` and `arguments`. Raises `UnreadableTextError`."""
+        if images_in(turns):
+            model = Path(self.tokenizer.name_or_path)
+            render_parts = partial(self.render, **arguments)
+            return render_with_images(render_parts, turns, model, max_image_tokens)
+        if self._needs_parts:
+            turns = [turn | {"content": _part(turn["content"])} for turn in turns]
         try:
             return str(self.tokenizer.apply_chat_template(turns, tokenize=False, **arguments))
         except (jinja2.TemplateError, TypeError) as error:  # Such as adding a dict to a string.
@@ -129,6 +142,8 @@ class ChatTemplate:
         if reserved := sorted(options.variables.keys() & self._reserved_variables):
             raise UnreadableTextError(f"chat_template_kwargs may not set {reserved[0]!r}")
         arguments: dict[str, Any] = self.controls.escape(dict(options.variables))
+        if options.max_image_tokens:
+            arguments["max_image_tokens"] = options.max_image_tokens
         if options.tools:
             arguments["tools"] = self.controls.escape([dict(tool) for tool in options.tools])
         if options.date is not None:
@@ -316,7 +331,9 @@ class ChatTemplate:
     @cached_property
     def _reserved_variables(self) -> set[str]:
         parameters = signature_of(self.tokenizer.apply_chat_template).parameters
-        return {*parameters, "messages", "conversations", "strftime_now"} - {"documents"}
+        return {*parameters, "messages", "conversations", "strftime_now", "max_image_tokens"} - {
+            "documents"
+        }
 
     def _with_reasoning_keys(self, turn: dict[str, Any]) -> dict[str, Any]:
         if "reasoning_content" not in turn:
@@ -359,6 +376,11 @@ def parts_in(
 def sample_tool(name: str) -> dict[str, Any]:
     """Define a tool with one string parameter, `x`, to see how a template renders it."""
     return define_tool(name, ".", {"x": {"type": "string", "description": "."}})
+
+
+def _part(content: Any) -> Any:
+    """Convert a turn's text to a list of one content part."""
+    return [{"type": "text", "text": content}] if isinstance(content, str) else content
 
 
 def _closes_thought(prompt: str) -> bool:

@@ -6,6 +6,7 @@ from dataclasses import dataclass
 from functools import lru_cache
 from typing import TYPE_CHECKING
 
+from megadistill.data.images.token_ids import decode_around_images
 from megadistill.data.tokens.channels import HEADER, MESSAGE_END, RECIPIENT, channels_as_tags
 from megadistill.data.tokens.controls import any_of, special_by_id
 from megadistill.data.tokens.template import template_of
@@ -155,7 +156,9 @@ def response_text(
     thought, the text starts with the opening marker. Special tokens that are content, such as class
     labels, are kept.
     """
-    opening = str(tokenizer.decode(list(prompt_ids[-OPENING_TOKENS:])))
+    opening = decode_around_images(
+        lambda ids: str(tokenizer.decode(ids)), prompt_ids[-OPENING_TOKENS:]
+    )
     written = open_thought(opening, str(tokenizer.decode(list(response_ids))))
     if (text := _with_hidden_markers(tokenizer, opening, written)) is None:
         kept = with_content_as_text(response_ids, tokenizer)

@@ -84,11 +84,16 @@ def with_content_as_text(token_ids: Sequence[int], tokenizer: PreTrainedTokenize
 
 
 def chat_options(
-    record: Record, enable_thinking: bool | None = None, date: datetime.date | None = None
+    record: Record,
+    enable_thinking: bool | None = None,
+    date: datetime.date | None = None,
+    max_image_tokens: int | None = None,
 ) -> ChatOptions:
     """Combine a record's template inputs with a config's. The record's own take precedence."""
     variables = thinking_variables(enable_thinking) | dict(record.template_kwargs)
-    return ChatOptions(tools=record.tools, variables=variables, date=date)
+    return ChatOptions(
+        tools=record.tools, variables=variables, date=date, max_image_tokens=max_image_tokens
+    )
 
 
 def generation_ids(

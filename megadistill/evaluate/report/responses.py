@@ -16,6 +16,7 @@ import numpy.typing as npt
 import pyarrow as pa
 
 from megadistill.common.metrics import branches_of, read_metrics, recent_metrics
+from megadistill.data.images.token_ids import decode_around_images
 from megadistill.evaluate.report.decoding import Decoder, load_decoder, student_decoder
 from megadistill.inference.rollout.store import read_rows
 from megadistill.launch.rundir import RunDir
@@ -74,7 +75,7 @@ class Response:
             "position": self.index,
             "branch": self.branch,
             "prompt_id": row["prompt_id"],
-            "prompt": decoder.text(np.asarray(row["prompt_ids"]).tolist()),
+            "prompt": decode_around_images(decoder.text, np.asarray(row["prompt_ids"]).tolist()),
             "response": decoder.text(self.ids),
             "answer": row["answer"],
             "gap": _finite(self.mean_gap),

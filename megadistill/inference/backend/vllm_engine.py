@@ -25,9 +25,11 @@ from megadistill.inference.backend.vllm_arguments import (
     multi_turn_arguments,
     vllm_arguments,
 )
+from megadistill.inference.backend.vllm_images import EngineInputs
 from megadistill.inference.backend.vllm_start import start_vllm
 from megadistill.inference.backend.vllm_worker import BACKEND, WorkerExtension
 from megadistill.inference.rollout import wire
+from megadistill.inference.rollout.protocol import FIRST_TEACHER_VERSION
 from megadistill.inference.rollout.server.batches import Batches, Decode, Decoded
 from megadistill.inference.rollout.server.episodes import Environments
 from megadistill.inference.rollout.wire import RequestError
@@ -35,6 +37,7 @@ from megadistill.inference.weight_sync.checksum import file_checksum
 from megadistill.models.embedding_rows import num_shared_ids
 from megadistill.models.resolve import resolve_model
 from megadistill.models.weights.dequantize import dequantized
+from megadistill.models.weights.weight_files import weight_paths
 from megadistill.types import Int32Array
 
 log = logging.getLogger(__name__)
@@ -74,6 +77,10 @@ class VllmEngine:
         # The patch is never undone, because this process runs nothing but the engine.
         distributed_c10d.ProcessGroupGloo = GlooOfOneDevice  # type: ignore[misc]
         self._engine = start_vllm(arguments)
+        self._inputs = EngineInputs(self._engine, settings)
+        self._reads_images = settings.max_image_tokens is not None
+        self._student = settings.model
+        self._has_other_tower = False
         # Otherwise the death of a worker would go unnoticed until the next request.
         self._engine.model_executor.register_failure_callback(lambda: os._exit(1))
         self._max_model_len: int = self._engine.model_config.max_model_len
@@ -99,7 +106,7 @@ class VllmEngine:
                 f"of {self._max_model_len} tokens. Increase rollout.max_model_len."
             )
         for token in (token_ids_N.min(), token_ids_N.max()):
-            if not 0 <= token < self._vocab_size:
+            if token >= self._vocab_size or (token < 0 and not self._reads_images):
                 raise RequestError(
                     f"request {request_id}: found token id {token}, "
                     f"expected 0 to {self._vocab_size - 1}"
@@ -108,8 +115,7 @@ class VllmEngine:
     def add(self, request: Decode) -> None:
         """Queue a request in vLLM."""
         prompt = {
-            "type": "token",
-            "prompt_token_ids": request.token_ids_N.tolist(),
+            **self._inputs.of(request.token_ids_N),
             # vLLM cannot reset its prefix cache while requests run, but a cached block only matches
             # requests with the same salt.
             "cache_salt": f"sync {self._num_syncs} scope {request.cache_scope}",
@@ -169,6 +175,11 @@ class VllmEngine:
             received = {self._load_adapter(body.version, Path(files[0]))}
         else:
             received = self._load_model(files)
+        # Only a teacher's own files have a tower. The student's is frozen, and so never synced.
+        is_teacher = body.version >= FIRST_TEACHER_VERSION
+        if is_teacher or self._has_other_tower:
+            self._inputs.load_tower(files if is_teacher else weight_paths(self._student))
+        self._has_other_tower = is_teacher
         expected = {body.checksum} if isinstance(body, wire.Weights) else received
         if received != expected or len(received) > 1:
             raise RuntimeError(
@@ -263,6 +274,7 @@ def engine_settings(config: RunConfig, *, gpu: bool) -> EngineSettings:
         max_model_len=config.context,
         gpu=gpu,
         limits=rollout,
+        max_image_tokens=config.data.max_image_tokens,
     )
 
 
@@ -285,9 +297,9 @@ def engine_arguments(config: RunConfig, settings: EngineSettings) -> dict[str, A
             "async_scheduling": False,
         }
     arguments = {
+        **IN_PROCESS,
         **vllm_arguments(settings),
         **adapters,
-        **IN_PROCESS,
         "model": str(settings.model),
         "seed": config.seed,
         # Return the log-probs of the distribution that was actually sampled from.

@@ -6,6 +6,7 @@ vLLM imports this module in every worker because `WorkerExtension` is the engine
 
 from collections.abc import Iterator
 from dataclasses import dataclass, field
+from functools import cached_property
 from itertools import chain, islice
 from typing import Any
 
@@ -20,8 +21,10 @@ from vllm.model_executor.model_loader.reload.layerwise import (
     finalize_layerwise_reload,
     initialize_layerwise_reload,
 )
+from vllm.model_executor.models.utils import AutoWeightsLoader
 from vllm.utils.nccl import unpinned_nccl_env
 
+from megadistill.inference.backend.cpu_image_attention import ImageAttention
 from megadistill.inference.backend.vllm_experts import repack_experts_on_reload
 from megadistill.inference.backend.vllm_loaders import LoaderInputs
 from megadistill.inference.rollout.wire import Meeting
@@ -70,9 +73,14 @@ class PublishedTransfer(WeightTransferEngine[PublishedInit, PublishedUpdate]):  
     def checksum(self) -> str:
         return self._checksum.hexdigest()
 
-    @property
+    @cached_property
     def _text_model(self) -> Any:  # vLLM's models are not typed.
-        """The model that receives the weights. Those of a wrapper's encoders are never loaded."""
+        """The model that receives the weights, which leaves out a wrapper's encoders."""
+        if self.model_config.hf_config.model_type == "idefics3":  # Its wrapper holds the LM head.
+            parts = {"model": self.model.model.text_model, "lm_head": self.model.lm_head}
+            text: Any = torch.nn.ModuleDict(parts)
+            text.load_weights = lambda weights: AutoWeightsLoader(text).load_weights(weights)
+            return text
         return getattr(self.model, "language_model", self.model)
 
     def init_transfer_engine(self, init_info: PublishedInit) -> None:
@@ -110,6 +118,12 @@ class PublishedTransfer(WeightTransferEngine[PublishedInit, PublishedUpdate]):  
             head = self._text_model.get_submodule("lm_head")
             head.quant_method.process_weights_after_loading(head)
 
+    def load_tower(self, files: list[str]) -> None:
+        """Load the vision tower in a model's files. The other layers keep their weights."""
+        initialize_layerwise_reload(self.model)
+        self.model.load_weights(pair for pair in read_tensors(files) if is_encoder(pair[0]))
+        finalize_layerwise_reload(self.model, self.model_config)
+
     def shutdown(self) -> None:
         pass
 
@@ -141,3 +155,11 @@ class WorkerExtension:
     def received_checksum(self) -> str:
         """Return the checksum of the tensors that this worker read in the last weight sync."""
         return self.weight_transfer_engine.checksum
+
+    def load_tower(self, files: list[str]) -> None:
+        """Load the vision tower in a model's files."""
+        self.weight_transfer_engine.load_tower(files)
+
+    def attend_within_images(self) -> None:
+        """Make a CPU engine attend in both directions within each image."""
+        ImageAttention(self.get_model())  # type: ignore[attr-defined]

@@ -177,6 +177,7 @@ WRAPPERS: Mapping[str, Wrapper] = {
     ),
     "gemma4": Wrapper(family="gemma4_text"),
     "gemma4_unified": Wrapper(family="gemma4_unified_text"),
+    "idefics3": Wrapper(family="llama"),
     "mistral3": Wrapper(family="mistral"),
     "muse_glimmer": Wrapper(family="muse_glimmer_text"),
     "qwen3_5": Wrapper(family="qwen3_5_text"),

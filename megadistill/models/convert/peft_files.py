@@ -61,6 +61,7 @@ from megadistill.models.weights.dequantize import dequantized
 from megadistill.models.weights.same_weights import BLOCK_ENTRIES, same_values
 from megadistill.models.weights.tensor_names import (
     PLAIN,
+    SMOLVLM,
     WRAPPED,
     Naming,
     encoder_key,
@@ -101,10 +102,11 @@ def write_adapter(
     name, revision = split_hub_name(original) if path is None else (str(path.absolute()), None)
     modules = sorted(modules or lora_modules(read_spec(base_directory), lora))
     targets: str | list[str] = modules
-    if is_wrapper(read_settings(base_directory / "config.json")):
+    if is_wrapper(config := read_settings(base_directory / "config.json")):
+        prefix = SMOLVLM if config.get("model_type") == "idefics3" else WRAPPED
         # The encoders have layers with the same names.
-        targets = rf"{re.escape(WRAPPED)}.*\.({'|'.join(modules)})"
-        tensors = ((n.replace(PEFT_PREFIX + PLAIN, PEFT_PREFIX + WRAPPED), t) for n, t in tensors)
+        targets = rf"{re.escape(prefix)}.*\.({'|'.join(modules)})"
+        tensors = ((n.replace(PEFT_PREFIX + PLAIN, PEFT_PREFIX + prefix), t) for n, t in tensors)
     settings = {
         "peft_type": "LORA",
         "task_type": "CAUSAL_LM",

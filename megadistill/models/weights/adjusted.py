@@ -26,7 +26,7 @@ from megadistill.data.tokens.tokenizer_files import GENERATION_FILE, turn_end, w
 from megadistill.models.architectures.shapes import EMBEDDING, HEAD, PER_TOKEN
 from megadistill.models.architectures.standard_config import standard_config
 from megadistill.models.weights.state_dicts import model_names
-from megadistill.models.weights.tensor_names import read_naming
+from megadistill.models.weights.tensor_names import nested_tower_name, read_naming
 from megadistill.models.weights.weight_files import (
     BLOCK_BYTES,
     INDEX_FILE,
@@ -54,6 +54,8 @@ class Adjustment:
     """Whether the LM head, which is the only stored half of a tied pair, becomes the embedding."""
     unwrap: bool = False
     """Whether the tensors' names lose the prefixes of training wrappers."""
+    nests_tower: bool = False
+    """Whether the tower's tensors get their `nested_tower_name`, without which vLLM fails."""
     borrowed: Mapping[str, Path] = field(default_factory=dict)
     """Files of other directories, by their name in the copy."""
     stop_id: int | None = None
@@ -121,6 +123,7 @@ def adjusted_model(
     changes += [True] if adjustment.corrects_config else []
     changes += [-1] if adjustment.unwrap else []
     changes += [-2] if adjustment.rewrite else []
+    changes += [-3] if adjustment.nests_tower else []
     digest = content_hash([VERSION, name, changes, stamps])
     copy = (parent or cache_dir() / "adjusted") / f"{Path(name or directory).name}-{digest}"
     if copy.is_dir():
@@ -168,7 +171,7 @@ def _write_changes(directory: Path, adjustment: Adjustment, target: Path) -> Non
         settings := with_stop_ids(directory, [adjustment.stop_id])
     ):
         write_json(target / GENERATION_FILE, settings)
-    if not (changes or adjustment.head_as_embedding or adjustment.unwrap):
+    if not (changes or adjustment.head_as_embedding or adjustment.unwrap or adjustment.nests_tower):
         return
     stored = {name: copies[0] for name, copies in stored_tensors(directory).items()}
     tensors = _planned_tensors(directory, stored, adjustment)
@@ -214,6 +217,8 @@ def _planned_tensors(
     if adjustment.unwrap:
         names = model_names(stored)
         stored = {names.get(name, name): tensor for name, tensor in stored.items()}
+    if adjustment.nests_tower:
+        stored = {nested_tower_name(name): tensor for name, tensor in stored.items()}
     naming = read_naming(directory, stored)
     embedding = naming.stored(EMBEDDING)
     head = naming.stored(HEAD)

@@ -22,7 +22,7 @@ from megadistill.models.architectures.shapes import EMBEDDING, HEAD
 from megadistill.models.architectures.standard_config import ARCHITECTURES, standard_config
 from megadistill.models.weights.adjusted import Adjustment, adjusted_model
 from megadistill.models.weights.state_dicts import has_lora, model_names
-from megadistill.models.weights.tensor_names import read_naming, text_tensors
+from megadistill.models.weights.tensor_names import nested_tower_name, read_naming, text_tensors
 from megadistill.models.weights.weight_files import INDEX_FILE, StoredTensor, stored_tensors
 
 
@@ -46,6 +46,7 @@ def standard_form(directory: Path, base: Path | None = None) -> Path:
     adjustment = Adjustment(
         untie=bool(embedding and head and _differ(embedding, head, head.file.stat().st_mtime_ns)),
         head_as_embedding=head is not None and embedding is None and is_supported(directory),
+        nests_tower=_has_flat_tower(directory),
         borrowed=borrowed,
         corrects_config=_needs_correction(directory),
     )
@@ -84,6 +85,14 @@ def _has_wrappers(directory: Path) -> bool:
         return False
     is_renamed = any(old != new for old, new in model_names(names).items())
     return is_renamed and not has_lora(names) and is_supported(directory)
+
+
+def _has_flat_tower(directory: Path) -> bool:
+    try:
+        is_gemma3 = read_settings(directory / "config.json").get("model_type") == "gemma3"
+        return is_gemma3 and any(nested_tower_name(n) != n for n in stored_tensors(directory))
+    except ValueError:  # Some callers need no weights. For the others, the checks report it.
+        return False
 
 
 def _tied_halves(directory: Path) -> tuple[StoredTensor | None, StoredTensor | None]:

@@ -6,7 +6,7 @@ from collections.abc import Collection
 _WRAPPER = re.compile(r"(?<![^.])(_orig_mod|_fsdp_wrapped_module|_checkpoint_wrapped_module)\.")
 """The attributes under which `torch.compile`, FSDP and activation checkpointing keep a module."""
 _FIRST_LAYER = re.compile(
-    r"((?:\w+\.)*?)(model\.language_model|language_model\.model|model)\.layers\.0\..*\.weight"
+    r"((?:\w+\.)*?)(model\.(?:language|text)_model|language_model\.model|model)\.layers\.0\..*\.weight"
 )
 
 

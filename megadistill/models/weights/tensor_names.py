@@ -20,15 +20,16 @@ from megadistill.models.weights.weight_files import StoredTensor
 PLAIN = "model."
 WRAPPED = "model.language_model."
 """The prefix of the text model's modules in transformers' multimodal classes."""
+SMOLVLM = "model.text_model."
 _NESTED = "language_model.model."
-_PREFIXES = (WRAPPED, _NESTED, PLAIN, "backbone.")
+_PREFIXES = (WRAPPED, SMOLVLM, _NESTED, PLAIN, "backbone.")
 _RENAMED = {"model.embed_tokens.weight": "embeddings.weight", "model.norm.weight": "norm_f.weight"}
 """What Nemotron-H calls these tensors, after its prefix."""
 _RESTORED = {PLAIN + own: plain for plain, own in _RENAMED.items()}
 _WRAPPED_HEAD = f"language_model.{HEAD.removesuffix('weight')}"
 _UNTRAINED = re.compile(
     r"(model\.)?(visual|vision_tower|vision_embedder|embed_vision|multi_modal_projector"
-    r"|vision_adapter|vision_projection|audio_tower|embed_audio|mtp)\."
+    r"|vision_adapter|vision_projection|vision_model|connector|audio_tower|embed_audio|mtp)\."
 )
 _LAYER = re.compile(r"model\.layers\.(\d+)\.(.*)")
 _KEYS = re.compile(r"self_attn\.[kv]_(proj|norm)\.weight")
@@ -111,6 +112,11 @@ def is_encoder(name: str) -> bool:
 def encoder_key(name: str) -> str:
     """Normalize an encoder's name, since versions of transformers nest its modules differently."""
     return name.removeprefix(PLAIN).replace(".vision_model.", ".")
+
+
+def nested_tower_name(name: str) -> str:
+    """Give a tensor of Gemma 3's tower its published name, which transformers 5 saves shortened."""
+    return re.sub(r"vision_tower\.(?!vision_model\.)", "vision_tower.vision_model.", name)
 
 
 def text_prefix(names: Collection[str]) -> str:

@@ -105,6 +105,11 @@ def weight_map(directory: Path) -> dict[str, str]:
     return {name: copies[0].file.name for name, copies in stored_tensors(directory).items()}
 
 
+def weight_paths(directory: Path) -> list[str]:
+    """List the paths of a model's weight files, in order."""
+    return sorted({str(directory / name) for name in weight_map(directory).values()})
+
+
 def stored_tensors(directory: Path) -> dict[str, list[StoredTensor]]:
     """List every copy of each tensor in the single weight file, or in the files of the index.
 

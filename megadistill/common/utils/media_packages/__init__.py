@@ -1,10 +1,9 @@
 """Keep a broken torchvision, torchaudio or torchcodec from breaking the libraries that we use.
 
-vLLM depends on all three, and pip often installs builds that do not match torch. megadistill
-handles only text, but transformers and vLLM import these packages whenever they are installed. So
-just before transformers is imported, we try each one and mark those that fail as not installed. A
-package that works is left alone, which keeps `import megadistill` harmless to a program that uses
-it.
+vLLM depends on all three, and pip often installs builds that do not match torch. Text needs none of
+them, but transformers and vLLM import these packages whenever they are installed. So just before
+transformers is imported, we try each one and mark those that fail as not installed. A package that
+works is left alone, which keeps `import megadistill` harmless to a program that uses it.
 
 `sitecustomize.py` loads this file by its path in child processes, so it imports nothing from
 megadistill.
@@ -53,7 +52,11 @@ def hide_broken_packages() -> None:
             importlib.import_module(module)
         except Exception as error:  # noqa: BLE001 - native libraries fail with many error types
             reason = f"{type(error).__name__}: {error}".splitlines()[0]
-            log.info("Ignoring %s, which is not needed and fails to import (%s)", package, reason)
+            log.info(
+                "Ignoring %s, which text does not need and which fails to import (%s)",
+                package,
+                reason,
+            )
             _hide(package)
             _guard_child_processes()
 

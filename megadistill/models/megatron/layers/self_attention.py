@@ -12,6 +12,7 @@ from torch import Tensor
 
 from megadistill.models.architectures.model_spec import ModelSpec
 from megadistill.models.architectures.shapes import projections
+from megadistill.models.image_attention import attend_within_images
 from megadistill.models.megatron.layers.attention import zigzag_positions
 from megadistill.models.megatron.layers.norms import JointNorm, without_weight
 from megadistill.models.megatron.layers.rotary import rotate, scale_rotated
@@ -48,6 +49,7 @@ class SelfAttention(attention.SelfAttention):  # type: ignore[misc]
         if rotary and len(model.rotaries) > 1:
             first = sum(other.dim // 2 for other in model.rotaries[: model.rotaries.index(rotary)])
             self._frequencies = slice(first, first + rotary.dim // 2)
+        self._window = model.attention[layer].window
         self._query_growth = model.attention[layer].query_growth
         self.query_norm = self.key_norm = None
         if model.joint_qk_norm:
@@ -81,6 +83,16 @@ class SelfAttention(attention.SelfAttention):  # type: ignore[misc]
                 angles = torch.unflatten(angles, -1, (2, -1))[..., self._frequencies].flatten(-2)
             query, key = rotate(query, angles, self.config), rotate(key, angles, self.config)
         attended = sequences.attend(self.core_attention, query, key, value)
+        if sequences.image_blocks:
+            attended = attend_within_images(
+                attended.view(len(query), -1, query.size(-1)),
+                query[:, 0],
+                sequences.expanded(key)[:, 0],
+                sequences.expanded(value)[:, 0],
+                sequences.image_blocks,
+                scale=self.config.softmax_scale,
+                window=self._window,
+            ).view_as(attended)
         if gate:
             attended = self._apply_output_gate(attended, *gate)
         result: tuple[Tensor, Tensor | None] = self.linear_proj(attended)

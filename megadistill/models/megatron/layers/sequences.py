@@ -4,6 +4,7 @@ Shape legend: A tokens of all packed sequences, T tokens that remain after share
 removed, S tokens of this rank, P size of a per-layer embedding.
 """
 
+from collections.abc import Sequence
 from dataclasses import dataclass, field
 from enum import Enum
 
@@ -12,6 +13,8 @@ from megatron.core.packed_seq_params import PackedSeqParams
 from megatron.core.tensor_parallel import checkpoint
 from megatron.core.transformer.enums import AttnMaskType
 from torch import Tensor
+
+from megadistill.models.image_attention import ImageBlock
 
 KEPT_COPIES = 1.25
 """The largest A / T for which the copied keys and values are kept for the backward pass."""
@@ -43,6 +46,8 @@ class Sequences(PackedSeqParams):  # type: ignore[misc]
     """Each layer's own token embeddings `[S, P]`, if the model has them."""
     shared_keys: dict[int, tuple[Tensor, Tensor]] = field(default_factory=dict)
     """The keys and values that later layers will use, by the layer that computed them."""
+    image_blocks: Sequence[ImageBlock] = ()
+    """The images whose tokens attend to each other in both directions."""
 
     def expanded(self, x_T: Tensor) -> Tensor:
         """Copy the shared prefixes to every sequence, which turns `[T, ...]` into `[A, ...]`."""

@@ -1,0 +1,106 @@
+"""Reads a row's images, and puts their markers into its user turns. Nothing is fetched."""
+
+import base64
+import io
+import os
+import re
+from pathlib import Path
+from typing import Any
+
+from megadistill.data.images.store import MARKER, store_image
+from megadistill.data.readers.files import BadRowError
+from megadistill.data.readers.literals import parsed
+from megadistill.data.rows.cells import Cells, is_blank
+
+PLACEHOLDER = "<image>"
+FIELDS = ("images", "image")
+_KEYS = ("bytes", "path", "image", "image_url", "url", "source", "base64", "data")
+"""The keys that hold an image in a content part, or in the Image feature of `datasets`."""
+_URL = re.compile(r"(?!file:)\w+://")
+_FILE = re.compile(r".*\.(png|jpe?g|webp|gif|bmp|tiff?|dcm)|data:image/.*", re.IGNORECASE | re.S)
+
+
+def part_text(part: dict[str, Any], name: str, folder: Path) -> str:
+    """Return the marker of a content part's image, or a placeholder if a field holds it."""
+    image = _unwrapped(part)
+    return PLACEHOLDER if image is None else _marker(image, name, folder)
+
+
+def place_images(turns: list[dict[str, Any]], cells: Cells, folder: Path) -> None:
+    """Put the images of the row's field where the placeholders are, or else before its question.
+
+    Raises `BadRowError`.
+    """
+    questions = [turn for turn in turns if turn["role"] == "user"]
+    num_places = sum(turn["content"].count(PLACEHOLDER) for turn in questions)
+    name = cells.find(key for key in cells.values if is_image_field(key))
+    value = parsed(cells.peek(name)) if name else []
+    images = [_unwrapped(one) for one in (value if isinstance(value, list) else [value])]
+    images = [image for image in images if image is not None]
+    # Without a placeholder, a field of this name may be about anything, such as containers.
+    has_files = bool(images and questions) and (num_places > 0 or all(map(_is_image, images)))
+    if not (has_files or cells.num_image_parts):
+        return
+    if num_places and num_places != len(images):
+        why = (
+            f"has {num_places} place(s) for an image, but {len(images)} image(s) in "
+            f"{name or FIELDS[0]!r}"
+        )
+        raise BadRowError("bad_image", why)
+    assert name is not None
+    cells.used.add(name)
+    markers = [_marker(image, name, folder) for image in images]
+    if not num_places and not any(MARKER.search(turn["content"]) for turn in questions):
+        questions[0]["content"] = "".join(markers) + questions[0]["content"]
+        return
+    for turn in questions:
+        turn["content"] = re.sub(PLACEHOLDER, lambda _: markers.pop(0), turn["content"])
+
+
+def is_image_field(name: object) -> bool:
+    """Return whether a field has the name of a row's images, in any case."""
+    return str(name).strip().casefold() in FIELDS
+
+
+def _unwrapped(value: Any) -> Any:
+    """Return the path, bytes or image inside an object, or None if there is none."""
+    if not isinstance(value, dict):
+        return None if is_blank(value) else value
+    key = next((key for key in _KEYS if not is_blank(value.get(key))), None)
+    if key in ("bytes", "base64", "data") and isinstance(value[key], str):
+        return f"data:image/;base64,{value[key]}"
+    return key and _unwrapped(value[key])
+
+
+def _is_image(value: Any) -> bool:
+    if isinstance(value, str):
+        return bool(_FILE.fullmatch(value.strip())) and not _URL.match(value.strip())
+    return isinstance(value, bytes | Path) or hasattr(value, "getbands")
+
+
+def _marker(image: Any, name: str, folder: Path) -> str:
+    try:
+        return store_image(_content(image, folder))
+    except ValueError as error:
+        shown = f" {str(image)[:80]!r}" if isinstance(image, str | Path) else ""
+        raise BadRowError("bad_image", f"has an image{shown} in {name!r}, but {error}") from None
+
+
+def _content(image: Any, folder: Path) -> Path | bytes:
+    if isinstance(image, bytes):
+        return image
+    if hasattr(image, "getbands"):  # A PIL image from a custom source.
+        stream = io.BytesIO()
+        image.save(stream, "TIFF")
+        return stream.getvalue()
+    text = str(image).strip()
+    if text.startswith("data:"):
+        return base64.b64decode(text.partition(",")[2])
+    if _URL.match(text):
+        raise ValueError("URLs are never fetched. Download it, and give its path")
+    path = Path(text.removeprefix("file://")).expanduser()
+    # LLaMA-Factory's paths start at the data file, and those of ms-swift at the working directory.
+    for file in (folder / path, path):
+        if os.path.isfile(file):  # noqa: PTH113 - unlike `Path`, it accepts any text
+            return file
+    raise ValueError(f"there is no such file, neither in {folder} nor in the working directory")

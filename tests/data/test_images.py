@@ -1,0 +1,238 @@
+"""Rows with images: their layouts, their errors, and their tokens against transformers'."""
+
+import base64
+import io
+import json
+
+import datasets
+import numpy as np
+import pytest
+from hypothesis import given, settings
+from hypothesis import strategies as st
+from PIL import Image
+
+from megadistill.config import parse
+from megadistill.config.data import DataConfig, PoolConfig
+from megadistill.data.images import store
+from megadistill.data.images.processing import image_processor
+from megadistill.data.images.store import MARKER, load_image, store_image
+from megadistill.data.images.token_ids import find_images, image_ids
+from megadistill.data.pools import make_pools
+from megadistill.data.sources import read_pool
+from megadistill.data.tokens.tokenizer import read_tokenizer
+from megadistill.inference.openai_format import openai_messages
+from tests.helpers.image_models import (
+    FAMILIES,
+    MAX_TOKENS,
+    picture,
+    reference_inputs,
+    save_image_model,
+    write_chats,
+)
+
+
+def encoded(image, kind="PNG", **options):
+    stream = io.BytesIO()
+    image.save(stream, kind, **options)
+    return stream.getvalue()
+
+
+PNG = encoded(picture(12, 8))
+BASE64 = base64.b64encode(PNG).decode()
+QUESTION = {"type": "text", "text": "What?"}
+
+
+def user(*parts):
+    return {"messages": [{"role": "user", "content": list(parts)}]}
+
+
+def questions(path, **source):
+    pool = parse(PoolConfig, {"sources": [{"kind": "file", "path": str(path), **source}]})
+    return [record.messages[-1]["content"] for record in read_pool(pool)]
+
+
+def write_rows(folder, *rows):
+    (folder / "a.png").write_bytes(PNG)
+    file = folder / "rows.jsonl"
+    file.write_text("".join(json.dumps(row) + "\n" for row in rows))
+    return file
+
+
+@pytest.fixture(scope="module", params=FAMILIES)
+def family(request):
+    return request.param
+
+
+@pytest.fixture(scope="module")
+def model(family, tmp_path_factory):
+    return save_image_model(family, tmp_path_factory.mktemp(family))
+
+
+def pool_of(file, model, **data):
+    pools = {"p": {"sources": [{"kind": "file", "path": str(file)}]}}
+    tree = {"pools": pools, "heldout_fraction": 0, "max_image_tokens": MAX_TOKENS, **data}
+    return make_pools(parse(DataConfig, tree), read_tokenizer(model), 0, ["p"])["p"]
+
+
+@pytest.mark.parametrize(
+    "row",
+    [
+        {"prompt": "<image>What?", "images": ["a.png"]},
+        {"Question": "What?", "Image ": "a.png"},
+        {"prompt": "What?", "images": '["a.png"]'},
+        {"prompt": "What?", "image": {"bytes": None, "path": "a.png"}},
+        {"conversations": [{"from": "human", "value": "<image>What?"}], "image": "a.png"},
+        user({"type": "image", "text": None}, QUESTION) | {"images": ["a.png"]},
+        user({"type": "image", "image": "a.png"}, QUESTION),
+        user(
+            {"type": "image_url", "image_url": {"url": f"data:image/png;base64,{BASE64}"}}, QUESTION
+        ),
+        user({"type": "image", "source": {"type": "base64", "data": BASE64}}, QUESTION),
+    ],
+)
+def test_every_layout_gives_the_same_question(row, tmp_path, caplog):
+    assert questions(write_rows(tmp_path, row)) == [f"{store_image(PNG)}What?"]
+    assert not caplog.records
+
+
+@pytest.mark.parametrize("is_list", [False, True])
+def test_the_image_feature_is_read_from_parquet_and_from_a_saved_dataset(is_list, tmp_path):
+    image = {"bytes": PNG, "path": "gone.png"}
+    feature = datasets.List(datasets.Image()) if is_list else datasets.Image()
+    rows = datasets.Dataset.from_dict(
+        {"prompt": ["What?"], "images": [[image] if is_list else image]}
+    )
+    rows = rows.cast_column("images", feature)
+    rows.to_parquet(tmp_path / "rows.parquet")
+    rows.save_to_disk(tmp_path / "saved")
+    expected = [f"{store_image(PNG)}What?"]
+    assert questions(tmp_path / "rows.parquet") == expected
+    assert questions(tmp_path / "saved", kind="dataset") == expected
+
+
+def test_a_csv_file_may_mix_rows_with_and_without_an_image(tmp_path):
+    write_rows(tmp_path)
+    (tmp_path / "rows.csv").write_text("Prompt;Image\nWhat?; a.png\nWhy?;\n")
+    assert questions(tmp_path / "rows.csv") == [f"{store_image(PNG)}What?", "Why?"]
+
+
+@pytest.mark.parametrize(
+    "row",
+    [
+        {"prompt": "What is <image> in SVG?"},
+        {"prompt": "Is it safe?", "image": "ubuntu:24.04"},
+        {"prompt": "Name the product.", "image": "https://shop.invalid/a.png"},
+    ],
+)
+def test_text_that_only_resembles_an_image_stays_text(row, tmp_path):
+    assert questions(write_rows(tmp_path, row)) == [row["prompt"]]
+
+
+@pytest.mark.parametrize(
+    ("row", "content", "reason"),
+    [
+        ({"prompt": "What?", "image": "b.jpg"}, None, "'b.jpg'.*no such file"),
+        ({"prompt": "<image>", "image": "https://a.invalid/b"}, None, "never fetched"),
+        ({"prompt": "<image><image>", "images": ["a.png"]}, None, "2 place.*1 image"),
+        (user({"type": "image"}, QUESTION), None, "1 place.*0 image"),
+        ({"prompt": "What?", "image": "b.png"}, b"%!PS-Adobe-3.0", "format is none of"),
+        ({"prompt": "What?", "image": "b.png"}, PNG[:-60], "damaged"),
+        ({"prompt": "What?", "image": "b.png"}, encoded(Image.new("I;16", (4, 4))), "8 bits"),
+        ({"prompt": "What?", "image": "b.png"}, encoded(Image.new("1", (9000, 9000))), "pixels"),
+        ({"prompt": "<video>", "videos": ["a.mp4"]}, None, "video are not supported"),
+    ],
+    ids=lambda value: value if isinstance(value, str) else "",
+)
+def test_a_bad_image_is_reported_with_its_row(row, content, reason, tmp_path):
+    if content:
+        (tmp_path / "b.png").write_bytes(content)
+    with pytest.raises(ValueError, match=f"rows.jsonl: row 2 .*{reason}"):
+        questions(write_rows(tmp_path, {"prompt": "Why?"}, row))
+
+
+def test_a_file_past_the_size_limit_is_refused(tmp_path, monkeypatch):
+    monkeypatch.setattr(store, "MAX_BYTES", len(PNG) - 1)
+    with pytest.raises(ValueError, match=r"row 1 .*larger than the limit"):
+        questions(write_rows(tmp_path, {"prompt": "What?", "image": "a.png"}))
+
+
+def test_a_photo_is_turned_upright_and_transparency_becomes_white():
+    exif = Image.Exif()
+    exif[0x0112] = 6
+    rotated = MARKER.fullmatch(store_image(encoded(picture(12, 8), "JPEG", exif=exif)))
+    assert (rotated[2], rotated[3], load_image(rotated[1]).size) == ("8", "12", (8, 12))
+    clear = MARKER.fullmatch(store_image(encoded(Image.new("RGBA", (2, 2)))))
+    assert load_image(clear[1]).getpixel((0, 0)) == (255, 255, 255)
+
+
+def test_a_file_that_changes_after_it_was_read_is_noticed(tmp_path):
+    file = tmp_path / "a.png"
+    picture(5, 5, seed=91).save(file)
+    digest = MARKER.fullmatch(store_image(file))[1]
+    picture(5, 5, seed=92).save(file)
+    with pytest.raises(ValueError, match=r"a\.png: this image was changed"):
+        load_image(digest)
+
+
+def test_an_endpoint_gets_the_pixels_in_their_place():
+    (turn,) = openai_messages([{"role": "user", "content": f"A{store_image(PNG)}B"}])
+    before, image, after = turn["content"]
+    assert (before["text"], after["text"]) == ("A", "B")
+    sent = base64.b64decode(image["image_url"]["url"].removeprefix("data:image/png;base64,"))
+    np.testing.assert_array_equal(Image.open(io.BytesIO(sent)), picture(12, 8))
+
+
+@settings(max_examples=30)
+@given(st.lists(st.tuples(st.integers(0, 2**120 - 1), st.integers(4, 9), st.integers(0, 2))))
+def test_token_ids_give_their_images_back(images):
+    digests = [f"{value:030x}" for value, _, _ in images]
+    ids = [
+        token
+        for digest, (_, count, gap) in zip(digests, images, strict=True)
+        for token in np.insert(image_ids(digest, count), 2, [7] * gap).tolist()
+    ]
+    found = [(one.digest, len(one.positions_I)) for one in find_images(ids)]
+    assert found == [(digest, one[1]) for digest, one in zip(digests, images, strict=True)]
+
+
+def test_prompts_have_the_tokens_of_the_models_processor(family, model, tmp_path):
+    file, chats = write_chats(tmp_path)
+    prompts = pool_of(file, model).train
+    image_token = image_processor(model, MAX_TOKENS).token_id
+    for prompt, chat in zip(prompts, chats, strict=True):
+        expected = reference_inputs(model, family, chat[:1], add_generation_prompt=True)
+        ids = [image_token if token < 0 else token for token in prompt.token_ids]
+        assert ids == expected["input_ids"][0].tolist()
+    assert [len(find_images(prompt.token_ids)) for prompt in prompts] == [2, 2, 2, 0]
+    assert prompts[0].token_ids != prompts[1].token_ids
+
+
+@settings(max_examples=25, deadline=None)
+@given(st.integers(8, 150), st.integers(8, 150), st.integers(32, 120))
+def test_the_counted_tokens_are_the_processors_and_within_the_limit(model, width, height, limit):
+    own = image_processor(model, MAX_TOKENS)
+    options = own.family.options(own._processor, limit)
+    layout = own.family.layout(own._processor, height, width, options)
+    token = own._processor.tokenizer.convert_ids_to_tokens(own.token_id)
+    count = own._processor.replace_image_token(layout, 0).count(token)
+    inputs = own._processor(text=own.placeholder, images=[[picture(width, height)]], **options)
+    assert count == list(inputs["input_ids"][0]).count(own.token_id) <= limit
+
+
+def test_one_question_about_many_images_is_split_by_image(tmp_path):
+    rows = [{"prompt": "What?", "image": f"{n}.png"} for n in range(20)] * 2
+    for number in range(20):
+        picture(8, 8, number).save(tmp_path / f"{number}.png")
+    model = save_image_model("idefics3", tmp_path / "model")
+    pool = pool_of(write_rows(tmp_path, *rows), model, heldout_fraction=0.5)
+    train, heldout = ({p.token_ids for p in side} for side in (pool.train, pool.heldout))
+    assert len(train) + len(heldout) == 20
+    assert min(len(train), len(heldout)) > 3
+
+
+def test_a_limit_that_is_unset_or_too_low_is_named(model, tmp_path):
+    file = write_rows(tmp_path, {"prompt": "What?", "image": "a.png"})
+    with pytest.raises(ValueError, match=r"'rows-1'.*set data\.max_image_tokens"):
+        pool_of(file, model, max_image_tokens=None)
+    with pytest.raises(ValueError, match="Raise max_image_tokens"):
+        image_processor(model, 3).expansion(8, 8)
