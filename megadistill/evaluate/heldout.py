@@ -49,7 +49,13 @@ SampleFrom = Callable[[str, Sequence[Prompt], int], list[Rollout]]
 """(teacher, prompts, max_tokens) -> the teacher's answers, on every rank."""
 
 
-def load_scorer(models: Mapping[str, ServedConfig], *, context: int, gpu: bool) -> FrozenModels:
+def load_scorer(
+    models: Mapping[str, ServedConfig],
+    *,
+    context: int,
+    gpu: bool,
+    max_image_tokens: int | None = None,
+) -> FrozenModels:
     """Load models for `measure_texts` outside a training run, with the first one's CPU threads."""
     # This import takes about ten seconds, and most processes do not need it.
     from megadistill.models.megatron.frozen import FrozenModels  # noqa: PLC0415
@@ -59,6 +65,7 @@ def load_scorer(models: Mapping[str, ServedConfig], *, context: int, gpu: bool) 
         context=context,
         gpu=gpu,
         threads=next(iter(models.values())).engine.threads,
+        max_image_tokens=max_image_tokens,
     )
 
 

@@ -169,8 +169,9 @@ def sample(arguments: TextsArguments, prompts: Sequence[Prompt]) -> list[list[in
         for number, (prompt, seed) in enumerate(zip(prompts, seeds, strict=True))
     ]
     sampling = SamplingParams(temperature=1.0, max_tokens=max_tokens)
+    settings = EngineSettings.of(model, gpu=arguments.gpu, max_model_len=context)
     with OfflineModel(
-        EngineSettings.of(model, gpu=arguments.gpu, max_model_len=context)
+        replace(settings, max_image_tokens=arguments.data.max_image_tokens)
     ) as offline:
         return [list(response.token_ids) for response in offline.sample(requests, sampling)]
 
@@ -205,7 +206,9 @@ def measure(directory: Path, arguments: HeldoutArguments) -> None:
         for rows in texts.values()
         for text in rows
     )
-    scorer = load_scorer(models, context=max(lengths), gpu=arguments.gpu)
+    shown = next((t for rows in texts.values() for t in rows if min(t["token_ids"]) < 0), None)
+    limit = PROMPT.validate_json(shown["prompt"]).chat.max_image_tokens if shown else None
+    scorer = load_scorer(models, context=max(lengths), gpu=arguments.gpu, max_image_tokens=limit)
     for name, signal in arguments.signals.items():
         spans = [text["token_ids"][-text["num_scored"] :] for text in texts[name]]
         written = [str(tokenizer.decode(span)) for span in spans]

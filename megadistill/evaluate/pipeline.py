@@ -114,9 +114,8 @@ class Evaluation:
     def items(self, name: str, file: Path) -> ItemsArguments:
         settings = self.config.benchmarks[name]
         items = inputs.known_items(requirements.benchmark_of(self.config, name), file)
-        if requirements.check_items(self.config, name, file):
-            # The key says that the questions are asked with their context.
-            items = items.model_copy(update={"content": f"{items.content}-conversations"})
+        suffix = requirements.check_items(self.config, name, file)
+        items = items.model_copy(update={"content": items.content + suffix})
         if settings.custom is not None:
             # Editing the code reruns the shards, which reuse the answers to unchanged prompts.
             content = f"{items.content}-{custom.code_hash(settings.custom)}"

@@ -11,7 +11,9 @@ from megadistill.common.utils.hashing import content_hash, fingerprint
 from megadistill.config import ConfigError, EvaluateConfig, resolve_path
 from megadistill.config.evaluate import BenchmarkConfig
 from megadistill.config.inference import ServedConfig
+from megadistill.data.images.processing import image_family
 from megadistill.data.readers.files import read_all
+from megadistill.data.tokens.images import images_in
 from megadistill.evaluate import external, inputs, sandbox
 from megadistill.evaluate.benchmarks import BENCHMARKS, custom, get_benchmark, recorded
 from megadistill.evaluate.benchmarks.matching import with_metric
@@ -29,6 +31,7 @@ from megadistill.evaluate.protocol import (
     read_benchmark,
 )
 from megadistill.evaluate.rows import has_context_columns
+from megadistill.models.resolve import resolve_model
 
 log = logging.getLogger(__name__)
 
@@ -108,23 +111,24 @@ def check(config: EvaluateConfig, *, download: bool = False) -> dict[str, Path]:
     return files
 
 
-def check_items(config: EvaluateConfig, name: str, file: Path) -> bool:
+def check_items(config: EvaluateConfig, name: str, file: Path) -> str:
     """Read a user's file, warn of its unused fields, and check that the systems can use its tools.
 
-    Returns whether any item has context, such as a system prompt or tools. Raises `ConfigError`.
+    Returns what the shards' keys need besides the file's hash: whether any item has context, such
+    as a system prompt or tools, and which images they show. Raises `ConfigError`.
     """
     settings = config.benchmarks[name]
     benchmark = benchmark_of(config, name)
     if benchmark.generate is not None:
         _check_tools(config, benchmark, list(read_benchmark(benchmark, file)))
-        return False
+        return ""
     if settings.environment is not None:
         first = next(read_benchmark(benchmark, file))
         check_benchmark(name, settings.environment, first, _ready_systems(config))
-        return False
+        return ""
     is_published = settings.rows_key == "path" and settings.path in (HUB, PACKAGED)
     if is_published or benchmark.question_fields or benchmark.multi_turn:
-        return False
+        return ""
     key = f"benchmarks.{name}.{settings.rows_key}"
     try:
         items = list(read_benchmark(benchmark, file, warn_as=key))
@@ -139,7 +143,26 @@ def check_items(config: EvaluateConfig, name: str, file: Path) -> bool:
         raise ConfigError.listing(config.name, [problem])
     _check_tools(config, benchmark, items)
     rows = read_all(data_files(benchmark, file), LONGEST)
-    return any(map(_has_context, items)) or any(map(has_context_columns, rows))
+    has_context = any(map(_has_context, items)) or any(map(has_context_columns, rows))
+    suffix = "-conversations" if has_context else ""
+    if images := [marker[0] for item in items for marker in images_in(item.messages)]:
+        _check_images(config, benchmark, key)
+        suffix += f"-{content_hash(images)}"
+    return suffix
+
+
+def _check_images(config: EvaluateConfig, benchmark: Benchmark, key: str) -> None:
+    problems = [f"{key}: its rows have images, which judges do not read"] * bool(benchmark.judged)
+    for system, model in config.systems.items():
+        if isinstance(model, ServedConfig) and model.options:
+            problems.append(f"systems.{system}.options: cannot be combined with images")
+    for system, model in _ready_systems(config).items():
+        try:
+            image_family(resolve_model(model.path, download=False))
+        except ValueError as error:
+            problems.append(f"systems.{system}.path: {key} has images, but {error}.")
+    if problems:
+        raise ConfigError.listing(config.name, problems)
 
 
 def _check_tools(config: EvaluateConfig, benchmark: Benchmark, items: list[Item]) -> None:

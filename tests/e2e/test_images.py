@@ -25,6 +25,7 @@ from megadistill.models.resolve import resolve_model
 from tests.helpers.image_models import (
     MAX_TOKENS,
     reference_inputs,
+    reference_logprobs,
     save_image_model,
     write_chats,
 )
@@ -137,16 +138,29 @@ def test_an_evaluation_shows_the_images_to_the_model(tmp_path):
         "device": "cpu",
         "systems": {"tiny": system | {"max_image_tokens": MAX_TOKENS}},
         "benchmarks": {"token_f1": {"path": str(file), "max_tokens": 6}},
+        "data": {
+            "max_image_tokens": MAX_TOKENS,
+            "pools": {"rows": {"sources": [{"kind": "file", "path": str(file)}], "heldout": True}},
+        },
+        "heldout_metrics": {"nll": {"kind": "nll", "pool": "rows"}},
         "shards": {"count": 1},
     }
     (tmp_path / "eval.yaml").write_text(json.dumps(tree))
     command = [sys.executable, "-m", "megadistill", "eval", "run", str(tmp_path / "eval.yaml")]
     subprocess.run(command, check=True)
     tables = map(pd.read_parquet, (tmp_path / "seen").rglob("*.parquet"))
-    answers = next(table for table in tables if "written" in table).sort_values("item")
+    answers = next(table for table in tables if "finish_reason" in table).sort_values("item")
     decode = AutoProcessor.from_pretrained(model).decode
     expected = [
         decode(ids, skip_special_tokens=True) for ids in greedy_answers(model, "idefics3", chats, 6)
     ]
     assert len(np.unique(expected)) > 1
     assert answers.written.tolist() == expected
+
+    measured = pd.read_parquet(next((tmp_path / "seen" / "stages").rglob("nll.parquet")))
+    reference = AutoModelForImageTextToText.from_pretrained(model)
+    for chat, value in zip(chats, measured.value, strict=True):
+        asked = reference_inputs(model, "idefics3", chat[:1], add_generation_prompt=True)
+        whole = reference_inputs(model, "idefics3", chat)["input_ids"][0].tolist()
+        answer = whole[asked["input_ids"].size(1) : -1]  # A line break follows the turn.
+        assert value == pytest.approx(-reference_logprobs(reference, asked, answer).mean().item())

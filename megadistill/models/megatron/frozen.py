@@ -7,6 +7,7 @@ from pathlib import Path
 from megadistill.config.schema import ParallelConfig, Precision
 from megadistill.data.batching.packing import PackingRules, num_inputs
 from megadistill.models.architectures.families import read_spec
+from megadistill.models.megatron.layers.images import add_tower
 from megadistill.models.megatron.layers.model import build_model, load_hf
 from megadistill.models.megatron.offload import TeacherOffloader
 from megadistill.models.megatron.scoring import (
@@ -33,6 +34,7 @@ class FrozenModels:
         context: int,
         gpu: bool,
         threads: int = 1,
+        max_image_tokens: int | None = None,
     ) -> None:
         """Load the models for sequences of up to `context` tokens.
 
@@ -49,6 +51,8 @@ class FrozenModels:
         for key in models.values():
             if key not in loaded:
                 loaded[key] = self._load(*key)
+                if max_image_tokens:
+                    add_tower(loaded[key].model, key[0], max_image_tokens, self._world)
         self._models = {name: loaded[key] for name, key in models.items()}
 
     def score(self, model: str, spans: Sequence[TokenSpan]) -> list[FloatArray]:

@@ -21,7 +21,6 @@ from megadistill.models.megatron.layers.images import add_tower
 from megadistill.models.megatron.layers.model import build_model, check_model, load_hf
 from megadistill.models.megatron.offload import TeacherOffloader
 from megadistill.models.megatron.scoring import Scorable
-from megadistill.models.megatron.tower import shared_tower
 from megadistill.models.megatron.world import World
 from megadistill.models.resolve import resolve_model
 from megadistill.models.weight_checks import check_model_weights
@@ -131,9 +130,7 @@ def _load(
     built = build_model(spec, config.parallel, precision_of(config, model), world)
     load_hf(built, spec, directory, config.parallel, world)
     if max_tokens := config.data.max_image_tokens:
-        # Few CPUs multiply bf16 quickly, and a tower is small.
-        dtype = built.config.params_dtype if world.device.type == "cuda" else torch.float32
-        add_tower(built, shared_tower(directory, max_tokens, dtype), world)
+        add_tower(built, directory, max_tokens, world)
     scorable = Scorable(
         model=built, vocab_size=vocab_size, world=world, backend=config.head, soft_cap=spec.soft_cap
     )

@@ -19,6 +19,7 @@ from megadistill.config.schema import (
     scoring_chunk_tokens,
 )
 from megadistill.launch.layout import Layout
+from megadistill.launch.run_inputs import trainer_model_paths
 from megadistill.models.architectures.model_spec import RECURRENT, ModelSpec
 from megadistill.trainer.planning.hardware import Hardware
 from megadistill.trainer.planning.host_limit import HostLimit
@@ -33,6 +34,7 @@ from megadistill.trainer.planning.sampling import (
     late_share,
     tail_s,
 )
+from megadistill.trainer.planning.towers import TowerSize
 from megadistill.trainer.preflight import num_trained
 
 GIB = 2**30
@@ -88,6 +90,13 @@ class PlannedJob:
     """Sentences that say which lengths were measured and which are assumed."""
     data_warnings: Sequence[str] = ()
     """Settings that do not suit the run's data."""
+    tower: TowerSize = field(default_factory=TowerSize)
+    """The student's vision tower, which is empty in a run without images."""
+
+    @property
+    def num_towers(self) -> int:
+        """The towers in a trainer, assuming that models with other files have other towers."""
+        return len({*trainer_model_paths(self.config).values()})
 
     @property
     def specs(self) -> dict[str, ModelSpec]:
@@ -161,10 +170,17 @@ def step_seconds(job: PlannedJob) -> dict[str, float]:
         seconds["score"] = max([seconds["score"], *(served_s(job, name) for name in job.served)])
         seconds["train"] += job.kept * training_passes(job) * forward_s
         seconds["publish"] = publish_s(job)
-    seconds["score"] += fixed_score_s + teacher_copies(job) * _teacher_copy_s(job)
+    seconds["score"] += _images_s(job) + fixed_score_s + teacher_copies(job) * _teacher_copy_s(job)
     if algorithm.needs_rollouts:
         seconds["rollout"] += _waiting_s(job, seconds)
     return seconds
+
+
+def _images_s(job: PlannedJob) -> float:
+    """Estimate the seconds of a step's images, which no tensor-parallel ranks share."""
+    tokens = job.config.batch.size / job.replicas * job.lengths.image
+    speed = job.hardware.flops * job.hardware.pass_share * _trainer_cores(job)
+    return job.num_towers * tokens * job.tower.flops_per_token / speed
 
 
 def branch_shares(config: RunConfig) -> dict[str, float]:
@@ -535,6 +551,7 @@ def engine_model(job: PlannedJob) -> EngineModel:
     reduced = 4 * spec.num_layers * (rollout.tp - 1) / rollout.tp * spec.hidden_size
     reduce_s = reduced * job.engine_value_bytes / hardware.node_link
     experts = expert_parameters(spec)
+    tower_flops = job.tower.flops_per_token * job.lengths.image / max(job.lengths.prompt, 1)
     read_bytes: float = cache_bytes(job)
     if rollout.kv_cache_dtype == "fp8":
         read_bytes *= job.engine_value_bytes * FP8_CACHE_READ
@@ -544,7 +561,7 @@ def engine_model(job: PlannedJob) -> EngineModel:
         routed=spec.mixture.top_k / spec.mixture.num_experts if spec.mixture else 0.0,
         sequence_s=forward_flops(spec, 1, 1) / flops + reduce_s,
         cached_token_s=read_bytes / bandwidth,
-        prompt_token_s=forward_flops(spec, 1, 0) / flops + reduce_s,
+        prompt_token_s=(forward_flops(spec, 1, 0) + tower_flops) / flops + reduce_s,
         attention_s=_attention_flops(spec) / flops,
         cache_tokens=cache_tokens(job),
         max_sequences=rollout.max_num_seqs,
@@ -575,7 +592,8 @@ def cache_tokens(job: PlannedJob) -> float:
     if job.hardware.cores:
         return rollout.kv_cache_gib * GIB / cache_bytes(job)
     available = rollout.tp * (rollout.memory_fraction * job.hardware.memory - ENGINE_BYTES)
-    return (available - job.student.num_parameters * job.engine_value_bytes) / cache_bytes(job)
+    parameters = job.student.num_parameters + job.tower.parameters
+    return (available - parameters * job.engine_value_bytes) / cache_bytes(job)
 
 
 def trainer_memory(job: PlannedJob) -> dict[str, float]:
@@ -602,7 +620,11 @@ def trainer_memory(job: PlannedJob) -> dict[str, float]:
     batch_tokens = job.sequences / job.replicas * row_tokens
     batch_tokens = min(batch_tokens, config.batch.micro_batch_tokens)
     tokens = max(lengths.longest_row, batch_tokens)
+    tower_bytes = (
+        job.num_towers * job.tower.parameters * (4 if job.hardware.cores else job.weight_bytes)
+    )
     return {
+        **({"vision towers": tower_bytes} if tower_bytes else {}),
         "weights": job.weight_bytes * (parameters + (1 + averages) * adapters),
         "gradients": gradient_bytes,
         "optimizer": state_bytes * job.trained * spec.num_parameters / job.layout.trainer_world,

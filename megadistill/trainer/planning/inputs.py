@@ -87,9 +87,11 @@ class RunInputs:
             lengths = replace(lengths, prompt=prompt_tokens)
         prompt_origin = "given" if prompt_tokens else origin
         parts = [f"prompts of {lengths.prompt:,.0f} tokens ({prompt_origin})"]
+        if lengths.image:
+            parts[0] += f", {lengths.image:,.0f} of them for images,"
         if self._config.algorithm.answered_pools:
             parts.append(f"answers of {lengths.answer:,.0f} ({origin})")
-        sentences = [f"Planning for {' and '.join(parts)}."]
+        sentences = [f"Planning for {' and '.join(parts).rstrip(',')}."]
         if not self._writing or self._config.rollout is None:
             return lengths, sentences
         responses, origin = self._responses(_limit(self._config), response_tokens, earlier)
@@ -98,7 +100,12 @@ class RunInputs:
             f"are cut at {responses.longest:,.0f}. Their lengths are {origin}."
             + ("" if response_tokens else " `plan --response-tokens` sets another mean.")
         )
-        prompts = {"prompt": lengths.prompt, "answer": lengths.answer, "prefix": lengths.prefix}
+        prompts = {
+            "prompt": lengths.prompt,
+            "answer": lengths.answer,
+            "prefix": lengths.prefix,
+            "image": lengths.image,
+        }
         return replace(responses, **prompts), sentences
 
     def warnings(self) -> Iterator[str]:
@@ -139,6 +146,7 @@ class RunInputs:
         return Lengths(
             prompt=statistics.fmean(len(prompt.token_ids) for prompt in prompts),
             answer=statistics.fmean(answers or [0]),
+            image=statistics.fmean(sum(i < 0 for i in prompt.token_ids) for prompt in prompts),
             prefix=len(list(takewhile(lambda ids: len(set(ids)) == 1, positions))),
             response=0,
             longest=0,

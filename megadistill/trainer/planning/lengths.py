@@ -27,6 +27,8 @@ class Lengths:
     """The length of the reference answers, if the algorithm trains on them."""
     prefix: float = 0.0
     """The length of the prefix that all prompts share, such as a system prompt."""
+    image: float = 0.0
+    """The number of a prompt's tokens that stand for images."""
     spread: float = 0.8
     """The standard deviation of the logarithm of a response's length. The default is assumed."""
     longest_prompt: float = 0.0

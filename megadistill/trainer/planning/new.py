@@ -20,6 +20,7 @@ from megadistill.data.rows.layouts import ANSWERS
 from megadistill.data.source_settings import choose_source
 from megadistill.data.sources import source_records
 from megadistill.data.split import is_heldout, record_key
+from megadistill.data.tokens.images import images_in
 from megadistill.models.architectures.families import read_spec
 from megadistill.models.architectures.model_spec import ModelSpec
 from megadistill.models.convert.model_card import render
@@ -181,6 +182,7 @@ def _template_values(wishes: NewRunOptions) -> dict[str, Any]:
     general_prompts = wishes.general_prompts or [REPLAYED_PROMPTS if replays else PACKAGED_PROMPTS]
     pools = {"general": read_prompts("--general-prompts", general_prompts), "domain": domain}
     has_gpus = wishes.gpus > 0
+    has_images = any(images_in(one.messages) for pool in pools.values() for one in pool.records)
     is_answered = not any(map(_lacks_answer, domain.records))
     smallest = min(len(pool.records) for pool in pools.values())
     fraction = round(min(0.25, max(0.02, HELD_OUT / smallest)), 2)
@@ -211,6 +213,7 @@ def _template_values(wishes: NewRunOptions) -> dict[str, Any]:
         **_schedule(wishes, spec, smallest, domain.count_trained(fraction)),
         "gpus": wishes.gpus,
         "prompt_tokens": min(4096 if has_gpus else 512, spec.max_positions - response_tokens),
+        "image_tokens": (1024 if has_gpus else 256) if has_images else None,
         "heldout_fraction": fraction,
         "heldout": {name: heldout[name] for name in teachers if heldout[name]},
         "heldout_tokens": min(response_tokens, 512 if has_gpus else 48),

@@ -31,6 +31,7 @@ from megadistill.trainer.planning.inputs import RunInputs
 from megadistill.trainer.planning.measured import measured_gpu
 from megadistill.trainer.planning.served import describe_scorers
 from megadistill.trainer.planning.suggest import best_fit, differences, problems, step_s
+from megadistill.trainer.planning.towers import TowerSize
 from megadistill.trainer.preflight import setting_problems
 
 log = logging.getLogger(__name__)
@@ -96,6 +97,9 @@ def make_job(
         host_limit=requested_memory(config.cluster),
         origins=origins,
         data_warnings=list(inputs.warnings()),
+        tower=TowerSize.of(resolve_model(config.student.path, files=["config.json"]))
+        if config.data.max_image_tokens
+        else TowerSize(),
     )
 
 

@@ -8,6 +8,7 @@ removed, S tokens of this rank, D hidden size, R rotated channels.
 """
 
 from functools import partial
+from pathlib import Path
 from typing import Any
 
 import numpy as np
@@ -18,12 +19,15 @@ from torch import Tensor
 from megadistill.data.images.token_ids import find_images
 from megadistill.models.image_attention import ImageBlock
 from megadistill.models.megatron.layers.sequences import Sequences
-from megadistill.models.megatron.tower import Tower
+from megadistill.models.megatron.tower import Tower, shared_tower
 from megadistill.models.megatron.world import World
 
 
-def add_tower(model: LanguageModule, tower: Tower, world: World) -> None:
+def add_tower(model: LanguageModule, directory: Path, max_tokens: int, world: World) -> None:
     """Make a model read image tokens. The tower is no submodule, so it is not saved or trained."""
+    # Few CPUs multiply bf16 quickly, and a tower is small.
+    dtype = model.config.params_dtype if world.device.type == "cuda" else torch.float32
+    tower = shared_tower(directory, max_tokens, dtype)
     if world.is_first_stage:
         model.embedding.register_forward_pre_hook(_with_valid_ids, with_kwargs=True)
     model.decoder.register_forward_pre_hook(partial(_read, model, tower, world), with_kwargs=True)

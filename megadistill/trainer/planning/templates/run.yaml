@@ -51,6 +51,9 @@ algorithm:
 {% endif %}
 data:
   max_prompt_tokens: {{ prompt_tokens }}  # assumed
+{% if image_tokens %}
+  max_image_tokens: {{ image_tokens }}  # larger images are scaled down
+{% endif %}
   # Held-out prompts are never trained on. Use the same fraction as the run that trained your student.
   heldout_fraction: {{ heldout_fraction if heldout or answers else 0 }}
   pools:
