@@ -4,6 +4,7 @@ import logging
 from collections.abc import Container, Iterable, Sequence
 from dataclasses import dataclass
 from itertools import islice
+from pathlib import Path
 from typing import Any
 
 from megadistill.config.data import FileSource
@@ -71,7 +72,7 @@ def choose_fields(
     if has_chats and _first(table, ["prompt"]):  # As in UltraChat, where it is the first turn.
         source = _changed(source, ignore=("prompt", *source.ignore))
     records = [to_record(row, source, reads_images=True) for row in rows]
-    all_cells = [Cells(standard_values(row, source), settings=source) for row in rows]
+    all_cells = [_cells(row, source) for row in rows]
     drafts = [read_source(cells, source) for cells in all_cells]
     used = {name.strip().casefold() for cells in all_cells for name in cells.used}
     prompt = drafts[0].name
@@ -106,12 +107,18 @@ def choose_fields(
     return with_positions(named, rows, letters_from) or source
 
 
+def _cells(row: Row, source: FileSource) -> Cells:
+    cells = Cells(standard_values(row, source), settings=source)
+    cells.image_folder = Path(row.source).parent
+    return cells
+
+
 def _detected_ground_truth(source: FileSource, rows: Sequence[Row]) -> str | None:
     """Name a top-level ground truth if it is the only answer, so that its form is chosen too."""
     names = set()
     for row in rows:
         try:
-            draft = read_source(Cells(standard_values(row, source), settings=source), source)
+            draft = read_source(_cells(row, source), source)
         except BadRowError:  # The caller reports it with its row.
             return None
         if any(turn["role"] == "assistant" for turn in draft.turns[-1:]):

@@ -33,13 +33,8 @@ def place_images(turns: list[dict[str, Any]], cells: Cells, folder: Path) -> Non
     """
     questions = [turn for turn in turns if turn["role"] == "user"]
     num_places = sum(turn["content"].count(PLACEHOLDER) for turn in questions)
-    name = cells.find(key for key in cells.values if is_image_field(key))
-    value = parsed(cells.peek(name)) if name else []
-    images = [_unwrapped(one) for one in (value if isinstance(value, list) else [value])]
-    images = [image for image in images if image is not None]
-    # Without a placeholder, a field of this name may be about anything, such as containers.
-    has_files = bool(images and questions) and (num_places > 0 or all(map(_is_image, images)))
-    if not (has_files or cells.num_image_parts):
+    name, images = _field(cells)
+    if not (cells.num_image_parts or (images and num_places) or (questions and image_files(cells))):
         return
     if num_places and num_places != len(images):
         why = (
@@ -55,6 +50,20 @@ def place_images(turns: list[dict[str, Any]], cells: Cells, folder: Path) -> Non
         return
     for turn in questions:
         turn["content"] = re.sub(PLACEHOLDER, lambda _: markers.pop(0), turn["content"])
+
+
+def image_files(cells: Cells) -> str | None:
+    """Name the unused field that has image files. A field called `image` may have anything."""
+    name, images = _field(cells)
+    return name if images and all(map(_is_image, images)) else None
+
+
+def _field(cells: Cells) -> tuple[str | None, list[Any]]:
+    if (name := cells.find(filter(is_image_field, cells.values))) is None:
+        return None, []
+    value = parsed(cells.peek(name))
+    images = map(_unwrapped, value if isinstance(value, list) else [value])
+    return name, [image for image in images if image is not None]
 
 
 def is_image_field(name: object) -> bool:

@@ -16,6 +16,7 @@ from megadistill.data.rows import responses_api
 from megadistill.data.rows.cells import Cells, as_scalar, as_text, is_blank, json_value
 from megadistill.data.rows.chats import MEDIA_NOTE, REASONING, Turn, is_chat, read_turns
 from megadistill.data.rows.drafts import Draft
+from megadistill.data.rows.images import image_files
 from megadistill.data.rows.layouts import CHOSEN, RATINGS, REJECTED, input_text
 from megadistill.data.rows.masks import excludes_answer, mask_turns, select_turns
 from megadistill.data.rows.tool_calls import are_tools, read_tools
@@ -223,7 +224,10 @@ def read_prefill(cells: Cells) -> str:
 
 
 def reject_media(draft: Draft, cells: Cells) -> None:
-    """Raise `BadRowError` if the text refers to images, audio or video that the row carries."""
+    """Raise `BadRowError` if the row has images that were not read, or its text refers to media."""
+    if name := image_files(cells):
+        why = f"has images in {name!r}. {MEDIA_NOTE}. To leave them out, list {name!r} in `ignore`"
+        raise BadRowError("not_text", why)
     name = cells.find(_MEDIA)
     if name is None or parsed(cells.peek(name)) == []:
         return

@@ -37,6 +37,7 @@ CLASS_NAMES: Mapping[str, tuple[str, ...]] = {
     "gemma4_text": ("Gemma4ForCausalLM",),
     "gemma4_unified": ("Gemma4UnifiedForConditionalGeneration", "Gemma4ForCausalLM"),
     "gemma4_unified_text": ("Gemma4UnifiedForCausalLM", "Gemma4ForCausalLM"),
+    "idefics3": ("Idefics3ForConditionalGeneration",),
     "granite": ("GraniteForCausalLM",),
     "granitemoehybrid": ("GraniteMoeHybridForCausalLM",),
     "gpt_oss": ("GptOssForCausalLM",),
