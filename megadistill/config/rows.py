@@ -30,6 +30,7 @@ AnswerForm = Literal["json", "references", "calls"]
 Split = Literal["train", "validation", "test"]
 FieldNames = str | tuple[str, ...]
 """The name of one field, or of several."""
+IMAGE_FIELDS = ("images", "image")
 
 
 def define_tool(name: str, description: str, properties: Mapping[str, Any]) -> dict[str, Any]:
@@ -62,6 +63,10 @@ class SidecarConfig(Config):
     """
     tools: str = added_setting("tools")
     """Field with the tool definitions. Like any field, it may be nested: `metadata.tools`."""
+    images: FieldNames = added_setting(IMAGE_FIELDS)
+    """Field with the row's image, or a list of them, as paths or bytes. Of several fields, the
+    first with a value is read. `[]` trains on the text alone.
+    """
     ignore: tuple[str, ...] = added_setting(())
     """Fields that are neither read nor named in the warning about unused fields."""
     answer_form: AnswerForm | None = added_setting(None)

@@ -34,7 +34,7 @@ from megadistill.data.rows.cells import Cells, json_value
 from megadistill.data.rows.conversion import extra_columns, to_record
 from megadistill.data.rows.document_rows import SAMPLE_ROWS, may_be_document, warn_of_documents
 from megadistill.data.rows.field_names import standard_values
-from megadistill.data.rows.images import is_image_field
+from megadistill.data.rows.images import image_fields
 from megadistill.data.rows.teacher_columns import hidden_from_student, read_teacher_prompts
 from megadistill.data.rows.unused import UnusedFields
 from megadistill.data.tokens.images import images_in
@@ -323,7 +323,7 @@ def _to_records(  # noqa: PLR0913 - those of `source_records`
             unseen = {name for name in unseen - cells.values.keys() if cells.peek(name) is None}
         if columns:
             omitted = [source.prompt, *fields.ignore]
-            omitted += filter(is_image_field, row.values) if images_in(record.messages) else ()
+            omitted += image_fields(row.values, fields) if images_in(record.messages) else ()
             others = {k: v for k, v in row.values.items() if k not in omitted}
             record = replace(record, columns=json_value(others, is_padded=False))
         yield record

@@ -11,7 +11,7 @@ from megadistill.common.utils.hashing import content_hash, fingerprint
 from megadistill.config import ConfigError, EvaluateConfig, resolve_path
 from megadistill.config.evaluate import BenchmarkConfig
 from megadistill.config.inference import ServedConfig
-from megadistill.data.images.processing import image_family
+from megadistill.data.images.families import image_family
 from megadistill.data.readers.files import read_all
 from megadistill.data.tokens.images import images_in
 from megadistill.evaluate import external, inputs, sandbox

@@ -13,7 +13,7 @@ from vllm.sampling_params import RequestOutputKind
 
 from megadistill.inference.backend.model_files import eos_token_ids, read_model_config
 from megadistill.inference.backend.vllm_arguments import IN_PROCESS, EngineSettings, vllm_arguments
-from megadistill.inference.backend.vllm_images import EngineInputs
+from megadistill.inference.backend.vllm_images import EngineInputs, image_arguments
 from megadistill.inference.backend.vllm_start import start_vllm
 from megadistill.inference.backend.vllm_worker import BACKEND, WorkerExtension
 from megadistill.inference.requests import BatchRequest, BatchResponse, SamplingParams
@@ -37,7 +37,8 @@ class VllmBatch:
         self._stop_ids = eos_token_ids(settings.model)
         vocab_size = read_model_config(settings.model).get("vocab_size", NEXT_TOKENS)
         self._num_next = min(NEXT_TOKENS, vocab_size)
-        arguments = IN_PROCESS | vllm_arguments(settings) | {"max_logprobs": self._num_next}
+        arguments = vllm_arguments(settings) | IN_PROCESS | {"max_logprobs": self._num_next}
+        arguments |= image_arguments(settings)
         if reloadable or settings.max_image_tokens:
             arguments |= {
                 "weight_transfer_config": WeightTransferConfig(backend=BACKEND),

@@ -41,7 +41,7 @@ def attend_within_images(  # noqa: PLR0913 - those of any attention
         key, value = (
             x[first : keys.stop].repeat_interleave(copies, 1) for x in (key_AGD, value_AGD)
         )
-        inputs = (x.transpose(0, 1)[None].float() for x in (query_THD[queries], key, value))
-        output = functional.scaled_dot_product_attention(*inputs, attn_mask=visible, scale=scale)
+        q, k, v = (x.transpose(0, 1)[None].float() for x in (query_THD[queries], key, value))
+        output = functional.scaled_dot_product_attention(q, k, v, attn_mask=visible, scale=scale)
         result_THD[queries] = output[0].transpose(0, 1).to(result_THD.dtype)
     return result_THD

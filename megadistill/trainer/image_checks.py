@@ -3,8 +3,8 @@
 from collections.abc import Collection, Iterator
 
 from megadistill.config import RunConfig
-from megadistill.data.images.processing import image_family
-from megadistill.data.tokens.teacher_prompt import is_raw
+from megadistill.config.teacher_context import AnswerContext
+from megadistill.data.images.families import image_family
 from megadistill.launch.run_inputs import trainer_model_paths
 from megadistill.models.resolve import resolve_model
 
@@ -45,5 +45,5 @@ def _unsupported(config: RunConfig) -> Iterator[str]:
     for name in config.algorithm.environments:
         yield f"algorithm: the environment of branch {name}"
     for name, context in config.algorithm.teacher_contexts.items():
-        if is_raw(context):
+        if isinstance(context, AnswerContext) and context.style == "raw":
             yield f"algorithm: the raw teacher prompt of branch {name}"

@@ -12,15 +12,18 @@ from hypothesis import strategies as st
 from PIL import Image
 
 from megadistill.config import parse
-from megadistill.config.data import DataConfig, PoolConfig
+from megadistill.config.data import DataConfig, FileSource, PoolConfig
 from megadistill.data.images import store
 from megadistill.data.images.processing import image_processor
 from megadistill.data.images.store import MARKER, load_image, store_image
 from megadistill.data.images.token_ids import find_images, image_ids
 from megadistill.data.pools import make_pools
-from megadistill.data.sources import read_pool
+from megadistill.data.rows.conversion import to_record
+from megadistill.data.sources import read_pool, source_records, source_rows
 from megadistill.data.tokens.tokenizer import read_tokenizer
 from megadistill.inference.openai_format import openai_messages
+from megadistill.migrations.files.stored_reading import source_as_begun
+from megadistill.migrations.settings.kept_defaults import KEPT_DEFAULTS
 from tests.helpers.image_models import (
     FAMILIES,
     MAX_TOKENS,
@@ -108,6 +111,26 @@ def test_the_image_feature_is_read_from_parquet_and_from_a_saved_dataset(is_list
     expected = [f"{store_image(PNG)}What?"]
     assert questions(tmp_path / "rows.parquet") == expected
     assert questions(tmp_path / "saved", kind="dataset") == expected
+
+
+def test_a_source_can_name_the_field_or_leave_the_images_out(tmp_path):
+    file = write_rows(tmp_path, {"prompt": "What?", "image": "gone.png", "scan": {"file": "a.png"}})
+    assert questions(file, images="scan.file") == [f"{store_image(PNG)}What?"]
+    assert questions(file, images=[]) == ["What?"]
+
+
+def test_work_that_began_without_images_stays_without(tmp_path):
+    file = write_rows(tmp_path, {"prompt": "What?", "image": "a.png"})
+    (tmp_path / KEPT_DEFAULTS).write_text('{"all_splits": true}')
+    (tmp_path / "config.yaml").touch()
+    source = source_as_begun(FileSource(path=str(file)), tmp_path)
+    assert [record.question for record in source_records(source)] == ["What?"]
+
+
+def test_commands_that_write_rows_refuse_images_instead_of_dropping_them(tmp_path):
+    source = FileSource(path=str(write_rows(tmp_path, {"prompt": "What?", "image": "a.png"})))
+    with pytest.raises(ValueError, match="row 1 has images in 'image'"):
+        to_record(next(source_rows(source)), source)
 
 
 def test_a_csv_file_may_mix_rows_with_and_without_an_image(tmp_path):

@@ -90,7 +90,7 @@ def _read(file: Path) -> bytes:
 
 
 def _decode(content: bytes) -> Image:
-    from PIL import Image, ImageOps  # noqa: PLC0415 - only rows with images need it
+    from PIL import Image, ImageOps, UnidentifiedImageError  # noqa: PLC0415 - only rows with images need it
 
     too_large = f"it has more than the limit of {MAX_PIXELS:,} pixels"
     try:
@@ -100,7 +100,7 @@ def _decode(content: bytes) -> Image:
         upright = ImageOps.exif_transpose(image)
     except Image.DecompressionBombError:
         raise ValueError(too_large) from None
-    except Image.UnidentifiedImageError:
+    except UnidentifiedImageError:
         raise ValueError(f"its format is none of {', '.join(FORMATS)}") from None
     except (OSError, SyntaxError) as error:
         raise ValueError(f"it is damaged ({error})") from None

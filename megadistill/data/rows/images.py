@@ -7,13 +7,13 @@ import re
 from pathlib import Path
 from typing import Any
 
+from megadistill.config.rows import IMAGE_FIELDS, SidecarConfig, field_names
 from megadistill.data.images.store import MARKER, store_image
 from megadistill.data.readers.files import BadRowError
 from megadistill.data.readers.literals import parsed
-from megadistill.data.rows.cells import Cells, is_blank
+from megadistill.data.rows.cells import Cells, Values, is_blank
 
 PLACEHOLDER = "<image>"
-FIELDS = ("images", "image")
 _KEYS = ("bytes", "path", "image", "image_url", "url", "source", "base64", "data")
 """The keys that hold an image in a content part, or in the Image feature of `datasets`."""
 _URL = re.compile(r"(?!file:)\w+://")
@@ -39,7 +39,7 @@ def place_images(turns: list[dict[str, Any]], cells: Cells, folder: Path) -> Non
     if num_places and num_places != len(images):
         why = (
             f"has {num_places} place(s) for an image, but {len(images)} image(s) in "
-            f"{name or FIELDS[0]!r}"
+            f"{name or IMAGE_FIELDS[0]!r}"
         )
         raise BadRowError("bad_image", why)
     assert name is not None
@@ -55,20 +55,22 @@ def place_images(turns: list[dict[str, Any]], cells: Cells, folder: Path) -> Non
 def image_files(cells: Cells) -> str | None:
     """Name the unused field that has image files. A field called `image` may have anything."""
     name, images = _field(cells)
-    return name if images and all(map(_is_image, images)) else None
+    is_named = cells.settings.images != IMAGE_FIELDS
+    return name if images and (is_named or all(map(_is_image, images))) else None
 
 
 def _field(cells: Cells) -> tuple[str | None, list[Any]]:
-    if (name := cells.find(filter(is_image_field, cells.values))) is None:
+    if (name := cells.find(image_fields(cells.values, cells.settings))) is None:
         return None, []
     value = parsed(cells.peek(name))
     images = map(_unwrapped, value if isinstance(value, list) else [value])
     return name, [image for image in images if image is not None]
 
 
-def is_image_field(name: object) -> bool:
-    """Return whether a field has the name of a row's images, in any case."""
-    return str(name).strip().casefold() in FIELDS
+def image_fields(values: Values, settings: SidecarConfig) -> list[str]:
+    """List the fields that may hold a row's images, as this row spells them."""
+    spelled = {str(key).strip().casefold(): key for key in values}
+    return [spelled.get(name.casefold(), name) for name in field_names(settings.images)]
 
 
 def _unwrapped(value: Any) -> Any:

@@ -34,7 +34,7 @@ def render_with_images(
     if max_tokens is None:
         raise UnreadableTextError(
             "it has an image. To train on images, set data.max_image_tokens. To leave them out, "
-            "list their field in the source's `ignore`. Only training and `eval run` read them."
+            "set `images: []` in their source. Only training and `eval run` read them."
         )
     images = images_in(turns)
     try:

@@ -42,7 +42,7 @@ class ImageAttention:
         if not self._blocks:
             return output
         attended, query, key, value = (
-            x.unflatten(-1, (-1, layer.head_dim)) for x in (output, *inputs)
+            torch.unflatten(x, -1, (-1, layer.head_dim)) for x in (output, *inputs)
         )
         window = self._config.sliding_window if layer.is_sliding else None
         return attend_within_images(

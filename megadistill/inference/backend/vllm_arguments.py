@@ -13,7 +13,6 @@ from megadistill.common.utils.model_files import read_settings
 from megadistill.common.utils.processor import multiplies_bf16
 from megadistill.common.utils.text_config import TEXT_CONFIG, is_wrapper, text_config
 from megadistill.config.inference import EngineConfig, ServedConfig
-from megadistill.data.images.processing import ImageProcessor, image_processor
 from megadistill.inference.backend.model_files import (
     has_delta_net,
     has_multimodal_class,
@@ -68,11 +67,6 @@ class EngineSettings:
     max_image_tokens: int | None = None
     """The limit on each image's tokens, or None to leave out any vision tower."""
 
-    @property
-    def image_processor(self) -> ImageProcessor | None:
-        """The model's processor if the engine reads images. Raises `ValueError` if it cannot."""
-        return image_processor(self.model, self.max_image_tokens) if self.max_image_tokens else None
-
     @classmethod
     def of(cls, model: ServedConfig, *, gpu: bool, max_model_len: int | None = None) -> Self:
         """Build the settings for a served model. Raises `ValueError` if it cannot be found."""
@@ -112,15 +106,6 @@ def vllm_arguments(settings: EngineSettings) -> dict[str, Any]:
         # vLLM would prefer Mistral's copy of the model to the files that everything else reads.
         arguments |= {"load_format": "hf", "config_format": "hf"}
     arguments |= _text_model_arguments(settings.model)
-    if processor := settings.image_processor:
-        arguments |= {
-            "language_model_only": False,
-            "skip_tokenizer_init": False,  # The image processor needs it.
-            "limit_mm_per_prompt": {"video": 0},
-            "mm_processor_kwargs": processor.options,
-            "mm_processor_cache_gb": 0,
-            "skip_mm_profiling": not settings.gpu,
-        }
     if settings.gpu:
         arguments["gpu_memory_utilization"] = limits.memory_fraction
         if budget := step_tokens(limits):

@@ -25,7 +25,7 @@ from megadistill.inference.backend.vllm_arguments import (
     multi_turn_arguments,
     vllm_arguments,
 )
-from megadistill.inference.backend.vllm_images import EngineInputs
+from megadistill.inference.backend.vllm_images import EngineInputs, image_arguments
 from megadistill.inference.backend.vllm_start import start_vllm
 from megadistill.inference.backend.vllm_worker import BACKEND, WorkerExtension
 from megadistill.inference.rollout import wire
@@ -297,9 +297,10 @@ def engine_arguments(config: RunConfig, settings: EngineSettings) -> dict[str, A
             "async_scheduling": False,
         }
     arguments = {
-        **IN_PROCESS,
         **vllm_arguments(settings),
         **adapters,
+        **IN_PROCESS,
+        **image_arguments(settings),
         "model": str(settings.model),
         "seed": config.seed,
         # Return the log-probs of the distribution that was actually sampled from.

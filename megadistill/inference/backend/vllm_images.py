@@ -9,6 +9,7 @@ import torch
 from vllm.multimodal.inputs import MultiModalKwargsItems, PlaceholderRange
 from vllm.v1.engine.llm_engine import LLMEngine
 
+from megadistill.data.images.processing import image_processor
 from megadistill.data.images.store import load_image
 from megadistill.data.images.token_ids import ImageTokens, find_images
 from megadistill.inference.backend.vllm_arguments import EngineSettings
@@ -18,12 +19,27 @@ RECENT_IMAGES = 16
 """The number of processed images to keep, since a prompt's responses are requested together."""
 
 
+def image_arguments(settings: EngineSettings) -> dict[str, Any]:
+    """Return the changes to an engine's arguments with which it reads images, if it should."""
+    if settings.max_image_tokens is None:
+        return {}
+    return {
+        "language_model_only": False,
+        "skip_tokenizer_init": False,  # The image processor needs it.
+        "limit_mm_per_prompt": {"video": 0},
+        "mm_processor_kwargs": image_processor(settings.model, settings.max_image_tokens).options,
+        "mm_processor_cache_gb": 0,
+        "skip_mm_profiling": not settings.gpu,
+    }
+
+
 class EngineInputs:
     """Builds one engine's inputs. vLLM processes the pixels, and never changes the tokens."""
 
     def __init__(self, engine: LLMEngine, settings: EngineSettings) -> None:
         self._engine = engine
-        self._processor = settings.image_processor
+        limit = settings.max_image_tokens
+        self._processor = image_processor(settings.model, limit) if limit else None
         self._pixels = lru_cache(RECENT_IMAGES)(self._process)
         if self._processor and self._processor.family.is_bidirectional and not settings.gpu:
             engine.collective_rpc("attend_within_images")

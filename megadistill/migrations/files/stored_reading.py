@@ -1,7 +1,7 @@
 """Applies the defaults that a directory's work began with to the sources that it reads.
 
-Splitting formatted text, or leaving out test splits, would change its prompts. The settings are
-applied only where rows are read, so that stored configs and shard keys stay the same.
+Splitting formatted text, leaving out test splits or reading images would change its prompts. The
+settings are applied only where rows are read, so that stored configs and shard keys stay the same.
 """
 
 from pathlib import Path
@@ -20,6 +20,8 @@ def source_as_begun[Rows: Config](source: Rows, root: Path) -> Rows:
         return source
     defaults = defaults_of(root)
     settings: dict[str, object] = {"all_splits": True} if defaults.all_splits else {}
+    if defaults.all_splits:  # Work that has read rows without them has no images either.
+        settings["images"] = ()
     if source.text_format == "auto" and defaults.text_format == "plain":
         settings["text_format"] = "plain"
     return source.model_copy(update=settings)

@@ -9,6 +9,7 @@ from collections import OrderedDict
 from collections.abc import Sequence
 from functools import cached_property, lru_cache
 from pathlib import Path
+from typing import Any
 from weakref import WeakValueDictionary
 
 import torch
@@ -33,9 +34,10 @@ class Tower:
         self.axis_sizes: Sequence[int] = rope.get("mrope_section", (11, 11, 10))
         """With position axes, the number of rotary frequencies for time, height and width."""
         config.text_config.num_hidden_layers = 0  # Megatron runs the text model.
-        transformers.logging.disable_progress_bar()
+        transformers.logging.disable_progress_bar()  # type: ignore[no-untyped-call]
+        loader: Any = transformers.AutoModelForImageTextToText
         with quiet_transformers():  # It would list the text model's tensors.
-            whole, info = transformers.AutoModelForImageTextToText.from_pretrained(
+            whole, info = loader.from_pretrained(
                 model, config=config, dtype=dtype, output_loading_info=True
             )
         if missing := sorted(key for key in info["missing_keys"] if "lm_head" not in key):

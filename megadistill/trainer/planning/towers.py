@@ -5,7 +5,8 @@ from pathlib import Path
 from typing import Self
 
 from megadistill.common.utils.model_files import read_settings
-from megadistill.data.images.processing import IMAGE_FAMILIES, quiet_transformers
+from megadistill.data.images.families import IMAGE_FAMILIES
+from megadistill.data.images.processing import quiet_transformers
 
 
 @dataclass(frozen=True, slots=True)
