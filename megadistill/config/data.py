@@ -209,3 +209,9 @@ class DataConfig(Config):
     unusable if the chat template rejects it, if part of its text can only be tokenized as a control
     token, or if it lacks an answer that training needs.
     """
+
+    @property
+    def needs_torch(self) -> bool:
+        """Whether reading the rows may need torch, for images or for the user's own code."""
+        sources = (source for pool in self.pools.values() for source in pool.sources)
+        return bool(self.max_image_tokens) or any(isinstance(s, CustomSource) for s in sources)

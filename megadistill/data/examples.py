@@ -8,6 +8,7 @@ from dataclasses import dataclass, field, replace
 
 from megadistill.config.data import DataConfig, TurnChoice
 from megadistill.config.rows import TeacherPrompt
+from megadistill.data.images.store import images_in
 from megadistill.data.records import TURN, Record, trainable_turns, uses_all_turns
 from megadistill.data.shortening import without_lost_turns
 from megadistill.data.tokens.controls import UnreadableTextError
@@ -233,7 +234,9 @@ class _Conversation:
         rendering = self._submitted.pop(index, None) or self._render(start, index)
         if not self._fits(rendering.prompt):
             # The shortened conversation keeps its system message, and starts with a user turn.
-            starts = [i for i in range(start + 1, index) if self._messages[i]["role"] == "user"]
+            # It also keeps its images, without which the answer would be made up.
+            end = next((i + 1 for i in range(index) if images_in(self._messages[i : i + 1])), index)
+            starts = [i for i in range(start + 1, end) if self._messages[i]["role"] == "user"]
             first_fit = bisect_left(
                 starts, True, key=lambda i: self._fits(self._render(i, index).prompt)
             )

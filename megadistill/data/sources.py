@@ -23,6 +23,7 @@ from megadistill.config.data import (
     SourceConfig,
 )
 from megadistill.config.rows import RowConfig, SidecarConfig, Split, field_names
+from megadistill.data.images.store import images_in
 from megadistill.data.readers.class_labels import class_names, with_class_names
 from megadistill.data.readers.files import Row, files_of, read_all, read_split
 from megadistill.data.readers.header import repeats_header
@@ -37,7 +38,6 @@ from megadistill.data.rows.field_names import standard_values
 from megadistill.data.rows.images import image_fields
 from megadistill.data.rows.teacher_columns import hidden_from_student, read_teacher_prompts
 from megadistill.data.rows.unused import UnusedFields
-from megadistill.data.tokens.images import images_in
 
 COMPOSITE = "composite"
 """The reasoning-gym task that mixes other tasks. It needs a config, so it is not a default."""
@@ -49,7 +49,7 @@ NUM_REPEATED = 100
 """Records of a custom source that are read twice, to check that it is deterministic."""
 
 
-def read_pool(
+def read_pool(  # noqa: PLR0913 - all but one are optional
     config: PoolConfig,
     key: str = "data.pools",
     *,
@@ -57,6 +57,7 @@ def read_pool(
     teacher_columns: Collection[str] = (),
     needs_answers: bool = False,
     keeps_unfinished: bool = False,
+    reads_images: bool = True,
 ) -> Generator[Record]:
     """Yield all records of a pool as chats, source by source, in a deterministic order.
 
@@ -64,7 +65,7 @@ def read_pool(
     a bad record. Each source warns once, under `key`, of the fields that it does not use. With
     `columns`, the records also keep those fields and their options, and a row's ground truth is its
     answer unless the run `needs_answers` to train on. `teacher_columns` names the fields that hold
-    their `teacher_prompts`. `keeps_unfinished` is passed to `to_record`.
+    their `teacher_prompts`. The last two are passed to `to_record`.
     """
     counts: Counter[str] = Counter()
     is_medical = config.template == "medical"
@@ -80,6 +81,7 @@ def read_pool(
                     teacher_columns=teacher_columns,
                     for_rewards=columns and not needs_answers,
                     keeps_unfinished=keeps_unfinished,
+                    reads_images=reads_images,
                 )
             elif isinstance(source, PackagedSource):
                 records = _read_packaged(source)
@@ -179,7 +181,9 @@ def pool_fingerprints(config: PoolConfig, name: str) -> tuple[str, ...]:
         hashes += map(fingerprint, source_files(source))
         if isinstance(source, CustomSource):
             with under_key(f"data.pools.{name}.sources[{index}]"):
-                hashes.append(hash_of(map(_record_bytes, source_records(source))))
+                hashes.append(
+                    hash_of(map(_record_bytes, source_records(source, reads_images=True)))
+                )
     return tuple(hashes)
 
 
@@ -251,11 +255,12 @@ def source_records(  # noqa: PLR0913 - all but one are optional
     teacher_columns: Collection[str] = (),
     for_rewards: bool = False,
     keeps_unfinished: bool = False,
+    reads_images: bool = False,
 ) -> Iterator[Record]:
     """Yield a source's records. Given its `key`, warn of the fields that they do not use.
 
     With `columns`, the records keep all fields but the prompt and those in `ignore`. `unused`
-    replaces the default collector of that warning. The last two are passed to `to_record`.
+    replaces the default collector of that warning. The last three are passed to `to_record`.
     """
     if unused is None and key:
         unused = UnusedFields(key, known=source.where, passed_on=columns)
@@ -266,6 +271,7 @@ def source_records(  # noqa: PLR0913 - all but one are optional
         teacher_columns=teacher_columns,
         for_rewards=for_rewards,
         keeps_unfinished=keeps_unfinished,
+        reads_images=reads_images,
     )
     records = read(source, unused)
     if isinstance(source, CustomSource):
@@ -294,6 +300,7 @@ def _to_records(  # noqa: PLR0913 - those of `source_records`
     teacher_columns: Collection[str],
     for_rewards: bool,
     keeps_unfinished: bool,
+    reads_images: bool,
 ) -> Iterator[Record]:
     fields: RowConfig | RowsSource = source
     named = field_names(source.answer, source.options)
@@ -313,7 +320,7 @@ def _to_records(  # noqa: PLR0913 - those of `source_records`
             medical=medical,
             for_rewards=for_rewards,
             keeps_unfinished=keeps_unfinished,
-            reads_images=True,
+            reads_images=reads_images,
             unused=unused,
         )
         if teacher_columns:

@@ -12,8 +12,8 @@ from typing import TYPE_CHECKING
 from megadistill.config.evaluate import BenchmarkKind
 from megadistill.config.fields import added_setting
 from megadistill.config.inference import ServedConfig
+from megadistill.data.images.store import images_in
 from megadistill.data.tokens.controls import UnreadableTextError
-from megadistill.data.tokens.images import images_in
 from megadistill.data.tokens.thoughts import (
     OPENING_TOKENS,
     THOUGHT,

@@ -14,13 +14,15 @@ import numpy as np
 import pyarrow as pa
 from pydantic import TypeAdapter
 
+from megadistill.common.utils.hashing import content_hash
 from megadistill.config import EvaluateConfig
 from megadistill.config.data import DataConfig
 from megadistill.config.evaluate import HeldoutMetricConfig
 from megadistill.config.inference import ServedConfig
 from megadistill.config.stored_split import with_split
+from megadistill.data.images.store import images_in
 from megadistill.data.pools import answer_ids, make_pools
-from megadistill.data.sources import pool_fingerprints
+from megadistill.data.sources import pool_fingerprints, read_pool
 from megadistill.data.tokens.controls import UnreadableTextError
 from megadistill.data.tokens.targets import answered_ids, describe, with_target
 from megadistill.data.tokens.teacher_view import paired
@@ -106,10 +108,14 @@ def text_arguments(
         "date": config.data.date or config.date,
     }
     data_overrides |= {"split": None if config.data.split == "id" else "content"}
+    files = pool_fingerprints(pool, signal.pool)
+    if config.data.max_image_tokens:  # Reading the rows also puts their images into the cache.
+        records = read_pool(pool, f"data.pools.{signal.pool}")
+        files += (content_hash([image[0] for one in records for image in images_in(one.messages)]),)
     return TextsArguments(
         signal=signal.model_copy(update=signal_overrides),
         data=config.data.model_copy(update=data_overrides),
-        files=pool_fingerprints(pool, signal.pool),
+        files=files,
         writer=models[signal.teacher or measured_systems(config)[0]],
         seed=config.seed,
         gpu=gpu,

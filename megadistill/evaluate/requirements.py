@@ -11,9 +11,9 @@ from megadistill.common.utils.hashing import content_hash, fingerprint
 from megadistill.config import ConfigError, EvaluateConfig, resolve_path
 from megadistill.config.evaluate import BenchmarkConfig
 from megadistill.config.inference import ServedConfig
-from megadistill.data.images.families import image_family
+from megadistill.data.images.processing import image_processor
+from megadistill.data.images.store import images_in
 from megadistill.data.readers.files import read_all
-from megadistill.data.tokens.images import images_in
 from megadistill.evaluate import external, inputs, sandbox
 from megadistill.evaluate.benchmarks import BENCHMARKS, custom, get_benchmark, recorded
 from megadistill.evaluate.benchmarks.matching import with_metric
@@ -124,6 +124,8 @@ def check_items(config: EvaluateConfig, name: str, file: Path) -> str:
         return ""
     if settings.environment is not None:
         first = next(read_benchmark(benchmark, file))
+        if images_in(first.messages):
+            raise ValueError(f"benchmarks.{name}: an environment's rows cannot have images")
         check_benchmark(name, settings.environment, first, _ready_systems(config))
         return ""
     is_published = settings.rows_key == "path" and settings.path in (HUB, PACKAGED)
@@ -158,9 +160,10 @@ def _check_images(config: EvaluateConfig, benchmark: Benchmark, key: str) -> Non
             problems.append(f"systems.{system}.options: cannot be combined with images")
     for system, model in _ready_systems(config).items():
         try:
-            image_family(resolve_model(model.path, download=False))
+            directory = resolve_model(model.path, download=False)
+            image_processor(directory, model.max_image_tokens).expansion(256, 256)
         except ValueError as error:
-            problems.append(f"systems.{system}.path: {key} has images, but {error}.")
+            problems.append(f"systems.{system}: {key} has images, but {error}.")
     if problems:
         raise ConfigError.listing(config.name, problems)
 

@@ -2,6 +2,7 @@
 
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
+from pathlib import Path
 from typing import Any
 
 from megadistill.config.data import RowsSource
@@ -14,6 +15,7 @@ from megadistill.data.rows.chats import read_turns
 from megadistill.data.rows.conversion import to_record
 from megadistill.data.rows.drafts import Draft
 from megadistill.data.rows.field_names import standard_values
+from megadistill.data.rows.images import place_images
 from megadistill.data.rows.unused import UnusedFields
 
 AUTO = RowConfig(format="auto")
@@ -61,7 +63,7 @@ def has_context_columns(row: Row) -> bool:
 
 
 def with_context(messages: Sequence[Message], row: BenchmarkRow) -> Record:
-    """Combine a benchmark's own prompt with the row's system prompt, history, tools and variables.
+    """Combine a benchmark's own prompt with the row's system prompt, history, images and tools.
 
     A field that the benchmark has read is left to it. Raises `BadRowError`.
     """
@@ -73,6 +75,7 @@ def with_context(messages: Sequence[Message], row: BenchmarkRow) -> Record:
         turns = read_turns(turns, "messages", cells)
     draft = Draft("messages", turns)
     sidecars.add_system_and_history(draft, cells)
+    place_images(draft.turns, cells, Path(row.original.source).parent)
     record = Record(
         id="",
         prompt=tuple(draft.turns),

@@ -6,8 +6,7 @@ from itertools import count
 from typing import Any
 
 from megadistill.config.rows import Message
-from megadistill.data.images.store import data_url, split_at_images
-from megadistill.data.tokens.images import images_in
+from megadistill.data.images.store import data_url, images_in, split_at_images
 
 
 def openai_messages(messages: Sequence[Message]) -> list[dict[str, Any]]:

@@ -142,6 +142,17 @@ def _check_second_component(config: RunConfig, nodes: int) -> None:
         )
 
 
+def allocated_gpus(config: RunConfig) -> int:
+    """Count the GPUs that the job requests, which is 0 for a CPU run."""
+    cluster = config.cluster
+    if config.device == "cpu":
+        return 0
+    if cluster.rollout_gpus_per_node is None:
+        return cluster.nodes * cluster.gpus_per_node
+    first = cluster.nodes - cluster.rollout_nodes
+    return first * cluster.gpus_per_node + cluster.rollout_nodes * cluster.rollout_gpus_per_node
+
+
 def describe(plan: Layout) -> str:
     """Describe the layout with one line per node, for the job's log and for dry runs."""
     lines = [f"node {node.node}: {node.describe()}" for node in plan.nodes]

@@ -15,6 +15,7 @@ import yaml
 
 from megadistill.commands.cli import main
 from megadistill.commands.cli.application import Command, app, check_words
+from megadistill.commands.verify.small_run import make_model, save_model, write_run
 from megadistill.config import RunConfig, parse
 from megadistill.launch.rundir import RunDir
 from tests.helpers.tiny import (
@@ -180,6 +181,27 @@ def test_help_needs_no_machine_learning_library() -> None:
         "sys.exit(f'imported {heavy}' if heavy else 0)\n"
     )
     subprocess.run([sys.executable, "-c", code], check=True, stdout=subprocess.DEVNULL)
+
+
+@pytest.mark.integration
+def test_the_installed_command_reads_a_tokenizer_without_torch(tmp_path: Path) -> None:
+    model = save_model(make_model(), tmp_path / "domain")
+    save_model(make_model(seed=1), tmp_path / "general")
+    config = write_run(tmp_path, "run")
+    gpus = ["device=cuda", "cluster.gpus_per_node=2"]
+    new = ["new", "camopd", "--student", model, "--general", tmp_path / "general", "--gpus", "2"]
+    for arguments in (
+        ["data", "show", config],
+        ["plan", config, *gpus],
+        [*new, "--domain-prompts", tmp_path / "medical.jsonl"],
+    ):
+        script = Path(sys.executable).with_name("megadistill")
+        command = [sys.executable, "-X", "importtime", script, *arguments]
+        result = subprocess.run(command, check=True, capture_output=True, text=True)
+        imported = {line.split()[-1] for line in result.stderr.splitlines() if line}
+        assert "tokenizers" in imported
+        assert "torch.nn" not in imported
+        assert "PyTorch" not in result.stderr
 
 
 @pytest.mark.integration

@@ -115,5 +115,5 @@ def test_an_evaluation_notices_a_changed_image_and_a_model_without_sight(folder,
     assert suffix("gemma3") == before
     picture(9, 9).save(tmp_path / "tall.png")
     assert suffix("gemma3") != before
-    with pytest.raises(ConfigError, match=r"systems\.one\.path.*llama model"):
+    with pytest.raises(ConfigError, match=r"systems\.one: .*llama model"):
         suffix("text")

@@ -3,6 +3,8 @@
 import base64
 import io
 import json
+import zlib
+from dataclasses import replace
 
 import datasets
 import numpy as np
@@ -13,6 +15,7 @@ from PIL import Image
 
 from megadistill.config import parse
 from megadistill.config.data import DataConfig, FileSource, PoolConfig
+from megadistill.config.teacher_context import ColumnContext, LastTurnContext
 from megadistill.data.images import store
 from megadistill.data.images.processing import image_processor
 from megadistill.data.images.store import MARKER, load_image, store_image
@@ -20,7 +23,9 @@ from megadistill.data.images.token_ids import find_images, image_ids
 from megadistill.data.pools import make_pools
 from megadistill.data.rows.conversion import to_record
 from megadistill.data.sources import read_pool, source_records, source_rows
+from megadistill.data.tokens.teacher_prompt import in_context
 from megadistill.data.tokens.tokenizer import read_tokenizer
+from megadistill.evaluate.benchmarks import read_items
 from megadistill.inference.openai_format import openai_messages
 from megadistill.migrations.files.stored_reading import source_as_begun
 from megadistill.migrations.settings.kept_defaults import KEPT_DEFAULTS
@@ -32,6 +37,7 @@ from tests.helpers.image_models import (
     save_image_model,
     write_chats,
 )
+from tests.helpers.tiny import make_prompt
 
 
 def encoded(image, kind="PNG", **options):
@@ -42,7 +48,12 @@ def encoded(image, kind="PNG", **options):
 
 PNG = encoded(picture(12, 8))
 BASE64 = base64.b64encode(PNG).decode()
+PAGES = encoded(picture(4, 4), "TIFF", save_all=True, append_images=[picture(4, 4, seed=1)])
+DEEP_RGB = PNG[:24] + b"\x10" + PNG[25:29]  # Its header declares 16 bits.
+DEEP_RGB += zlib.crc32(DEEP_RGB[12:]).to_bytes(4) + PNG[33:]
 QUESTION = {"type": "text", "text": "What?"}
+ROLES = ("user", "assistant") * 2
+HINT = {"hint": {"messages": [{"role": "user", "content": "It is red: <image>"}], "tools": []}}
 
 
 def user(*parts):
@@ -83,6 +94,8 @@ def pool_of(file, model, **data):
         {"prompt": "<image>What?", "images": ["a.png"]},
         {"Question": "What?", "Image ": "a.png"},
         {"prompt": "What?", "images": '["a.png"]'},
+        {"prompt": "What?", "image": BASE64},
+        user({"type": "image", "image": "a.png"}, QUESTION) | {"images": ["a.png"]},
         {"prompt": "What?", "image": {"bytes": None, "path": "a.png"}},
         {"conversations": [{"from": "human", "value": "<image>What?"}], "image": "a.png"},
         user({"type": "image", "text": None}, QUESTION) | {"images": ["a.png"]},
@@ -157,6 +170,10 @@ def test_text_that_only_resembles_an_image_stays_text(row, tmp_path):
         ({"prompt": "What?", "image": "b.jpg"}, None, "'b.jpg'.*no such file"),
         ({"prompt": "<image>", "image": "https://a.invalid/b"}, None, "never fetched"),
         ({"prompt": "<image><image>", "images": ["a.png"]}, None, "2 place.*1 image"),
+        ({"prompt": "<image>", "images": []}, None, "1 place.*0 image"),
+        ({"prompt": "What?", "images": ["a.png", "scan"]}, None, "'scan'.*no such file"),
+        ({"prompt": "What?", "image": "b.png"}, DEEP_RGB, "8 bits"),
+        ({"prompt": "What?", "image": "b.png"}, PAGES, "several frames"),
         (user({"type": "image"}, QUESTION), None, "1 place.*0 image"),
         ({"prompt": "What?", "image": "b.png"}, b"%!PS-Adobe-3.0", "format is none of"),
         ({"prompt": "What?", "image": "b.png"}, PNG[:-60], "damaged"),
@@ -259,3 +276,32 @@ def test_a_limit_that_is_unset_or_too_low_is_named(model, tmp_path):
         pool_of(file, model, max_image_tokens=None)
     with pytest.raises(ValueError, match="Raise max_image_tokens"):
         image_processor(model, 3).expansion(8, 8)
+
+
+def test_a_long_chat_is_dropped_rather_than_trained_without_its_image(model, tmp_path):
+    texts = ["<image>" + "the end " * 60, "Yes.", "Color?", "Red."]
+    turns = [{"role": role, "content": text} for role, text in zip(ROLES, texts, strict=True)]
+    rows = {"messages": turns, "images": ["a.png"]}, {"messages": turns[2:]}
+    pool = pool_of(write_rows(tmp_path, *rows), model, max_prompt_tokens=100)
+    assert ([prompt.id for prompt in pool.train], pool.num_dropped) == (["rows-2"], 1)
+
+
+@pytest.mark.parametrize(
+    ("context", "expected"),
+    [(LastTurnContext(), "{}Color?"), (ColumnContext(name="hint"), "It is red: {}")],
+)
+def test_a_teacher_with_another_prompt_still_sees_the_images(context, expected):
+    marker = store_image(PNG)
+    texts = [f"{marker}What?", "A ball.", "Color?"]
+    messages = [{"role": role, "content": text} for role, text in zip(ROLES, texts, strict=False)]
+    prompt = replace(make_prompt(), messages=tuple(messages), teacher_prompts=HINT)
+    assert [turn["content"] for turn in in_context(prompt, context).messages] == [
+        expected.format(marker)
+    ]
+
+
+def test_a_benchmark_that_writes_its_own_prompt_shows_the_rows_images(tmp_path):
+    options = {"A": "A ball", "B": "A box"}
+    row = {"id": "q", "question": "What?", "options": options, "label": "A", "images": ["a.png"]}
+    (item,) = read_items("medxpertqa", str(write_rows(tmp_path, row)))
+    assert [marker[0] for marker in store.images_in(item.messages)] == [store_image(PNG)]

@@ -156,6 +156,7 @@ def _settings(
         precision="fp32" if (config.student.precision or config.precision) == "fp32" else "bf16",
         max_model_len=min(needed, read_model_config(model).get("max_position_embeddings", needed)),
         gpu=config.on_gpu,
+        max_image_tokens=config.data.max_image_tokens,
         limits=EngineConfig(
             tp=_tensor_parallel(config),
             max_num_seqs=min(len(prompts), MAX_SEQUENCES),

@@ -9,6 +9,7 @@ from typer import Argument, Option
 
 from megadistill.commands.cli.application import app, command, command_group, echo
 from megadistill.commands.cli.arguments import Overrides, RunOrSource, Source, Wait
+from megadistill.common.utils.own_process import import_tokenizers_only
 from megadistill.config import PrepareConfig, RefineConfig, load, parse, read_tree, resolve_path
 from megadistill.config.documents import QuestionsConfig
 from megadistill.config.loading import FILES, apply_overrides
@@ -44,6 +45,8 @@ def show(
     label_warnings()
     stored = run if Path(config).is_dir() else None
     with in_working_directory(stored, settings):
+        if not settings.data.needs_torch:
+            import_tokenizers_only()
         show_data(run.as_begun(settings), pool, count, full=full, run=stored)
 
 

@@ -8,6 +8,7 @@ from typer import Argument, Option
 from megadistill.commands.cli.application import app, command
 from megadistill.commands.cli.arguments import Overrides, RunOrSource
 from megadistill.commands.cli.fitting import show_plan
+from megadistill.common.utils.own_process import import_tokenizers_only
 from megadistill.config import RunConfig, kind_of, load
 from megadistill.trainer.planning.hardware import HardwareName
 
@@ -86,6 +87,8 @@ def plan(  # noqa: PLR0913 - each is an option
 
     run = RunDir(Path(config).absolute()) if Path(config).is_dir() else None
     settings = load(RunConfig, run.config_file if run else config, overrides or ())
+    if not settings.data.needs_torch:
+        import_tokenizers_only()
     report = None if rates is None else Path(rates).absolute()
     with in_working_directory(run, settings):
         job = planning.make_job(

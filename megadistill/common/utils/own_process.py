@@ -13,6 +13,7 @@ from collections.abc import Callable
 from contextlib import AbstractContextManager, suppress
 
 from megadistill.common.utils.imports import explained_imports, quick_imports
+from megadistill.common.utils.media_packages import NATIVE_MODULES
 
 _alone = False
 
@@ -37,6 +38,20 @@ def run_alone(main: Callable[[], None]) -> None:
     except SystemExit as stop:
         code = stop.code or 0
         raise
+
+
+def import_tokenizers_only() -> None:
+    """Import transformers without torch, for a command that needs no model, if it runs alone.
+
+    This saves several seconds. torch itself can still be imported afterward.
+    """
+    if not _alone or "torch" in sys.modules or "transformers" in sys.modules:
+        return
+    logger = logging.getLogger("transformers")
+    logger.disabled = True  # It would say that PyTorch was not found.
+    with quick_imports("torch", "sklearn", *NATIVE_MODULES):
+        from transformers import AutoTokenizer  # noqa: F401, PLC0415
+    logger.disabled = False
 
 
 def importing_transformers() -> AbstractContextManager[None]:

@@ -10,6 +10,9 @@ import numpy as np
 
 from megadistill.common.utils.model_files import read_settings
 
+EMBEDDING_CACHE_BYTES = 4 << 30
+"""The host memory for a tower's latest outputs, which every pass of a step uses again."""
+
 Processor = Any  # transformers' processors have no common interface with types.
 Options = dict[str, Any]
 

@@ -8,11 +8,13 @@ import base64
 import hashlib
 import io
 import re
+from collections.abc import Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING
 
 from megadistill.common.utils.atomic import atomic_file
 from megadistill.config.fields import cache_dir
+from megadistill.config.rows import Message
 
 if TYPE_CHECKING:
     from PIL.Image import Image
@@ -21,6 +23,8 @@ DIGEST_LENGTH = 30
 """The number of hexadecimal digits in an image's hash."""
 MARKER = re.compile(rf"<image ([0-9a-f]{{{DIGEST_LENGTH}}}) (\d{{1,8}})x(\d{{1,8}})>")
 """Matches an image in the text of a user turn, with its hash, width and height."""
+PLACEHOLDER = "<image>"
+"""The text with which a row marks the place of an image."""
 FORMATS = ("PNG", "JPEG", "WEBP", "GIF", "BMP", "TIFF")
 MAX_BYTES = 64 << 20
 MAX_PIXELS = 80_000_000
@@ -34,7 +38,8 @@ def store_image(image: Path | bytes) -> str:
     width, height = _decode(content).size
     digest = _digest(content)
     entry = _entry(digest)
-    if entry.is_symlink() or not entry.exists():  # A copy outlasts any link.
+    is_linked = isinstance(image, Path) and entry.resolve() == image.resolve()
+    if not is_linked and (entry.is_symlink() or not entry.exists()):  # A copy outlasts any link.
         entry.parent.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
         entry.parent.mkdir(exist_ok=True)
         with atomic_file(entry, sync=False) as temporary:
@@ -61,6 +66,12 @@ def data_url(digest: str) -> str:
     stream = io.BytesIO()
     load_image(digest).save(stream, "PNG")
     return f"data:image/png;base64,{base64.b64encode(stream.getvalue()).decode()}"
+
+
+def images_in(turns: Sequence[Message]) -> list[re.Match[str]]:
+    """List the markers of a chat's images."""
+    texts = (turn["content"] for turn in turns if turn["role"] == "user")
+    return [marker for text in texts if isinstance(text, str) for marker in MARKER.finditer(text)]
 
 
 def split_at_images(text: str) -> list[str | re.Match[str]]:
@@ -97,6 +108,11 @@ def _decode(content: bytes) -> Image:
         image = Image.open(io.BytesIO(content), formats=FORMATS)
         if image.width * image.height > MAX_PIXELS:
             raise ValueError(too_large)
+        # Pillow would clip such values, or keep their high bytes, in which a 12-bit scan is black.
+        if image.mode.startswith(("I", "F")) or re.search(";16[BLN]", str(image.tile)):
+            raise ValueError("it has more than 8 bits per channel. Choose a window, and save that")
+        if getattr(image, "is_animated", False) and image.format != "MPO":  # A photo's preview.
+            raise ValueError("it has several frames. Save each as an image of its own")
         upright = ImageOps.exif_transpose(image)
     except Image.DecompressionBombError:
         raise ValueError(too_large) from None
@@ -104,8 +120,6 @@ def _decode(content: bytes) -> Image:
         raise ValueError(f"its format is none of {', '.join(FORMATS)}") from None
     except (OSError, SyntaxError) as error:
         raise ValueError(f"it is damaged ({error})") from None
-    if upright.mode.startswith(("I", "F")):  # Converting would turn all values above 255 white.
-        raise ValueError("it has more than 8 bits per channel. Choose a window, and save it with 8")
     if not upright.has_transparency_data:
         return upright.convert("RGB")
     white = Image.new("RGBA", upright.size, "white")

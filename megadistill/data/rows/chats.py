@@ -6,12 +6,13 @@ from collections.abc import Sequence
 from typing import Any
 
 from megadistill.config.rows import Message
+from megadistill.data.images.store import PLACEHOLDER
 from megadistill.data.readers.files import BadRowError
 from megadistill.data.readers.limits import check_turns
 from megadistill.data.readers.literals import parsed
 from megadistill.data.records import ACCEPTED
 from megadistill.data.rows.cells import Cells, has_keys, is_absent, is_blank, json_value
-from megadistill.data.rows.images import PLACEHOLDER, part_text
+from megadistill.data.rows.images import part_text
 from megadistill.data.rows.masks import TURN_KEYS, note_unused_masks, turn_weight
 from megadistill.data.rows.responses_api import as_entry, is_item
 from megadistill.data.rows.structured_answers import json_text

@@ -8,16 +8,17 @@ from pathlib import Path
 from typing import Any
 
 from megadistill.config.rows import IMAGE_FIELDS, SidecarConfig, field_names
-from megadistill.data.images.store import MARKER, store_image
+from megadistill.data.images.store import PLACEHOLDER, images_in, store_image
 from megadistill.data.readers.files import BadRowError
 from megadistill.data.readers.literals import parsed
 from megadistill.data.rows.cells import Cells, Values, is_blank
 
-PLACEHOLDER = "<image>"
 _KEYS = ("bytes", "path", "image", "image_url", "url", "source", "base64", "data")
 """The keys that hold an image in a content part, or in the Image feature of `datasets`."""
 _URL = re.compile(r"(?!file:)\w+://")
-_FILE = re.compile(r".*\.(png|jpe?g|webp|gif|bmp|tiff?|dcm)|data:image/.*", re.IGNORECASE | re.S)
+_SUFFIX = re.compile(r"\.(png|jpe?g|webp|gif|bmp|tiff?|dcm|heic|avif|svg)\Z", re.IGNORECASE)
+_ENCODED = ("data:", "iVBORw0KGgo", "/9j/")
+"""The starts of a `data:` URL, and of a PNG and a JPEG file in Base64."""
 
 
 def part_text(part: dict[str, Any], name: str, folder: Path) -> str:
@@ -34,7 +35,9 @@ def place_images(turns: list[dict[str, Any]], cells: Cells, folder: Path) -> Non
     questions = [turn for turn in turns if turn["role"] == "user"]
     num_places = sum(turn["content"].count(PLACEHOLDER) for turn in questions)
     name, images = _field(cells)
-    if not (cells.num_image_parts or (images and num_places) or (questions and image_files(cells))):
+    has_field = any(key in cells.values for key in image_fields(cells.values, cells.settings))
+    is_placed = cells.num_image_parts or (num_places and (images or has_field))
+    if not (is_placed or (questions and image_files(cells))):
         return
     if num_places and num_places != len(images):
         why = (
@@ -45,9 +48,10 @@ def place_images(turns: list[dict[str, Any]], cells: Cells, folder: Path) -> Non
     assert name is not None
     cells.used.add(name)
     markers = [_marker(image, name, folder) for image in images]
-    if not num_places and not any(MARKER.search(turn["content"]) for turn in questions):
-        questions[0]["content"] = "".join(markers) + questions[0]["content"]
-        return
+    if not num_places:  # The field may repeat the images of content parts.
+        shown = {marker[0] for marker in images_in(questions)}
+        others = "".join(marker for marker in markers if marker not in shown)
+        questions[0]["content"] = others + questions[0]["content"]
     for turn in questions:
         turn["content"] = re.sub(PLACEHOLDER, lambda _: markers.pop(0), turn["content"])
 
@@ -56,7 +60,7 @@ def image_files(cells: Cells) -> str | None:
     """Name the unused field that has image files. A field called `image` may have anything."""
     name, images = _field(cells)
     is_named = cells.settings.images != IMAGE_FIELDS
-    return name if images and (is_named or all(map(_is_image, images))) else None
+    return name if images and (is_named or any(map(_is_image, images))) else None
 
 
 def _field(cells: Cells) -> tuple[str | None, list[Any]]:
@@ -85,7 +89,8 @@ def _unwrapped(value: Any) -> Any:
 
 def _is_image(value: Any) -> bool:
     if isinstance(value, str):
-        return bool(_FILE.fullmatch(value.strip())) and not _URL.match(value.strip())
+        text = value.strip()
+        return text.startswith(_ENCODED) or bool(_SUFFIX.search(text) and not _URL.match(text))
     return isinstance(value, bytes | Path) or hasattr(value, "getbands")
 
 
@@ -105,8 +110,8 @@ def _content(image: Any, folder: Path) -> Path | bytes:
         image.save(stream, "TIFF")
         return stream.getvalue()
     text = str(image).strip()
-    if text.startswith("data:"):
-        return base64.b64decode(text.partition(",")[2])
+    if text.startswith(_ENCODED):
+        return base64.b64decode(text.rpartition(",")[2])
     if _URL.match(text):
         raise ValueError("URLs are never fetched. Download it, and give its path")
     path = Path(text.removeprefix("file://")).expanduser()

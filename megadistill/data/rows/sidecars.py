@@ -226,7 +226,10 @@ def read_prefill(cells: Cells) -> str:
 def reject_media(draft: Draft, cells: Cells) -> None:
     """Raise `BadRowError` if the row has images that were not read, or its text refers to media."""
     if name := image_files(cells):
-        why = f"has images in {name!r}. {MEDIA_NOTE}. To leave them out, set `images: []`"
+        why = (
+            f"has images in {name!r}, which only training and evaluation read. Remove that field, "
+            "or set `images: []` in the source"
+        )
         raise BadRowError("not_text", why)
     name = cells.find(_MEDIA)
     if name is None or parsed(cells.peek(name)) == []:

@@ -9,19 +9,13 @@ import numpy as np
 
 from megadistill.config.rows import Message
 from megadistill.data.images.processing import image_processor
-from megadistill.data.images.store import MARKER, split_at_images
+from megadistill.data.images.store import images_in, split_at_images
 from megadistill.data.images.token_ids import image_ids
 from megadistill.data.tokens.controls import NONCE, UnreadableTextError
 from megadistill.types import Int32Array
 
 _LABEL = re.compile(rf"%{NONCE}:(\w+):(\d+):(\d+)%")
 """Precedes an image in a rendered chat, with its hash, its token's ID and that token's count."""
-
-
-def images_in(turns: Sequence[Message]) -> list[re.Match[str]]:
-    """List the markers of a chat's images."""
-    texts = (turn["content"] for turn in turns if turn["role"] == "user")
-    return [marker for text in texts if isinstance(text, str) for marker in MARKER.finditer(text)]
 
 
 def render_with_images(
@@ -33,8 +27,8 @@ def render_with_images(
     """Render a chat that has images, and expand them. Raises `UnreadableTextError`."""
     if max_tokens is None:
         raise UnreadableTextError(
-            "it has an image. To train on images, set data.max_image_tokens. To leave them out, "
-            "set `images: []` in their source. Only training and `eval run` read them."
+            "it has an image. To train on images, set data.max_image_tokens. If the text does not "
+            "refer to them, `images: []` in the source leaves out their field."
         )
     images = images_in(turns)
     try:

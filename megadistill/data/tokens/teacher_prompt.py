@@ -13,6 +13,7 @@ from megadistill.config.teacher_context import (
     TemplateContext,
     column_name,
 )
+from megadistill.data.images.store import PLACEHOLDER, images_in
 from megadistill.data.tokens.targets import missing_answer
 from megadistill.types import Prompt
 
@@ -104,9 +105,25 @@ def _with_question(prompt: Prompt, text: str) -> Prompt:
 
 def _with_chat(prompt: Prompt, messages: Sequence[Message], tools: Sequence[Tool]) -> Prompt:
     chat = replace(prompt.chat, tools=tuple(tools))
+    messages = _with_images(messages, prompt)
     if tuple(messages) == prompt.messages and chat == prompt.chat:
         return prompt
     return replace(prompt, messages=tuple(messages), chat=chat, token_ids=(), target=None)
+
+
+def _with_images(messages: Sequence[Message], prompt: Prompt) -> Sequence[Message]:
+    """Put the student's images that a teacher's chat lacks at its placeholders, or else first."""
+    shown = {marker[0] for marker in images_in(messages)}
+    missing = [marker[0] for marker in images_in(prompt.messages) if marker[0] not in shown]
+    if not missing:
+        return messages
+    turns = [dict(turn) for turn in messages]
+    questions = [turn for turn in turns if turn["role"] == "user"]
+    for turn in questions:
+        while missing and PLACEHOLDER in turn["content"]:
+            turn["content"] = turn["content"].replace(PLACEHOLDER, missing.pop(0), 1)
+    questions[0]["content"] = "".join(missing) + questions[0]["content"]
+    return turns
 
 
 def _parts(turn: Message) -> Iterator[str]:

@@ -11,6 +11,7 @@ import jinja2
 
 from megadistill.common.utils.signatures import signature_of
 from megadistill.config.rows import Message, define_tool
+from megadistill.data.images.store import images_in
 from megadistill.data.tokens.channels import HEADER, channels_as_tags, channels_in
 from megadistill.data.tokens.controls import (
     NONCE,
@@ -19,7 +20,7 @@ from megadistill.data.tokens.controls import (
     any_of,
     listed_stop_ids,
 )
-from megadistill.data.tokens.images import images_in, render_with_images, without_labels
+from megadistill.data.tokens.images import render_with_images, without_labels
 from megadistill.data.tokens.prefills import prefill_of
 from megadistill.data.tokens.template_date import on_date
 from megadistill.types import ChatOptions

@@ -11,6 +11,7 @@ import pandas as pd
 
 from megadistill.common.metrics import ACTIVITIES, read_metrics
 from megadistill.config import RunConfig
+from megadistill.launch.layout import allocated_gpus
 from megadistill.launch.rundir import WHOLE, RunDir, step_of
 
 SECONDS = (*(f"{name} s" for name in ACTIVITIES), "other s")
@@ -101,17 +102,6 @@ def teachers_of(config: RunConfig, phase: str) -> str:
     branches = config.algorithm.all_branches()
     named = [branches[name].teacher for name in phase.split("+") if name in branches]
     return ", ".join(dict.fromkeys(filter(None, named)))
-
-
-def allocated_gpus(config: RunConfig) -> int:
-    """Count the GPUs that the job requests, which is 0 for a CPU run."""
-    cluster = config.cluster
-    if config.device == "cpu":
-        return 0
-    if cluster.rollout_gpus_per_node is None:
-        return cluster.nodes * cluster.gpus_per_node
-    first = cluster.nodes - cluster.rollout_nodes
-    return first * cluster.gpus_per_node + cluster.rollout_nodes * cluster.rollout_gpus_per_node
 
 
 def save_seconds(run: RunDir, config: RunConfig, rows: Sequence[Row]) -> float | None:

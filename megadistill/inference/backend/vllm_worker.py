@@ -119,10 +119,12 @@ class PublishedTransfer(WeightTransferEngine[PublishedInit, PublishedUpdate]):  
             head.quant_method.process_weights_after_loading(head)
 
     def load_tower(self, files: list[str]) -> None:
-        """Load the vision tower in a model's files. The other layers keep their weights."""
-        initialize_layerwise_reload(self.model)
+        """Load the vision tower in a model's files."""
+        modules = self.model.named_modules()
+        tower = torch.nn.ModuleList(module for name, module in modules if is_encoder(f"{name}."))
+        initialize_layerwise_reload(tower)
         self.model.load_weights(pair for pair in read_tensors(files) if is_encoder(pair[0]))
-        finalize_layerwise_reload(self.model, self.model_config)
+        finalize_layerwise_reload(tower, self.model_config)
 
     def shutdown(self) -> None:
         pass

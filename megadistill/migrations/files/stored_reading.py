@@ -8,7 +8,7 @@ from pathlib import Path
 
 from megadistill.config.data import DataConfig
 from megadistill.config.fields import Config
-from megadistill.config.rows import SidecarConfig
+from megadistill.config.rows import IMAGE_FIELDS, SidecarConfig
 from megadistill.config.stored_split import shard_owners
 from megadistill.migrations.settings.formats import has_stored_config
 from megadistill.migrations.settings.kept_defaults import KeptDefaults, kept_defaults
@@ -20,7 +20,7 @@ def source_as_begun[Rows: Config](source: Rows, root: Path) -> Rows:
         return source
     defaults = defaults_of(root)
     settings: dict[str, object] = {"all_splits": True} if defaults.all_splits else {}
-    if defaults.all_splits:  # Work that has read rows without them has no images either.
+    if defaults.all_splits and source.images == IMAGE_FIELDS:  # That work read no images either.
         settings["images"] = ()
     if source.text_format == "auto" and defaults.text_format == "plain":
         settings["text_format"] = "plain"

@@ -16,11 +16,9 @@ import torch
 import transformers
 from torch import Tensor
 
+from megadistill.data.images.families import EMBEDDING_CACHE_BYTES
 from megadistill.data.images.processing import image_processor, quiet_transformers
 from megadistill.data.images.token_ids import ImageTokens
-
-CACHE_BYTES = 4 << 30
-"""The host memory for a tower's latest outputs, which every pass of a step uses again."""
 
 
 class Tower:
@@ -73,7 +71,7 @@ class Tower:
             self._num_bytes += self._outputs[digest].nbytes
         self._outputs.move_to_end(digest)
         embeddings_ID = self._outputs[digest]
-        while self._num_bytes > CACHE_BYTES:
+        while self._num_bytes > EMBEDDING_CACHE_BYTES:
             self._num_bytes -= self._outputs.popitem(last=False)[1].nbytes
         return embeddings_ID
 

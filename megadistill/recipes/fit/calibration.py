@@ -631,7 +631,7 @@ def _row(prompt_ids: list[int], teacher_ids: list[int]) -> TokenRow:
 
 def sample_records(source: Source, key: str, seed: int, count: int = MAX_RECORDS) -> list[Record]:
     """Read a random sample of a source, in random order."""
-    records = read_pool(PoolConfig(sources=[source]), key)
+    records = read_pool(PoolConfig(sources=[source]), key, reads_images=False)
     return heapq.nsmallest(count, records, key=lambda r: stable_hash(f"fit/{seed}/{r.id}"))
 
 

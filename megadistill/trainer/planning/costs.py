@@ -5,7 +5,7 @@ from collections.abc import Iterator, Sequence
 from dataclasses import replace
 
 from megadistill.config import RunConfig
-from megadistill.evaluate.report.ledger import allocated_gpus
+from megadistill.launch.layout import allocated_gpus
 from megadistill.trainer.planning.estimate import PlannedJob
 from megadistill.trainer.planning.host_limit import requested_memory
 from megadistill.trainer.planning.suggest import best_fit, differences, step_s

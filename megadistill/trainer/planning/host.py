@@ -11,6 +11,7 @@ from megadistill.config.distillation import (
     JsdLoss,
     TopKLoss,
 )
+from megadistill.data.images.families import EMBEDDING_CACHE_BYTES
 from megadistill.trainer.planning.estimate import (
     GIB,
     PlannedJob,
@@ -50,16 +51,25 @@ def batch_memory(job: PlannedJob) -> dict[str, float]:
     }
 
 
+def _image_memory(job: PlannedJob) -> dict[str, float]:
+    """Estimate the outputs that the towers keep, if no image of the run repeats."""
+    tokens = job.config.steps * job.config.batch.size / job.replicas * job.lengths.image
+    value_bytes = 4 if job.hardware.cores else job.weight_bytes
+    kept = min(tokens * job.student.hidden_size * value_bytes, EMBEDDING_CACHE_BYTES)
+    return {"image embeddings": job.num_towers * kept} if kept else {}
+
+
 def host_memory(job: PlannedJob) -> dict[str, float]:
     """Estimate a trainer rank's host memory in bytes, by part."""
     device = trainer_memory(job)
     if job.hardware.cores:
-        return device | batch_memory(job)
+        return device | batch_memory(job) | _image_memory(job)
     weights = job.trained * job.student.num_parameters * job.weight_bytes
     offloaded = job.weight_bytes * offloaded_parameters(job)
     student = {"offloaded student": offloaded} if offloaded else {}
     return batch_memory(job) | {
         **student,
+        **_image_memory(job),
         "offloaded teachers": job.weight_bytes * sum(teacher_parameters(job)),
         # A checkpoint is copied to the host, and then written in the background. Resuming needs
         # less, because it reads straight into the GPU's tensors through a small buffer.

@@ -10,13 +10,12 @@ from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from itertools import takewhile
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 import pyarrow.parquet as pq
-from transformers import PreTrainedTokenizerBase
 
 from megadistill.config import RunConfig
 from megadistill.data.pools import PromptPool, answer_ids
@@ -29,6 +28,9 @@ from megadistill.trainer.planning.lengths import Lengths
 from megadistill.trainer.pools import read_pools
 from megadistill.trainer.preflight import data_problems
 from megadistill.types import FIXED_VERSION, Prompt
+
+if TYPE_CHECKING:
+    from transformers import PreTrainedTokenizerBase
 
 DEFAULT_PROMPT_TOKENS = 256
 """The assumed length of prompts and answers if the data is not available."""

@@ -10,17 +10,18 @@ from typing import Any, Literal
 
 from megadistill.common.utils.escaping import yaml_value
 from megadistill.common.utils.hashing import content_hash
+from megadistill.common.utils.own_process import import_tokenizers_only
 from megadistill.config import RunConfig, parse
 from megadistill.config.core_yaml import read_yaml
 from megadistill.config.data import FileSource
 from megadistill.config.fields import Config
+from megadistill.data.images.store import images_in
 from megadistill.data.records import Record, trainable_turns
 from megadistill.data.rows import unused
 from megadistill.data.rows.layouts import ANSWERS
 from megadistill.data.source_settings import choose_source
 from megadistill.data.sources import source_records
 from megadistill.data.split import is_heldout, record_key
-from megadistill.data.tokens.images import images_in
 from megadistill.models.architectures.families import read_spec
 from megadistill.models.architectures.model_spec import ModelSpec
 from megadistill.models.convert.model_card import render
@@ -96,6 +97,8 @@ def new_run(wishes: NewRunOptions) -> str:
     """Return a run config as YAML. Raises `ValueError` for bad inputs, or if no layout fits."""
     check_hardware(wishes)
     values = _template_values(wishes)
+    if not values["image_tokens"]:
+        import_tokenizers_only()
     with unused.silenced():  # The planner reads the files a second time.
         job = make_job(parse(RunConfig, read_yaml(render(TEMPLATE, values))), wishes.hardware)
     check_budget(job, wishes.budget)
@@ -265,7 +268,7 @@ def read_prompts(key: str, paths: Sequence[str], *, needs_answers: bool = False)
     sources = [known if p == known.path else choose_source(key, p) for p in dict.fromkeys(paths)]
     records: list[Record] = []
     for source in sources:
-        rows = list(source_records(source, f"{key}: {source.path}"))
+        rows = list(source_records(source, f"{key}: {source.path}", reads_images=True))
         if needs_answers:
             _check_answers(f"{key}: {source.path}", rows)
         records += rows

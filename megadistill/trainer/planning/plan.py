@@ -11,8 +11,7 @@ from rich.table import Table
 from megadistill.common.metrics import read_metrics
 from megadistill.common.utils.terminal import plain_console
 from megadistill.config import RunConfig
-from megadistill.evaluate.report.ledger import allocated_gpus
-from megadistill.launch.layout import layout
+from megadistill.launch.layout import allocated_gpus, layout
 from megadistill.launch.run_inputs import trainer_model_paths
 from megadistill.launch.rundir import RunDir
 from megadistill.launch.runtime.node import gpus_per_node

@@ -7,7 +7,8 @@ import pytest
 
 from megadistill.evaluate.report.compare import outcomes, write_comparison
 from megadistill.evaluate.report.groups import unique_names
-from megadistill.evaluate.report.ledger import allocated_gpus, cost_ledger, ledger_table
+from megadistill.evaluate.report.ledger import cost_ledger, ledger_table
+from megadistill.launch.layout import allocated_gpus
 from megadistill.launch.rundir import WHOLE, RunDir
 from tests.evaluate.report.runs import make_run, measured, step_row, write_rollouts, write_rows
 from tests.helpers.tiny import camopd_tree, make_config

@@ -173,7 +173,7 @@ def read_records(source: Source, key: str, *, warn: bool = True) -> Iterator[Rec
     `teacher_prompts`.
     """
     if not isinstance(source, RowsSource):
-        yield from read_pool(PoolConfig(sources=[source]), key)
+        yield from read_pool(PoolConfig(sources=[source]), key, reads_images=False)
         return
     advice = (
         f"To put one in the prompt, add {context_override(source, key)} to the command, or "
