@@ -118,6 +118,7 @@ class Config(BaseModel):
         extra="forbid",
         use_attribute_docstrings=True,  # The docstrings of fields are their descriptions.
         allow_inf_nan=False,
+        defer_build=True,  # A command uses few of the sections, and building all takes 0.2 s.
     )
 
     @model_validator(mode="before")
