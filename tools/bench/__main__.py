@@ -5,6 +5,7 @@ import runpy
 import sys
 
 BENCHMARKS = {
+    "commands": "every command and public function at two input sizes, against plain scripts",
     "data": "building a prompt pool, against transformers' tokenization",
     "families": "a forward and backward pass of each model family, against transformers",
     "fit": "the closed-form fit, in forward passes",
