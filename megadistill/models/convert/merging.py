@@ -35,6 +35,8 @@ log = logging.getLogger(__name__)
 
 BLOCK = 1 << 24
 """Number of entries merged at a time, which bounds the memory used by upcasting."""
+CPU_BLOCK = 1 << 17
+"""The smaller limit on a CPU, where the intermediate results then stay in its cache."""
 HALF_BITS = 16
 """Bits examined per pass of the radix selection. Non-negative floats sort like their bits."""
 CPU = torch.device("cpu")
@@ -116,7 +118,7 @@ def merge_ties(
 
     def merged(parts_MP: Tensor) -> Tensor:
         deltas_MP = parts_MP[1:] - parts_MP[0]
-        deltas_MP[deltas_MP.abs() < thresholds()[:, None]] = 0.0
+        deltas_MP.masked_fill_(deltas_MP.abs() < thresholds()[:, None], 0.0)
         return parts_MP[0] + scale * elected_mean(deltas_MP)
 
     bases = {f"merged {number}": str(source) for number, source in enumerate(sources, 1)}
@@ -131,10 +133,11 @@ def merge_ties(
 
 def elected_mean(changes_MP: Tensor) -> Tensor:
     """Average the deltas whose sign has the larger total magnitude. A tie gives 0."""
-    sign_P = changes_MP.double().sum(0).sign()
-    agreeing_MP = (changes_MP.sign() == sign_P) & (sign_P != 0)
-    total_P = (changes_MP.double() * agreeing_MP).sum(0)
-    return (total_P / agreeing_MP.sum(0).clamp(min=1)).float()
+    changes_MP = changes_MP.double()
+    sign_P = changes_MP.sum(0).sign_()
+    agreeing_MP = changes_MP.sign().mul_(sign_P).clamp_(min=0)  # Boolean masks are slower.
+    total_P = (changes_MP * agreeing_MP).sum(0)
+    return total_P.div_(agreeing_MP.sum(0).clamp_(min=1)).float()
 
 
 def open_compatible(sources: Sequence[str | Path]) -> ModelSet:
@@ -250,11 +253,11 @@ def _merge_parts(
     device: torch.device = CPU,
 ) -> Tensor:
     result = torch.empty(parts[0].shape, dtype=dtype)
-    blocks = torch.split(result.view(-1), BLOCK)
+    blocks = torch.split(result.view(-1), _block_size(device))
     for block_P, parts_MP in zip(blocks, _blocks(readers, name, parts, device), strict=True):
         merged_P = merged(parts_MP).to(dtype)
         block_P.copy_(merged_P)
-        if not merged_P.float().isfinite().all():
+        if not _is_finite(merged_P.float()):
             raise ValueError(
                 f"{name}: found NaN or infinity in the merged values, which do not fit "
                 f"in {result.dtype}"
@@ -269,13 +272,22 @@ def _blocks(
     device: torch.device = CPU,
 ) -> Iterator[Tensor]:
     """Yield one tensor of all models as stacked fp32 `[M, P]` blocks on `device`."""
-    parts = [torch.split(tensor.flatten(), BLOCK) for tensor in tensors]
+    parts = [torch.split(tensor.flatten(), _block_size(device)) for tensor in tensors]
     for block in zip(*parts, strict=True):
         parts_MP = torch.stack([part_P.to(device).float() for part_P in block])
-        for reader, finite in zip(readers, parts_MP.isfinite().all(dim=1), strict=True):
-            if not finite:
+        for reader, part_P in zip(readers, parts_MP, strict=True):
+            if not _is_finite(part_P):
                 raise ValueError(f"{name}: found NaN or infinity in {reader.directory}")
         yield parts_MP
+
+
+def _block_size(device: torch.device) -> int:
+    return min(BLOCK, CPU_BLOCK) if device.type == "cpu" else BLOCK
+
+
+def _is_finite(values_P: Tensor) -> bool:
+    """Return whether all values are finite. A finite sum proves it much faster than `isfinite`."""
+    return math.isfinite(values_P.sum()) or bool(values_P.isfinite().all())
 
 
 def _threshold(models: ModelSet, index: int, keep: float) -> float:
@@ -313,4 +325,4 @@ def _magnitude_bits(models: ModelSet, index: int) -> Iterator[Tensor]:
     for name in models.names:
         parts = [models.read(index, name), models.read(0, name)]
         for tuned_P, base_P in _blocks(readers, name, parts):
-            yield (tuned_P - base_P).abs_().view(torch.int32).long()
+            yield (tuned_P - base_P).abs_().view(torch.int32)

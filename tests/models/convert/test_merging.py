@@ -287,3 +287,20 @@ def test_ties_rejects_the_weight_option(tmp_path: Path, capsys: pytest.CaptureFi
         main([*words, "--weight", "1"])
     assert ended.value.code == 2
     assert re.search("--weight.*--model", capsys.readouterr().err)
+
+
+def test_the_block_size_changes_no_bit(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    base, models = tuned(tmp_path)
+    for name, size in (("whole", 1 << 24), ("blocks", 64)):
+        monkeypatch.setattr(merging, "CPU_BLOCK", size)
+        merge_linear(models, tmp_path / f"linear-{name}", [1.0, 2.0, 4.0])
+        merge_ties(models, base, tmp_path / f"ties-{name}")
+    for method in ("linear", "ties"):
+        assert torch.equal(flat(tmp_path / f"{method}-whole"), flat(tmp_path / f"{method}-blocks"))
+
+
+def test_finite_weights_whose_sum_overflows_are_merged(tmp_path: Path) -> None:
+    tensors = {name: torch.full(shape, 3e38) for name, shape in SHAPES.items()}
+    models = [write(tmp_path / name, tensors) for name in "ab"]
+    merge_linear(models, tmp_path / "out", force=True)
+    assert torch.equal(flat(tmp_path / "out"), flat(models[0]))
