@@ -242,12 +242,9 @@ def read_blocks(directories: Iterable[Path]) -> list[Row]:
 
 def write_rows(file: Path, rows: Sequence[Row], columns: Columns) -> None:
     """Atomically write a Parquet file that `datasets.load_dataset` can read."""
-    import datasets  # noqa: PLC0415 - slow to import, and not needed for reading
-
-    datasets.disable_progress_bars()
-    table = datasets.Dataset(pa.Table.from_pylist(list(map(dict, rows)), schema=_schema(columns)))
+    table = pa.Table.from_pylist(list(map(dict, rows)), schema=_schema(columns))
     with atomic_file(file) as temporary:
-        table.to_parquet(temporary)
+        pq.write_table(table, temporary)
 
 
 def read_rows_of(file: Path) -> list[Row]:

@@ -10,10 +10,9 @@ import os
 import re
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
-from typing import Annotated, Any, NoReturn
+from typing import TYPE_CHECKING, Annotated, Any, NoReturn
 
 import httpx2
-import openai
 from pydantic import Field, TypeAdapter, ValidationError
 
 from megadistill.common.utils.endpoint_access import endpoint_access
@@ -27,6 +26,9 @@ from megadistill.data.tokens.thoughts import (
 from megadistill.inference.openai_format import openai_messages
 from megadistill.inference.requests import ChatRequest, ChatResponse, ToolCall
 from megadistill.inference.server_defaults import ServerDefaults
+
+if TYPE_CHECKING:  # It takes a second to import, and many processes send no request.
+    import openai
 
 log = logging.getLogger(__name__)
 
@@ -226,14 +228,22 @@ class Usage:
     """Replies that could not be parsed, such as a judge's reply without a score."""
 
 
-class _CheckedClient(openai.DefaultAsyncHttpxClient):
+class _CheckedClient(httpx2.AsyncClient):
     """Turns a slow attempt, or a malformed or aborted completion, into an error that is retried."""
 
     def __init__(
         self, name: str, base_url: str, key: str, config: EndpointConfig | ServedConfig
     ) -> None:
+        import openai  # noqa: PLC0415 - slow to import
+
         access = endpoint_access(base_url)
-        super().__init__(timeout=None, trust_env=access.trust_env, verify=access.verify)
+        super().__init__(
+            timeout=None,
+            limits=openai.DEFAULT_CONNECTION_LIMITS,
+            follow_redirects=True,
+            trust_env=access.trust_env,
+            verify=access.verify,
+        )
         self._name = name
         self._key = key
         self._timeout_s = config.timeout_s
@@ -295,6 +305,8 @@ class ChatModel:
     _unread: Streak = field(init=False)
 
     def __post_init__(self) -> None:
+        import openai  # noqa: PLC0415 - slow to import
+
         if self.config.extra_body.get(COMPLETION_LIMIT) is not None:
             self._limit_name = COMPLETION_LIMIT
         self._unanswered = Streak(self.name)
@@ -412,6 +424,8 @@ class ChatModel:
 
         The rejection of an optional request does not count toward `max_repeated_errors`.
         """
+        import openai  # noqa: PLC0415 - slow to import
+
         failure = None
         try:
             async with self._slots:
@@ -521,6 +535,8 @@ class ChatModel:
         return body
 
     def _give_up(self, error: openai.APIError, *, is_optional: bool) -> NoReturn:
+        import openai  # noqa: PLC0415 - slow to import
+
         problem = str(error.__cause__ or error)
         if isinstance(error, openai.APIStatusError):
             status = error.status_code
@@ -575,6 +591,8 @@ def _exceeds_context(error: openai.APIStatusError) -> bool:
 
 def _unsupported_field(error: openai.APIError) -> str | None:
     """Return the field because of which the server rejected a request, if it names one."""
+    import openai  # noqa: PLC0415 - slow to import
+
     if not isinstance(error, openai.APIStatusError) or error.status_code not in REFUSED:
         return None
     match = _UNSUPPORTED.search(error.response.text)

@@ -2,13 +2,17 @@
 
 import logging
 import shutil
+import subprocess
+import sys
 from pathlib import Path
 from types import SimpleNamespace
 
+import datasets
+import pyarrow as pa
 import pytest
 
 from megadistill.inference import blocks
-from megadistill.inference.blocks import JOURNAL, KEY, Blocks, read_blocks
+from megadistill.inference.blocks import JOURNAL, KEY, Blocks, read_blocks, write_rows
 
 
 def test_resumed_rows_count_toward_progress_but_not_the_eta_rate(
@@ -61,3 +65,19 @@ def test_a_torn_journal_loses_only_its_last_row(tmp_path: Path, lost_bytes: int)
         assert resumed.missing() == [0, 4, 7, 8, 9, 10, 11]
         resumed.add(11, {"text": "later"})
     assert answers_in(journal.parent).missing() == [0, 4, 7, 8, 9, 10]
+
+
+def test_datasets_reads_the_written_rows(tmp_path: Path) -> None:
+    rows = [{"text": "é", "scores": [0.5, None]}, {"text": None, "scores": []}]
+    file = tmp_path / "rows.parquet"
+    write_rows(file, rows, {"text": "string", "scores": pa.list_(pa.float64())})
+    assert datasets.Dataset.from_parquet(str(file), cache_dir=str(tmp_path)).to_list() == rows
+
+
+def test_a_shard_that_sends_no_request_imports_neither_openai_nor_datasets(tmp_path: Path) -> None:
+    code = (
+        "import sys, pathlib, megadistill.evaluate.scoring, megadistill.inference.blocks as blocks;"
+        "blocks.write_rows(pathlib.Path(sys.argv[1]), [{'text': 'a'}], {'text': 'string'});"
+        "assert not {'openai', 'datasets'} & sys.modules.keys()"
+    )
+    subprocess.run([sys.executable, "-c", code, tmp_path / "rows.parquet"], check=True)
