@@ -2,7 +2,7 @@
 
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Iterator, Sequence
-from itertools import groupby
+from itertools import groupby, repeat
 
 from megadistill.prepare.leaks import MAX_RARE
 from megadistill.prepare.refine.answer_measures import words_of
@@ -67,7 +67,8 @@ class NearDuplicates:
         is_rare = self._answers[reply.key] <= MAX_RARE
         may_reword = is_rare and size_in_words(reply.tokens) >= MIN_ANSWER_WORDS
         shared = hash((group, reply.key, wording.numbers))
-        hashes = [hash((shared, gram)) for gram in grams(wording.tokens, self._n)]
+        shifted = (wording.tokens[start:] for start in range(min(self._n, len(wording.tokens))))
+        hashes = list(map(hash, zip(repeat(shared), *shifted, strict=False)))
         matches = Counter(self._first_text[gram] for gram in hashes if gram in self._first_text)
         # The first texts take up a template's n-grams, so the latest match is the specific one.
         positions = {max(matches), matches.most_common(1)[0][0]} if matches else set()

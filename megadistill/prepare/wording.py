@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from difflib import SequenceMatcher
 from functools import lru_cache
-from itertools import compress, count
+from itertools import compress, count, filterfalse
 from operator import ne
 
 from megadistill.evaluate.answers.text import UNSPACED, spaced_punctuation
@@ -23,13 +23,15 @@ MIN_TYPO_LETTERS = 5
 """Below this length, changing a letter usually gives another word, as in `Iran` and `Iraq`."""
 
 _NUMBER = r"(?:(?<![a-z\d.])-?\.?)?\d+(?:[.,:]\d+)*"
+_WORD = re.compile(
+    rf"[^\s\d{UNSPACED}{re.escape(string.punctuation)}]+|[{UNSPACED}]|[%&#$()\[\]{{}}]"
+)
 _TOKEN = re.compile(
     rf"""
-    ( [^\s\d{UNSPACED}{re.escape(string.punctuation)}]+
-    | [{UNSPACED}]
-    | [%&#$()\[\]{{}}]
-    ) | ({_NUMBER} | [+*/^<>=|] | !=)
-    | ((?<=[\d)])[ ]?-(?=[ ]?[\d(]))  # A minus sign, which is not a hyphen.
+    (?:[ ](?!-))?+  # Skipping a space here saves a failed attempt before every word.
+    ( {_WORD.pattern} | {_NUMBER} | [+*/^<>=|] | !=
+    | (?<=[\d)])[ ]?-(?=[ ]?[\d(])  # A minus sign, which is not a hyphen.
+    )
     """,
     re.VERBOSE,
 )
@@ -69,14 +71,19 @@ class Edit:
 def wording_of(text: str) -> Wording:
     """Split a text into lowercase tokens."""
     text = text.casefold() if text.isascii() else spaced_punctuation(text.casefold())
-    found = _TOKEN.findall(_ASIDE.sub(r" \1 ", text))
-    tokens = tuple([word or number or "-" for word, number, _ in found]) or (text.strip(),)
-    numbers = tuple([number or "-" for word, number, _ in found if not word])
+    has_aside = "(" in text or "[" in text or "**" in text
+    found = _TOKEN.findall(_ASIDE.sub(r" \1 ", text) if has_aside else text)
+    if " -" in found:
+        found = [token.lstrip(" ") for token in found]
+    tokens = tuple(found) or (text.strip(),)
+    numbers = tuple(filterfalse(_WORD.match, filterfalse(str.isalpha, found)))
     return Wording(tokens, numbers, hash(("".join(tokens), numbers)))
 
 
 def size_in_words(tokens: Sequence[str]) -> float:
     """Return the length of some tokens in words."""
+    if all(map(str.isascii, tokens)):
+        return len(tokens)
     return sum(CHARACTER_WORDS if _CHARACTER.match(token) else 1 for token in tokens)
 
 

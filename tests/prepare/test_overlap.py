@@ -8,6 +8,7 @@ import pytest
 
 from megadistill.prepare.overlap import BenchmarkItems, NearDuplicates
 from megadistill.prepare.refine.answer_measures import words_of
+from megadistill.prepare.wording import wording_of
 
 WORDS = [f"word{number}" for number in range(5000)]
 
@@ -196,3 +197,9 @@ def test_near_duplicates_are_found_among_many_texts() -> None:
     texts = [f"{CASE} {letters(seed)} {CASE}" for seed in range(300)]
     assert all(known.is_new(text) for text in texts)
     assert not any(known.is_new(text.replace("quarry", "qaurry", 1)) for text in texts)
+
+
+def test_a_text_is_split_into_words_numbers_and_minus_signs() -> None:
+    wording = wording_of("Is  (3) - 4 = -1.5, or x-ray - **no** 中文?")
+    assert " ".join(wording.tokens) == "is ( 3 ) - 4 = -1.5 or x ray no 中 文"
+    assert wording.numbers == ("3", "-", "4", "=", "-1.5")
