@@ -74,6 +74,7 @@ def test_datasets_reads_the_written_rows(tmp_path: Path) -> None:
     assert datasets.Dataset.from_parquet(str(file), cache_dir=str(tmp_path)).to_list() == rows
 
 
+@pytest.mark.integration
 def test_a_shard_that_sends_no_request_imports_neither_openai_nor_datasets(tmp_path: Path) -> None:
     code = (
         "import sys, pathlib, megadistill.evaluate.scoring, megadistill.inference.blocks as blocks;"
