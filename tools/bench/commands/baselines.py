@@ -113,7 +113,9 @@ def plot_metrics() -> None:
 
     metrics = pd.read_json("long/metrics.jsonl", lines=True).set_index("step")
     curves = metrics.select_dtypes("number").iloc[:, :12]
-    curves.plot(subplots=True, layout=(3, 4), figsize=(16, 9))[0, 0].figure.savefig("out", format="png")
+    curves.plot(subplots=True, layout=(3, 4), figsize=(16, 9))[0, 0].figure.savefig(
+        "out", format="png"
+    )
 
 
 def read_rollouts() -> None:
@@ -146,7 +148,9 @@ def generate() -> None:
     import os
 
     os.environ.update(
-        VLLM_ENABLE_V1_MULTIPROCESSING="0", VLLM_CPU_OMP_THREADS_BIND="nobind", TORCHDYNAMO_DISABLE="1"
+        VLLM_ENABLE_V1_MULTIPROCESSING="0",
+        VLLM_CPU_OMP_THREADS_BIND="nobind",
+        TORCHDYNAMO_DISABLE="1",
     )
     from vllm import LLM, SamplingParams
 
@@ -158,7 +162,7 @@ def generate() -> None:
         gpu_memory_utilization=0.05,
     )
     chats = [[{"role": "user", "content": row["prompt"]}] for row in _rows("prompts.jsonl")]
-    engine.chat(chats, SamplingParams(max_tokens=32, seed=0))
+    engine.chat(chats, SamplingParams(max_tokens=32))
 
 
 if __name__ == "__main__":

@@ -25,14 +25,26 @@ class Case:
 
 
 def command(
-    name: str, arguments: str, size: str, scales: tuple[int, ...] = BOTH, baseline: str = "", needs: str = ""
+    name: str,
+    arguments: str,
+    size: str,
+    scales: tuple[int, ...] = BOTH,
+    baseline: str = "",
+    needs: str = "",
 ) -> Case:
     """Build the case of a command."""
     words = ("-m", "megadistill", *name.partition(",")[0].split(), *shlex.split(arguments))
     return Case(name, words, size, scales, baseline, needs)
 
 
-def function(name: str, code: str, size: str, scales: tuple[int, ...] = USUAL, baseline: str = "", needs: str = "") -> Case:
+def function(
+    name: str,
+    code: str,
+    size: str,
+    scales: tuple[int, ...] = USUAL,
+    baseline: str = "",
+    needs: str = "",
+) -> Case:
     """Build the case of a function. In `code`, the package is `m`."""
     return Case(name, ("-c", f"import megadistill as m; {code}"), size, scales, baseline, needs)
 
@@ -43,7 +55,9 @@ ROWS = "3,000 rows"
 WEIGHTS = "59 MB per model"
 STEPS = "200 steps"
 TINY = "2 steps of 4 prompts"
-LONG_RUN = Case("long run", ("-m", "tools.bench.commands.long_run", "{steps}"), STEPS, needs="train")
+LONG_RUN = Case(
+    "long run", ("-m", "tools.bench.commands.long_run", "{steps}"), STEPS, needs="train"
+)
 """A step that prepares inputs, and is not a row of the table."""
 LONG = LONG_RUN.name
 PAIR = "./domain --base ./general"
@@ -59,52 +73,115 @@ CASES = (
     command("submit, dry run", f"{MEDICAL} --dry-run", PAPER, USUAL),
     command("config check, with models", "sft.yaml --models", ROWS, baseline="tokenize"),
     command("data show", "sft.yaml", ROWS, baseline="tokenize"),
-    command("new", "camopd --student ./domain --general ./general --domain-prompts rows.jsonl", ROWS),
+    command(
+        "new", "camopd --student ./domain --general ./general --domain-prompts rows.jsonl", ROWS
+    ),
     command("plan", "rows.yaml", ROWS),
     command("prepare", "prepare.yaml output_dir=./out", ROWS, baseline="deduplicate"),
-    command("data questions, dry run", "./general --documents documents.jsonl column=body --output out --dry-run", ROWS),
+    command(
+        "data questions, dry run",
+        "./general --documents documents.jsonl column=body --output out --dry-run",
+        ROWS,
+    ),
     command("convert megatron", "./base checkpoint", WEIGHTS, baseline="copy"),
     command("convert hf", "checkpoint out", WEIGHTS, baseline="copy", needs="convert megatron"),
     command("convert adapter", "./adapter out", WEIGHTS, baseline="add_adapter"),
     command("convert merge", "./tuned ./other out", WEIGHTS, baseline="average"),
     command("convert merge, TIES", "./tuned ./other out --model ./base", WEIGHTS, baseline="ties"),
     command("convert fapm", "./tuned out --model ./base", WEIGHTS, baseline="prune"),
-    command("eval run", "eval.yaml systems.a.base_url={url}", "200 questions", baseline="request {url}"),
-    command("eval compare", "a=runs/eval/results/a b=runs/eval/results/a --output out", "200 questions", needs="eval run"),
+    command(
+        "eval run", "eval.yaml systems.a.base_url={url}", "200 questions", baseline="request {url}"
+    ),
+    command(
+        "eval compare",
+        "a=runs/eval/results/a b=runs/eval/results/a --output out",
+        "200 questions",
+        needs="eval run",
+    ),
     command("train", "tiny.yaml", TINY),
     command("status", "long", STEPS, baseline="read_metrics", needs=LONG),
     command("report", "long", STEPS, baseline="plot_metrics", needs=LONG),
     command("cancel", "long", "A finished run", USUAL, needs=LONG),
     command("share", "long {group}", "A finished run", USUAL, needs=LONG),
-    command("samples", "runs/tiny --count 1000", "4 responses", baseline="read_rollouts", needs="train"),
+    command(
+        "samples", "runs/tiny --count 1000", "4 responses", baseline="read_rollouts", needs="train"
+    ),
     command("campaign submit", "campaign.yaml --local", "1 trivial stage"),
-    command("campaign resume", "runs/campaign --local", "1 finished stage", needs="campaign submit"),
-    command("recover, dry run", f"{PAIR} --domain rows.jsonl --minutes 60 --output out --dry-run", ROWS),
-    command("specialize, dry run", "./general --data rows.jsonl --minutes 60 --output out --dry-run", ROWS),
-    command("data answer", "./general prompts.jsonl --output out/a.jsonl --max-tokens 32", "30 prompts", baseline="generate"),
+    command(
+        "campaign resume", "runs/campaign --local", "1 finished stage", needs="campaign submit"
+    ),
+    command(
+        "recover, dry run", f"{PAIR} --domain rows.jsonl --minutes 60 --output out --dry-run", ROWS
+    ),
+    command(
+        "specialize, dry run",
+        "./general --data rows.jsonl --minutes 60 --output out --dry-run",
+        ROWS,
+    ),
+    command(
+        "data answer",
+        "./general prompts.jsonl --output out/a.jsonl --max-tokens 32",
+        "30 prompts",
+        baseline="generate",
+    ),
     command("data generate", "./writer --count {count} --output out max_tokens=48", "30 prompts"),
-    command("fit", "./domain out --base ./general --domain few.jsonl --tokens {tokens} --answer-tokens 16", "2,000 tokens"),
+    command(
+        "fit",
+        "./domain out --base ./general --domain few.jsonl --tokens {tokens} --answer-tokens 16",
+        "2,000 tokens",
+    ),
     command("refine", "refine.yaml models.mock.base_url={url} runs_dir=./out", "30 rows"),
     command("gradients", "runs/tiny", "4 responses per branch", USUAL, needs="train"),
     command("profile", "tiny.yaml name=profiled --steps 1", TINY, USUAL),
     command("study run", "study.yaml --local", "1 tiny run", USUAL),
     command("study report", "runs/study", "1 tiny run", USUAL, needs="study run"),
-    command("diagnose", f"{PAIR} --abilities tool_calls --items 4 --output out", "4 questions", USUAL),
+    command(
+        "diagnose", f"{PAIR} --abilities tool_calls --items 4 --output out", "4 questions", USUAL
+    ),
     function("load()", f"m.load(m.RunConfig, '{MEDICAL}')", PAPER),
     function("submit(), dry run", f"m.submit('{MEDICAL}', dry_run=True)", PAPER),
     function("check_run()", "m.check_run('sft.yaml', prompts=True)", ROWS, baseline="tokenize"),
     function("hf_to_megatron()", "m.hf_to_megatron('./base', 'out')", WEIGHTS, baseline="copy"),
-    function("megatron_to_hf()", "m.megatron_to_hf('checkpoint', 'out')", WEIGHTS, baseline="copy", needs="convert megatron"),
+    function(
+        "megatron_to_hf()",
+        "m.megatron_to_hf('checkpoint', 'out')",
+        WEIGHTS,
+        baseline="copy",
+        needs="convert megatron",
+    ),
     function("Run.status()", "m.Run('long').status()", STEPS, needs=LONG),
     function("Run.wait()", "m.Run('long').wait()", "A finished run", needs=LONG),
     function("Run.cancel()", "m.Run('long').cancel()", "A finished run", needs=LONG),
     function("Run.metrics()", "m.Run('long').metrics()", STEPS, BOTH, "read_metrics", LONG),
-    function("Run.samples()", "m.Run('runs/tiny').samples()", "4 responses", BOTH, "read_rollouts", "train"),
-    function("recover(), dry run", f"m.recover({PYTHON_PAIR}, domain='rows.jsonl', minutes=60, output='out', dry_run=True)", ROWS),
-    function("specialize(), dry run", "m.specialize('./general', data='rows.jsonl', minutes=60, output='out', dry_run=True)", ROWS),
-    function("fit()", "m.fit('./domain', 'out', base='./general', domain='few.jsonl', tokens=2000, answer_tokens=16)", "2,000 tokens"),
+    function(
+        "Run.samples()",
+        "m.Run('runs/tiny').samples()",
+        "4 responses",
+        BOTH,
+        "read_rollouts",
+        "train",
+    ),
+    function(
+        "recover(), dry run",
+        f"m.recover({PYTHON_PAIR}, domain='rows.jsonl', minutes=60, output='out', dry_run=True)",
+        ROWS,
+    ),
+    function(
+        "specialize(), dry run",
+        "m.specialize('./general', data='rows.jsonl', minutes=60, output='out', dry_run=True)",
+        ROWS,
+    ),
+    function(
+        "fit()",
+        "m.fit('./domain', 'out', base='./general', domain='few.jsonl', tokens=2000, answer_tokens=16)",
+        "2,000 tokens",
+    ),
     function("run_here()", "exit(m.run_here('tiny.yaml', ['runs_dir=./out']))", TINY),
-    function("diagnose()", f"m.diagnose({PYTHON_PAIR}, abilities=['tool_calls'], items=4, output='out')", "4 questions"),
+    function(
+        "diagnose()",
+        f"m.diagnose({PYTHON_PAIR}, abilities=['tool_calls'], items=4, output='out')",
+        "4 questions",
+    ),
 )
 
 NOT_TIMED = {

@@ -143,12 +143,20 @@ def write_configs(scale: int) -> None:
     write("prepare.yaml", {"name": "set", "recipe": {"kind": "mixture", "parts": {"rows": part}}})
     endpoint = {"kind": "endpoint", "base_url": "http://127.0.0.1:1/v1", "model": "mock"}
     exam = {"exact_match": {"path": "./exam.jsonl"}}
-    write("eval.yaml", {"name": "eval", "device": "cpu", "systems": {"a": endpoint}, "benchmarks": exam})
+    write(
+        "eval.yaml",
+        {"name": "eval", "device": "cpu", "systems": {"a": endpoint}, "benchmarks": exam},
+    )
     refine = {
         "name": "refine",
         "device": "cpu",
         "input": {"path": "./few.jsonl"},
-        "rewrite": {"model": "./writer", "precision": "fp32", "max_tokens": 16, "max_prompt_tokens": 1024},
+        "rewrite": {
+            "model": "./writer",
+            "precision": "fp32",
+            "max_tokens": 16,
+            "max_prompt_tokens": 1024,
+        },
         "filter": {"encoder": "./encoder", "tau": -1},
         "models": {"mock": endpoint},
         "fusion": {"model": "mock", "judges": ["mock"]},

@@ -10,7 +10,7 @@ import yaml
 
 
 def main(steps: int) -> None:
-    """Repeat the two steps' metrics, with 5% of noise on every float."""
+    """Repeat the two steps' metrics, each float lowered by up to 10%, so that fractions stay valid."""
     shutil.copytree("runs/tiny", "long", symlinks=True)
     metrics = Path("long/metrics.jsonl")
     rows = [json.loads(line) for line in metrics.read_text().splitlines()]
@@ -18,14 +18,16 @@ def main(steps: int) -> None:
     with metrics.open("w") as stream:
         for step in range(steps + 1):
             row = {
-                key: value * rng.uniform(0.95, 1.05) if isinstance(value, float) else value
+                key: value * rng.uniform(0.9, 1.0) if isinstance(value, float) else value
                 for key, value in rows[2 - step % 2 if step else 0].items()
             }
             stream.write(json.dumps(row | {"step": step}) + "\n")
     config = Path("long/config.yaml")
     config.write_text(yaml.safe_dump(yaml.safe_load(config.read_text()) | {"steps": steps}))
     progress = Path("long/state/progress.json")
-    progress.write_text(json.dumps(json.loads(progress.read_text()) | {"step": steps, "steps": steps}))
+    progress.write_text(
+        json.dumps(json.loads(progress.read_text()) | {"step": steps, "steps": steps})
+    )
 
 
 if __name__ == "__main__":
