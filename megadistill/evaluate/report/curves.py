@@ -2,6 +2,7 @@
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from fnmatch import fnmatchcase
+from itertools import chain
 from typing import Any
 
 from megadistill.evaluate.report.ledger import SECONDS, heading, step_costs
@@ -192,7 +193,7 @@ def _family(rows: Sequence[Row], pattern: str) -> Iterable[Series]:
 def _members(rows: Sequence[Row], pattern: str) -> dict[str, str]:
     """Map each metric that matches the pattern to the part that `*` matches."""
     before, _, after = pattern.partition("*")
-    keys = dict.fromkeys(key for row in rows for key in row if fnmatchcase(key, pattern))
+    keys = [key for key in dict.fromkeys(chain.from_iterable(rows)) if fnmatchcase(key, pattern)]
     if "*" in after:
         return {key: key.replace(after.strip("*"), ": ", 1) for key in keys}
     return {key: key.removeprefix(before).removesuffix(after) for key in keys}
@@ -202,8 +203,8 @@ def _branches(rows: Iterable[Row]) -> list[str]:
     """Return the names of the active branches, in the order of their first step."""
     names = [
         branch
-        for row in rows
-        for branch in str(row.get("branch", "")).split("+")
+        for label in dict.fromkeys(row.get("branch", "") for row in rows)
+        for branch in str(label).split("+")
         if branch not in ("", "start")
     ]
     return list(dict.fromkeys(names))
