@@ -161,12 +161,14 @@ def write_configs(scale: int) -> None:
         "models": {"mock": endpoint},
         "fusion": {"model": "mock", "judges": ["mock"]},
         "diagnose": None,
+        "max_missing_fraction": 0.5,  # Many of the random model's rewrites are empty.
     }
     write("refine.yaml", refine)
     stage = {"command": "recipes", "args": ["list"]}
     stages = {f"stage{index}": stage for index in range(scale)}
     write("campaign.yaml", {"name": "campaign", "stages": stages})
-    write("study.yaml", {"name": "study", "methods": {"camopd": ["./tiny.yaml"]}, "seeds": [0]})
+    study = {"name": "study", "methods": {"camopd": ["./tiny.yaml"]}, "seeds": [0]}
+    write("study.yaml", study | {"trade": ["general/forward_kl", "general/reverse_kl"]})
 
 
 def main(scale: int) -> None:
