@@ -136,7 +136,7 @@ CASES = (
     command("study run", "study.yaml --local", "1 tiny run", USUAL),
     command("study report", "runs/study", "1 tiny run", USUAL, needs="study run"),
     command(
-        "diagnose", f"{PAIR} --abilities tool_calls --items 4 --output out", "4 questions", USUAL
+        "diagnose", f"{PAIR} --abilities tool_calls --items 5 --output out", "5 questions", USUAL
     ),
     function("load()", f"m.load(m.RunConfig, '{MEDICAL}')", PAPER),
     function("submit(), dry run", f"m.submit('{MEDICAL}', dry_run=True)", PAPER),
@@ -179,8 +179,8 @@ CASES = (
     function("run_here()", "exit(m.run_here('tiny.yaml', ['runs_dir=./out']))", TINY),
     function(
         "diagnose()",
-        f"m.diagnose({PYTHON_PAIR}, abilities=['tool_calls'], items=4, output='out')",
-        "4 questions",
+        f"m.diagnose({PYTHON_PAIR}, abilities=['tool_calls'], items=5, output='out')",
+        "5 questions",
     ),
 )
 
