@@ -28,6 +28,7 @@ GENERAL_QUESTIONS = (
     "Name the main color of the object.",
     "Is there any text in the image?",
 )
+FILES = ("domain.jsonl", "general.jsonl", "test_depots.jsonl", "test_colors.jsonl")
 NUM_TRAINING = 60
 NUM_TEST = 40
 
@@ -68,22 +69,23 @@ def main(folder: Path) -> None:
     """Write the pictures and the four files of rows."""
     folder.mkdir(parents=True, exist_ok=True)
     training = draw_all(folder, "picture", NUM_TRAINING)
+    domain, general, depots, colors = (folder / name for name in FILES)
     test = draw_all(folder, "unseen", NUM_TEST)
     write(
-        folder / "domain.jsonl",
+        domain,
         (
             {"image": name, "prompt": DOMAIN_QUESTION, "answer": f"Send it to the {depot} depot."}
             for name, depot, _ in training
         ),
     )
     asked = zip([*training, *training], cycle(GENERAL_QUESTIONS))
-    write(folder / "general.jsonl", ({"image": one[0], "prompt": text} for one, text in asked))
+    write(general, ({"image": one[0], "prompt": text} for one, text in asked))
     write(
-        folder / "test_depots.jsonl",
+        depots,
         ({"image": name, "prompt": DOMAIN_QUESTION, "terms": [depot]} for name, depot, _ in test),
     )
     write(
-        folder / "test_colors.jsonl",
+        colors,
         ({"image": name, "prompt": TEST_QUESTION, "terms": [color]} for name, _, color in test),
     )
     print(f"Wrote {len(training) + len(test)} pictures and their rows to {folder}.")

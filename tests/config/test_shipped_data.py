@@ -9,7 +9,7 @@ import pytest
 import yaml
 
 from megadistill.config import PrepareConfig, load
-from tools import medquad_facts
+from tools import draw_shapes, medquad_facts
 
 CONFIGS = Path(__file__).parents[2] / "configs"
 MADE = {
@@ -19,6 +19,7 @@ MADE = {
     for name in (config.name, config.sft_name)
 }
 MADE |= {f"./data/medquad_facts/{split}.jsonl" for split in medquad_facts.SPLITS}
+MADE |= {f"./data/shapes/{name}" for name in draw_shapes.FILES}
 ALL = sorted(CONFIGS.rglob("*.yaml"))
 
 

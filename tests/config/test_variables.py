@@ -73,8 +73,8 @@ NOT_EXPANDED = settings("""
     RowConfig answer id instruction instruction_input messages options output question;
     RowFilterConfig exclude where; RowsSource answer options prompt where; RunConfig auto_layout;
     SelectiveBranchConfig pool teacher; ServedConfig extra_body; SftConfig pool;
-    SidecarConfig context ignore input_separator placeholders system_prompt text_format tools
-    unlabeled; HeldoutMetricConfig pool teacher; StageConfig needs; StudyConfig tuned without;
+    SidecarConfig context ignore images input_separator placeholders system_prompt text_format
+    tools unlabeled; HeldoutMetricConfig pool teacher; StageConfig needs; StudyConfig tuned without;
     TeacherEndpointConfig api_key_env base_url model; TeacherServerConfig vllm_options;
     TemplateContext text
 """)

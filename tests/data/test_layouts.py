@@ -411,14 +411,14 @@ def test_one_warning_names_the_meaningful_fields_that_a_source_does_not_use(tmp_
     metadata |= {"license": "MIT", "category": "sea", "prompt_id": "p", "context": None}
     rows = [
         {"messages": [ASK, HIGH | {"critique": "Too short to be of any use to a sailor."}]},
-        {"messages": [ASK, HIGH], "choices": ["a", "b"], "images": ["a.png"], "answer": "4 m"},
+        {"messages": [ASK, HIGH], "choices": ["a", "b"], "videos": ["a.mp4"], "answer": "4 m"},
         {"messages": [ASK, HIGH], "rejected_response": "Low.", "extra_info": {"hint": "Moon."}},
         {"messages": [ASK, HIGH], "almanac": "High water is at noon, and low water at six."},
     ]
     path = write(tmp_path / "a.jsonl", *(metadata | row for row in rows * 2))
     (warning,) = warnings_of(caplog, path)
     assert "sources[0]" in warning
-    named = ["critique", "choices", "images", "rejected_response", "extra_info.hint", "almanac"]
+    named = ["critique", "choices", "videos", "rejected_response", "extra_info.hint", "almanac"]
     assert [name for name in [*named, "answer"] if repr(name) not in warning] == []
     assert [name for name in metadata if repr(name) in warning] == []
 
