@@ -214,6 +214,8 @@ class Evaluation:
         """Add the held-out metric stages and return the file of each system and metric."""
         if not self.config.heldout_metrics:
             return {}
+        if self.config.data and (max_tokens := self.config.data.max_image_tokens):
+            requirements.check_sight(self.config, "data", max_tokens)
         all_models = {**self.models, **self.systems}
         texts = {}
         writers = {}

@@ -158,10 +158,18 @@ def _check_images(config: EvaluateConfig, benchmark: Benchmark, key: str) -> Non
     for system, model in config.systems.items():
         if isinstance(model, ServedConfig) and model.options:
             problems.append(f"systems.{system}.options: cannot be combined with images")
+    if problems:
+        raise ConfigError.listing(config.name, problems)
+    check_sight(config, key)
+
+
+def check_sight(config: EvaluateConfig, key: str, max_tokens: int | None = None) -> None:
+    """Raise `ConfigError` if a local system cannot read an image within this or its own limit."""
+    problems = []
     for system, model in _ready_systems(config).items():
         try:
             directory = resolve_model(model.path, download=False)
-            image_processor(directory, model.max_image_tokens).expansion(256, 256)
+            image_processor(directory, max_tokens or model.max_image_tokens).expansion(256, 256)
         except ValueError as error:
             problems.append(f"systems.{system}: {key} has images, but {error}.")
     if problems:

@@ -1,9 +1,11 @@
 """What the commands say about a run or an evaluation with images, before anything is queued."""
 
 import json
+import shutil
 from dataclasses import replace
 
 import pytest
+from safetensors.torch import load_file, save_file
 from transformers import AutoModelForImageTextToText
 from typer.testing import CliRunner
 
@@ -90,7 +92,7 @@ def test_plan_counts_the_towers_and_their_time(folder):
     assert all(step_seconds(job)[phase] > without[phase] for phase in ("score", "rollout"))
 
 
-def test_a_run_with_images_is_checked_before_the_queue(folder):
+def test_a_run_with_images_is_checked_before_the_queue(folder, tmp_path):
     def problems(**changes):
         found = model_problems(parse(RunConfig, run_tree(folder, **changes)))
         return [problem.split(":")[0] for problem in found if "max_image_tokens" in problem]
@@ -99,6 +101,14 @@ def test_a_run_with_images_is_checked_before_the_queue(folder):
     assert problems(parallel={"cp": 2}) == ["parallel.cp"]
     assert problems(teachers={"t": {"path": str(folder / "text")}}) == ["teachers.t.path"]
     assert problems(teachers={"t": {"path": str(folder / "gemma3")}}) == ["teachers.t.path"]
+    teacher = shutil.copytree(folder / "other", tmp_path / "teacher")
+    settings = json.loads((teacher / "config.json").read_text())
+    (teacher / "config.json").write_text(json.dumps(settings | {"scale_factor": 1}))
+    assert problems(teachers={"t": {"path": str(teacher)}}) == ["teachers.t.path"]
+    (teacher / "config.json").write_text(json.dumps(settings))
+    weights = load_file(teacher / "model.safetensors")
+    save_file({n: w for n, w in weights.items() if "vis" not in n}, teacher / "model.safetensors")
+    assert problems(teachers={"t": {"path": str(teacher)}}) == ["teachers.t.path"]
     raw = run_tree(folder)["algorithm"] | {"teacher_prompt_style": "raw"}
     assert problems(algorithm=raw) == ["algorithm"]
 
@@ -117,3 +127,18 @@ def test_an_evaluation_notices_a_changed_image_and_a_model_without_sight(folder,
     assert suffix("gemma3") != before
     with pytest.raises(ConfigError, match=r"systems\.one: .*llama model"):
         suffix("text")
+
+
+def test_held_out_metrics_on_images_need_models_that_see(folder, tmp_path):
+    tree = {
+        "name": "e",
+        "runs_dir": str(tmp_path),
+        "systems": {"one": {"kind": "serve", "path": str(folder / "text")}},
+        "data": run_tree(folder)["data"],
+        "heldout_metrics": {"nll": {"kind": "nll", "pool": "rows"}},
+        "benchmarks": {},
+    }
+    (tmp_path / "eval.yaml").write_text(json.dumps(tree))
+    result = CliRunner().invoke(app, ["eval", "run", str(tmp_path / "eval.yaml")])
+    assert result.exit_code == 2
+    assert "systems.one: data has images" in result.output

@@ -36,13 +36,12 @@ class ImageProcessor:
 
         with quiet_transformers():  # It warns of the pad token in SmolVLM's default config.
             self._processor = AutoProcessor.from_pretrained(model)  # type: ignore[no-untyped-call]
-            self.config = AutoConfig.from_pretrained(model)
+            config = AutoConfig.from_pretrained(model)
         self._max_tokens = max_tokens
         self.options = self.family.options(self._processor, max_tokens)
-        self.settings: str = self._processor.image_processor.to_json_string()
         self.placeholder: str = self._processor.image_token
         """The token that the chat template writes for an image."""
-        self.token_id: int = self.config.image_token_id
+        self.token_id: int = config.image_token_id
         """The token whose embeddings the tower's outputs replace."""
 
     def expansion(self, height: int, width: int) -> tuple[str, int]:

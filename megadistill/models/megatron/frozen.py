@@ -6,6 +6,7 @@ from pathlib import Path
 
 from megadistill.config.schema import ParallelConfig, Precision
 from megadistill.data.batching.packing import PackingRules, num_inputs
+from megadistill.data.images.processing import image_processor
 from megadistill.models.architectures.families import read_spec
 from megadistill.models.megatron.layers.images import add_tower
 from megadistill.models.megatron.layers.model import build_model, load_hf
@@ -52,7 +53,8 @@ class FrozenModels:
             if key not in loaded:
                 loaded[key] = self._load(*key)
                 if max_image_tokens:
-                    add_tower(loaded[key].model, key[0], max_image_tokens, self._world)
+                    processor = image_processor(key[0], max_image_tokens)
+                    add_tower(loaded[key].model, key[0], processor, self._world)
         self._models = {name: loaded[key] for name, key in models.items()}
 
     def score(self, model: str, spans: Sequence[TokenSpan]) -> list[FloatArray]:

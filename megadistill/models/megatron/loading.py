@@ -9,6 +9,7 @@ import torch
 
 from megadistill.config.schema import MAX_COPIES, ModelConfig, Precision, RunConfig, TeacherConfig
 from megadistill.data.batching.packing import PackingRules
+from megadistill.data.images.processing import image_processor
 from megadistill.launch.rundir import RunDir
 from megadistill.models.architectures.families import read_spec
 from megadistill.models.architectures.model_spec import ModelSpec
@@ -130,7 +131,9 @@ def _load(
     built = build_model(spec, config.parallel, precision_of(config, model), world)
     load_hf(built, spec, directory, config.parallel, world)
     if max_tokens := config.data.max_image_tokens:
-        add_tower(built, directory, max_tokens, world)
+        # Every model reads the student's image tokens, and so needs the pixels that they stand for.
+        processor = image_processor(_directory(config, config.student), max_tokens)
+        add_tower(built, directory, processor, world)
     scorable = Scorable(
         model=built, vocab_size=vocab_size, world=world, backend=config.head, soft_cap=spec.soft_cap
     )

@@ -3,7 +3,6 @@
 Shape legend: I tokens of an image, N tokens of a sequence, D hidden size.
 """
 
-import copy
 import hashlib
 from collections import OrderedDict
 from collections.abc import Sequence
@@ -17,17 +16,18 @@ import transformers
 from torch import Tensor
 
 from megadistill.data.images.families import EMBEDDING_CACHE_BYTES
-from megadistill.data.images.processing import image_processor, quiet_transformers
+from megadistill.data.images.processing import ImageProcessor, quiet_transformers
 from megadistill.data.images.token_ids import ImageTokens
 
 
 class Tower:
     """Encodes stored images, each on its own, so that its output does not depend on the batch."""
 
-    def __init__(self, model: Path, max_tokens: int, dtype: torch.dtype) -> None:
+    def __init__(self, model: Path, processor: ImageProcessor, dtype: torch.dtype) -> None:
         """Load the tower on the host. Raises `ValueError` if the model's files lack part of it."""
-        self.processor = image_processor(model, max_tokens)
-        config = copy.deepcopy(self.processor.config)
+        self.processor = processor
+        with quiet_transformers():
+            config = transformers.AutoConfig.from_pretrained(model)
         rope = config.text_config.rope_parameters
         self.axis_sizes: Sequence[int] = rope.get("mrope_section", (11, 11, 10))
         """With position axes, the number of rotary frequencies for time, height and width."""
@@ -53,8 +53,8 @@ class Tower:
 
     @cached_property
     def fingerprint(self) -> str:
-        """A hash of everything that decides the outputs."""
-        digest = hashlib.sha256(self.processor.settings.encode())
+        """A hash of the tower's weights."""
+        digest = hashlib.sha256()
         for name, tensor in self._model.state_dict().items():
             if not name.startswith(("language_model.", "text_model.")):
                 digest.update(tensor.flatten().view(torch.uint8).numpy())
@@ -89,10 +89,10 @@ class Tower:
         return grid
 
 
-_TOWERS: WeakValueDictionary[tuple[str, int], Tower] = WeakValueDictionary()
+_TOWERS: WeakValueDictionary[tuple[str, ImageProcessor], Tower] = WeakValueDictionary()
 
 
-def shared_tower(model: Path, max_tokens: int, dtype: torch.dtype) -> Tower:
+def shared_tower(model: Path, processor: ImageProcessor, dtype: torch.dtype) -> Tower:
     """Load a model's tower, or return an equal one that another model already uses."""
-    tower = Tower(model, max_tokens, dtype)
-    return _TOWERS.setdefault((tower.fingerprint, max_tokens), tower)
+    tower = Tower(model, processor, dtype)
+    return _TOWERS.setdefault((tower.fingerprint, processor), tower)

@@ -16,6 +16,7 @@ import torch
 from megatron.core.models.common.language_module.language_module import LanguageModule
 from torch import Tensor
 
+from megadistill.data.images.processing import ImageProcessor
 from megadistill.data.images.token_ids import find_images
 from megadistill.models.image_attention import ImageBlock
 from megadistill.models.megatron.layers.sequences import Sequences
@@ -23,11 +24,13 @@ from megadistill.models.megatron.tower import Tower, shared_tower
 from megadistill.models.megatron.world import World
 
 
-def add_tower(model: LanguageModule, directory: Path, max_tokens: int, world: World) -> None:
+def add_tower(
+    model: LanguageModule, directory: Path, processor: ImageProcessor, world: World
+) -> None:
     """Make a model read image tokens. The tower is no submodule, so it is not saved or trained."""
     # Few CPUs multiply bf16 quickly, and a tower is small.
     dtype = model.config.params_dtype if world.device.type == "cuda" else torch.float32
-    tower = shared_tower(directory, max_tokens, dtype)
+    tower = shared_tower(directory, processor, dtype)
     if world.is_first_stage:
         model.embedding.register_forward_pre_hook(_with_valid_ids, with_kwargs=True)
     model.decoder.register_forward_pre_hook(partial(_read, model, tower, world), with_kwargs=True)
@@ -78,7 +81,7 @@ def _embedded(hidden_S1D: Tensor, token_ids_T: Tensor, tower: Tower, world: Worl
         if len(embeddings) != len(rows):
             raise ValueError(
                 f"A vision tower returned {len(embeddings)} embeddings for an image of {len(rows)} "
-                "tokens. The student and its teachers need image processors with the same sizes."
+                "tokens. The student and its teachers need towers with the same sizes."
             )
         hidden_S1D[rows[is_local].to(world.device), 0] = embeddings[is_local].to(hidden_S1D)
     return hidden_S1D
