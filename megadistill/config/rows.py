@@ -65,7 +65,7 @@ class SidecarConfig(Config):
     """Field with the tool definitions. Like any field, it may be nested: `metadata.tools`."""
     images: FieldNames = added_setting(IMAGE_FIELDS)
     """Field with the row's image, or a list of them, as paths or bytes. Of several fields, the
-    first with a value is read. `[]` reads none.
+    first with a value is read. `[]` reads none. The default also finds fields such as `image_path`.
     """
     ignore: tuple[str, ...] = added_setting(())
     """Fields that are neither read nor named in the warning about unused fields."""

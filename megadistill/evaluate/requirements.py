@@ -5,7 +5,7 @@ import tempfile
 from collections.abc import Iterator
 from pathlib import Path
 
-from megadistill.common.locate import local
+from megadistill.common.locate import local, locate
 from megadistill.common.utils.extensions import extension_problems
 from megadistill.common.utils.hashing import content_hash, fingerprint
 from megadistill.config import ConfigError, EvaluateConfig, resolve_path
@@ -166,7 +166,9 @@ def _check_images(config: EvaluateConfig, benchmark: Benchmark, key: str) -> Non
 def check_sight(config: EvaluateConfig, key: str, max_tokens: int | None = None) -> None:
     """Raise `ConfigError` if a local system cannot read an image within this or its own limit."""
     problems = []
-    for system, model in _ready_systems(config).items():
+    for system, model in config.systems.items():
+        if not isinstance(model, ServedConfig) or not _is_downloaded(model):
+            continue
         try:
             directory = resolve_model(model.path, download=False)
             image_processor(directory, max_tokens or model.max_image_tokens).expansion(256, 256)
@@ -194,6 +196,13 @@ def _ready_systems(config: EvaluateConfig) -> dict[str, ServedConfig]:
 def _is_ready(model: ServedConfig) -> bool:
     directory = local("model", model.path)
     return directory is not None and (directory / "config.json").is_file()
+
+
+def _is_downloaded(model: ServedConfig) -> bool:
+    try:
+        return (locate("model", model.path, download=False) / "config.json").is_file()
+    except ValueError:
+        return False
 
 
 def _has_context(item: Item) -> bool:

@@ -142,3 +142,14 @@ def test_held_out_metrics_on_images_need_models_that_see(folder, tmp_path):
     result = CliRunner().invoke(app, ["eval", "run", str(tmp_path / "eval.yaml")])
     assert result.exit_code == 2
     assert "systems.one: data has images" in result.output
+
+
+@pytest.mark.parametrize(
+    ("student", "options", "reason"),
+    [("idefics3", ["--campaign"], "refinement cannot read"), ("text", [], "only Qwen3.5")],
+)
+def test_new_says_why_it_cannot_use_the_images(student, options, reason, folder):
+    arguments = ["--student", str(folder / student), "--domain-prompts", str(folder / "rows.jsonl")]
+    result = CliRunner().invoke(app, ["new", "raft", *arguments, *options])
+    assert result.exit_code == 2
+    assert reason in result.output

@@ -95,6 +95,9 @@ def pool_of(file, model, **data):
         {"Question": "What?", "Image ": "a.png"},
         {"prompt": "What?", "images": '["a.png"]'},
         {"prompt": "What?", "image": BASE64},
+        {"prompt": "What?", "Image_Path": "a.png", "image_id": 7},
+        {"prompt": "What?", "file_name": "a.png"},
+        {"prompt": "<image>What?", "img": "a.png"},
         user({"type": "image", "image": "a.png"}, QUESTION) | {"images": ["a.png"]},
         {"prompt": "What?", "image": {"bytes": None, "path": "a.png"}},
         {"conversations": [{"from": "human", "value": "<image>What?"}], "image": "a.png"},
@@ -124,6 +127,8 @@ def test_the_image_feature_is_read_from_parquet_and_from_a_saved_dataset(is_list
     expected = [f"{store_image(PNG)}What?"]
     assert questions(tmp_path / "rows.parquet") == expected
     assert questions(tmp_path / "saved", kind="dataset") == expected
+    rows.rename_column("images", "scan").to_parquet(tmp_path / "renamed.parquet")
+    assert questions(tmp_path / "renamed.parquet") == expected
 
 
 def test_a_source_can_name_the_field_or_leave_the_images_out(tmp_path):
@@ -156,6 +161,7 @@ def test_a_csv_file_may_mix_rows_with_and_without_an_image(tmp_path):
     "row",
     [
         {"prompt": "What is <image> in SVG?"},
+        {"prompt": "Sum it up.", "file_name": "notes.txt", "source": "scan.png"},
         {"prompt": "Is it safe?", "image": "ubuntu:24.04"},
         {"prompt": "Name the product.", "image": "https://shop.invalid/a.png"},
     ],
@@ -170,6 +176,7 @@ def test_text_that_only_resembles_an_image_stays_text(row, tmp_path):
         ({"prompt": "What?", "image": "b.jpg"}, None, "'b.jpg'.*no such file"),
         ({"prompt": "<image>", "image": "https://a.invalid/b"}, None, "never fetched"),
         ({"prompt": "<image><image>", "images": ["a.png"]}, None, "2 place.*1 image"),
+        ({"prompt": "What?", "img_a": "a.png", "img_b": "a.png"}, None, "each of.*`images`"),
         ({"prompt": "<image>", "images": []}, None, "1 place.*0 image"),
         ({"prompt": "What?", "images": ["a.png", "scan"]}, None, "'scan'.*no such file"),
         ({"prompt": "What?", "image": "b.png"}, DEEP_RGB, "8 bits"),

@@ -1,6 +1,7 @@
 """Runs and evaluations on prompts with images, with real vLLM."""
 
 import json
+import re
 import subprocess
 import sys
 
@@ -125,6 +126,7 @@ def test_a_run_samples_trains_and_exports(family, method, lora, tmp_path):
     assert type(AutoProcessor.from_pretrained(run.export)) is type(
         AutoProcessor.from_pretrained(source)
     )
+    assert re.search(r"max\\?_image\\?_tokens \| 32 ", (run.export / "README.md").read_text())
     assert all(greedy_answers(run.export, family, chats, 2))
 
 

@@ -69,16 +69,14 @@ IMAGE_FAMILIES: Mapping[str, ImageFamily] = {
     "qwen3_5_moe": _QWEN,
 }
 """The families that read images, by `model_type`."""
+SUPPORTED = "only Qwen3.5, SmolVLM, and Gemma 3 and MedGemma with their vision tower read images"
 
 
 def image_family(model: Path) -> ImageFamily:
     """Return a model's family. Raises `ValueError` unless it reads images and has a processor."""
     name = str(read_settings(model / "config.json").get("model_type"))
     if name not in IMAGE_FAMILIES:
-        raise ValueError(
-            f"{model} is a {name} model, but images are supported only for Qwen3.5, SmolVLM, and "
-            "Gemma 3 and MedGemma with their vision tower"
-        )
+        raise ValueError(f"{model} is a {name} model, and {SUPPORTED}")
     has_settings = "image_processor" in read_settings(model / "processor_config.json")
     if not (has_settings or (model / "preprocessor_config.json").is_file()):
         raise ValueError(

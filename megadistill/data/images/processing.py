@@ -54,8 +54,8 @@ class ImageProcessor:
         count = text.count(self._processor.tokenizer.convert_ids_to_tokens(self.token_id))
         if not MIN_TOKENS <= count <= self._max_tokens:
             raise ValueError(
-                f"an image of {width}x{height} pixels takes {count} tokens, expected "
-                f"{MIN_TOKENS} to {self._max_tokens}. Raise max_image_tokens"
+                f"an image of {width}x{height} pixels takes {count} tokens, which does not fit "
+                f"the limit of {self._max_tokens}. Raise max_image_tokens"
             )
         return text, count
 

@@ -15,6 +15,7 @@ from megadistill.data.rows.cells import Cells, Values, is_blank
 
 _KEYS = ("bytes", "path", "image", "image_url", "url", "source", "base64", "data")
 """The keys that hold an image in a content part, or in the Image feature of `datasets`."""
+_FIELD = re.compile("image|img|picture|photo|^file_?name$")
 _URL = re.compile(r"(?!file:)\w+://")
 _SUFFIX = re.compile(r"\.(png|jpe?g|webp|gif|bmp|tiff?|dcm|heic|avif|svg)\Z", re.IGNORECASE)
 _ENCODED = ("data:", "iVBORw0KGgo", "/9j/")
@@ -64,17 +65,42 @@ def image_files(cells: Cells) -> str | None:
 
 
 def _field(cells: Cells) -> tuple[str | None, list[Any]]:
-    if (name := cells.find(image_fields(cells.values, cells.settings))) is None:
-        return None, []
-    value = parsed(cells.peek(name))
+    names = [name for name in image_fields(cells.values, cells.settings) if cells.find([name])]
+    if len(names) > 1 and not {str(n).strip().casefold() for n in names} & {
+        *_named(cells.settings)
+    }:
+        why = f"has images in each of {names}. Name the prompt's in the source's `images`"
+        raise BadRowError("bad_image", why)
+    return (names[0], _images(cells.peek(names[0]))) if names else (None, [])
+
+
+def _images(value: Any) -> list[Any]:
+    value = parsed(value)
     images = map(_unwrapped, value if isinstance(value, list) else [value])
-    return name, [image for image in images if image is not None]
+    return [image for image in images if image is not None]
 
 
 def image_fields(values: Values, settings: SidecarConfig) -> list[str]:
-    """List the fields that may hold a row's images, as this row spells them."""
+    """List the named fields as this row spells them, and by default any others that have images."""
     spelled = {str(key).strip().casefold(): key for key in values}
-    return [spelled.get(name.casefold(), name) for name in field_names(settings.images)]
+    names = [spelled.get(name.casefold(), name) for name in field_names(settings.images)]
+    if settings.images != IMAGE_FIELDS:
+        return names
+    others = ((name, key) for name, key in spelled.items() if name not in IMAGE_FIELDS)
+    return names + [key for name, key in others if _has_images(name, values[key])]
+
+
+def _named(settings: SidecarConfig) -> list[str]:
+    return [name.casefold() for name in field_names(settings.images)]
+
+
+def _has_images(name: str, value: Any) -> bool:
+    """Recognize the bytes of a PNG or JPEG file in any field, and paths by the field's name."""
+    if _FIELD.search(name):
+        return any(map(_is_image, _images(value)))
+    first = value[0] if isinstance(value, list) and value else value
+    content = first.get("bytes") if isinstance(first, dict) else first
+    return isinstance(content, bytes) and content.startswith((b"\x89PNG", b"\xff\xd8\xff"))
 
 
 def _unwrapped(value: Any) -> Any:
@@ -119,4 +145,7 @@ def _content(image: Any, folder: Path) -> Path | bytes:
     for file in (folder / path, path):
         if os.path.isfile(file):  # noqa: PTH113 - unlike `Path`, it accepts any text
             return file
-    raise ValueError(f"there is no such file, neither in {folder} nor in the working directory")
+    raise ValueError(
+        f"there is no such file in {folder.absolute()} or the working directory. Move the rows "
+        "beside their images, or write longer paths"
+    )

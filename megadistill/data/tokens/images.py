@@ -27,8 +27,8 @@ def render_with_images(
     """Render a chat that has images, and expand them. Raises `UnreadableTextError`."""
     if max_tokens is None:
         raise UnreadableTextError(
-            "it has an image. To train on images, set data.max_image_tokens. If the text does not "
-            "refer to them, `images: []` in the source leaves out their field."
+            "it has an image. If the model reads images, set data.max_image_tokens. If the text "
+            "does not refer to them, `images: []` in the source leaves out their field."
         )
     images = images_in(turns)
     try:

@@ -29,6 +29,9 @@ def origin_of(run: RunDir, config: RunConfig) -> Origin:
     if config.rollout is None:
         method = method.replace("on-policy distillation", "distillation on fixed answers")
     settings = leaves(public_settings(config.model_dump(mode="json", include=SETTINGS)))
+    settings |= {
+        f"data.{k}": v for k, v in config.data.model_dump(include={"max_image_tokens"}).items()
+    }
     sources = [source for pool in config.data.pools.values() for source in pool.sources]
     held_out = effect_table(effects(run))
     lora = config.student.lora

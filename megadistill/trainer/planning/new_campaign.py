@@ -17,6 +17,7 @@ from megadistill.config.fields import matching_paths
 from megadistill.config.inference import EngineConfig
 from megadistill.config.refine import InputConfig
 from megadistill.config.rows import SidecarConfig
+from megadistill.data.images.store import images_in
 from megadistill.data.readers.files import BadRowError
 from megadistill.data.records import Record
 from megadistill.data.rows.conversion import to_record
@@ -76,6 +77,11 @@ def new_campaign(options: new.NewRunOptions, fuser: str | None = None) -> str:
     spec = read_spec(resolve_model(options.student, key="--student", files=["config.json"]))
     tokenizer = load_tokenizer(with_tokenizer(options.student, key="--student"))
     domain = new.read_prompts("--domain-prompts", options.domain_prompts, needs_answers=True)
+    if any(images_in(record.messages) for record in domain.records):
+        raise ValueError(
+            "--campaign: the rows have images, which refinement cannot read. Leave out this "
+            "option, to train on the original answers."
+        )
     is_direct = may_think(tokenizer) and not any(
         has_reasoning(record.raw_answer, record.answer_fields) for record in domain.records
     )

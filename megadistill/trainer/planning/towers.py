@@ -5,7 +5,7 @@ from pathlib import Path
 from typing import Self
 
 from megadistill.common.utils.model_files import read_settings
-from megadistill.data.images.families import IMAGE_FAMILIES
+from megadistill.data.images.families import IMAGE_FAMILIES, SUPPORTED
 from megadistill.data.images.processing import quiet_transformers
 
 
@@ -21,7 +21,7 @@ class TowerSize:
         """Read a model's tower. Raises `ValueError` if it has none that is supported."""
         config = read_settings(model / "config.json")
         if config.get("model_type") not in IMAGE_FAMILIES:
-            raise ValueError(f"data.max_image_tokens: it is set, but {model} cannot read images")
+            raise ValueError(f"student: the run has images, but {SUPPORTED}")
         from transformers import AutoConfig  # noqa: PLC0415 - slow to import; it has the defaults
 
         with quiet_transformers():

@@ -1,0 +1,13 @@
+# yaml-language-server: $schema=../schemas/run.json
+# camopd.yaml, except that its domain steps use forward KL on whole answers that the specialist writes once.
+# The schedule, and the general branch's loss, selection and scale, are CaMOPD's.
+include: camopd.yaml
+name: long_answers_camopd_stored
+algorithm:
+  kind: mopd
+  schedule: {kind: cycle, order: [general, general, general, domain]}
+  selection: rollout
+  branches:
+    general: {pool: general, teacher: general, mass: 0.8, scale: 2.0}
+    domain: {pool: medical, teacher: domain, role: preserve, fixed: {generate: {temperature: 0}, loss: {kind: forward_kl}}}
+rollout: {max_tokens: 128}
