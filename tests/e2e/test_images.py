@@ -116,18 +116,21 @@ def test_a_run_samples_trains_and_exports(family, method, lora, tmp_path):
         assert len(stored) == 4
         for name, ids in zip(stored.prompt_id, stored.response_ids, strict=True):
             assert ids.tolist() == expected[int(name.removeprefix("rows-")) - 1]
+    check_export(run.export, source, family, chats)
 
+
+def check_export(export, source, family, chats):
     old, new = (
-        load_file(model / "model.safetensors") for model in (resolve_model(str(source)), run.export)
+        load_file(model / "model.safetensors") for model in (resolve_model(str(source)), export)
     )
     changed = [name for name in old if not torch.equal(old[name], new[name])]
     assert changed
     assert not [name for name in changed if any(p in name for p in ("vis", "modal"))]
-    assert type(AutoProcessor.from_pretrained(run.export)) is type(
+    assert type(AutoProcessor.from_pretrained(export)) is type(
         AutoProcessor.from_pretrained(source)
     )
-    assert re.search(r"max\\?_image\\?_tokens \| 32 ", (run.export / "README.md").read_text())
-    assert all(greedy_answers(run.export, family, chats, 2))
+    assert re.search(r"max\\?_image\\?_tokens \| 32 ", (export / "README.md").read_text())
+    assert all(greedy_answers(export, family, chats, 2))
 
 
 def test_an_evaluation_shows_the_images_to_the_model(tmp_path):
