@@ -15,7 +15,8 @@ methods:
   sdft-frozen: [configs/long_answers/sdft.yaml]
   sdft-moving: [configs/long_answers/sdft.yaml, *moving, algorithm.branches.domain.teacher=moving]
 args: [steps=30, data.pools.medical.sources.0.limit=160, parallel.dp=1, rollout.engines=1]
-seeds: [1]
+seeds: [1, 2]
+single_seed: [sdft-frozen, sdft-moving]
 trade: [general/forward_kl, domain/nll]
 evaluation:
   config: configs/eval/_long_answers_tuning.yaml
