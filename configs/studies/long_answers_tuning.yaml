@@ -9,6 +9,7 @@ before:
 methods:
   camopd: [configs/long_answers/camopd.yaml, steps=48]
   camopd-faster: [configs/long_answers/camopd.yaml, steps=48, optimizer.lr=1.5e-4]
+  camopd-short: [configs/long_answers/camopd.yaml, steps=48, optimizer.lr=1.5e-4, rollout.max_tokens=16]
   replayed-cross-entropy: [configs/long_answers/replayed.yaml, "algorithm.branches.domain.fixed.loss={kind: cross_entropy}"]
   raft-anchored: [configs/long_answers/raft_anchored.yaml]
 args: [parallel.dp=1, rollout.engines=1]
