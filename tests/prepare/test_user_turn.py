@@ -2,6 +2,7 @@
 
 import pytest
 
+from megadistill.data.tokens.template import render
 from megadistill.prepare.candidates import rejection_reason
 from megadistill.prepare.user_turn import UserTurn
 from megadistill.types import ChatOptions
@@ -52,13 +53,18 @@ def test_a_turn_may_be_delimited_by_plain_text(template, kind):
     [
         (None, "no chat template"),
         ("{{ messages[0].content }}", "both sides"),
-        ("<{% for part in messages[0].content %}{{ part.text }}{% endfor %}>", "0 times"),
+        ("<{{ messages[0].role }}>", "0 times"),
         ("{{ raise_exception('needs a system prompt') }}", "needs a system prompt"),
     ],
 )
 def test_a_template_that_delimits_no_message_is_an_error(template, message):
     with pytest.raises(ValueError, match=message):
         UserTurn(with_template(template), ChatOptions())
+
+
+def test_a_template_that_reads_only_content_parts_gets_them():
+    template = "<{% for part in messages[0].content %}{{ part.text }}{% endfor %}>"
+    assert render([{"role": "user", "content": "tides"}], with_template(template)) == "<tides>"
 
 
 def test_markers_are_rejected_even_if_they_are_plain_text():
