@@ -129,7 +129,9 @@ def check_export(export, source, family, chats):
     assert type(AutoProcessor.from_pretrained(export)) is type(
         AutoProcessor.from_pretrained(source)
     )
-    assert re.search(r"max\\?_image\\?_tokens \| 32 ", (export / "README.md").read_text())
+    card = (export / "README.md").read_text()
+    assert re.search(r"max\\?_image\\?_tokens \| 32 ", card)
+    assert "neither trained nor measured" not in card
     assert all(greedy_answers(export, family, chats, 2))
 
 

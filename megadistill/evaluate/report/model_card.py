@@ -42,6 +42,7 @@ def origin_of(run: RunDir, config: RunConfig) -> Origin:
         teachers={f"teacher {name}": model.path for name, model in config.teachers.items()},
         relation="adapter" if lora is not None and lora.export == "adapter" else "finetune",
         datasets=[source.path for source in sources if isinstance(source, DatasetSource)],
+        has_images=config.data.max_image_tokens is not None,
         tables={
             "Held out": [tuple(held_out), *held_out.itertuples(index=False)],
             "Data": data_table(read_manifest(run.path), _unread_files(run, config)),
