@@ -1,6 +1,7 @@
 # yaml-language-server: $schema=../schemas/run.json
 # camopd.yaml, except that its domain steps use forward KL on whole answers that the specialist writes once.
-# The schedule, and the general branch's loss, selection and scale, are CaMOPD's.
+# Responses may have 128 tokens, so that those answers fit. The schedule, and the general branch's loss, selection and
+# scale, are CaMOPD's. We have not run it yet.
 include: camopd.yaml
 name: long_answers_camopd_stored
 algorithm:

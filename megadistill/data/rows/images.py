@@ -66,11 +66,12 @@ def image_files(cells: Cells) -> str | None:
 
 def _field(cells: Cells) -> tuple[str | None, list[Any]]:
     names = [name for name in image_fields(cells.values, cells.settings) if cells.find([name])]
-    if len(names) > 1 and not {str(n).strip().casefold() for n in names} & {
-        *_named(cells.settings)
-    }:
-        why = f"has images in each of {names}. Name the prompt's in the source's `images`"
-        raise BadRowError("bad_image", why)
+    if cells.settings.images == IMAGE_FIELDS:
+        with_images = [name for name in names if any(map(_is_image, _images(cells.peek(name))))]
+        if len(with_images) > 1:
+            why = f"has images in each of {with_images}. Choose one with the source's `images`"
+            raise BadRowError("bad_image", why)
+        names = with_images or names
     return (names[0], _images(cells.peek(names[0]))) if names else (None, [])
 
 
@@ -88,10 +89,6 @@ def image_fields(values: Values, settings: SidecarConfig) -> list[str]:
         return names
     others = ((name, key) for name, key in spelled.items() if name not in IMAGE_FIELDS)
     return names + [key for name, key in others if _has_images(name, values[key])]
-
-
-def _named(settings: SidecarConfig) -> list[str]:
-    return [name.casefold() for name in field_names(settings.images)]
 
 
 def _has_images(name: str, value: Any) -> bool:
