@@ -97,7 +97,6 @@ def pool_of(file, model, **data):
         {"prompt": "What?", "image": BASE64},
         {"prompt": "What?", "Image_Path": "a.png", "image_id": 7},
         {"prompt": "What?", "file_name": "a.png"},
-        {"prompt": "What?", "image": "https://a.invalid/a.png", "image_path": "a.png"},
         {"prompt": "<image>What?", "img": "a.png"},
         user({"type": "image", "image": "a.png"}, QUESTION) | {"images": ["a.png"]},
         {"prompt": "What?", "image": {"bytes": None, "path": "a.png"}},
@@ -150,6 +149,12 @@ def test_commands_that_write_rows_refuse_images_instead_of_dropping_them(tmp_pat
     source = FileSource(path=str(write_rows(tmp_path, {"prompt": "What?", "image": "a.png"})))
     with pytest.raises(ValueError, match="row 1 has images in 'image'"):
         to_record(next(source_rows(source)), source)
+
+
+def test_a_url_does_not_hide_the_file_in_another_field(tmp_path, caplog):
+    row = {"prompt": "What?", "image": "https://a.invalid/a.png", "image_path": "a.png"}
+    assert questions(write_rows(tmp_path, row)) == [f"{store_image(PNG)}What?"]
+    assert "'image'" in caplog.text
 
 
 def test_a_csv_file_may_mix_rows_with_and_without_an_image(tmp_path):
