@@ -483,16 +483,16 @@ def test_a_run_that_has_not_trained_keeps_only_answers_that_still_apply(
 
 def test_the_plan_counts_generated_answers(files, tmp_path):
     generating = GENERAL | {"fixed": {"generate": {}, "loss": {"kind": "forward_kl"}}}
-    short, long = (
-        step_seconds(
-            make_job(
-                config_of(
-                    files, tmp_path, {"branches": {"g": generating}}, rollout={"max_tokens": limit}
-                )
+    jobs = [
+        make_job(
+            config_of(
+                files, tmp_path, {"branches": {"g": generating}}, rollout={"max_tokens": limit}
             )
         )
         for limit in (8, 32)
-    )
+    ]
+    # Each job times this CPU again, and on so small a model the rates differ severalfold.
+    short, long = (step_seconds(replace(job, hardware=jobs[0].hardware)) for job in jobs)
     assert all(0 < short[phase] < long[phase] for phase in ("rollout", "score", "train"))
     assert short["publish"] == 0
 
