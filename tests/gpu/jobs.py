@@ -13,6 +13,7 @@ import torch.distributed as dist
 from torch.nn import functional
 
 from megadistill.commands.verify.parity import measure_trainer
+from megadistill.common.utils import cpu_matmuls
 from megadistill.config.lora import LoraConfig
 from megadistill.config.schema import ModelConfig, ParallelConfig, StudentConfig
 from megadistill.inference.rollout.wire import Meeting
@@ -343,7 +344,8 @@ def cpu_workarounds():
     with cpu.emulated_cuda():
         current = {name: getattr(owner, name, None) for owner, name, _ in cpu._STAND_INS}
     active = [name for name, value in current.items() if _is_from(value, cpu, adam)]
-    return active + ["bf16 matmul"] * cpu.multiply_bf16_in_fp32.cache_info().currsize
+    kernels = (cpu_matmuls.multiply_bf16_in_fp32, cpu_matmuls.multiply_fp32_in_onednn)
+    return active + [kernel.__name__ for kernel in kernels if kernel.cache_info().currsize]
 
 
 def _is_from(value, *modules):

@@ -24,6 +24,7 @@ import torch.distributed as dist
 from torch import Tensor
 from torch.multiprocessing.spawn import ProcessException
 
+from megadistill.common.utils.cpu_matmuls import speed_up_fp32_matmuls
 from megadistill.common.utils.rendezvous import await_first, open_store
 from megadistill.launch.foreign_launchers import LAUNCHER_VARIABLE
 from megadistill.launch.runtime.compile_caches import compile_caches
@@ -199,6 +200,8 @@ def _joined(*, gpu: bool, shared: Path | None = None) -> Iterator[Ranks]:
     if gpu:
         device = torch.device("cuda", int(os.environ.get("LOCAL_RANK", "0")))
         torch.cuda.set_device(device)
+    else:
+        speed_up_fp32_matmuls()
     if not _has_launcher():
         yield Ranks(device=device)
         return

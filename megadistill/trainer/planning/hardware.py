@@ -107,6 +107,9 @@ def measured_cpu(spec: ModelSpec, precision: Precision, tokens: int) -> Hardware
     """Measure this machine on all cores, with memory copies and matmuls of the model's shapes."""
     import torch  # noqa: PLC0415 - only needed to plan for a CPU
 
+    from megadistill.common.utils.cpu_matmuls import speed_up_fp32_matmuls  # noqa: PLC0415
+
+    speed_up_fp32_matmuls()  # as a trainer does
     cores = len(os.sched_getaffinity(0))
     threads = torch.get_num_threads()
     torch.set_num_threads(cores)

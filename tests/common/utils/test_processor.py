@@ -1,13 +1,12 @@
-"""What torch says of this machine's products, and what the project does where they are slow."""
+"""The detection of CPU features, and the LM head's use of it."""
 
 import platform
-import subprocess
-import sys
 
 import pytest
 import torch
 
 from megadistill.algorithms.losses.head import projection
+from megadistill.common.utils import processor
 from megadistill.common.utils.processor import multiplies_bf16
 
 
@@ -17,22 +16,14 @@ def test_bf16_support_detection_matches_torch() -> None:
     assert multiplies_bf16() == any(instructions)
 
 
-@pytest.mark.megatron
-def test_bf16_matmuls_equal_rounded_fp32_in_forward_and_backward() -> None:
-    script = """
-import torch
-from megadistill.models.megatron.compat.cpu import multiply_bf16_in_fp32
-multiply_bf16_in_fp32()
-left, right = torch.randn(64, 300).bfloat16(), torch.randn(300, 50).bfloat16()
-exact = left.float() @ right.float()
-left.requires_grad_()
-product = torch.matmul(left[:, None], right)
-assert torch.equal(product[:, 0], exact.bfloat16())
-slope = torch.randn_like(product)
-product.backward(slope)
-assert torch.equal(left.grad, (slope[:, 0].float() @ right.t().float()).bfloat16())
-"""
-    subprocess.run([sys.executable, "-W", "error", "-c", script], check=True, timeout=200)
+@pytest.mark.parametrize(
+    ("vendor", "family", "is_slow"),
+    [("AuthenticAMD", 26, True), ("AuthenticAMD", 25, False), ("GenuineIntel", 26, False)],
+)
+def test_mkl_is_avoided_from_zen_5_on(vendor, family, is_slow, monkeypatch):
+    info = f"processor\t: 0\nvendor_id\t: {vendor}\ncpu family\t: {family}\nmodel\t\t: 2\n"
+    monkeypatch.setattr(processor, "_cpuinfo", lambda: info)
+    assert processor.has_slow_mkl() == is_slow
 
 
 @pytest.mark.parametrize("quick", [True, False])

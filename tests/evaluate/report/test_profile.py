@@ -11,7 +11,6 @@ from torch.autograd.profiler_util import FunctionEvent
 
 from megadistill.evaluate.report import profile
 from megadistill.evaluate.report.profile import Recorder, tables
-from megadistill.models.megatron.compat.cpu import multiply_bf16_in_fp32
 from megadistill.trainer.timing import timed
 
 
@@ -92,9 +91,7 @@ def test_the_summary_lists_phases_and_operations_of_the_profiled_steps(
     share = {name: int(found[name][5].rstrip("%")) for name in ("step", "train", "publish")}
     assert 0 == share["publish"] <= share["step"] <= share["train"]
     assert share["train"] > 0
-    # Calls of a step: forward, and one gradient; each calls another where another test has replaced it.
-    nested = multiply_bf16_in_fp32.cache_info().currsize
-    assert found["aten::mm"][3] == str(2 * (1 + nested))
+    assert found["aten::mm"][3] == "2"  # the forward pass, and one gradient
     with gzip.open(summary.with_name("trace.json.gz"), "rt") as stream:
         names = [event.get("name") for event in json.load(stream)["traceEvents"]]
     assert names.count("time/train") == 2

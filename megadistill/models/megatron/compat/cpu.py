@@ -7,8 +7,6 @@ afterward. It does nothing on a machine with a GPU. Options that Megatron itself
 """
 
 import contextlib
-import functools
-import warnings
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from types import TracebackType
 from typing import Any
@@ -19,7 +17,6 @@ from megatron.core.distributed import param_and_grad_buffer
 from megatron.core.optimizer import clip_grads, distrib_optimizer
 from megatron.core.tensor_parallel import random as megatron_random
 from megatron.core.transformer.moe import token_dispatcher
-from torch import library
 from torch.distributed import distributed_c10d
 from torch.overrides import TorchFunctionMode
 
@@ -174,27 +171,6 @@ def speed_up_gradient_accumulation(model: torch.nn.Module) -> None:
     for name, parameter in model.named_parameters():
         if parameter.requires_grad and not name.startswith(("embedding.", "output_layer.")):
             parameter.register_post_accumulate_grad_hook(accumulate)  # type: ignore[no-untyped-call]
-
-
-@functools.cache
-def multiply_bf16_in_fp32() -> library.Library:
-    """Make this process compute bf16 matmuls in fp32 and round the result to bf16.
-
-    This is for CPUs on which PyTorch's bf16 matmul is a slow loop (see `multiplies_bf16`). The
-    kernel is registered with the dispatcher, because function modes do not apply in the backward
-    pass. It stays in effect as long as the returned library is alive.
-    """
-
-    def matmul(left: torch.Tensor, right: torch.Tensor) -> torch.Tensor:
-        if left.dtype == torch.bfloat16:
-            return torch.mm(left.float(), right.float()).bfloat16()
-        # The `out=` overload still dispatches to PyTorch's own kernel.
-        return torch.mm(left, right, out=left.new_empty(left.shape[0], right.shape[1]))
-
-    kernels = library.Library("aten", "IMPL")  # type: ignore[no-untyped-call]
-    with warnings.catch_warnings(action="ignore"):  # PyTorch warns when a kernel is overridden.
-        kernels.impl("mm", matmul, "CPU")  # type: ignore[no-untyped-call]
-    return kernels
 
 
 @contextlib.contextmanager
