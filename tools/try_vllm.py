@@ -7,7 +7,8 @@ that it pins and the newest transformers that it admits. It needs g++ and a CPU 
 use this checkout, and pytest's summary says what broke.
 
 vLLM publishes no x86 wheel for CPUs, and its own build for them downloads oneDNN and a fork of
-Triton. This script compiles the kernels that vLLM uses on Apple Silicon, which need neither.
+Triton. This script compiles the kernels that vLLM uses on Apple Silicon, which need neither. Linear
+layers use the oneDNN inside torch instead.
 """
 
 import argparse
@@ -45,6 +46,16 @@ FLAGS = (
     "-DTORCH_EXTENSION_NAME=_C",
 )
 WIDER_THAN_AVX2 = r"torch\.cpu\._is_(avx512\w*|amx_tile)_supported\(\)"
+
+ONEDNN_LINEAR = """
+    if dtype == torch.float32 or torch.ops.mkldnn._is_mkldnn_bf16_supported():
+        packed = torch.ops.mkldnn._reorder_linear_weight(layer.weight, None)
+        linear = torch.ops.mkldnn._linear_pointwise
+        layer.cpu_linear = lambda x, weight, bias: linear(x, packed, bias, "none", [], "")
+        return
+"""
+"""Code that packs a layer's weight once, as vLLM's own x86 build does. It keeps the original,
+without which vLLM cannot reload the weights."""
 
 
 def run(*command: str | Path, cwd: Path = ROOT) -> None:
@@ -148,6 +159,12 @@ def use_only_avx2(packages: Path) -> None:
             replace(file, WIDER_THAN_AVX2, "False")
 
 
+def use_onednn_of_torch(packages: Path) -> None:
+    """Make linear layers multiply by packed weights, which is faster for small batches."""
+    file = packages / "vllm" / "model_executor" / "layers" / "utils.py"
+    replace(file, r"(?=\n    # fallback case\n    layer\.cpu_linear)", ONEDNN_LINEAR)
+
+
 def use_runner_without_triton(packages: Path) -> None:
     """Let vLLM use on x86 the model runner that it has for other CPUs."""
     file = packages / "vllm" / "platforms" / "cpu.py"
@@ -167,6 +184,7 @@ def build(version: str, environment: Path) -> None:
         (packages,) = environment.glob("lib/python*/site-packages")
         use_runner_without_triton(packages)
         use_only_avx2(packages)
+        use_onednn_of_torch(packages)
         compile_kernels(source, packages)
 
 

@@ -165,6 +165,9 @@ def main() -> None:
     parser.add_argument(
         "--trl", type=Path, help="folder with an unpacked TRL, instead of the newest"
     )
+    parser.add_argument(
+        "--comparison-only", action="store_true", help="skip checkpoints and the ablations"
+    )
     parser.add_argument("--output", type=Path, default=ROOT / "results/measurements/step")
     options = parser.parse_args()
     if importlib.util.find_spec("accelerate") is None:
@@ -178,10 +181,15 @@ def main() -> None:
         for shape in options.shapes:
             prompts, tokens = map(int, shape.split("x"))
             file = bench.file(prompts, tokens)
-            run, rows, gib = few_steps(bench, file) if files else whole_run(bench, file, found)
+            if files or options.comparison_only:
+                run, rows, gib = few_steps(bench, file)
+            else:
+                run, rows, gib = whole_run(bench, file, found)
             compare(bench, run, rows, found, (f"{prompts} x {tokens}", gib, trl))
             write(options.output, kind, found)
             files.append(file)
+        if options.comparison_only:
+            return
         try:
             switch_off(bench, files[0], found)
         finally:
