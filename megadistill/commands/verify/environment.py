@@ -16,7 +16,7 @@ from megadistill.commands.verify.doctor import check_versions, judge_nodes
 from megadistill.commands.verify.findings import StageContext, at_least, figure, needs_gpu
 from megadistill.commands.verify.ranks import run_ranks
 from megadistill.commands.verify.timing import best_seconds
-from megadistill.common.utils.cpu_matmuls import speed_up_fp32_matmuls
+from megadistill.common.utils.cpu_matmuls import fast_fp32_matmuls
 from megadistill.common.utils.installation import (
     MIN_CUDNN,
     cudnn_folders,
@@ -123,8 +123,9 @@ def rates(context: StageContext) -> Iterator[Finding]:
     left, right = torch.randn(2, side, side)
     bf16 = left.bfloat16(), right.bfloat16()
     if not context.gpu:
-        speed_up_fp32_matmuls()
-        yield figure("fp32 matmul", rate(lambda: left @ right, side), " TFLOP/s")
+        with fast_fp32_matmuls():
+            fp32_rate = rate(lambda: left @ right, side)
+        yield figure("fp32 matmul", fp32_rate, " TFLOP/s")
         if multiplies_bf16():
             yield figure("bf16 matmul", rate(lambda: bf16[0] @ bf16[1], side), " TFLOP/s")
         yield needs_gpu("fp8 matmul")

@@ -8,7 +8,8 @@ Shape legend: a matmul multiplies `[M, K]` by `[K, N]`.
 
 import functools
 import warnings
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import ExitStack, contextmanager
 from typing import Any
 
 import torch
@@ -22,10 +23,13 @@ BLOCK_ROWS = 2048
 """Rows that are accumulated at a time, which bounds the temporary product."""
 
 
-def speed_up_fp32_matmuls() -> None:
-    """Make this process use oneDNN for large fp32 matmuls, if MKL is slow on this CPU."""
-    if has_slow_mkl():
-        multiply_fp32_in_onednn()
+@contextmanager
+def fast_fp32_matmuls() -> Iterator[None]:
+    """Use oneDNN within this context if MKL is slow on this CPU, and restore PyTorch afterward."""
+    with ExitStack() as stack:
+        if has_slow_mkl():
+            stack.callback(multiply_fp32_in_onednn.__wrapped__()._destroy)
+        yield
 
 
 @functools.cache
@@ -36,7 +40,7 @@ def multiply_bf16_in_fp32() -> library.Library:
     """
 
     def mm(default: Callable[..., Tensor], left_MK: Tensor, right_KN: Tensor) -> Tensor:
-        if left_MK.dtype == torch.bfloat16:
+        if left_MK.dtype == right_KN.dtype == torch.bfloat16:
             return default(left_MK.float(), right_KN.float()).bfloat16()
         return default(left_MK, right_KN)
 
@@ -80,6 +84,7 @@ def _suits_onednn(left_MK: Tensor, right_KN: Tensor, *results_MN: Tensor) -> boo
         and min(*left_MK.shape, *right_KN.shape) >= MIN_ONEDNN_SIDE
         and left_MK.shape[1] == right_KN.shape[0]
         and all(one.shape == (left_MK.shape[0], right_KN.shape[1]) for one in results_MN)
+        and bool(torch.backends.mkldnn.enabled)
         and torch.backends.mkldnn.matmul.fp32_precision != "bf16"  # type: ignore[attr-defined]
     )
 

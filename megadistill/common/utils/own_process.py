@@ -43,7 +43,8 @@ def run_alone(main: Callable[[], None]) -> None:
 def import_tokenizers_only() -> None:
     """Import transformers without torch, for a command that needs no model, if it runs alone.
 
-    This saves several seconds. torch itself can still be imported afterward.
+    This saves several seconds. torch itself can still be imported afterward, but transformers
+    cannot load a model for the rest of the process.
     """
     if not _alone or "torch" in sys.modules or "transformers" in sys.modules:
         return

@@ -14,8 +14,8 @@ from megatron.core import parallel_state
 from megatron.core.process_groups_config import ProcessGroupCollection
 from megatron.core.tensor_parallel.random import model_parallel_cuda_manual_seed
 
-from megadistill.common.utils.cpu_matmuls import multiply_bf16_in_fp32, speed_up_fp32_matmuls
-from megadistill.common.utils.processor import multiplies_bf16
+from megadistill.common.utils.cpu_matmuls import multiply_bf16_in_fp32, multiply_fp32_in_onednn
+from megadistill.common.utils.processor import has_slow_mkl, multiplies_bf16
 from megadistill.common.utils.rendezvous import await_first, open_store
 from megadistill.config.schema import ParallelConfig
 from megadistill.launch.layout import check_ep
@@ -121,7 +121,8 @@ def connect(
     else:
         if parallel.threads:  # Otherwise keep the launcher's setting.
             torch.set_num_threads(parallel.threads)
-        speed_up_fp32_matmuls()
+        if has_slow_mkl():
+            multiply_fp32_in_onednn()
         if not multiplies_bf16():
             multiply_bf16_in_fp32()
     opened_here = not dist.is_initialized()

@@ -24,7 +24,7 @@ import torch.distributed as dist
 from torch import Tensor
 from torch.multiprocessing.spawn import ProcessException
 
-from megadistill.common.utils.cpu_matmuls import speed_up_fp32_matmuls
+from megadistill.common.utils.cpu_matmuls import fast_fp32_matmuls
 from megadistill.common.utils.rendezvous import await_first, open_store
 from megadistill.launch.foreign_launchers import LAUNCHER_VARIABLE
 from megadistill.launch.runtime.compile_caches import compile_caches
@@ -131,7 +131,7 @@ def all_ranks(
     os.environ |= compile_caches(os.environ)
     size = gpus or min(cpu_ranks, torch.get_num_threads())
     if (size == 1 and NODE_GROUP.get() is None) or _has_launcher():
-        with _joined(gpu=gpus > 0, shared=shared) as ranks:
+        with _joined(gpu=gpus > 0, shared=shared) as ranks, fast_fp32_matmuls():
             yield lambda work: work(ranks)
     else:
         yield partial(_spawn, size=size, gpu=gpus > 0)
@@ -179,7 +179,7 @@ def _run_rank(
     logging.basicConfig(format="%(message)s")
     logging.getLogger(__package__).setLevel(level)
     torch.set_num_threads(_rank_threads(local_size, gpu=gpu))
-    with _joined(gpu=gpu) as ranks:
+    with _joined(gpu=gpu) as ranks, fast_fp32_matmuls():
         try:
             pickle.loads(work)(ranks)
         except (ValueError, OSError) as error:
@@ -200,8 +200,6 @@ def _joined(*, gpu: bool, shared: Path | None = None) -> Iterator[Ranks]:
     if gpu:
         device = torch.device("cuda", int(os.environ.get("LOCAL_RANK", "0")))
         torch.cuda.set_device(device)
-    else:
-        speed_up_fp32_matmuls()
     if not _has_launcher():
         yield Ranks(device=device)
         return

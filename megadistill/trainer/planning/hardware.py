@@ -107,9 +107,8 @@ def measured_cpu(spec: ModelSpec, precision: Precision, tokens: int) -> Hardware
     """Measure this machine on all cores, with memory copies and matmuls of the model's shapes."""
     import torch  # noqa: PLC0415 - only needed to plan for a CPU
 
-    from megadistill.common.utils.cpu_matmuls import speed_up_fp32_matmuls  # noqa: PLC0415
+    from megadistill.common.utils.cpu_matmuls import fast_fp32_matmuls  # noqa: PLC0415
 
-    speed_up_fp32_matmuls()  # as a trainer does
     cores = len(os.sched_getaffinity(0))
     threads = torch.get_num_threads()
     torch.set_num_threads(cores)
@@ -117,7 +116,8 @@ def measured_cpu(spec: ModelSpec, precision: Precision, tokens: int) -> Hardware
         source = torch.ones(64 << 20, dtype=torch.float32)
         target = torch.empty_like(source)
         copy_s = min(_seconds(lambda: target.copy_(source), time.process_time))
-        flops = product_rate(spec, precision, tokens)
+        with fast_fp32_matmuls():
+            flops = product_rate(spec, precision, tokens)
     finally:
         torch.set_num_threads(threads)
     bandwidth = 2 * source.nbytes / copy_s

@@ -45,13 +45,20 @@ def assert_close(found, exact):
 
 
 def test_bf16_matmuls_equal_rounded_fp32_in_forward_and_backward():
+    torch.manual_seed(0)
     left, right = torch.randn(64, 300).bfloat16(), torch.randn(300, 50).bfloat16()
     slope = torch.randn(64, 1, 50).bfloat16()
     exact = left.float() @ right.float()
     exact_gradient = slope[:, 0].float() @ right.t().float()
-    with registered(cpu_matmuls.multiply_bf16_in_fp32):
+    profiler = torch.profiler.profile()
+    with registered(cpu_matmuls.multiply_bf16_in_fp32), profiler:
         product = torch.matmul(left.requires_grad_()[:, None], right)
         product.backward(slope)
+        with pytest.raises(RuntimeError, match="dtype"):
+            torch.mm(left, right.float())
+    matmuls = [event for event in profiler.events() if event.name == "aten::mm"][:2]
+    casts = [[child.name for child in one.cpu_children].count("aten::to") for one in matmuls]
+    assert casts == [3, 3]  # both operands, and the result
     assert torch.equal(product[:, 0], exact.bfloat16())
     assert torch.equal(left.grad, exact_gradient.bfloat16())
 
@@ -89,7 +96,20 @@ def test_other_matmuls_keep_the_kernels_and_errors_of_pytorch(onednn_calls):
     assert_close(torch.ones(130, 170).addmm_(left, right, beta=2, alpha=0.5), 2 + exact / 2)
     with pytest.raises(RuntimeError, match="130x150 and 170x150"):
         torch.mm(left, right.t())
+    with torch.backends.mkldnn.flags(enabled=False, allow_tf32=None):
+        assert_close(left @ right, exact)
     assert not onednn_calls
+
+
+@x86
+@pytest.mark.parametrize("is_slow", [True, False])
+def test_the_context_uses_onednn_only_where_mkl_is_slow_and_only_inside(is_slow, monkeypatch):
+    monkeypatch.setattr(cpu_matmuls, "has_slow_mkl", lambda: is_slow)
+    monkeypatch.setattr(cpu_matmuls, "_mm", lambda *_: torch.zeros(1))
+    ones = torch.ones(1, 1)
+    with cpu_matmuls.fast_fp32_matmuls():
+        assert (ones @ ones).item() == (0 if is_slow else 1)
+    assert (ones @ ones).item() == 1
 
 
 @x86
