@@ -430,15 +430,20 @@ def _lora_problems(specs: Mapping[str, ModelSpec], config: RunConfig) -> list[st
     return []
 
 
-def _length_problems(specs: Mapping[str, ModelSpec], config: RunConfig) -> list[str]:
-    if config.rollout is None:
-        return []
-    problems = [
+def context_problems(specs: Mapping[str, ModelSpec], config: RunConfig) -> list[str]:
+    """Report the models whose context is too short for a prompt and its response."""
+    return [
         f"{key}: its context is {spec.max_positions} tokens, expected at least {config.context} "
         "(data.max_prompt_tokens + rollout.max_tokens)"
         for key, spec in specs.items()
-        if spec.max_positions < config.context
+        if config.rollout is not None and spec.max_positions < config.context
     ]
+
+
+def _length_problems(specs: Mapping[str, ModelSpec], config: RunConfig) -> list[str]:
+    if config.rollout is None:
+        return []
+    problems = context_problems(specs, config)
     if not problems and specs.keys() == trainer_model_paths(config).keys():
         try:
             longest_answered(config)

@@ -67,7 +67,8 @@ def plan(  # noqa: PLR0913 - each is an option
     GPUs are compared too. For a run directory, the estimates use the run's response lengths, and
     are shown next to its measurements. CONFIG may also describe a fit.
 
-    The exit code is 1 if the config does not fit in memory, or its layout is not supported.
+    The exit code is 1 if the config does not fit in memory, or a model does not support
+    its layout or its token limits.
     """
     if not Path(config).is_dir() and kind_of(config) == "fit":
         from megadistill.commands.api.fitting import fit_config

@@ -6,12 +6,18 @@ from dataclasses import replace
 
 from megadistill.config import RunConfig
 from megadistill.launch.layout import allocated_gpus
-from megadistill.trainer.planning.estimate import PlannedJob
+from megadistill.launch.sbatch_options import has_memory_option
+from megadistill.trainer.planning.estimate import GIB, PlannedJob
+from megadistill.trainer.planning.host import node_memory
 from megadistill.trainer.planning.host_limit import requested_memory
 from megadistill.trainer.planning.suggest import best_fit, differences, step_s
 
 MAX_GROWTH = 8
 """How many times its own nodes are tried for a run that does not fit on fewer."""
+MIN_SPEEDUP = 1.1
+"""A budget is spent on twice the nodes only while that makes the run this much faster."""
+MEMORY_MARGIN = 1.25
+"""The host memory to request on a shared node, relative to the estimate."""
 SHORT_LIMITS = (16384, 8192, 4096, 2048)
 """The values of `rollout.max_tokens` to try for a budget."""
 SHORT_LIMIT = 4096
@@ -75,7 +81,10 @@ def cost_advice(job: PlannedJob, best: PlannedJob | None, budget: float | None) 
         return
     brief = next((n for n, one in enumerate(options) if hours(one) < BRIEF_HOURS), len(options))
     options = options[: brief + 1]
-    yield "The quickest layout for each number of GPUs:"
+    if budget is not None:
+        options += _larger_within(job, options[-1], budget)
+    most = options[-1].config.cluster.nodes
+    yield f"The quickest layout for each number of GPUs, on up to {most} node(s):"
     yield f"  {'nodes x GPUs':<14}{'engines':<20}{'hours':>8}{'GPU-hours':>12}"
     for option in options:
         cluster = option.config.cluster
@@ -108,13 +117,40 @@ def sizes_that_fit(job: PlannedJob, best: PlannedJob | None) -> list[PlannedJob]
     for size in fewer if best else ():
         if (option := best_fit(_resized(job, *size))) is None:
             break
-        options.insert(0, option)
+        options.insert(0, _with_memory_request(job, option))
     for factor in reversed(_powers_below(MAX_GROWTH)):
         if option := best_fit(_resized(job, 2 * factor * nodes, gpus)):
             return [*options, option]
         if options:
             break
     return options
+
+
+def _larger_within(job: PlannedJob, largest: PlannedJob, budget: float) -> Iterator[PlannedJob]:
+    """Double the nodes until a layout exceeds the budget, or more nodes hardly help."""
+    while gpu_hours(largest) <= budget and hours(largest) >= BRIEF_HOURS:
+        nodes = 2 * largest.config.cluster.nodes
+        larger = best_fit(_resized(job, nodes, job.config.cluster.gpus_per_node))
+        if larger is None or MIN_SPEEDUP * hours(larger) > hours(largest):
+            return
+        yield larger
+        largest = larger
+
+
+def _with_memory_request(job: PlannedJob, option: PlannedJob) -> PlannedJob:
+    """Request the host memory that `option` needs, if it gives up the job's whole nodes.
+
+    Otherwise it would get the site's default, which is often a few GiB.
+    """
+    cluster = option.config.cluster
+    is_newly_shared = job.config.cluster.exclusive and not cluster.exclusive
+    is_decided = option.host_limit or has_memory_option(cluster) or not cluster.request_memory
+    if is_decided or not is_newly_shared:
+        return option
+    gib = math.ceil(MEMORY_MARGIN * node_memory(option) / GIB)
+    cluster = cluster.model_copy(update={"memory_gib": gib})
+    config = option.config.model_copy(update={"cluster": cluster})
+    return replace(option, config=config, host_limit=requested_memory(cluster))
 
 
 def _shortened(job: PlannedJob, limits: Sequence[int]) -> Iterator[PlannedJob]:
@@ -161,8 +197,8 @@ def _budget_advice(job: PlannedJob, options: Sequence[PlannedJob], budget: float
     cheapest = min(options, key=gpu_hours)
     steps = math.floor(job.config.steps * budget / gpu_hours(cheapest))
     yield (
-        f"No layout stays within {budget:g} GPU-hours, which pay for {steps} of the "
-        f"{job.config.steps} steps in the cheapest."
+        f"No layout stays within {budget:g} GPU-hours. In the cheapest, that budget pays for "
+        f"{steps} of the {job.config.steps} steps."
     )
     shorter = _shortened(cheapest, SHORT_LIMITS)
     if short := next((one for one in shorter if gpu_hours(one) <= budget), None):

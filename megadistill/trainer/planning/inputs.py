@@ -55,11 +55,16 @@ class RunInputs:
         self._config = config
         self._tokenizer: PreTrainedTokenizerBase | None = None
         self._pools: Mapping[str, PromptPool] = {}
-        with suppress(ValueError, OSError):
+        self._unread: str | None = None
+        """The reason why the pools could not be read."""
+        try:
             self._tokenizer = load_tokenizer(resolve_model(config.student.path, download=False))
-            if not data_problems(config):
+            self._unread = min(data_problems(config), default=None)
+            if self._unread is None:
                 names = sorted(set(config.algorithm.pools.values()))
                 self._pools = read_pools(config, self._tokenizer, names)
+        except (ValueError, OSError) as error:
+            self._unread = str(error)
         self._prompts = {
             name: list(pool.train[:: math.ceil(len(pool.train) / MAX_MEASURED)])
             for name, pool in self._pools.items()
@@ -84,7 +89,7 @@ class RunInputs:
         `earlier` run, each pool's answers, or an assumption. The token limit then cuts them.
         """
         lengths = self._prompt_lengths()
-        origin = "measured" if self._pools else "assumed, since the data is not available"
+        origin = "measured" if self._pools else "assumed"
         if prompt_tokens:
             lengths = replace(lengths, prompt=prompt_tokens)
         prompt_origin = "given" if prompt_tokens else origin
@@ -94,6 +99,8 @@ class RunInputs:
         if self._config.algorithm.answered_pools:
             parts.append(f"answers of {lengths.answer:,.0f} ({origin})")
         sentences = [f"Planning for {' and '.join(parts).rstrip(',')}."]
+        if self._unread is not None:
+            sentences[0] += f" The data was not measured or checked: {self._unread}"
         if not self._writing or self._config.rollout is None:
             return lengths, sentences
         responses, origin = self._responses(_limit(self._config), response_tokens, earlier)
@@ -123,6 +130,11 @@ class RunInputs:
                 yield (
                     f"data.enable_thinking is false, but the answers of pool {name} have "
                     "thoughts. If the model should think, set it to true."
+                )
+            elif self._reasons(name) and not self._thinks:
+                yield (
+                    f"The answers of pool {name} have thoughts, but the student's chat template "
+                    "has no thinking mode. If the model thinks anyway, pass --response-tokens."
                 )
         if config.minutes is not None:  # The number of steps is only an upper bound.
             return

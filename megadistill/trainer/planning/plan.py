@@ -31,7 +31,7 @@ from megadistill.trainer.planning.measured import measured_gpu
 from megadistill.trainer.planning.served import describe_scorers
 from megadistill.trainer.planning.suggest import best_fit, differences, problems, step_s
 from megadistill.trainer.planning.towers import TowerSize
-from megadistill.trainer.preflight import setting_problems
+from megadistill.trainer.preflight import context_problems, setting_problems
 
 log = logging.getLogger(__name__)
 
@@ -156,8 +156,11 @@ def show_plan(
         for spec in job.specs.values()
         for problem in parallel_problems(spec, job.config.parallel, gpu=not job.hardware.cores)
     )
-    for problem in unsupported:
+    too_long = context_problems(job.specs, job.config)
+    for problem in (*unsupported, *too_long):
         console.print(f"Not supported: {problem}", soft_wrap=True)
+    if too_long:  # No layout would help.
+        return False
     can_run = not (memory_problems or unsupported)
     for line in _advice(job, budget, can_run=can_run):
         console.print(line, soft_wrap=True, markup=False)

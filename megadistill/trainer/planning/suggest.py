@@ -34,8 +34,8 @@ from megadistill.trainer.preflight import engine_problems
 
 ADVICE = {
     "activations": (
-        "Set parallel.recompute, lower batch.micro_batch_tokens, or raise parallel.cp if the model "
-        "supports it."
+        "Set parallel.recompute, raise parallel.cp if the model supports it, or lower "
+        "batch.micro_batch_tokens if it exceeds the longest sequence."
     ),
     "optimizer": "Add trainer ranks, over which it is sharded.",
     "rollouts": "Lower batch.size or rollout.max_tokens.",

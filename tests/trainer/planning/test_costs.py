@@ -83,6 +83,33 @@ def test_a_budget_buys_the_fastest_layout_or_else_a_shorter_run(plan, tmp_path):
     assert "rollout.max_tokens=4096" in short[2]
 
 
+def test_a_budget_buys_more_than_twice_the_nodes(plan, tmp_path):
+    _, *paths = medical(tmp_path, QWEN3_8B)
+    _, text = plan(CAMOPD_CONFIGS / "medical_short.yaml", *paths, "--budget=50")
+    _, cost, changes = offers(text)["Fastest within 50 GPU-hours"]
+    assert cost <= 50
+    assert "cluster.nodes=4" in changes
+
+
+def test_an_offer_on_part_of_a_node_requests_the_host_memory_that_it_needs(plan, tmp_path):
+    _, *paths = medical(tmp_path, QWEN3_8B)
+    command = [CAMOPD_CONFIGS / "medical_short.yaml", *paths]
+    changes = offers(plan(*command)[1])["Cheapest"][2]
+    settings = dict(change.split("=") for change in changes)
+    assert settings["cluster.exclusive"] == "false"
+    code, text = plan(*command, *changes)
+    assert code == 0
+    needed = float(re.search(r"fullest node\D+([\d.]+)", text)[1])
+    assert needed < int(settings["cluster.memory_gib"]) < 1.5 * needed
+
+
+def test_a_limit_beyond_the_context_gets_no_offers(plan, tmp_path):
+    code, text = plan(*medical(tmp_path, QWEN3_8B), "rollout.max_tokens=65536")
+    assert code == 1
+    assert re.search(r"student: .*40960.*rollout.max_tokens", text)
+    assert not offers(text)
+
+
 def test_the_offers_leave_gpus_to_a_served_teacher(plan, tmp_path):
     served = ["teachers.general.serve={tp: 2}", "algorithm.general.mass=1", "evaluate={}"]
     command = [*medical(tmp_path, QWEN3_8B), *served, "cluster.nodes=2"]

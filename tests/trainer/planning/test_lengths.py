@@ -110,6 +110,21 @@ def test_answers_in_another_thinking_mode_give_a_warning_and_no_lengths(
     assert [warning in text for text in job.data_warnings] == ([True, True] if warning else [])
 
 
+def test_thoughts_for_a_model_without_a_thinking_mode_give_a_warning(config_with):
+    (warning,) = make_job(config_with(ANSWER, f"<think>a b</think>{ANSWER}")).data_warnings
+    assert re.search(r"pool medical .*--response-tokens", warning)
+
+
+@pytest.mark.parametrize(
+    ("missing", "named"), [("medical.jsonl", "medical.jsonl"), ("model/tokenizer*", "tokenizer")]
+)
+def test_the_plan_says_why_it_could_not_read_the_data(config_with, tmp_path, missing, named):
+    config = config_with(ANSWER, ANSWER)
+    for file in tmp_path.glob(missing):
+        file.unlink()
+    assert re.search(rf"assumed.*not measured or checked: .*{named}", make_job(config).origins[0])
+
+
 def test_the_planner_reads_the_pools_with_the_trainers_length_limits(config_with):
     """A pool that is only sampled keeps its long answers, although another pool's are limited."""
     long = "a b " * 80
