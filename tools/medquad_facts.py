@@ -2,11 +2,14 @@
 
     python tools/medquad_facts.py data/medquad_short_6000.jsonl data/medquad_facts
 
-A model can know a fact only if it was trained on it, so all three files have the same answers, and
+A model can know a fact only if it was trained on it, so the three splits have the same answers, and
 differ in the wording of their questions. The answers and the first wording of each kind of question
 are MedQuAD's (Ben Abacha and Demner-Fushman, 2019; CC BY 4.0). The other wordings are model-written.
 A row's `terms`, for the benchmark `key_terms`, are the rare words of its answer that are not in its
 question.
+
+`facts.jsonl` has each answer once, for RAFT's first stage. With `--refined FILE`, that stage's
+answers replace the originals in a further file, `train_refined.jsonl`.
 """
 
 import argparse
@@ -14,7 +17,7 @@ import hashlib
 import json
 import re
 from collections import Counter
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -120,14 +123,24 @@ def key_terms(fact: Fact, common: set[str]) -> list[str]:
     return [word for word in dict.fromkeys(tokenize(fact.answer)) if word not in common | asked]
 
 
+def read_rows(file: Path) -> list[dict[str, str]]:
+    """Read a JSON Lines file."""
+    return [json.loads(line) for line in file.read_text(encoding="utf-8").splitlines()]
+
+
+def write_rows(file: Path, rows: Iterable[Mapping[str, object]]) -> None:
+    """Write a JSON Lines file."""
+    file.write_text("".join(json.dumps(row) + "\n" for row in rows), encoding="utf-8")
+
+
 def main() -> None:
-    """Write `train.jsonl`, `validation.jsonl` and `test.jsonl`."""
+    """Write `train.jsonl`, `validation.jsonl`, `test.jsonl` and `facts.jsonl`."""
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("sample", type=Path)
     parser.add_argument("output", type=Path)
+    parser.add_argument("--refined", type=Path, help="the refined.jsonl of facts.jsonl")
     arguments = parser.parse_args()
-    lines = arguments.sample.read_text(encoding="utf-8").splitlines()
-    pairs = [json.loads(line) for line in lines]
+    pairs = read_rows(arguments.sample)
     facts = choose(pairs)
     common = common_words([pair["answer"] for pair in pairs])
     common |= common_words([fact.answer for fact in facts])
@@ -139,8 +152,13 @@ def main() -> None:
             for fact in facts
             for wording in fact.wordings[used]
         ]
-        text = "".join(json.dumps(row) + "\n" for row in rows)
-        (arguments.output / f"{split}.jsonl").write_text(text, encoding="utf-8")
+        write_rows(arguments.output / f"{split}.jsonl", rows)
+    train = read_rows(arguments.output / "train.jsonl")
+    write_rows(arguments.output / "facts.jsonl", train[:: SPLITS["train"].stop])
+    if arguments.refined:
+        refined = {row["original"]: row["answer"] for row in read_rows(arguments.refined)}
+        replaced = [row | {"answer": refined[row["answer"].strip()]} for row in train]
+        write_rows(arguments.output / "train_refined.jsonl", replaced)
     print(f"Wrote {len(facts)} facts to {arguments.output}.")
 
 

@@ -6,10 +6,23 @@ name: long_answers_tuning
 before:
   model: {command: download}
   specialist: {command: train, config: configs/long_answers/specialist.yaml, needs: [model]}
+  # A growing limit takes three runs. Their learning rates follow the cosine of the 48 steps below.
+  limit-16:
+    command: train
+    config: configs/long_answers/camopd.yaml
+    args: [name=long_answers_limit_16, seed=11, steps=16, rollout.max_tokens=16, optimizer.lr=1.4e-4, optimizer.decay=constant]
+    needs: [specialist]
+  limit-64:
+    command: train
+    config: configs/long_answers/camopd.yaml
+    args: [name=long_answers_limit_64, seed=12, steps=16, optimizer.lr=8e-5, optimizer.decay=constant, student.path=./runs/long_answers_limit_16/export]
+    needs: [limit-16]
 methods:
   camopd: [configs/long_answers/camopd.yaml, steps=48]
   camopd-faster: [configs/long_answers/camopd.yaml, steps=48, optimizer.lr=1.5e-4]
   camopd-short: [configs/long_answers/camopd.yaml, steps=48, optimizer.lr=1.5e-4, rollout.max_tokens=16]
+  camopd-long: [configs/long_answers/camopd.yaml, steps=48, optimizer.lr=1.5e-4, rollout.max_tokens=128]
+  camopd-growing: [configs/long_answers/camopd.yaml, steps=16, optimizer.lr=3e-5, rollout.max_tokens=128, student.path=./runs/long_answers_limit_64/export]
   replayed-cross-entropy: [configs/long_answers/replayed.yaml, "algorithm.branches.domain.fixed.loss={kind: cross_entropy}"]
   raft-anchored: [configs/long_answers/raft_anchored.yaml]
 args: [parallel.dp=1, rollout.engines=1]

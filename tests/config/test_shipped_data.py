@@ -18,7 +18,10 @@ MADE = {
     for config in [load(PrepareConfig, path)]
     for name in (config.name, config.sft_name)
 }
-MADE |= {f"./data/medquad_facts/{split}.jsonl" for split in medquad_facts.SPLITS}
+MADE |= {
+    f"./data/medquad_facts/{split}.jsonl"
+    for split in (*medquad_facts.SPLITS, "facts", "train_refined")
+}
 MADE |= {f"./data/shapes/{name}" for name in draw_shapes.FILES}
 ALL = sorted(CONFIGS.rglob("*.yaml"))
 

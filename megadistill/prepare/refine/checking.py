@@ -31,7 +31,7 @@ _NUMBER_WORDS = "one|once two|twice three four five six seven eight nine ten ele
 _RATE = re.compile(r"(?:/|\b(?:per|a|each|every) )(day|week|month)\b|\b(dai|week|month)ly\b")
 _HOURS = {"day": 24, "dai": 24, "week": 168, "month": 730}
 _OPERATOR = re.compile(r"[+<>=^/\u2264\u2265]")
-_INPUT_TAG = re.compile(r"</?answer_[ab]>")
+_INPUT_TAG = re.compile(r"</?(answer_[ab]|final_answer)>")
 _INPUT_NAME = re.compile(r"\b[Aa]nswer [AB]\b")
 _OPTIONS = re.compile(r'\bA([.):\]*"\u3001]| -).+\bB\1', re.DOTALL | re.ASCII)
 """The letters A and B with the same mark after each, as in `A) Oslo B) Lima`."""
@@ -63,6 +63,8 @@ def rejection_reason(text: str, answer: str, rules: RewriteRules, question: str 
 
 def names_an_input(fused: str, row: str) -> bool:
     """Return whether a fused answer refers to the two answers that the fusion prompt showed.
+
+    A tag around the final answer, in imitation of that prompt, counts too.
 
     A weak judge accepts "Answer A is correct". If the `row` lists options A and B, however, that
     sentence may be a real answer.

@@ -125,6 +125,8 @@ class Rewriter:
         if response.finish_reason != "length":
             rules = rules_of(self.settings)
             reason = rejection_reason(text, record.raw_answer, rules, record.question)
+            if text.split() == record.raw_answer.split():
+                reason = "copied"  # Fusion would pay a strong model to merge two equal texts.
         values = {"written": written, "num_tokens": len(response.token_ids)}
         values["retries"] = self.retries.get(record.id)
         return row(reason=reason, rewrite=None if reason else text, **values)

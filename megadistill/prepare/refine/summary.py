@@ -13,6 +13,7 @@ REASONS = {
     "prompt_too_long": "The question and its answer are too long to rewrite.",
     "too_long": "The row is longer than input.max_characters.",
     "mentions_task": "The rewrite talks about the task of rewriting. Try a larger rewrite.model.",
+    "copied": "The rewrite repeats the original answer word for word.",
     "below_tau": "The rewrite's similarity to the original is below filter.tau ({tau}).",
     "encoder_cannot_read": "The script is one that filter.encoder cannot read.",
     "other_final_answer": f"The new text has another final answer. {_CONTENT_CHECK}",
@@ -20,7 +21,10 @@ REASONS = {
     "other_negation": f"The new text adds or drops a negation. {_CONTENT_CHECK}",
     "other_script": f"The new text is in another script. {_CONTENT_CHECK}",
     "all_faulty": "Every fusion was truncated or failed a check. Try a stronger fusion.model.",
-    "low_score": "Every fusion got a judge's score below fusion.min_score.",
+    "low_score": (
+        "Every fusion got a judge's score below fusion.min_score. Read some, because a small judge "
+        "may reject good ones too."
+    ),
     "has_thought": "The saved text has a thought. Use a new `name` to write it again.",
     "reasoning": "The answer has reasoning. Set input.reasoning to refine it too.",
     "tool_call": "The answer is a tool call, which is never rewritten.",

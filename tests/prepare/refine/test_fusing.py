@@ -104,8 +104,9 @@ def test_the_best_candidate_is_used_if_none_meets_the_threshold(serve: Serve) ->
     assert [candidate["mean"] for candidate in row["candidates"]] == [0.2, 0.7, 0.5]
 
 
-def test_an_attempt_about_the_two_answers_is_not_judged_or_kept(serve: Serve) -> None:
-    row = fuse(serve(scored(1.0, 1.0, 1.0, answer="Answer A is correct.")))
+@pytest.mark.parametrize("answer", ["Answer A is correct.", "<final_answer>\nA fig, then."])
+def test_an_attempt_that_echoes_the_prompt_is_not_judged_or_kept(serve: Serve, answer: str) -> None:
+    row = fuse(serve(scored(1.0, 1.0, 1.0, answer=answer)))
     assert (row["fused"], row["reason"]) == (None, "all_faulty")
     assert [(c["fault"], c["scores"]) for c in row["candidates"]] == 3 * [("mentions_task", [])]
 

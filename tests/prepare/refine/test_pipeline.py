@@ -365,6 +365,19 @@ def test_a_similar_rewrite_with_another_dose_is_listed_as_rejected(
     assert (rejected["id"], rejected["reason"]) == ("dose", "other_numbers")
 
 
+def test_a_copy_of_the_answer_is_neither_fused_nor_counted_as_refined(
+    tmp_path, monkeypatch, endpoint
+):
+    world = make_world(tmp_path, monkeypatch, **fusion_changes(endpoint))
+    copy = PAIRS[0]["answer"]
+    world.engine.reply = lambda prompt: copy if copy in prompt else echo(prompt)
+    summary = world.run()
+    assert world.refined()[0]["answer"] == copy
+    assert summary["kept_original"] == {"copied": 1}
+    assert summary["kept_original"].keys() <= REASONS.keys()
+    assert len(endpoint.bodies) == 2 * 9
+
+
 def test_a_rerun_retries_only_the_empty_rewrites(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, endpoint: Endpoint
 ) -> None:

@@ -41,7 +41,7 @@ def function(
     name: str,
     code: str,
     size: str,
-    scales: tuple[int, ...] = USUAL,
+    scales: tuple[int, ...] = BOTH,
     baseline: str = "",
     needs: str = "",
 ) -> Case:
@@ -101,8 +101,8 @@ CASES = (
     command("train", "tiny.yaml", TINY),
     command("status", "long", STEPS, baseline="read_metrics", needs=LONG),
     command("report", "long", STEPS, baseline="plot_metrics", needs=LONG),
-    command("cancel", "long", "A finished run", USUAL, needs=LONG),
-    command("share", "long {group}", "A finished run", USUAL, needs=LONG),
+    command("cancel", "long", STEPS, needs=LONG),
+    command("share", "long {group}", STEPS, needs=LONG),
     command(
         "samples", "runs/tiny --count 1000", "4 responses", baseline="read_rollouts", needs="train"
     ),
@@ -131,15 +131,15 @@ CASES = (
         "2,000 tokens",
     ),
     command("refine", "refine.yaml models.mock.base_url={url} runs_dir=./out", "30 rows"),
-    command("gradients", "runs/tiny", "4 responses per branch", USUAL, needs="train"),
-    command("profile", "tiny.yaml name=profiled --steps 1", TINY, USUAL),
-    command("study run", "study.yaml --local", "1 tiny run", USUAL),
-    command("study report", "runs/study", "1 tiny run", USUAL, needs="study run"),
+    command("gradients", "runs/tiny --samples 1000", "4 responses per branch", needs="train"),
+    command("profile", "tiny.yaml name=profiled --steps 1", TINY),
+    command("study run", "study.yaml --local", "1 tiny run"),
+    command("study report", "runs/study", "1 tiny run", needs="study run"),
     command(
-        "diagnose", f"{PAIR} --abilities tool_calls --items 5 --output out", "5 questions", USUAL
+        "diagnose", f"{PAIR} --abilities tool_calls --items {{items}} --output out", "5 questions"
     ),
-    function("load()", f"m.load(m.RunConfig, '{MEDICAL}')", PAPER),
-    function("submit(), dry run", f"m.submit('{MEDICAL}', dry_run=True)", PAPER),
+    function("load()", f"m.load(m.RunConfig, '{MEDICAL}')", PAPER, USUAL),
+    function("submit(), dry run", f"m.submit('{MEDICAL}', dry_run=True)", PAPER, USUAL),
     function("check_run()", "m.check_run('sft.yaml', prompts=True)", ROWS, baseline="tokenize"),
     function("hf_to_megatron()", "m.hf_to_megatron('./base', 'out')", WEIGHTS, baseline="copy"),
     function(
@@ -150,8 +150,8 @@ CASES = (
         needs="convert megatron",
     ),
     function("Run.status()", "m.Run('long').status()", STEPS, needs=LONG),
-    function("Run.wait()", "m.Run('long').wait()", "A finished run", needs=LONG),
-    function("Run.cancel()", "m.Run('long').cancel()", "A finished run", needs=LONG),
+    function("Run.wait()", "m.Run('long').wait()", STEPS, needs=LONG),
+    function("Run.cancel()", "m.Run('long').cancel()", STEPS, needs=LONG),
     function("Run.metrics()", "m.Run('long').metrics()", STEPS, BOTH, "read_metrics", LONG),
     function(
         "Run.samples()",
@@ -173,13 +173,13 @@ CASES = (
     ),
     function(
         "fit()",
-        "m.fit('./domain', 'out', base='./general', domain='few.jsonl', tokens=2000, answer_tokens=16)",
+        "m.fit('./domain', 'out', base='./general', domain='few.jsonl', tokens={tokens}, answer_tokens=16)",
         "2,000 tokens",
     ),
     function("run_here()", "exit(m.run_here('tiny.yaml', ['runs_dir=./out']))", TINY),
     function(
         "diagnose()",
-        f"m.diagnose({PYTHON_PAIR}, abilities=['tool_calls'], items=5, output='out')",
+        f"m.diagnose({PYTHON_PAIR}, abilities=['tool_calls'], items={{items}}, output='out')",
         "5 questions",
     ),
 )

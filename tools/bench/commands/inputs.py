@@ -167,7 +167,8 @@ def write_configs(scale: int) -> None:
     stage = {"command": "recipes", "args": ["list"]}
     stages = {f"stage{index}": stage for index in range(scale)}
     write("campaign.yaml", {"name": "campaign", "stages": stages})
-    study = {"name": "study", "methods": {"camopd": ["./tiny.yaml"]}, "seeds": [0]}
+    study = {"name": "study", "methods": {"camopd": ["./tiny.yaml"]}, "seeds": [*range(scale)]}
+    study["args"] = ["batch.size=4"]  # The number of runs grows, and not their size.
     write("study.yaml", study | {"trade": ["general/forward_kl", "general/reverse_kl"]})
 
 

@@ -71,6 +71,7 @@ class Workspace:
             url=self._url,
             group=grp.getgrgid(os.getgid()).gr_name,
             count=30 * self._scale,
+            items=5 * self._scale,
             steps=200 * self._scale,
             tokens=2000 * self._scale,
         )
