@@ -1,6 +1,6 @@
 # yaml-language-server: $schema=../schemas/run.json
 # The medical run with responses cut at 4,096 tokens instead of 32,768, on one node. This is NOT the paper's job, and
-# we have not measured its quality. See docs/camopd.md#cheaper-jobs for the evidence.
+# we have tested the idea only on a 135M model. See docs/camopd.md#cheaper-jobs for the evidence.
 #
 #   sbatch --nodes=1 slurm/camopd_medical.sh configs/camopd/medical_short.yaml
 #
