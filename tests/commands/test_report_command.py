@@ -85,7 +85,7 @@ def project(tmp_path, monkeypatch):
         runs_dir="runs",
         student=model,
         teachers={"general": model, "domain": model},
-        data={"pools": pools, "heldout_fraction": 0.5},
+        data={"pools": pools, "heldout_fraction": 0.5, "max_prompt_tokens": 64},
     )
     monkeypatch.chdir(root)
     run = RunDir(root / "runs" / "run")

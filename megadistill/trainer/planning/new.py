@@ -191,8 +191,9 @@ def _template_values(wishes: NewRunOptions) -> dict[str, Any]:
     fraction = round(min(0.25, max(0.02, HELD_OUT / smallest)), 2)
     heldout = {name: pool.held_out(fraction) for name, pool in pools.items()}
     longest = 128 if not has_gpus else 2048 if replays else 8192
-    response_tokens = min(longest, spec.max_positions // 2)
     teacher_spec = read_spec(resolve_model(general, key="--general", files=["config.json"]))
+    context = min(spec.max_positions, teacher_spec.max_positions)
+    response_tokens = min(longest, context // 2)
     if wishes.kind != "sft" and not _may_share_ids(spec, teacher_spec):
         raise ValueError(
             f"--general: {general} has {teacher_spec.vocab_size} token ids, expected the "
@@ -215,7 +216,7 @@ def _template_values(wishes: NewRunOptions) -> dict[str, Any]:
         "teachers": teachers,
         **_schedule(wishes, spec, smallest, domain.count_trained(fraction)),
         "gpus": wishes.gpus,
-        "prompt_tokens": min(4096 if has_gpus else 512, spec.max_positions - response_tokens),
+        "prompt_tokens": min(4096 if has_gpus else 512, context - response_tokens),
         "image_tokens": (1024 if has_gpus else 256) if has_images else None,
         "heldout_fraction": fraction,
         "heldout": {name: heldout[name] for name in teachers if heldout[name]},

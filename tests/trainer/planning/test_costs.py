@@ -148,6 +148,17 @@ def test_a_budget_is_refused_if_sizes_cannot_be_compared(tmp_path, capsys, setti
     assert re.search(rf"--budget: .*{setting.partition('=')[0]}", capsys.readouterr().err)
 
 
+def test_new_keeps_within_a_teachers_shorter_context(plan, tmp_path, capsys):
+    mine = write_model_config(tmp_path / "mine", **QWEN3_8B)
+    base = write_model_config(tmp_path / "base", **QWEN3_8B | {"max_position_embeddings": 2048})
+    rows = tmp_path / "rows.jsonl"
+    rows.write_text("\n".join(json.dumps({"question": f"a {n}"}) for n in range(200)))
+    options = [f"--student={mine}", f"--general={base}", f"--domain-prompts={rows}", "--gpus=8"]
+    assert run_cli("new", "camopd", *options) == 0
+    (tmp_path / "new.yaml").write_text(capsys.readouterr().out)
+    assert plan(tmp_path / "new.yaml")[0] == 0
+
+
 def test_new_colocates_and_names_the_cheaper_run(plan, tmp_path, capsys):
     models = [write_model_config(tmp_path / name, **QWEN3_8B) for name in ("mine", "base")]
     rows = tmp_path / "rows.jsonl"

@@ -135,7 +135,8 @@ def write_configs(scale: int) -> None:
     write_run(here, "tiny", steps=2, batch={"size": 4 * scale, "micro_batch_tokens": 512})
     source = {"kind": "file", "path": "./rows.jsonl", "prompt": "question", "answer": "answer"}
     rows = {"sources": [source]}
-    write_run(here, "rows", data={"pools": {"general": rows, "medical": rows}})
+    pools = {"general": rows, "medical": rows}
+    write_run(here, "rows", data={"pools": pools, "max_prompt_tokens": 1024})
     sft = {"name": "sft", "device": "cpu", "steps": 2, "student": {"path": "./general"}}
     sft |= {"algorithm": {"kind": "sft", "pool": "rows"}, "data": {"pools": {"rows": rows}}}
     write("sft.yaml", sft)
