@@ -1,5 +1,5 @@
 # yaml-language-server: $schema=../schemas/run.json
-# Anchored fine-tuning: the SFT of sft.yaml, plus forward KL to the base model on its own answers to general prompts.
+# Anchored fine-tuning: SFT on the medical rows, plus forward KL to the base model on its own answers to general prompts.
 # The base model writes those once, before the first step. The general prompts are model-written and unreviewed.
 include: [_run.yaml, _compared.yaml]
 name: long_answers_anchored
@@ -15,5 +15,5 @@ data:
   pools:
     general: {sources: [{kind: file, path: "packaged:calibration_prompts", ignore: [kind]}]}
 batch: {size: 24}
-optimizer: {lr: 3.0e-4, warmup_steps: 3, decay: cosine}
+optimizer: {lr: 4.5e-4, warmup_steps: 3, decay: cosine}
 rollout: {max_num_seqs: 64}

@@ -9,3 +9,4 @@ algorithm:
   schedule: {shares: {domain: 4, general: 2, conditioned: 1}}
   loss: {kind: top_k, size: 512, direction: forward, temperature: 1.5}
 batch: {size: 28}
+optimizer: {lr: 3.0e-4}

@@ -1,6 +1,6 @@
 # yaml-language-server: $schema=../schemas/study.json
 # Both papers at their own length, on a 135M model and long medical answers: CaMOPD against vanilla MOPD for 120
-# steps, and RAFT against SFT for three epochs.
+# steps, and RAFT against SFT for three epochs. The replayed and anchored runs are our alternatives to them.
 # results/long_answers/README.md shows how to get the rows. Runs that have saved results are skipped, so add
 # results_dir=null to repeat them. paper_medical.yaml is the same study at the paper's size.
 #
@@ -26,8 +26,10 @@ methods:
   mopd: [configs/long_answers/mopd.yaml]
   camopd: [configs/long_answers/camopd.yaml]
   weighted-mopd: [configs/long_answers/weighted_mopd.yaml]
+  replayed: [configs/long_answers/replayed.yaml]
   sft: [configs/long_answers/sft.yaml]
   raft: [configs/long_answers/raft.yaml]
+  anchored: [configs/long_answers/anchored.yaml]
 seeds: [1, 0, 2]  # Only the first is also scored at earlier steps.
 single_seed: [weighted-mopd, sft, raft]
 trade: [general/forward_kl, domain/nll]
