@@ -1,6 +1,6 @@
 # yaml-language-server: $schema=../schemas/run.json
 # The recovery of medical.yaml as a replayed run: each teacher answers its prompts once, and the student follows it there
-# by forward KL. The sizes are untuned, and it has not run on GPUs. configs/long_answers/replayed.yaml is the 135M version.
+# by forward KL. The sizes are untuned, and it has not run on GPUs. configs/long_answers/replayed.yaml is similar, at 135M.
 #
 #   sbatch --nodes=1 slurm/camopd_medical.sh configs/camopd/medical_replayed.yaml
 include: medical.yaml

@@ -14,7 +14,7 @@ algorithm:
   # The paper estimates the reverse KL from the sampled tokens alone, which is noisy in a batch of 8 instead of 512.
   loss: {kind: forward_kl}
   general: {pool: general, teacher: general, mass: 0.8, scale: 2.0}
-  # Six of a domain step's eight prompts train on their stored answers.
+  # Three quarters of the domain prompts train on their reference answers.
   domain: {pool: medical, teacher: domain, mass: 0.8, scale: 1.0, fixed: {share: 0.75, loss: {kind: cross_entropy}}}
 data:
   pools:

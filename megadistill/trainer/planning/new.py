@@ -38,7 +38,7 @@ TEMPLATE = Path(__file__).with_name("templates") / "run.yaml"
 PACKAGED_PROMPTS = "packaged:general_prompts"
 REPLAYED_PROMPTS = "packaged:calibration_prompts"
 """The general prompts of the kinds that train on a teacher's stored answers, which need more."""
-REPLAY_RATES = {"anchored": 3, "replayed": 3}
+REPLAY_RATES = {"anchored": 3, "replayed": 2}
 """Those kinds -> the factor on `default_rate` that worked on a model of 135M parameters."""
 EPOCHS = 3
 HELD_OUT = 32

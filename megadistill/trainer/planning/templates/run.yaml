@@ -38,7 +38,7 @@ algorithm:
   # Each teacher answers its pool's prompts once, before the first step, and teaches on those answers.
   branches:
     general: {pool: general, teacher: general, fixed: {generate: {}, loss: {kind: forward_kl}}}
-    domain: {pool: domain, teacher: domain, role: preserve, fixed: {generate: {temperature: 0}, loss: {kind: cross_entropy}}}
+    domain: {pool: domain, teacher: domain, role: preserve, fixed: {generate: {temperature: 0}, loss: {kind: forward_kl}}}
   schedule: {kind: mixed, shares: {domain: 1, general: 1}}
 {% elif kind == "raft" %}
   # Train on the answers of `domain`. The original model, which is shown the reference answer, also
