@@ -38,7 +38,7 @@ SPARSE_EVALUATION = 0.25
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Gap:
-    """A distance to a teacher at the start of a run and at `step`, in nats per token."""
+    """A held-out loss or a gap at the start of a run and at `step`, in nats per token."""
 
     step: int
     start: float
@@ -124,19 +124,25 @@ class BranchGap:
 
 
 class GapTracker:
-    """A run's held-out KLs and closed gaps, updated one step at a time in constant time."""
+    """A run's held-out losses and closed gaps, updated one step at a time in constant time."""
 
     def __init__(self, config: RunConfig) -> None:
         self.forward: dict[str, Gap] = {}
         self.reverse: dict[str, Gap] = {}
         """The KL(teacher || student) and KL(student || teacher) of each held-out metric."""
+        self.nll: dict[str, Gap] = {}
+        """The negative log-likelihood of each metric in `evaluate.answers`."""
         self.branches = {name: BranchGap(config, name) for name in recovering_branches(config)}
-        self._metrics = list(config.evaluate.teachers)
+        self._tracked = (
+            ("forward_kl", self.forward, list(config.evaluate.teachers)),
+            ("reverse_kl", self.reverse, list(config.evaluate.teachers)),
+            ("nll", self.nll, list(config.evaluate.answers)),
+        )
 
     def add(self, row: Row) -> None:
         """Take in the metrics of the next step."""
-        for quantity, gaps in (("forward_kl", self.forward), ("reverse_kl", self.reverse)):
-            for metric in self._metrics:
+        for quantity, gaps, metrics in self._tracked:
+            for metric in metrics:
                 value = row.get(f"heldout/{metric}/{quantity}", math.nan)
                 if math.isfinite(value):
                     start = gaps[metric].start if metric in gaps else value
@@ -161,9 +167,10 @@ class GapTracker:
     def lines(self, step: int | None = None) -> list[str]:
         """Describe the latest measurements, or only those that were made at `step`."""
         lines = []
-        if kls := [kl for kl in self.forward.values() if step in (None, kl.step)]:
-            described = ", ".join(map(self._describe, kls))
-            lines.append(f"Held-out KL at step {kls[0].step}: {described}")
+        for title, gaps in (("KL", self.forward), ("NLL", self.nll)):
+            if shown := [gap for gap in gaps.values() if step in (None, gap.step)]:
+                described = ", ".join(map(self._describe, shown))
+                lines.append(f"Held-out {title} at step {shown[0].step}: {described}")
         lines += [
             f"On-policy KL at step {gap.step}: {name} {_change(gap)} ({gap.outcome})"
             for name, gap in self.current.items()

@@ -26,7 +26,8 @@ def origin_of(run: RunDir, config: RunConfig) -> Origin:
 
     steps = max((row["step"] for row in recent_metrics(run.metrics_file, 1)), default=0)
     method = (type(config.algorithm).__doc__ or "").partition("\n")[0]
-    if config.rollout is None:
+    branches = config.algorithm.all_branches().values()
+    if not any(branch.samples for branch in branches):
         method = method.replace("on-policy distillation", "distillation on fixed answers")
     settings = leaves(public_settings(config.model_dump(mode="json", include=SETTINGS)))
     settings |= {

@@ -144,6 +144,15 @@ def test_runs_that_have_another_objective_do_not_warn():
         ]
 
 
+def test_progress_shows_the_likelihood_of_heldout_answers():
+    run_config = config(evaluate={"answers": {"facts": {"pool": "medical"}}})
+    rows = run_rows([0.3, 0.5])
+    rows[0]["heldout/facts/nll"] = 2.5
+    rows[20]["heldout/facts/nll"] = 0.4
+    lines = History(run_config, rows).gaps.lines()
+    assert lines == ["Held-out NLL at step 20: facts 2.500 -> 0.400"]
+
+
 @pytest.mark.parametrize(
     ("changes", "rows", "cause", "setting"),
     [
