@@ -70,7 +70,13 @@ def plan(  # noqa: PLR0913 - each is an option
     The exit code is 1 if the config does not fit in memory, or a model does not support
     its layout or its token limits.
     """
-    if not Path(config).is_dir() and kind_of(config) == "fit":
+    kind = "run" if Path(config).is_dir() else kind_of(config)
+    if kind not in ("run", "fit"):
+        raise ValueError(
+            f"{config}: found a config of `{kind}`, but `plan` estimates only a run or a fit. To "
+            "validate it, use `megadistill config check`."
+        )
+    if kind == "fit":
         from megadistill.commands.api.fitting import fit_config
 
         if prompt_tokens or response_tokens:
@@ -174,7 +180,7 @@ def new(  # noqa: PLR0913 - each is an option
     """Generate a config for your own model, data and hardware.
 
     This prints a commented YAML config whose parallel layout is estimated to fit in memory.
-    Its last comments give the run's cost, and the cheapest and the fastest number of GPUs.
+    A run's last comments give its cost, and the cheapest and the fastest number of GPUs.
     Redirect it to a file, and pass that file to `train` or `submit`, or to `campaign submit`.
     """
     from megadistill.trainer.planning.new import NewRunOptions, new_run

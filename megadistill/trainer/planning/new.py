@@ -3,7 +3,8 @@
 import math
 import re
 import textwrap
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any, Literal
@@ -22,13 +23,16 @@ from megadistill.data.rows.layouts import ANSWERS
 from megadistill.data.source_settings import choose_source
 from megadistill.data.sources import source_records
 from megadistill.data.split import is_heldout, record_key
+from megadistill.data.tokens.thoughts import may_think
 from megadistill.models.architectures.families import read_spec
 from megadistill.models.architectures.model_spec import ModelSpec
 from megadistill.models.convert.model_card import render
 from megadistill.models.resolve import resolve_model
+from megadistill.models.tokenizers import load_tokenizer
 from megadistill.trainer.planning.costs import check_budget, cost_advice, gpu_hours, hours, tenths
 from megadistill.trainer.planning.estimate import PlannedJob
 from megadistill.trainer.planning.hardware import HardwareName
+from megadistill.trainer.planning.inputs import MAX_PASSES
 from megadistill.trainer.planning.learning_rate import default_rate
 from megadistill.trainer.planning.plan import make_job, run_warnings
 from megadistill.trainer.planning.suggest import best_fit, problems
@@ -86,6 +90,10 @@ class Pool:
         trained = (r for r in self.records if not is_heldout(record_key(r), fraction))
         return sum(len(trainable_turns(record.conversation)) for record in trained)
 
+    def count_prompts(self, fraction: float) -> int:
+        """Count the records that are not held out."""
+        return sum(not is_heldout(record_key(record), fraction) for record in self.records)
+
     def held_out(self, fraction: float, *, answered: bool = False) -> int:
         """Return how many held-out prompts to evaluate, leaving a margin for overlong ones."""
         records = (r for r in self.records if r.answer is not None or not answered)
@@ -99,11 +107,19 @@ def new_run(wishes: NewRunOptions) -> str:
     values = _template_values(wishes)
     if not values["image_tokens"]:
         import_tokenizers_only()
+    values["may_think"] = _may_think(wishes.student)
     with unused.silenced():  # The planner reads the files a second time.
         job = make_job(parse(RunConfig, read_yaml(render(TEMPLATE, values))), wishes.hardware)
     check_budget(job, wishes.budget)
     best = fitted(job)
     return render(TEMPLATE, values | layout_values(best)) + _comments(best, wishes.budget)
+
+
+def _may_think(model: str) -> bool:
+    """Return whether a model may think. Without its tokenizer, assume so, which does no harm."""
+    with suppress(ValueError, OSError):
+        return may_think(load_tokenizer(resolve_model(model, download=False)))
+    return True
 
 
 def _comments(job: PlannedJob, budget: float | None) -> str:
@@ -213,8 +229,9 @@ def _template_values(wishes: NewRunOptions) -> dict[str, Any]:
         "kind": wishes.kind,
         "name": f"{wishes.kind}_{run_name(Path(wishes.domain_prompts[0]).stem)}",
         "student": wishes.student,
+        "is_supervised": is_supervised,
         "teachers": teachers,
-        **_schedule(wishes, spec, smallest, domain.count_trained(fraction)),
+        **_schedule(wishes, spec, pools, fraction),
         "gpus": wishes.gpus,
         "prompt_tokens": min(4096 if has_gpus else 512, context - response_tokens),
         "image_tokens": (1024 if has_gpus else 256) if has_images else None,
@@ -228,22 +245,37 @@ def _template_values(wishes: NewRunOptions) -> dict[str, Any]:
 
 
 def _schedule(
-    wishes: NewRunOptions, spec: ModelSpec, smallest: int, answers: int
+    wishes: NewRunOptions, spec: ModelSpec, pools: Mapping[str, Pool], fraction: float
 ) -> dict[str, Any]:
-    """Choose the steps, batch size and learning rate. `smallest` is the smaller pool's size."""
-    steps, batch = (120, 512) if wishes.gpus else (40, 24)
-    batch = min(batch, 1 << max(1, smallest * 3 // 4).bit_length() - 1)
-    rate = 2e-6 if spec.num_parameters > 1e9 else 1e-5
-    if wishes.kind in REPLAY_RATES:
-        rate = REPLAY_RATES[wishes.kind] * default_rate(spec.num_parameters)
+    """Choose the steps, batch size and learning rate. `fraction` of each pool is held out."""
+    answers = pools["domain"].count_trained(fraction)
+    if wishes.kind in ("sft", "raft"):
+        return supervised_schedule(wishes, spec, answers)
+    if wishes.kind not in REPLAY_RATES:
+        steps, batch = (120, 512) if wishes.gpus else (40, 24)
+        smallest = min(len(pool.records) for pool in pools.values())
+        batch = min(batch, 1 << max(1, smallest * 3 // 4).bit_length() - 1)
+        rate = 2e-6 if spec.num_parameters > 1e9 else 1e-5
+        return {"steps": steps, "batch": batch, "lr": format_rate(rate)}
     if wishes.kind == "anchored":
         general = min(max(8, 2 * wishes.nodes * wishes.gpus), max(1, answers // 8))
-        batch = 3 * general
-        steps = max(1, math.ceil(EPOCHS * answers / (2 * general)))
-    elif wishes.kind == "replayed":
-        batch = 2 * min(64 if wishes.gpus else 12, max(1, smallest // 2))
-        steps = 120 if wishes.gpus else 60
-    return {"steps": steps, "batch": batch, "lr": format_rate(rate)}
+        rows = {"general": general, "domain": 2 * general}
+        steps = max(1, math.ceil(EPOCHS * answers / rows["domain"]))
+    else:  # A small pool gives fewer rows to each step, which does not change its branch's weight.
+        steps, most = (120, 64) if wishes.gpus else (60, 12)
+        rows = {
+            name: min(most, max(1, MAX_PASSES * pool.count_prompts(fraction) // steps))
+            for name, pool in pools.items()
+        }
+    rate = REPLAY_RATES[wishes.kind] * default_rate(spec.num_parameters)
+    return {"steps": steps, "batch": sum(rows.values()), "rows": rows, "lr": format_rate(rate)}
+
+
+def supervised_schedule(wishes: NewRunOptions, spec: ModelSpec, answers: int) -> dict[str, Any]:
+    """Choose the steps, batch size and learning rate with which SFT and RAFT learn the answers."""
+    batch = min(max(16, 2 * wishes.nodes * wishes.gpus), max(1, answers // 4))
+    steps = max(1, math.ceil(EPOCHS * answers / batch))
+    return {"steps": steps, "batch": batch, "lr": format_rate(default_rate(spec.num_parameters))}
 
 
 def format_rate(rate: float) -> str:

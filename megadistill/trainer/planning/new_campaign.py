@@ -35,7 +35,6 @@ from megadistill.trainer.planning import new
 from megadistill.trainer.planning.estimate import GIB
 from megadistill.trainer.planning.hardware import GPUS
 from megadistill.trainer.planning.inputs import MAX_MEASURED, has_reasoning
-from megadistill.trainer.planning.learning_rate import default_rate
 from megadistill.trainer.planning.lengths import Lengths
 from megadistill.trainer.planning.plan import make_job
 from megadistill.trainer.planning.suggest import SIZES
@@ -136,7 +135,6 @@ def _template_values(
             f"--domain-prompts: {source.path} has too few different questions to train on some "
             f"and evaluate on others ({heldout} of {rows} rows would be held out). Add rows."
         )
-    batch = min(max(16, 2 * options.nodes * options.gpus), max(1, examples // 4))
     general = options.general_prompts or [new.PACKAGED_PROMPTS]
     engine = _engine(spec, limits.context, options)
     name = f"raft_{new.run_name(Path(source.path).stem)}"
@@ -155,9 +153,7 @@ def _template_values(
         "fraction": fraction,
         "heldout": heldout,
         "examples": examples,
-        "batch": batch,
-        "steps": math.ceil(new.EPOCHS * examples / batch),
-        "lr": new.format_rate(default_rate(spec.num_parameters)),
+        **new.supervised_schedule(options, spec, examples),
         "sft": new.first_layout(options, response_tokens=0),
         "raft": new.first_layout(options, response_tokens=limits.response),
     }

@@ -40,7 +40,7 @@ from megadistill.trainer.planning.suggest import differences, problems, process_
 from megadistill.trainer.planning.utilisation import Utilisation
 from megadistill.types import Sample, TokenSpan
 from tests.commands.test_cli import run_cli
-from tests.helpers.tiny import Tree, camopd_tree, write_model, write_model_config
+from tests.helpers.tiny import CHAT_TEMPLATE, Tree, camopd_tree, write_model, write_model_config
 
 pytestmark = pytest.mark.integration
 
@@ -321,6 +321,46 @@ def test_a_generated_config_is_runnable_without_edits(
     printed = capsys.readouterr().out
     assert "tokens/s" in printed
     assert "does not fit" not in printed.lower()
+
+
+def written_run(files, kind, capsys):
+    models = [f"--student={files / 'specialist'}", f"--general={files / 'base'}"]
+    assert run_cli("new", kind, *models, f"--domain-prompts={files / 'mine.jsonl'}") == 0
+    return parse(RunConfig, yaml.safe_load(capsys.readouterr().out))
+
+
+@pytest.mark.parametrize("thinks", [False, True])
+def test_a_new_run_neither_drops_a_models_thoughts_nor_samples_them_greedily(files, capsys, thinks):
+    if thinks:
+        switch = " {% if enable_thinking is false %}<think> </think>{% endif %}"
+        template = CHAT_TEMPLATE + "{% if add_generation_prompt %}" + switch + "{% endif %}"
+        (files / "specialist" / "chat_template.jinja").write_text(template)
+    assert written_run(files, "anchored", capsys).data.keep_thinking == thinks
+    domain = written_run(files, "replayed", capsys).algorithm.branches["domain"]
+    assert domain.fixed.generate.temperature == (0.6 if thinks else 0)
+
+
+@pytest.mark.parametrize("kind", ["sft", "raft"])
+def test_a_new_supervised_run_trains_for_three_epochs(files, capsys, kind):
+    config = written_run(files, kind, capsys)
+    answers = 200 * (1 - config.data.heldout_fraction)
+    assert config.steps * config.batch.size == pytest.approx(3 * answers, rel=0.1)
+    assert config.optimizer.lr == 1e-4
+
+
+def test_a_new_replayed_run_takes_fewer_rows_from_a_small_pool(files, capsys):
+    rows = (files / "mine.jsonl").read_text().splitlines()
+    (files / "mine.jsonl").write_text("\n".join(rows[:40]))
+    config = written_run(files, "replayed", capsys)
+    shares = config.algorithm.schedule.shares
+    assert (shares["general"], config.batch.size) == (12, sum(shares.values()))
+    assert 40 <= config.steps * shares["domain"] <= 5 * 40 * (1 - config.data.heldout_fraction)
+
+
+def test_plan_says_that_it_does_not_take_a_campaign(tmp_path, capsys):
+    (tmp_path / "mine.yaml").write_text("name: mine\nstages: {model: {command: download}}")
+    assert run_cli("plan", str(tmp_path / "mine.yaml")) == 2
+    assert "found a config of `campaign`" in capsys.readouterr().err
 
 
 def test_a_file_with_a_non_ascii_name_and_partial_answers_gives_a_valid_config(
