@@ -33,7 +33,7 @@ from megadistill.trainer.planning.costs import check_budget, cost_advice, gpu_ho
 from megadistill.trainer.planning.estimate import PlannedJob
 from megadistill.trainer.planning.hardware import HardwareName
 from megadistill.trainer.planning.inputs import MAX_PASSES
-from megadistill.trainer.planning.learning_rate import default_rate
+from megadistill.trainer.planning.learning_rate import model_rate
 from megadistill.trainer.planning.plan import make_job, run_warnings
 from megadistill.trainer.planning.suggest import best_fit, problems
 
@@ -43,7 +43,7 @@ PACKAGED_PROMPTS = "packaged:general_prompts"
 REPLAYED_PROMPTS = "packaged:calibration_prompts"
 """The general prompts of the kinds that train on a teacher's stored answers, which need more."""
 REPLAY_RATES = {"anchored": 3, "replayed": 2}
-"""Those kinds -> the factor on `default_rate` that worked on a model of 135M parameters."""
+"""Those kinds -> the factor on `model_rate` that worked on a model of 135M parameters."""
 EPOCHS = 3
 HELD_OUT = 32
 """The maximum number of held-out prompts to evaluate per pool."""
@@ -267,7 +267,7 @@ def _schedule(
             name: min(most, max(1, MAX_PASSES * pool.count_prompts(fraction) // steps))
             for name, pool in pools.items()
         }
-    rate = REPLAY_RATES[wishes.kind] * default_rate(spec.num_parameters)
+    rate = REPLAY_RATES[wishes.kind] * model_rate(wishes.student, spec.num_parameters)
     return {"steps": steps, "batch": sum(rows.values()), "rows": rows, "lr": format_rate(rate)}
 
 
@@ -275,7 +275,8 @@ def supervised_schedule(wishes: NewRunOptions, spec: ModelSpec, answers: int) ->
     """Choose the steps, batch size and learning rate with which SFT and RAFT learn the answers."""
     batch = min(max(16, 2 * wishes.nodes * wishes.gpus), max(1, answers // 4))
     steps = max(1, math.ceil(EPOCHS * answers / batch))
-    return {"steps": steps, "batch": batch, "lr": format_rate(default_rate(spec.num_parameters))}
+    rate = model_rate(wishes.student, spec.num_parameters)
+    return {"steps": steps, "batch": batch, "lr": format_rate(rate)}
 
 
 def format_rate(rate: float) -> str:

@@ -10,6 +10,7 @@ import numpy as np
 import pytest
 import torch
 import yaml
+from safetensors.numpy import load_file, save_file
 from torch.utils.flop_counter import FlopCounterMode
 from transformers import AutoConfig, LlamaForCausalLM
 
@@ -346,6 +347,15 @@ def test_a_new_supervised_run_trains_for_three_epochs(files, capsys, kind):
     answers = 200 * (1 - config.data.heldout_fraction)
     assert config.steps * config.batch.size == pytest.approx(3 * answers, rel=0.1)
     assert config.optimizer.lr == 1e-4
+
+
+@pytest.mark.parametrize(("scale", "rate"), [(0.18, 3e-4), (0.018, 3e-5), (1.8, 3e-4)])
+def test_a_model_with_smaller_weights_gets_a_lower_rate(files, capsys, scale, rate):
+    file = files / "specialist" / "model.safetensors"
+    rng = np.random.default_rng(0)
+    weights = {name: rng.normal(0, scale, one.shape) for name, one in load_file(file).items()}
+    save_file({name: one.astype(np.float16) for name, one in weights.items()}, file)
+    assert written_run(files, "anchored", capsys).optimizer.lr == rate
 
 
 def test_a_new_replayed_run_takes_fewer_rows_from_a_small_pool(files, capsys):
