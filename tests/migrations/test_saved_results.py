@@ -125,6 +125,4 @@ def test_saved_scores_alone_show_which_command_a_shared_stage_had():
 def test_the_shipped_study_skips_its_saved_runs(tmp_path, monkeypatch):
     monkeypatch.chdir(REPOSITORY)
     study = open_study("configs/studies/long_answers.yaml", [f"runs_dir={tmp_path}"])
-    saved = {r.name for r in study.runs if figures.has_saved_results(r.record, study.config.kept)}
-    assert saved == {file.parent.name for file in study.config.kept.glob("*/config.yaml")}
-    assert saved >= {f"{method}-s{study.config.seeds[0]}" for method in study.config.methods}
+    assert all(figures.has_saved_results(run.record, study.config.kept) for run in study.runs)
