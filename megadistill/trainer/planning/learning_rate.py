@@ -11,7 +11,7 @@ from megadistill.models.weights.weight_files import NUMPY_DTYPES, stored_tensors
 SFT_RATES = ((135e6, 1e-4), (3e9, 5e-6))
 """(parameters, learning rate): ours for SmolLM2-135M, and the RAFT paper's for its 3B models."""
 RELATIVE_RATE = 5.5e-4
-"""SmolLM2-135M's rate as a fraction of its `weight_scale`. Granite 4.0 350M needs the same."""
+"""SmolLM2-135M's rate as a fraction of its `weight_scale`. It also helped Granite 4.0 350M."""
 USUAL_SCALE = 0.02
 """The `weight_scale` that is assumed for a large model, which is about Granite 4.0 350M's."""
 SAMPLE_ENTRIES = 4096
