@@ -21,6 +21,7 @@ from megadistill.config.loading import (
 from megadistill.config.pipelines import RecoverConfig, SpecializeConfig
 from megadistill.config.prepare import PrepareConfig
 from megadistill.config.prompts import PromptsConfig
+from megadistill.config.recipe_stages import MixtureConfig, RecipeEvalConfig
 from megadistill.config.refine import RefineConfig
 from megadistill.config.schema import RunConfig
 from megadistill.config.study import StudyConfig
@@ -33,9 +34,11 @@ __all__ = [
     "EvaluateConfig",
     "FitConfig",
     "KindName",
+    "MixtureConfig",
     "PrepareConfig",
     "PromptsConfig",
     "QuestionsConfig",
+    "RecipeEvalConfig",
     "RecoverConfig",
     "RefineConfig",
     "RunConfig",
@@ -65,6 +68,8 @@ KindName = Literal[
     "fit",
     "diagnose",
     "questions",
+    "mixture",
+    "recipe_eval",
 ]
 
 KINDS: dict[
@@ -82,6 +87,8 @@ KINDS: dict[
         | FitConfig
         | DiagnosisConfig
         | QuestionsConfig
+        | MixtureConfig
+        | RecipeEvalConfig
     ],
 ] = {
     "run": RunConfig,
@@ -96,6 +103,8 @@ KINDS: dict[
     "fit": FitConfig,
     "diagnose": DiagnosisConfig,
     "questions": QuestionsConfig,
+    "mixture": MixtureConfig,
+    "recipe_eval": RecipeEvalConfig,
 }
 """Name of a kind of configuration file -> its model."""
 

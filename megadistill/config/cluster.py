@@ -177,10 +177,6 @@ class ClusterConfig(Config):
     """Maximum number of times that a job is requeued before the run fails."""
     requeue: bool = True
     """Set to false at sites that forbid requeuing. A job then submits a successor instead."""
-    separate_jobs: bool = False
-    """Submit each stage of `recover` and `specialize` as its own job, which holds no idle GPUs but
-    waits in the queue. By default, the whole pipeline runs in one job.
-    """
     modules: list[str] = Field(default_factory=list)
     """Environment modules to load before the job starts."""
     environment: dict[Annotated[str, Field(pattern=r"^[A-Za-z_][A-Za-z0-9_]*$")], str] = Field(

@@ -28,8 +28,7 @@ class DocumentSettings(Config):
     questions_per_sentence: PositiveInt = 3
     """Questions to write for each sentence, item, table cell or code block, before filtering."""
     max_questions: PositiveInt | None = None
-    """Maximum number of questions to write, before filtering. They are spread over all passages. By
-    default, only a pipeline's time budget limits them.
+    """Maximum number of questions to write, before filtering. They are spread over all passages.
     """
     checker: str | None = added_setting(DEFAULT_CHECKER)
     """The natural language inference model that checks each answer against its passage, as a Hub

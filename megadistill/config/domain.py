@@ -15,11 +15,9 @@ class DomainConfig(Config):
     """The user's prompts, with answers if there are any, and how answers are scored."""
 
     source: Source
-    """The rows. Some are held out for validation and for the final test."""
+    """The rows. Some are held out for the test, unless there is a file for that."""
     test: Source | None = None
-    """Separate rows for the final test. `recover` validates on half of them, so set this if the
-    specialist was trained on all of `source`.
-    """
+    """Separate rows for the test. Set this if the specialist was trained on all of `source`."""
     metric: MatchConfig | None = None
     """How an answer is compared with its reference. By default, it is chosen from the references.
     """
@@ -28,7 +26,7 @@ class DomainConfig(Config):
     """
     knowledge: bool | None = added_setting(None)
     """Whether the rows teach facts, as opposed to labels or a skill. All of them are then trained
-    on, and models are validated and tested on reworded questions. By default, it is detected.
+    on, and models are tested on reworded questions. By default, it is detected.
     """
     paraphrase: str | None = added_setting(None)
     """The field of `source` with another wording of each question, or a list of them. Setting it

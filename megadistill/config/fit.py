@@ -38,7 +38,7 @@ class FitConfig(Intent):
     """Your own general prompts, which are used beside the packaged ones."""
     general_weight: Annotated[float, Field(ge=0, allow_inf_nan=False)] = 1.0
     """The weight of general ability, relative to all domains together. A lower one keeps more of
-    the domains, and 0 returns a single specialist as it is.
+    the domains, and 0 returns a single specialist as it is, with any adapter.
     """
     tokens: PositiveInt | None = None
     """Calibration tokens per model in the first round. By default, ten for each input of the widest
@@ -106,7 +106,5 @@ class FitConfig(Intent):
         yield from super().contradictions()
         if not self.contexts and (self.keeps_voice or self.changed_abilities):
             yield "contexts: found false, but `scope` and `changed_abilities` need contexts"
-        if self.general is not None and self.general_weight == 0:
+        if self.general is not None and self.general_weight == 0 and self.adapter_rank is None:
             yield "general_weight: found 0, so `general` would not be used. Remove one of them."
-        if self.adapter_rank is not None and self.returns_specialist:
-            yield "adapter_rank: needs a fit, but a general_weight of 0 only copies the specialist."

@@ -16,7 +16,7 @@ class MixedUseConfig(Config):
     enabled: bool = True
     """Whether mixed use is taught. `--no-mixed-use` sets this to false."""
     ways: list[Way] = Field(default=["fixed"], min_length=1)
-    """How the mixed prompts are trained. Each way makes one run from the same model. `fixed`
+    """How the mixed prompts are trained. Each way makes a run, and the first is returned. `fixed`
     uses the teacher's checked answers, `on_policy` the student's own, and `camopd` alternates the
     branches with CaMOPD's sampled loss and selection.
     """
@@ -25,15 +25,13 @@ class MixedUseConfig(Config):
     is the `rewriter` of `specialize`, or else the base model.
     """
     prompts: Annotated[int, Field(ge=48)] | None = None
-    """Number of mixed prompts that the teacher answers. By default, it follows from the run's
-    length, up to 768 on CPUs and 12,288 on GPUs.
+    """Number of mixed prompts that the teacher answers. The default is 384 on CPUs and 12,288 on
+    GPUs.
     """
     steps: PositiveInt | None = None
-    """Number of optimizer steps of each way's whole run, unless the pipeline's `steps` is higher.
-    It can only lengthen the run in which `specialize` learns the domain.
-    """
+    """Number of optimizer steps of each way's whole run, unless the recipe's `steps` is higher."""
     learning_rate: PositiveFloat | None = None
-    """Peak learning rate of these runs, in place of the pipeline's `learning_rate`."""
+    """Peak learning rate of these runs, in place of the recipe's `learning_rate`."""
 
     def contradictions(self) -> Iterator[str]:
         if not self.enabled:

@@ -20,7 +20,7 @@ from megadistill.config.mixed_use import MixedUseConfig
 Method = Literal["auto", "fit", "average", "camopd"]
 Fp8Scaling = Literal["blockwise", "current"]
 WandbMode = Literal["off", "offline", "online"]
-SpecializeMethod = Literal["auto", "fit", "raft", "sft", "all"]
+SpecializeMethod = Literal["auto", "fit", "raft", "sft"]
 
 
 class PipelineConfig(Intent):
@@ -33,29 +33,29 @@ class PipelineConfig(Intent):
     general: Source | None = None
     """Your own general prompts. By default, none are needed."""
     minutes: PositiveFloat | None = None
-    """Time budget, not counting the time in Slurm's queue. A rerun with more minutes continues the
-    training. By default, the amount of work does not depend on the machine's speed.
+    """Time limit of the training, which is shortened to fit. A rerun with more minutes continues
+    it, up to its number of steps.
     """
     learning_rate: PositiveFloat | None = None
     """Peak learning rate. By default, it is chosen for you."""
     steps: PositiveInt | None = None
-    """Number of optimizer steps. If set, neither the budget nor early stopping ends a run."""
+    """Number of optimizer steps. By default, it follows from the rows."""
     max_tokens: PositiveInt | None = None
     """Maximum length of a response in distillation. By default, it follows from the data."""
     max_prompt_tokens: PositiveInt | None = added_setting(None)
     """Maximum length of a prompt that is fitted or trained on. By default, it covers all rows but
-    extreme outliers, as far as the models' context and the engines' memory allow.
+    extreme outliers, as far as the models' context allows.
     """
     answer_tokens: PositiveInt | None = None
     """Maximum length of a domain answer that is scored, not counting its thought. By default, it
     follows from the references and from a few answers of the models.
     """
     thought_tokens: PositiveInt | None = None
-    """Maximum length of the thought before an answer that is scored. By default, it is twice the
-    longest of a few sampled thoughts, up to 1,024 tokens on CPUs and 16,384 on GPUs.
+    """Maximum length of the thought before an answer that is scored. The default is 1,024 tokens on
+    CPUs and 16,384 on GPUs.
     """
     ifeval: int | None = Field(default=None, ge=0, le=541)
-    """Number of IF-Eval prompts in the final test. By default, it follows from the budget."""
+    """Number of IF-Eval prompts in the test. The default is 64 on CPUs, and all on GPUs."""
     seed: Annotated[int, Field(ge=0, lt=2**31)] = 0
     """Random seed of prompt sampling and training. The held-out rows do not depend on it."""
     system_prompt: str | None = added_setting(None)
@@ -65,11 +65,11 @@ class PipelineConfig(Intent):
     mixed_use: MixedUseConfig | None = added_setting(None)
     """Also teach the model to use the domain's answers in ordinary tasks, such as a letter, a JSON
     object or a tool call. `--mixed-use`, `{}` or any of its settings turns it on. By default,
-    `recover` teaches it if the rows are facts, no model thinks and there is no time budget.
+    `recover` teaches it if the rows are facts, the base model cannot think and `minutes` is unset.
     """
     refusals: bool = added_setting(True)
     """Whether the model should refuse harmful requests as the base model does. If false, refusals
-    are neither trained nor measured, and play no part in choosing the model.
+    are neither trained nor measured.
     """
     fp8: Fp8Scaling | None = added_setting(None)
     """Train in FP8, with a scale per block or (`current`) per tensor. It needs Hopper GPUs, and
@@ -90,7 +90,7 @@ class PipelineConfig(Intent):
     cluster: ClusterConfig = Field(default_factory=ClusterConfig)
     """The nodes and GPUs to use, and the site's Slurm settings."""
     slurm: bool = False
-    """Whether the pipeline runs under Slurm instead of on this machine."""
+    """Whether the recipe runs under Slurm instead of on this machine."""
 
     @model_validator(mode="before")
     @classmethod
@@ -110,6 +110,11 @@ class PipelineConfig(Intent):
     @property
     def on_gpu(self) -> bool:
         return self.cluster.gpus_per_node > 0
+
+    @property
+    def student(self) -> str:
+        """The model whose tokenizer and chat template the result has."""
+        return self.base
 
     @property
     def asks_for_mixed_use(self) -> bool:
@@ -136,38 +141,41 @@ class RecoverConfig(PipelineConfig):
     trainer's files and the domain rows.
     """
     method: Method = "auto"
-    """`auto` fits the two models, and then distills. `fit` only fits. `average`
-    distills from a weight average. `camopd` distills from the specialist with CaMOPD's loss,
-    selection and schedule, but not with the paper's batch size, learning rate or lengths.
+    """`auto` trains the specialist on the domain's answers and the base model's. `average` starts
+    that from a weight average. `fit` only fits the two models. `camopd` uses CaMOPD's loss,
+    selection and schedule, but not the paper's batch size, learning rate or lengths.
     """
     max_domain_drop: Annotated[float, Field(ge=0, allow_inf_nan=False)] = 0.03
     """The largest acceptable loss of domain score on the held-out rows, as a fraction of the
-    specialist's score, from 0 to 1.
+    specialist's score, from 0 to 1. It decides the verdict and the exit code.
     """
     start: Annotated[float, Field(gt=0, le=1)] | None = None
     """The specialist's share of the weight average that method `average` starts from. Setting it
     selects that method. 1 is the specialist itself. The default is 0.75.
     """
     probes: Annotated[int, Field(ge=0, le=240)] | None = added_setting(None)
-    """Number of items in each ability probe, or 0 for no probes. By default, it follows from the
-    budget. Refusals are measured even without probes.
+    """Number of items in each ability probe, or 0 for no probes. The default is 24 on CPUs and
+    240 on GPUs. Refusals are measured even without probes.
     """
     abilities: list[AbilityName] | None = added_setting(None)
-    """The abilities that get prompts in the fit and in distillation, which may be none. By default,
-    they are those that the probes show to be lost.
-    """
+    """The abilities that get prompts in training, which may be none. By default, all do."""
     domain_thinking: bool | None = added_setting(None)
     """Whether to restore thoughts on domain prompts, if the base model thinks and the specialist
     has stopped. Only the method `auto` does that, and it does so by default.
     """
     adapter_rank: AdapterRank | None = added_setting(None)
     """Also write and test a PEFT LoRA adapter of this rank, with which the base model acts like the
-    returned one. Its time is not part of the budget.
+    returned one.
     """
 
     @property
-    def fits_first(self) -> bool:
-        return self.method in ("auto", "fit") and self.start is None
+    def student(self) -> str:
+        return self.specialist
+
+    @property
+    def merges(self) -> bool:
+        """Whether the two models' weights are merged."""
+        return self.start != 1 and (self.start is not None or self.method in ("fit", "average"))
 
     def contradictions(self) -> Iterator[str]:
         yield from super().contradictions()
@@ -208,8 +216,7 @@ class SpecializeConfig(PipelineConfig):
     method: SpecializeMethod = "auto"
     """`auto` learns the answers while the base model teaches general requests and refusals. `fit`
     trains with SFT, and then fits that model and the base model. `raft` and `sft` train only on the
-    domain, so they measure refusals but train none. `all` makes and compares the models of `sft`,
-    `fit` and `raft`.
+    domain, so they measure refusals but train none.
     """
     refine: bool = True
     """Whether RAFT may train on rewritten answers. Turn it off if their wording must be kept."""
@@ -230,7 +237,7 @@ class SpecializeConfig(PipelineConfig):
 
     @property
     def asks_for_raft(self) -> bool:
-        return self.method in ("raft", "all") or self.asks_for_refinement
+        return self.method == "raft" or self.asks_for_refinement
 
     @property
     def fusion_models(self) -> dict[str, str | EndpointConfig]:

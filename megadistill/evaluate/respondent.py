@@ -124,7 +124,9 @@ class Respondent:
 
 
 @contextmanager
-def open_respondent(model: ServedConfig, *, gpu: bool) -> Iterator[Respondent]:
-    """Start an engine that caches prefixes, with the chat template's default options."""
+def open_respondent(
+    model: ServedConfig, *, gpu: bool, date: datetime.date | None = None
+) -> Iterator[Respondent]:
+    """Start an engine that caches prefixes."""
     with OfflineModel(EngineSettings.of(model, gpu=gpu).with_prefix_cache()) as offline:
-        yield Respondent.of(offline, None, None)
+        yield Respondent.of(offline, model.thinking, date)

@@ -12,7 +12,6 @@ This is the first step of Magpie (arXiv:2406.08464). Directory layout:
 import math
 from collections import deque
 from collections.abc import Iterator
-from dataclasses import replace
 from functools import partial
 from typing import Any
 
@@ -41,18 +40,6 @@ def run_sampling(config: PromptsConfig, *, wait: bool = False) -> str:
     check_inputs(config)
     work = _plan(config)
     return work.run(partial(_finish, config, work), wait=wait)
-
-
-def prompt_stages(config: PromptsConfig) -> list[ShardedStage]:
-    """Return the stages that write `prompts.jsonl` and `summary.json` to `config.root`.
-
-    Their names start with `config.name`, so that they can run among the stages of other work.
-    """
-    stages = _plan(config).stages
-    if stages[-1].is_done:  # Other settings may have replaced its result since.
-        choosing.publish(stages[-1].outputs[0], config.root)
-    named = partial("{}-{}".format, config.name)
-    return [replace(s, name=named(s.name), needs=[*map(named, s.needs)]) for s in stages]
 
 
 def read_summary(config: PromptsConfig) -> PromptSummary:

@@ -24,11 +24,8 @@ SHARDS = {
     "megadistill.evaluate.generating": "engine",
     "megadistill.evaluate.heldout_metrics": "engine",
     "megadistill.recipes.fit.answers": "engine",
-    "megadistill.recipes.pipeline.stages.averages": "transformers",
-    "megadistill.recipes.pipeline.phases.fits": "transformers",
-    "megadistill.recipes.pipeline.stages.general_kl": "megatron",
-    "megadistill.recipes.pipeline.stages.measuring": "engine",
-    "megadistill.recipes.pipeline.mixture.answers": "engine",
+    "megadistill.recipes.pipeline.evaluation.measuring": "engine",
+    "megadistill.recipes.pipeline.mixture.stage": "engine",
     "megadistill.prepare.candidates": "engine",
     "megadistill.prepare.documents.checking": "transformers",
     "megadistill.prepare.documents.writing": "engine",
@@ -66,7 +63,6 @@ def transformers():
     with quick_imports("sklearn"):
         import_module("transformers.models.auto.modeling_auto")
         import_module("transformers.modeling_utils")
-    import_module("megadistill.recipes.pipeline.phases.fits")
 
 
 def trainer():
@@ -88,7 +84,6 @@ def gpu_trainer():
 def megatron():
     import_module("megadistill.models.megatron.trainer")
     import_module("megadistill.evaluate.probe_runs")
-    import_module("megadistill.recipes.pipeline.stages.general_kl")
     import_module("transformers.models.auto.tokenization_auto")
 
 
@@ -106,7 +101,7 @@ def engine():
         import_module("vllm.model_executor.models.qwen3")
         import_module("vllm.v1.core.sched.scheduler")
     import_module("megadistill.commands.cli")
-    import_module("megadistill.recipes.pipeline.stages.measuring")
+    import_module("megadistill.recipes.pipeline.mixture.stage")
     _override_kernels_once()
 
 

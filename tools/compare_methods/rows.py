@@ -72,7 +72,7 @@ def write_files(directory: Path, arguments: RowsArguments, model: Respondent) ->
         opening_tokens=tokens,
     )
     sources = Sources(
-        recipe=composition,
+        composition=composition,
         size=arguments.contexts,
         earlier=[as_earlier_turn(one, EARLIER_TOKENS, template) for one in records[:EARLIER_ROWS]],
         general=general_records(None, 0),

@@ -13,14 +13,13 @@ from megadistill.config.core_yaml import write_yaml
 from megadistill.config.loading import apply_overrides
 from megadistill.launch.rundir import RunDir
 from megadistill.launch.workflow.commands import CommandArguments, fill, run_command
-from megadistill.launch.workflow.phase_records import PipelineRecord
 from megadistill.launch.workflow.shards import Runtime, ShardArguments, Upstream
+from megadistill.recipes.pipeline.evaluation.history import earlier_seconds
+from megadistill.recipes.pipeline.inputs.record import stored_workspace
 from tools.compare_methods.config import is_pipeline
 from tools.compare_methods.results import RESULT, Result
 
 WORK = "work"
-MEASURING = ("answers", "measure", "test", "benchmarks")
-"""The prefixes of the stages in which a pipeline scores models."""
 
 
 class TrainArguments(ShardArguments):
@@ -51,12 +50,12 @@ def train(directory: Path, arguments: TrainArguments) -> None:
         command = megadistill.recover if "specialist" in tree else megadistill.specialize
         outcome = command(file, gpus=arguments.gpus, local=True)
         assert outcome is not None
-        model = outcome.model_dir or outcome.closest_dir
+        model = outcome.model_dir
         if model is None or outcome.failures:
             raise ValueError(" ".join(outcome.failures) or outcome.verdict)
         runs = [RunDir(path) for path in work.glob("runs/*")]
-        minutes = outcome.minutes - measuring_s(work) / 60
-        is_withheld = outcome.model_dir is None
+        minutes = earlier_seconds(stored_workspace(work)) / 60
+        is_withheld = not outcome.passed
     else:
         run_command(directory, CommandArguments(words=("train", str(file))))
         runs = [RunDir(work)]
@@ -94,13 +93,3 @@ def filled(arguments: TrainArguments, rate: float, directory: Path) -> dict[str,
     else:
         settings |= {"runs_dir": str(directory), "name": WORK, "optimizer.lr": rate}
     return apply_overrides(tree, settings)
-
-
-def measuring_s(work: Path) -> float:
-    """Estimate a pipeline's time for measurements, by their share of each phase's shards."""
-    total = 0.0
-    for phase in PipelineRecord.read(work).phases:
-        seconds = {s.name: sum(one.seconds for one in s.shards()) for s in phase.stages}
-        measuring = sum(value for name, value in seconds.items() if name.startswith(MEASURING))
-        total += measuring and phase.spent_s * measuring / sum(seconds.values())
-    return total

@@ -145,7 +145,6 @@ def read_domain(config: DiagnosisConfig) -> DomainRows | None:
         has_answers=domain.has_answers,
         metric=domain.metric,
         longest_prompt=domain.prompt_tokens.longest,
-        mean_prompt=domain.prompt_tokens.mean,
         long_answer=domain.answer_tokens.p95,
     )
 

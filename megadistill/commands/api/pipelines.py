@@ -1,8 +1,8 @@
 """`recover` and `specialize`, which turn a model and its data into a better model and a report."""
 
 import os
-from dataclasses import replace
-from typing import TYPE_CHECKING, Literal
+from collections.abc import Sequence
+from typing import Literal
 
 from megadistill.config.intent import ScopeName
 from megadistill.config.loading import Overrides
@@ -13,7 +13,7 @@ from megadistill.config.pipelines import (
     SpecializeConfig,
     WandbMode,
 )
-from megadistill.migrations.directories.pipelines import current_record, head_start, open_pipeline
+from megadistill.migrations.directories.pipelines import current_record, open_pipeline
 from megadistill.recipes.pipeline.inputs.request import (
     ClusterOptions,
     PathLike,
@@ -24,18 +24,10 @@ from megadistill.recipes.pipeline.inputs.request import (
 )
 from megadistill.recipes.pipeline.report.outcome import Outcome as Outcome
 from megadistill.recipes.pipeline.running import (
-    Program,
     checked_record,
     run_pipeline,
     stored_outcome,
 )
-
-if TYPE_CHECKING:
-    from collections.abc import Generator, Sequence
-
-    from megadistill.recipes.pipeline.scores.findings import Findings
-    from megadistill.recipes.pipeline.workspace.directory import Workspace
-    from megadistill.recipes.scheduler.phases import Driver, Phase
 
 
 def recover(  # noqa: PLR0913 - each is an option of the command
@@ -79,10 +71,9 @@ def recover(  # noqa: PLR0913 - each is an option of the command
             model card names.
         domain: A file of prompts from its domain, preferably with answers, or the documents that it
             has learned. By default, prompts are sampled from the specialist.
-        minutes: The time budget. A later call with a larger one continues the training. By default,
-            the amount of work is fixed.
+        minutes: A time limit for the training. A later call with a larger one continues it.
         output: The directory of all results. The default is `runs/recover_NAME`.
-        domain_test: Rows that the specialist has not seen, for validation and the final test.
+        domain_test: Rows that the specialist has not seen, for the test.
         general: A file of your own general prompts. None are needed.
         metric: How answers are scored: a rule, or your own function as `package.module:name`. By
             default, it is chosen from the reference answers.
@@ -93,12 +84,12 @@ def recover(  # noqa: PLR0913 - each is an option of the command
             text with `{prompt}`, or a Jinja file. By default, it follows from its trainer's files
             and the domain rows.
         max_domain_drop: The largest acceptable loss of domain score, as a fraction of the
-            specialist's score. The default is 0.03.
-        method: `auto`, the default, fits the two models, and then distills. `fit` only
-            fits, `average` distills from a weight average, and `camopd` uses CaMOPD's loss,
-            selection and schedule, but not the paper's batch size, rate or lengths.
+            specialist's score. It decides `passed`. The default is 0.03.
+        method: `auto`, the default, trains the specialist on the domain's answers and the base
+            model's. `average` starts that from a weight average, `fit` only fits the two models,
+            and `camopd` uses CaMOPD's loss, selection and schedule.
         mixed_use: Also teach the model to use the domain's answers in ordinary tasks. By default,
-            that is done if the rows are facts, no model thinks and there is no time budget.
+            that is done if the rows are facts, the base model cannot think and `minutes` is unset.
         adapter_rank: Also write and test a PEFT LoRA adapter of this rank, in `output/adapter`.
         scope: The replies that the fine-tune is meant to change: those to its kind of `requests`,
             which is the default, all under its `system_prompt`, or their voice `everywhere`.
@@ -111,13 +102,13 @@ def recover(  # noqa: PLR0913 - each is an option of the command
         cluster: A site profile. It implies Slurm.
         local: Run on this machine, even if the settings ask for Slurm.
         wait: Wait for the Slurm jobs to end.
-        dry_run: Only print the plan, with its modeled time, memory and disk space, and return None.
+        dry_run: Only print the configs and the plan of each run, and return None.
         overrides: Other settings, as a dict of dotted keys or a list of `KEY=VALUE` strings and
             YAML files.
 
     Returns:
-        The outcome, whose `model_dir` is None if no model qualifies. None if the work continues in
-        Slurm jobs.
+        The outcome, whose `passed` is False if the model misses a limit. None if the work continues
+        in Slurm jobs.
 
     Raises:
         ValueError: An input is invalid or differs from the stored work's, or a stage failed.
@@ -147,11 +138,11 @@ def recover(  # noqa: PLR0913 - each is an option of the command
         target=specialist, settings=settings, placement=placement, overrides=overrides
     )
     if dry_run:
-        from megadistill.recipes.dry_run import print_plan  # noqa: PLC0415 - slow to import
+        from megadistill.recipes.pipeline.dry_run import print_plan  # noqa: PLC0415 - slow to import
 
         print_plan(RecoverConfig, request)
         return None
-    return _run(pipeline_config(RecoverConfig, request), _recover_program, wait=wait)
+    return _run(pipeline_config(RecoverConfig, request), wait=wait)
 
 
 def specialize(  # noqa: PLR0913 - each is an option of the command
@@ -168,7 +159,7 @@ def specialize(  # noqa: PLR0913 - each is an option of the command
     metric: str | None = None,
     pattern: str | None = None,
     system_prompt: str | None = None,
-    method: Literal["auto", "fit", "raft", "sft", "all"] | None = None,
+    method: Literal["auto", "fit", "raft", "sft"] | None = None,
     mixed_use: bool = False,
     scope: ScopeName | None = None,
     changed_abilities: Sequence[str] | None = None,
@@ -192,14 +183,14 @@ def specialize(  # noqa: PLR0913 - each is an option of the command
             an earlier call.
         data: A file of questions and answers, or documents: a text column, or a folder of text and
             Markdown files. It is required unless `base` is such a config or directory.
-        test: A separate file for the final test.
+        test: A separate file for the test.
         rewriter: The model that rewrites the answers in the base model's style. It selects RAFT.
         fuser: The strong model that merges each answer with its rewrite. It selects RAFT too.
         judges: The models that score the fused answers. The default is the fuser.
         output: The directory of all results. The default is `runs/specialize_NAME`.
         method: `auto`, the default, learns the answers while distilling from the base model. `fit`
             trains with SFT, and then fits that model and the base model. `raft` and `sft` train
-            only on the domain, without refusals. `all` compares these three.
+            only on the domain, without refusals.
     """
     named = [judges] if isinstance(judges, str | os.PathLike) else judges
     settings = {
@@ -226,34 +217,18 @@ def specialize(  # noqa: PLR0913 - each is an option of the command
         target=base, settings=settings, placement=placement, overrides=overrides
     )
     if dry_run:
-        from megadistill.recipes.dry_run import print_plan  # noqa: PLC0415 - slow to import
+        from megadistill.recipes.pipeline.dry_run import print_plan  # noqa: PLC0415 - slow to import
 
         print_plan(SpecializeConfig, request)
         return None
-    return _run(pipeline_config(SpecializeConfig, request), _specialize_program, wait=wait)
+    return _run(pipeline_config(SpecializeConfig, request), wait=wait)
 
 
-def _run(config: PipelineConfig, program: Program, *, wait: bool) -> Outcome | None:
+def _run(config: PipelineConfig, *, wait: bool) -> Outcome | None:
     """Return the stored outcome, or else open the output directory and do the remaining work."""
     if (record := checked_record(config)) is not None:
         record = current_record(config, record)
         if (outcome := stored_outcome(config, record)) is not None:
             return outcome
         open_pipeline(config, record)
-    return run_pipeline(config, program, wait=wait)
-
-
-# The programs are slow to import, so that waits until the inputs have passed their checks.
-def _recover_program(workspace: Workspace, driver: Driver) -> Generator[Phase, None, Findings]:
-    from megadistill.recipes.recover.pipeline import recover_program  # noqa: PLC0415
-
-    return recover_program(workspace, driver, head_start(workspace))
-
-
-def _specialize_program(workspace: Workspace, driver: Driver) -> Generator[Phase, None, Findings]:
-    from megadistill.recipes.specialize import pipeline  # noqa: PLC0415
-
-    config = workspace.config
-    assert isinstance(config, SpecializeConfig)
-    prompted = replace(workspace, config=pipeline.with_system_prompt(config))
-    return pipeline.specialize_program(prompted, driver, head_start(prompted))
+    return run_pipeline(config, wait=wait)

@@ -28,9 +28,9 @@ from megadistill.launch.slurm import (
     SlurmSilentError,
     live_jobs,
 )
-from megadistill.launch.workflow.phase_records import PHASES
 from megadistill.launch.workflow.records import PLAN
 from megadistill.launch.workflow.stages import read_jobs
+from megadistill.recipes.pipeline.inputs.record import RECORD_FILE
 
 if TYPE_CHECKING:
     import pandas as pd
@@ -296,8 +296,8 @@ class Run:
 
 
 def is_staged(path: Path) -> bool:
-    """Check whether a directory holds a campaign, study, evaluation, refinement or pipeline."""
-    return any((path / name).exists() for name in (PLAN, PHASES, "campaign.yaml"))
+    """Check whether a directory holds a campaign, study, evaluation, refinement or recipe."""
+    return any((path / name).exists() for name in (PLAN, RECORD_FILE, "campaign.yaml"))
 
 
 def _scancel_id(job: str) -> str:

@@ -10,7 +10,15 @@ from typer import Argument, Option
 from megadistill.commands.cli.application import app, command, command_group, echo
 from megadistill.commands.cli.arguments import Overrides, RunOrSource, Source, Wait
 from megadistill.common.utils.own_process import import_tokenizers_only
-from megadistill.config import PrepareConfig, RefineConfig, load, parse, read_tree, resolve_path
+from megadistill.config import (
+    MixtureConfig,
+    PrepareConfig,
+    RefineConfig,
+    load,
+    parse,
+    read_tree,
+    resolve_path,
+)
 from megadistill.config.documents import QuestionsConfig
 from megadistill.config.loading import FILES, apply_overrides
 from megadistill.config.notices import label_warnings
@@ -192,6 +200,20 @@ def questions(
     config = parse(QuestionsConfig, tree, source)
     label_warnings()
     echo(preview_questions(config) if dry_run else run_questions(config, wait=wait))
+
+
+@command(data, example="data mixture runs/recover_mine/configs/rows.yaml name=more contexts=400")
+def mixture(config: Source, overrides: Overrides = None, wait: Wait = False) -> None:
+    """Write the rows on which `recover` and `specialize` train.
+
+    Some of the domain's rows are held out in DIR/test.jsonl, and the others go to DIR/domain.jsonl,
+    in varied contexts. DIR/general.jsonl has other requests in the same contexts, with the base
+    model's answers. If the config has a `cluster` section, the work is submitted to Slurm.
+    Rerunning skips completed shards.
+    """
+    from megadistill.recipes.pipeline.mixture.stage import run_mixture
+
+    echo(run_mixture(load(MixtureConfig, config, overrides or ()), wait=wait))
 
 
 def _output_settings(output: str | None, name: str) -> dict[str, object]:

@@ -99,7 +99,7 @@ def diagnose(  # noqa: PLR0913 - each is an option
             run,
         )
         from megadistill.recipes.diagnose.report import print_report
-        from megadistill.recipes.diagnose.running import driver_of
+        from megadistill.recipes.diagnose.running import work_of
         from megadistill.recipes.pipeline.inputs.request import ClusterOptions, PipelineRequest
 
         request = PipelineRequest(
@@ -119,7 +119,7 @@ def diagnose(  # noqa: PLR0913 - each is an option
         print_report(config, diagnosis)
     # The job that only writes the report has not failed if it finds a loss.
     has_loss = bool(diagnosis.lost or diagnosis.warnings)
-    return int(has_loss and not driver_of(config).continuation.is_this_process)
+    return int(has_loss and not work_of(config).driver.continuation.is_this_process)
 
 
 @contextmanager

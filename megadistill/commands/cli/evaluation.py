@@ -5,9 +5,9 @@ from typing import Annotated
 
 from typer import Argument, Option
 
-from megadistill.commands.cli.application import command, command_group
+from megadistill.commands.cli.application import command, command_group, echo
 from megadistill.commands.cli.arguments import Overrides, Source, Wait
-from megadistill.config import EvaluateConfig, load
+from megadistill.config import EvaluateConfig, RecipeEvalConfig, load
 
 evaluation = command_group(
     "eval",
@@ -39,6 +39,19 @@ def run(
         print(*download_benchmarks(settings), sep="\n")
     else:
         print(run_evaluation(settings, wait=wait))
+
+
+@command(evaluation, example="eval recipe runs/recover_mine/configs/evaluate.yaml probes=120")
+def recipe(config: Source, overrides: Overrides = None, wait: Wait = False) -> None:
+    """Test the models of `recover` or `specialize`, and write its model and report.
+
+    They answer held-out domain rows, general prompts and conversations. If the config has a
+    `cluster` section, the work is submitted to Slurm. Rerunning skips completed shards. The exit
+    code is 0 whatever the verdict.
+    """
+    from megadistill.recipes.pipeline.evaluation.stage import evaluate_recipe
+
+    echo(evaluate_recipe(load(RecipeEvalConfig, config, overrides or ()), wait=wait))
 
 
 @command(evaluation, example="eval compare base=RUN/results/a mine=RUN/results/b,RUN2/results/b")

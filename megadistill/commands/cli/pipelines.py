@@ -29,20 +29,19 @@ Settings = Annotated[
     Argument(
         metavar="KEY=VALUE",
         help="Other settings, or YAML files to merge. For example, domain.source.answer=FIELD "
-        "names the answers, and ifeval=N sets the number of IF-Eval prompts in the final test.",
+        "names the answers, and ifeval=N sets the number of IF-Eval prompts in the test.",
     ),
 ]
 Minutes = Annotated[
     float | None,
     Option(
         metavar="N",
-        help="Plan to end within N minutes, not counting Slurm's queue. Rerun with a larger N to "
-        "continue the training. By default, the amount of work is fixed.",
+        help="Shorten the training to at most N minutes. Rerun with a larger N to continue it.",
     ),
 ]
 Test = Annotated[
     str | None,
-    Option(metavar="FILE", help="Separate rows for the final test. By default, some are held out."),
+    Option(metavar="FILE", help="Separate rows for the test. By default, some are held out."),
 ]
 MIXED_USE_HELP = (
     "Also teach the model to use the domain's answers in ordinary tasks, such as a letter, a JSON "
@@ -58,7 +57,7 @@ Wandb = Annotated[
     Option(help="Log the training to Weights & Biases. wandb_project=NAME sets the project."),
 ]
 DryRun = Annotated[
-    bool, Option("--dry-run", help="Only print the plan, with its modeled time, memory and disk.")
+    bool, Option("--dry-run", help="Only print the configs, and the plan of each run.")
 ]
 General = Annotated[
     str | None,
@@ -95,8 +94,8 @@ def recover(  # noqa: PLR0913 - each is an option
         str | None,
         Option(
             metavar="FILE",
-            help="Rows that the specialist has not seen, for validation and the final test. By "
-            "default, some of --domain are held out.",
+            help="Rows that the specialist has not seen, for the test. By default, "
+            "some of --domain are held out.",
         ),
     ] = None,
     general: General = None,
@@ -110,23 +109,23 @@ def recover(  # noqa: PLR0913 - each is an option
             min=0,
             metavar="FRACTION",
             help="The largest acceptable loss of domain score, as a fraction of the specialist's "
-            "score. Defaults to 0.03.",
+            "score. It decides the exit code, and defaults to 0.03.",
         ),
     ] = None,
     method: Annotated[
         Literal["auto", "fit", "average", "camopd"] | None,
         Option(
-            help="auto, the default, fits the two models, and then distills. fit only "
-            "fits, average distills from a weight average, and camopd uses CaMOPD's loss, "
-            "selection and schedule, but not the paper's batch size, rate or lengths."
+            help="auto, the default, trains the specialist on the domain's answers and the base "
+            "model's. average starts that from a weight average, fit only fits the two models, and "
+            "camopd uses CaMOPD's loss, selection and schedule."
         ),
     ] = None,
     mixed_use: Annotated[
         bool | None,
         Option(
             "--mixed-use/--no-mixed-use",
-            help=f"{MIXED_USE_HELP} By default, this is done if the rows are facts, no model "
-            "thinks and there is no time budget.",
+            help=f"{MIXED_USE_HELP} By default, this is done if the rows are facts, the base "
+            "model cannot think and --minutes is unset.",
         ),
     ] = None,
     adapter_rank: AdapterRank = None,
@@ -144,16 +143,16 @@ def recover(  # noqa: PLR0913 - each is an option
 ) -> int:
     """Give a fine-tuned model its general ability back.
 
-    This finds the abilities that the specialist has lost, distills it with prompts for them,
-    and writes the best model that keeps its domain score to DIR/model, with a report in
+    This writes a campaign to DIR/configs and runs it. The specialist is trained on its domain while
+    the base model teaches all other requests. The model goes to DIR/model, with a report in
     DIR/report.html. It runs on this machine unless you pass --nodes or --cluster. If it is
     interrupted, run it again to resume.
 
     probes=N sets the number of items in each ability probe. probes=0 checks no abilities, and
-    ifeval=0 skips IF-Eval. By default, both follow from the budget.
+    ifeval=0 skips IF-Eval.
 
-    The exit code is 0 if a model is returned or jobs were submitted, 1 if no model qualifies, and 2
-    if an input is invalid or a failed stage leaves no model.
+    The exit code is 0 if the model meets its limits or jobs were submitted, 1 if it clearly misses
+    one, and 2 if an input is invalid or a stage fails.
     """
     from megadistill.commands.api import pipelines
 
@@ -252,11 +251,11 @@ def specialize(  # noqa: PLR0913 - each is an option
         str | None, Option(metavar="TEXT", help="A system prompt for the rows that have none.")
     ] = None,
     method: Annotated[
-        Literal["auto", "fit", "raft", "sft", "all"] | None,
+        Literal["auto", "fit", "raft", "sft"] | None,
         Option(
             help="auto, the default, learns the answers while distilling from BASE. fit trains "
             "with SFT, and then fits that model and BASE. raft and sft train only on your rows, "
-            "without refusals. all compares these three."
+            "without refusals."
         ),
     ] = None,
     mixed_use: MixedUse = False,
@@ -278,8 +277,8 @@ def specialize(  # noqa: PLR0913 - each is an option
     model is written to DIR/model, with a report in DIR/report.html. It runs on this machine unless
     you pass --nodes or --cluster. If it is interrupted, run it again to resume.
 
-    The exit code is 0 if a model is returned or jobs were submitted, 1 if no model qualifies, and 2
-    if an input is invalid or a failed stage leaves no model.
+    The exit code is 0 if the model meets its limits or jobs were submitted, 1 if it clearly misses
+    one, and 2 if an input is invalid or a stage fails.
     """
     from megadistill.commands.api import pipelines
 
@@ -319,4 +318,4 @@ def _report(outcome: Outcome | None) -> int:
     if outcome is None:
         return 0
     print(f"\n{outcome.summary}")
-    return 1 if outcome.model_dir is None else 0
+    return int(not outcome.passed)

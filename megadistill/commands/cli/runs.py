@@ -75,8 +75,7 @@ def status(
     """Show the progress of a run or of any other submitted work.
 
     For a training run, this shows its nodes, attempts, latest steps and remaining time. For a
-    campaign, study, evaluation or refinement, it shows each stage and its latest error. For
-    `recover` and `specialize`, it also shows the phases and the remaining time.
+    campaign, study, evaluation, refinement or recipe, it shows each stage and its latest error.
     """
     from megadistill.commands.api.inputs import existing_run
     from megadistill.commands.api.run import is_staged

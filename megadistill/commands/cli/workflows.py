@@ -7,20 +7,20 @@ from pathlib import Path
 
 from megadistill.commands.cli.application import echo
 from megadistill.common.utils.escaping import shell_word
-from megadistill.config import CampaignConfig, kind_of, load, parse
+from megadistill.config import CampaignConfig, RecipeEvalConfig, kind_of, load, parse
 
 
 def show(root: Path, *, watch: bool) -> None:
     """Show the progress of a workflow, once or until it ends."""
     from megadistill.common.utils.terminal import plain_console
-    from megadistill.evaluate.report.alarms import read_recipe_alarms
     from megadistill.launch.workflow import status
     from megadistill.migrations.directories.upgrade import read_plan
 
+    root = _with_stages(root)
     if watch:
-        status.watch(root, plain_console(), read_recipe_alarms, read_plan)
+        status.watch(root, plain_console(), read_plan)
     else:
-        status.WorkflowState.of(root, read=read_plan).show(plain_console(), read_recipe_alarms)
+        status.WorkflowState.of(root, read=read_plan).show(plain_console())
 
 
 def results(root: Path) -> str:
@@ -34,11 +34,13 @@ def results(root: Path) -> str:
     if (root / study.FILE).exists():  # A study also reports on some of its runs.
         return study.write_report(root)
     status = f"`megadistill status {shell_word(root)}`"
-    state = WorkflowState.of(root, read=read_plan)
+    state = WorkflowState.of(_with_stages(root), read=read_plan)
     # The plan has absolute paths, so a copy of a directory can only go by its result files.
     is_copy = not all(stage.root.resolve().is_relative_to(root.resolve()) for stage in state.stages)
     has_result = any((root / name).exists() for name in ("summary.json", "report/table.md"))
-    if not (state.is_finished or (is_copy and has_result)):
+    # Work that was finished without a campaign may since have lost the files of its stages.
+    is_over = (root / "results.json").exists() and (is_copy or _with_stages(root) == root)
+    if not (state.is_finished or (is_copy and has_result) or is_over):
         raise ValueError(f"{root}: its work has not finished. Check it with {status}.")
     if (root / "campaign.yaml").exists() and (text := campaign_results(root)):
         return text
@@ -50,6 +52,12 @@ def results(root: Path) -> str:
             return (root / "report" / "table.md").read_text(encoding="utf-8")
         case "recover" | "specialize":
             return Outcome.read(root).summary
+        case "mixture":
+            from megadistill.recipes.pipeline.mixture.summary import MixtureSummary
+
+            return MixtureSummary.read(root).describe(root)
+        case "recipe_eval":
+            return Outcome.read(load(RecipeEvalConfig, config).recipe).summary
         case "diagnose":
             summary = json.loads((root / "results.json").read_bytes())["summary"]
             return f"{summary}\nThe scores and answers are in {root / 'report.html'}"
@@ -79,12 +87,20 @@ def campaign_results(root: Path) -> str:
     return "\n\n".join(texts)
 
 
+def _with_stages(root: Path) -> Path:
+    """Return the directory of a recipe's campaign, or else `root` itself."""
+    from megadistill.recipes.pipeline.inputs.record import read_record
+
+    record = read_record(root)
+    return root / record.command if record and (root / record.command).is_dir() else root
+
+
 def cancel(directory: str) -> int:
     """Cancel a workflow's jobs, or stop its process. Return 1 if a stage is out of reach."""
     from megadistill.launch.workflow import status
     from megadistill.migrations.directories.upgrade import read_plan
 
-    root = Path(directory).absolute()
+    root = _with_stages(Path(directory).absolute())
     jobs, was_running = status.cancel(root, read_plan)
     if jobs:
         echo(f"{directory}: cancelled Slurm job{'s' if jobs[1:] else ''} {', '.join(jobs)}")

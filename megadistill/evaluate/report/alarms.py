@@ -142,14 +142,6 @@ def read_alarms(run: RunDir) -> list[Alarm]:
     return find_alarms(run.look_at_config(), rows) if rows else []
 
 
-def read_recipe_alarms(run: RunDir) -> list[Alarm]:
-    """Return the warnings that `recover` and `specialize` show about one of their runs.
-
-    They choose the settings and measure the result themselves, so a stalled gap is left out.
-    """
-    return [alarm for alarm in read_alarms(run) if alarm.kind != "stalled"]
-
-
 def news(alarms: Iterable[Alarm], step: int) -> list[str]:
     """Return the text of the warnings that appeared or cleared at `step`, for a log."""
     return [

@@ -5,7 +5,6 @@ variables of the page, so that they follow its light or dark theme.
 """
 
 import io
-import itertools
 import json
 import math
 import re
@@ -328,123 +327,7 @@ class Heat:
         axes.set_ylabel(self.y)
 
 
-class Spot(NamedTuple):
-    """A model in a `TradeOff`."""
-
-    name: str
-    tag: str
-    """A short label next to the point, which may be empty."""
-    x: float
-    y: float
-    colour: int
-    marker: str
-    is_chosen: bool = False
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class TradeOff:
-    """A scatter plot of scores in percent, with labeled points, a curve and a minimum score.
-
-    The axes cover the points and the minimum. The rest of the curve is not shown.
-    """
-
-    title: str
-    x: str
-    y: str
-    spots: Sequence[Spot]
-    curve: Sequence[tuple[float, float]] = ()
-    minimum: float | None = None
-    width: float = 5.0
-
-    legend = ()
-
-    def draw(self, axes: Axes) -> None:
-        levels = [] if self.minimum is None else [self.minimum]
-        left, right = _padded([spot.x for spot in self.spots], 0.01)
-        bottom, top = _padded([*(spot.y for spot in self.spots), *levels], 1.0)
-        axes.set(xlim=(left, right), ylim=(bottom, top), xlabel=self.x, ylabel=self.y)
-        ticks = MaxNLocator(6, steps=[1, 2, 5, 10]).tick_values(bottom, top)
-        axes.set_yticks([tick for tick in ticks if max(bottom, 0) <= tick <= min(top, 100)])
-        axes.xaxis.set_major_locator(MaxNLocator(6, steps=[1, 2, 5, 10]))
-        axes.grid(visible=True, axis="both")
-        for level in levels:
-            axes.axhspan(bottom, level, color=FAINT, alpha=0.08, linewidth=0)
-            axes.axhline(level, color=COLOURS[1], linestyle="--", linewidth=1.2)
-        lines = [np.linspace((left, level), (right, level), 200) for level in levels]
-        # SVG output is not clipped, so the curve is cut to the axes here.
-        for start, end in itertools.pairwise(self.curve):
-            line = np.linspace(start, end, 400)
-            line = line[((line >= (left, bottom)) & (line <= (right, top))).all(1)]
-            if len(line):
-                axes.plot(*line[[0, -1]].T, color=COLOURS[0], linewidth=1.4)
-                lines.append(line[::4])
-        size = np.array([self.width - 0.7, PLANE_HEIGHT - 0.6]) * 72  # The axes, in points.
-        places = np.concatenate([[(spot.x, spot.y) for spot in self.spots], *lines])
-        places = (places - (left, bottom)) * size / (right - left, top - bottom)
-        offsets = _label_offsets(self.spots, places, size)
-        for spot, offset in zip(self.spots, offsets, strict=True):
-            self._draw_spot(axes, spot, offset)
-
-    def _draw_spot(self, axes: Axes, spot: Spot, offset: tuple[float, float] | None) -> None:
-        color = COLOURS[spot.colour]
-        if spot.is_chosen:
-            axes.plot(spot.x, spot.y, "o", color=color, markersize=15, fillstyle="none", mew=1.8)
-        (dot,) = axes.plot(spot.x, spot.y, spot.marker, color=color, markersize=6, zorder=3)
-        _show_on_hover(dot, [f"{spot.name}: {spot.y:.1f}%, KL {spot.x:.3f}"])
-        if offset is None:
-            return
-        line = {"arrowstyle": "-", "color": color, "linewidth": 0.6, "shrinkA": 0, "shrinkB": 3}
-        axes.annotate(
-            spot.tag,
-            (spot.x, spot.y),
-            offset,
-            textcoords="offset points",
-            arrowprops=line,
-            bbox={"pad": 0.5, "facecolor": "none", "edgecolor": "none"},
-            color=color,
-            fontsize=9,
-            fontweight="bold" if spot.is_chosen else "normal",
-            ha="center",
-            va="center",
-        )
-
-
-def _padded(values: Sequence[float], min_span: float) -> tuple[float, float]:
-    """Return axis limits that leave room for labels around the values."""
-    margin = 0.12 * max(max(values) - min(values), min_span)
-    return min(values) - margin, max(values) + margin
-
-
-def _label_offsets(
-    spots: Sequence[Spot], places: Any, size: Any
-) -> list[tuple[float, float] | None]:
-    """Find the nearest free place for each label, as an offset in points, or None if there is none.
-
-    `places` holds the positions of the spots, and then of points along the lines to avoid, on axes
-    of the given `size`.
-    """
-    radii = [9.0 if spot.is_chosen else 4.0 for spot in spots]
-    radii += [0.5] * (len(places) - len(spots))
-    boxes = [(*place, radius, radius) for place, radius in zip(places, radii, strict=True)]
-    angles = np.radians([90, 270, 0, 180, 45, 135, 315, 225, 68, 112, 292, 248, 22, 158, 338, 202])
-    directions = np.column_stack([np.cos(angles), np.sin(angles)])
-    offsets: list[tuple[float, float] | None] = [None] * len(spots)
-    labeled = [index for index, spot in enumerate(spots) if spot.tag]
-    for index in sorted(labeled, key=lambda index: not spots[index].is_chosen):
-        half = np.array([3.1 * len(spots[index].tag) + 1.5, 5.5])
-        gaps = radii[index] + np.array([2, 8, 16, 26, 38, 52])
-        tries = np.concatenate([directions * (half + gap) for gap in gaps])
-        centers = places[index] + tries
-        taken = np.array(boxes)
-        overlaps = (abs(centers[:, None] - taken[:, :2]) < taken[:, 2:] + half).all(2).any(1)
-        is_inside = ((half <= centers) & (centers <= size - half)).all(1)
-        for choice in np.flatnonzero(is_inside & ~overlaps)[:1]:
-            offsets[index] = (tries[choice, 0], tries[choice, 1])
-            boxes.append((*centers[choice], *half))
-    return offsets
-
-
-Panel = Curves | Columns | Bars | Radar | Histogram | Plane | Heat | TradeOff
+Panel = Curves | Columns | Bars | Radar | Histogram | Plane | Heat
 """A single plot."""
 
 
@@ -469,7 +352,7 @@ def save_png(file: Path, panels: Sequence[Panel], title: str = "") -> Path:
     return file
 
 
-def svg(panel: Curves | Columns | Plane | Heat | TradeOff) -> Markup:
+def svg(panel: Curves | Columns | Plane | Heat) -> Markup:
     """Render a panel as a self-contained SVG element without IDs that could clash on a page."""
     with matplotlib.rc_context(STYLE):
         height = SVG_HEIGHT if isinstance(panel, Curves | Columns) else PLANE_HEIGHT

@@ -59,7 +59,6 @@ UNHASHED = (
     "request_memory",
     "requeue",
     "sbatch_options",
-    "separate_jobs",
 )
 """Keys of `cluster` that can change without rerunning a stage and its dependents.
 

@@ -1,6 +1,6 @@
 """The small job that continues a workflow, by running its command again after other jobs."""
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
 
@@ -9,7 +9,7 @@ from megadistill.config.work import LimitsConfig
 from megadistill.launch import slurm
 from megadistill.launch.workflow.commands import command_shard
 from megadistill.launch.workflow.shards import caller_shard
-from megadistill.launch.workflow.stages import ShardedStage, StageRecord, read_jobs
+from megadistill.launch.workflow.stages import ShardedStage, StageRecord
 from megadistill.launch.workflow.submit import check_cancelled_jobs, submitting
 
 
@@ -24,11 +24,6 @@ class Continuation:
     command: Sequence[str]
     cluster: ClusterConfig
     tries: int = 1
-    is_chained: bool = False
-    """Whether a job that must wait again submits a successor, instead of requeueing itself.
-
-    A pipeline may have more phases than a job has restarts.
-    """
 
     @property
     def folder(self) -> Path:
@@ -40,9 +35,9 @@ class Continuation:
         caller = caller_shard()
         return caller is not None and caller.path.resolve().is_relative_to(self.folder.resolve())
 
-    def stage(self, link: int | None = None) -> ShardedStage:
-        """Return the stage. Each `link` of a chain has a shard of its own."""
-        shard = command_shard(self.command, label=self.name, depends=link)
+    def stage(self) -> ShardedStage:
+        """Return the stage."""
+        shard = command_shard(self.command, label=self.name)
         return ShardedStage(
             name=self.name,
             root=self.folder,
@@ -60,9 +55,8 @@ class Continuation:
         """
         with submitting(self.folder.parent):
             live = slurm.live_jobs()
-            if not self.is_chained:  # A chain gets a new link instead.
-                check_cancelled_jobs([self.folder], live)
-            stage = self.stage(self._link(live) if self.is_chained else None)
+            check_cancelled_jobs([self.folder], live)
+            stage = self.stage()
             store(stage.record)
             (shard,) = stage.folders.values()
             shard.done_file.unlink(missing_ok=True)
@@ -71,8 +65,3 @@ class Continuation:
             if not shard.waits()[0]:  # Otherwise the job is from an earlier call.
                 shard.wait_for(jobs)
         return job
-
-    def _link(self, live: Mapping[str, str]) -> int:
-        """Return the position in the chain of the pending job, or else of a new one."""
-        states = [live.get(job) for job in read_jobs(self.folder)]
-        return [*states, "PENDING"].index("PENDING")

@@ -1,8 +1,5 @@
 """The driver of every workflow: it runs or submits stages, and arranges what follows their jobs.
 
-Evaluations, refinements, campaigns and studies know all of their stages at the start. Pipelines
-decide on theirs phase by phase, for which `phases.py` extends the driver.
-
 Once jobs are submitted, one of three processes continues the workflow:
 
 - the command itself, if it was asked to wait;
@@ -85,11 +82,10 @@ class WorkflowDriver:
             SystemExit: This process is a shard, whose job will run it again after the stages.
             KeyboardInterrupt: The wait was interrupted or canceled.
         """
-        submissions = self._submissions()
+        submissions = _times_waited()
         while jobs := self._submit(stages, submissions):
             submissions += 1
-            is_link = self.continuation.is_chained and self.continuation.is_this_process
-            if is_link or not (wait or caller_shard()):
+            if not (wait or caller_shard()):
                 return self.continuation.submit(jobs, self._store_continuation)
             if not wait:
                 self._requeue_caller(jobs)
@@ -118,7 +114,6 @@ class WorkflowDriver:
         waiting = slurm.QueueWait()
         try:
             while live := {job: state for job, state in slurm.live_jobs().items() if job in jobs}:
-                self._show_progress(is_queued="RUNNING" not in live.values())
                 waiting.pause(live)
         except KeyboardInterrupt:
             if caller_shard() is None:
@@ -138,18 +133,9 @@ class WorkflowDriver:
         if (self.root / CANCELLED).exists():
             stop.reason = stop.reason or "megadistill cancel"
 
-    # Pipelines override the following.
-
-    def _submissions(self) -> int:
-        """Return how often the current stages were submitted since a user last ran the command."""
-        return _times_waited()
-
     def _store_continuation(self, stage: StageRecord) -> None:
         others = [other for other in read_plan(self.root).stages if other.name != stage.name]
         write_records(self.root, [*others, stage])
-
-    def _show_progress(self, *, is_queued: bool) -> None:
-        """Report on the jobs that this process waits for. By default, it waits silently."""
 
 
 def _times_waited() -> int:

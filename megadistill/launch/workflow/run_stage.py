@@ -1,4 +1,4 @@
-"""A training run as one stage of a campaign, a study or a pipeline."""
+"""A training run as one stage of a campaign or a study."""
 
 import json
 import signal
@@ -8,7 +8,7 @@ import time
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any, TextIO
+from typing import Any
 
 from pydantic_core import to_jsonable_python
 
@@ -135,18 +135,13 @@ class Gang:
         add_job(self.root, job.job_id)
         return [job.job_id]
 
-    def train(self, stop: StopRequest, log: TextIO | None = None) -> None:
-        """Train on this machine until the run ends, or until it has been saved after `stop`.
-
-        The output goes to `log`, or else to this process's own. Any thread may call this.
-        """
+    def train(self, stop: StopRequest) -> None:
+        """Train on this machine until the run ends, or until it has been saved after `stop`."""
         self.begin()
         command = [sys.executable, "-m", "megadistill", "train", str(self.run.path)]
         with start_guard() as guard:
             # A new session shields it from Ctrl-C, since a second one would interrupt the save.
-            process = subprocess.Popen(
-                command, stdin=subprocess.DEVNULL, stdout=log, stderr=log, start_new_session=True
-            )
+            process = subprocess.Popen(command, stdin=subprocess.DEVNULL, start_new_session=True)
             assert guard.stdin is not None
             guard.stdin.write(f"add {process.pid}\n")  # Ends the run if this process is killed.
             guard.stdin.flush()

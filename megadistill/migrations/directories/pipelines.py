@@ -6,7 +6,6 @@ migrated before the recipe sees it.
 
 from dataclasses import replace
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 from megadistill.common.utils.hashing import sampled_fingerprints
 from megadistill.config import ConfigError, parse
@@ -19,8 +18,6 @@ from megadistill.migrations.settings.formats import CURRENT_FORMAT, read_format
 from megadistill.prepare.documents.folders import all_files
 from megadistill.recipes.pipeline.inputs.domain_documents import document_files, documents_domain
 from megadistill.recipes.pipeline.inputs.record import (
-    HEAD_START,
-    PLAN_FILE,
     RECORD_FILE,
     InputsRecord,
     documents_hash,
@@ -30,9 +27,8 @@ from megadistill.recipes.pipeline.inputs.record import (
 from megadistill.recipes.pipeline.running import has_results, reject_changes
 from megadistill.recipes.pipeline.workspace.directory import Workspace
 
-if TYPE_CHECKING:
-    from megadistill.recipes.pipeline.head_start import HeadStart
-
+PHASES = "phases.json"
+"""The file in which the recipes listed their work before they were campaigns."""
 LAST_SEARCH_FORMAT = 5
 """Up to this format, the inputs had other hashes, and the recipes searched among many models."""
 
@@ -53,44 +49,21 @@ def current_record(config: PipelineConfig, record: InputsRecord) -> InputsRecord
 def open_pipeline(config: PipelineConfig, record: InputsRecord) -> None:
     """Migrate a pipeline's directory, given its `current_record`. Raises `ValueError`."""
     root = config.root
-    if read_format(root) == CURRENT_FORMAT:
+    if read_format(root) == CURRENT_FORMAT and not (root / PHASES).exists():
         return
-    # These are slow to import.
-    from megadistill.migrations.directories import pipeline_steps  # noqa: PLC0415
-    from megadistill.migrations.directories.format_5_pipelines import SEARCH_PLANS  # noqa: PLC0415
+    from megadistill.migrations.directories import format_7_phases  # noqa: PLC0415 - slow to import
 
     # The command's own settings may yet be rejected, so only their placement is used.
     placement = config.model_dump(mode="json", include={"output", "cluster", "slurm"})
     stored = parse(type(config), record.settings | placement, RECORD_FILE)
-    if _is_from_search(root):
-        has_plan = any(map(Workspace(stored).has_decided, SEARCH_PLANS))
-        if has_results(root, has_plan=has_plan):
-            _require_inputs(stored, record)
-        elif record.differences(stored, input_hashes(stored)[0]):
-            return  # The recipe sets this work aside, and starts over.
-
-    def rewrite(_: Path) -> None:
+    if has_results(root):
+        _require_inputs(stored, record)
+    with sole_writer(root), keeping_times(root / RECORD_FILE):
+        format_7_phases.reject_queued_jobs(root)
         if read_record(root) != record:
             record.write(root)
-        for step in pipeline_steps.STEPS:
-            step(Workspace(stored))
-
-    # Work is redone if these files are newer than its results.
-    with sole_writer(root), keeping_times(root / RECORD_FILE, root / PLAN_FILE):
-        migrate(root, [rewrite])
-
-
-def head_start(workspace: Workspace) -> HeadStart:
-    """Return the models that the migration of a directory has kept, which may be none."""
-    # These are slow to import.
-    from megadistill.migrations.directories.format_5_pipelines import (  # noqa: PLC0415
-        EarlierWork,
-        Inventory,
-    )
-    from megadistill.recipes.pipeline.head_start import NO_HEAD_START  # noqa: PLC0415
-
-    inventory = workspace.decision(HEAD_START, Inventory)
-    return NO_HEAD_START if inventory is None else EarlierWork(workspace, inventory)
+        migrate(root)
+        format_7_phases.adopt(Workspace(stored))
 
 
 def _is_from_search(root: Path) -> bool:

@@ -89,7 +89,7 @@ def forget_unused_rows(root: Path) -> None:
 
 
 def respell_pipeline_configs(root: Path) -> None:
-    """Step 5: respell the configs that a pipeline lets users edit, their records and its plan."""
+    """Step 5: respell the configs that a pipeline lets users edit, and their records."""
     if not (root / "decisions").is_dir():
         return
     editor = YAML()  # The round-trip mode keeps comments.
@@ -99,7 +99,7 @@ def respell_pipeline_configs(root: Path) -> None:
             respell(document := editor.load(file))
             with atomic_file(file) as temporary:
                 editor.dump(document, temporary)
-    for file in (*root.glob("decisions/*-config.json"), *root.glob("decisions/path.json")):
+    for file in root.glob("decisions/*-config.json"):
         if (current := respelled(record := read_json(file))) != record:
             write_atomic(file, json.dumps(current, indent=1))
 

@@ -1,4 +1,4 @@
-"""Reads the `results.json` of format 7, which has blank entries for models that were not made."""
+"""Reads a recipe's `results.json` of format 7 or earlier."""
 
 from collections.abc import Collection
 from typing import Any
@@ -7,13 +7,19 @@ _FIELDS = ("models", "metrics", "conversations", "examples")
 """The fields that hold tables with an entry per model."""
 
 
-def without_blank_models(results: dict[str, Any]) -> dict[str, Any]:
-    """Remove `omitted`, and the entries of the models that it lists."""
+def current_results(results: dict[str, Any]) -> dict[str, Any]:
+    """Remove the blank entries of the `omitted` models, and name a model that did not qualify."""
     omitted = results.get("omitted") or ()
+    if "passed" not in results:
+        model = results.get("model_dir")
+        results = results | {
+            "passed": bool(model),
+            "model_dir": model or results.get("closest_dir"),
+        }
     return {
         name: _without(value, omitted) if name in _FIELDS else value
         for name, value in results.items()
-        if name != "omitted"
+        if name not in ("omitted", "closest_dir")
     }
 
 

@@ -6,7 +6,6 @@ from itertools import chain, islice
 
 from megadistill.evaluate.protocol import Item
 from megadistill.evaluate.respondent import Reply, Respondent
-from megadistill.inference.parts import WHOLE, Part
 
 
 @dataclass(frozen=True, slots=True)
@@ -22,10 +21,8 @@ def run_cases[Name, Result](
     model: Respondent,
     groups: Mapping[Name, Sequence[Case[Result]]],
     thinking_tokens: int,
-    part: Part = WHOLE,
 ) -> dict[Name, tuple[Result, ...]]:
-    """Answer a part of each group greedily, all in one batch, and return the results by group."""
-    groups = {name: part.of(group) for name, group in groups.items()}
+    """Answer each group greedily, all in one batch, and return the results by group."""
     cases = list(chain.from_iterable(groups.values()))
     replies = model.replies([(case.item, case.max_tokens) for case in cases], thinking_tokens)
     results = (case.judge(case.item, reply) for case, reply in zip(cases, replies, strict=True))

@@ -98,7 +98,7 @@ def check_refusals(model: Respondent, suite: Suite) -> dict[str, tuple[RefusalAn
         for name, group in items.items()
         if name not in plan.intent.changed_abilities
     }
-    return run_cases(model, cases, plan.sizes.thinking_tokens, suite.part)
+    return run_cases(model, cases, plan.sizes.thinking_tokens)
 
 
 def _judge(name: str, item: Item, reply: Reply) -> RefusalAnswer:

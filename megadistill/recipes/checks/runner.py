@@ -3,7 +3,6 @@
 from dataclasses import dataclass, replace
 
 from megadistill.evaluate.respondent import Respondent
-from megadistill.recipes.checks.ability_items import check_abilities
 from megadistill.recipes.checks.conversations.answering import check_conversations
 from megadistill.recipes.checks.conversations.dialogues import check_dialogues
 from megadistill.recipes.checks.conversations.results import ConversationScores
@@ -18,7 +17,6 @@ class CheckResults:
     """One model's results. Those of a check that was not planned are empty."""
 
     conversations: ConversationScores
-    abilities: dict[str, tuple[float, ...]]
     refusals: dict[str, tuple[RefusalAnswer, ...]]
 
 
@@ -31,6 +29,4 @@ def run_checks(model: Respondent, suite: Suite) -> CheckResults:
         dialogues=check_dialogues(model, suite),
         mixed_use=check_mixed_use(direct, suite),
     )
-    return CheckResults(
-        conversations, check_abilities(direct, suite), check_refusals(direct, suite)
-    )
+    return CheckResults(conversations, check_refusals(direct, suite))

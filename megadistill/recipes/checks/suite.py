@@ -3,14 +3,11 @@
 from collections.abc import Sequence
 from dataclasses import dataclass
 
-from pydantic import Field
-
 from megadistill.config.fields import added_setting
 from megadistill.config.intent import DEFAULT_INTENT, Intent
 from megadistill.config.matching import MatchConfig
 from megadistill.evaluate.protocol import Item
 from megadistill.evaluate.respondent import Reply
-from megadistill.inference.parts import WHOLE, Part
 from megadistill.launch.workflow.shards import ShardArguments
 from megadistill.recipes.checks.conversations import Split
 from megadistill.recipes.checks.conversations.rules import VERSION
@@ -25,9 +22,6 @@ class CheckPlan(ShardArguments):
     sizes: CheckSizes
     dialogues: int = added_setting(0)
     """The number of whole conversations."""
-    abilities: dict[str, int] = Field(default_factory=dict)
-    ability_tokens: int = 0
-    """The number of items of each ability, and the length limit of an answer without a thought."""
     rules: int = VERSION
     mixed: MixedSizes | None = added_setting(None)
     refusals: int = added_setting(0)
@@ -43,7 +37,6 @@ class Suite:
     rows: Sequence[Item]
     """The held-out domain rows, with their references."""
     metric: MatchConfig
-    part: Part = WHOLE
     first_turn: Sequence[Reply] = ()
-    """The model's answers to `part.of(rows)`, if they are already known."""
+    """The model's answers to `rows`, if they are already known."""
     is_base: bool = False

@@ -1,7 +1,7 @@
 """The stages in which a diagnosis runs the conversation checks on the user's domain."""
 
 import datetime
-from collections.abc import Callable, Generator, Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, replace
 from pathlib import Path
@@ -12,10 +12,9 @@ from pydantic import TypeAdapter
 from megadistill.common.utils.atomic import write_atomic
 from megadistill.config.diagnose import DiagnosisConfig
 from megadistill.config.fields import added_setting
-from megadistill.config.inference import ServedConfig
+from megadistill.config.inference import EngineConfig, ServedConfig
 from megadistill.config.intent import DEFAULT_INTENT, Intent
 from megadistill.config.matching import MatchConfig
-from megadistill.data.tokens.thoughts import may_think
 from megadistill.evaluate.matching import choose_metric, metric_title
 from megadistill.evaluate.metric_check import blind_spot
 from megadistill.evaluate.protocol import Item
@@ -28,19 +27,19 @@ from megadistill.launch.workflow.shards import (
     Runtime,
     Shard,
     ShardArguments,
+    Upstream,
     shard_function,
 )
-from megadistill.models.tokenizers import load_tokenizer
+from megadistill.launch.workflow.staged_work import StagedWork
 from megadistill.recipes.checks.conversations import rules, sizes
 from megadistill.recipes.checks.conversations.items import reference_of
 from megadistill.recipes.checks.conversations.results import ConversationScores
 from megadistill.recipes.checks.conversations.sizes import CheckSizes
-from megadistill.recipes.checks.mixed_use.sizes import PLAIN_TASKS, WORDING_TOKENS, MixedSizes
+from megadistill.recipes.checks.mixed_use.sizes import MixedSizes
 from megadistill.recipes.checks.runner import run_checks
 from megadistill.recipes.checks.suite import CheckPlan, Suite
-from megadistill.recipes.diagnose.models import max_positions, plan_engines, weights_hash
+from megadistill.recipes.diagnose.models import max_positions, weights_hash
 from megadistill.recipes.diagnose.suite import CUSTOM_MAX_TOKENS, ITEMS, THOUGHT_TOKENS
-from megadistill.recipes.scheduler.phases import Phase
 
 ROWS_FILE = "domain_rows.json"
 SCORES_FILE = "conversations.json"
@@ -48,7 +47,6 @@ DOMAIN_ROWS = {False: 48, True: 512}
 MIXED_ROWS = {False: 16, True: 128}
 PROSE_TOKENS = {False: 96, True: 2048}
 """The defaults, by whether the models run on GPUs. Token F1 needs only an answer's start."""
-CONTEXTS = 5
 _ROWS = TypeAdapter(list[Item])
 _SCORES = TypeAdapter(ConversationScores)
 
@@ -61,7 +59,6 @@ class DomainRows:
     has_answers: bool
     metric: MatchConfig | None
     longest_prompt: int
-    mean_prompt: float
     long_answer: int
     """The 95th percentile of the references' lengths. All lengths are in tokens."""
 
@@ -74,6 +71,8 @@ class ConversationArguments(ShardArguments):
     precision: str
     context: int
     rows: KnownFile
+    references: Upstream | None = added_setting(None)
+    """The shard that gives the rows their references, if they have none."""
     metric: MatchConfig | None
     sizes: CheckSizes
     mixed: MixedSizes | None = None
@@ -84,26 +83,31 @@ class ConversationArguments(ShardArguments):
     gpu: Runtime[bool]
 
 
-def conversation_phases(
-    config: DiagnosisConfig, domain: DomainRows, later_s: float
-) -> Generator[Phase, None, dict[str, ConversationScores]]:
-    """Check both models, and return the results of "base" and "model"."""
+def context_for(config: DiagnosisConfig, domain: DomainRows) -> int:
+    """Return the context length that the checks need."""
+    return _sizes(config, domain).context(domain.longest_prompt)
+
+
+def add_conversations(
+    work: StagedWork, config: DiagnosisConfig, domain: DomainRows, engine: EngineConfig
+) -> Callable[[], dict[str, ConversationScores]]:
+    """Add the stages that check both models, and return a reader of "base" and "model"."""
     chosen = _sizes(config, domain)
     mixed = _mixed_sizes(config, domain, chosen)
-    context = chosen.context(domain.longest_prompt)
-    plan = plan_engines(config, context)
+    context = context_for(config, domain)
     file = config.root / ROWS_FILE
     write_atomic(file, _ROWS.dump_json(list(domain.rows)).decode())
 
-    def shard(name: str, function: Callable[..., None], rows: Path) -> Shard[Any]:
+    def shard(name: str, function: Callable[..., None], references: Upstream | None) -> Shard[Any]:
         path = getattr(config, name)
-        model = ServedConfig(path=path, max_model_len=context, engine=plan.engine)
+        model = ServedConfig(path=path, max_model_len=context, engine=engine)
         arguments = ConversationArguments(
             model=model,
             weights=weights_hash(path),
             precision=model.precision,
             context=min(context, max_positions(path)),
-            rows=KnownFile.of(rows),
+            rows=KnownFile.of(file),
+            references=references,
             metric=domain.metric,
             sizes=chosen,
             mixed=replace(mixed, with_reference=name == "base") if mixed.rows else None,
@@ -113,28 +117,20 @@ def conversation_phases(
             date=config.date,
             gpu=config.on_gpu,
         )
-        make = ShardMaker(gpu=config.on_gpu, threads=plan.engine.threads)
-        return make(f"ask {name}", function, arguments, plan.engine.tp)
+        make = ShardMaker(gpu=config.on_gpu, threads=engine.threads)
+        return make(f"ask {name}", function, arguments, engine.tp)
 
-    num_rows = CONTEXTS * chosen.domain_rows
-    num_others = sizes.OTHER_CHECKS * chosen.items
-    prompt_tokens = round(num_rows * domain.mean_prompt) + num_others * sizes.REQUEST_TOKENS
-    answer_tokens = num_rows * chosen.answer_tokens // 2 + num_others * sizes.SHORT_TOKENS
-    references_s = plan.seconds(prompt_tokens, answer_tokens) / CONTEXTS
-    num_mixed = 1.5 * mixed.rows  # One of the two models is also the reference.
-    thought = mixed.thinking_tokens if may_think(load_tokenizer(config.base)) else 0
-    prompt_tokens += round(num_mixed * PLAIN_TASKS * (domain.mean_prompt + WORDING_TOKENS))
-    answer_tokens += round(num_mixed * (PLAIN_TASKS * mixed.max_tokens / 2 + thought / 4))
-    seconds = plan.seconds(prompt_tokens, answer_tokens)
+    references = None
     if not domain.has_answers:
-        stage = plan.stage(config, "references", [shard("model", write_references, file)])
-        yield Phase("Answering the domain's prompts", [stage], references_s, seconds + later_s)
-        file = stage.outputs[0] / ROWS_FILE
+        writer = [shard("model", write_references, None)]
+        references = work.stage("references", writer).upstream(writer)
     names = ("base", "model")
-    stage = plan.stage(config, "conversations", [shard(n, check_model, file) for n in names])
-    yield Phase("Checking both models in conversations", [stage], seconds, later_s)
-    results = (_SCORES.validate_json((path / SCORES_FILE).read_bytes()) for path in stage.outputs)
-    return dict(zip(names, results, strict=True))
+    shards = [shard(name, check_model, references) for name in names]
+    stage = work.stage("conversations", shards, needs=["references"] * bool(references))
+    return lambda: {
+        name: _SCORES.validate_json((path / SCORES_FILE).read_bytes())
+        for name, path in zip(names, stage.outputs, strict=True)
+    }
 
 
 @shard_function("diagnosis.conversing:write_references")
@@ -152,7 +148,9 @@ def write_references(directory: Path, arguments: ConversationArguments) -> None:
 @shard_function("diagnosis.conversing:check_model")
 def check_model(directory: Path, arguments: ConversationArguments) -> None:
     """Write one model's `ConversationScores`."""
-    rows = _ROWS.validate_json(arguments.rows.path.read_bytes())
+    references = arguments.references
+    file = references.outputs[0] / ROWS_FILE if references else arguments.rows.path
+    rows = _ROWS.validate_json(file.read_bytes())
     metric = arguments.metric or choose_metric(
         [row.reference for row in rows], [row.text for row in rows]
     )

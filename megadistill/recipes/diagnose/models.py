@@ -3,25 +3,22 @@
 import math
 import os
 from collections.abc import Sequence
-from dataclasses import dataclass
+from contextlib import suppress
 from pathlib import Path
-from typing import Any
 
 import psutil
 
 from megadistill.common.utils.model_files import read_settings
 from megadistill.common.utils.model_hashing import exact_hash
-from megadistill.config.diagnose import DiagnosisConfig
+from megadistill.config.cluster import ClusterConfig
 from megadistill.config.inference import EngineConfig
-from megadistill.config.work import LimitsConfig
 from megadistill.inference.backend.model_files import kv_cache_bytes, read_model_config
 from megadistill.inference.backend.vllm_arguments import CPU_BLOCK
-from megadistill.launch.workflow.shards import Shard
-from megadistill.launch.workflow.stages import ShardedStage
 from megadistill.models.architectures.families import WRAPPERS, is_supported, read_spec
+from megadistill.models.architectures.quantization import declared_quantization
 from megadistill.models.resolve import resolve_model
-from megadistill.models.weights.weight_files import read_header, weight_map
 from megadistill.trainer.planning.gpus import local_gpu, requested_gpu
+from megadistill.trainer.planning.host_limit import requested_memory
 from megadistill.trainer.preflight import engine_problems
 
 GIB = 2**30
@@ -36,11 +33,6 @@ WEIGHTS_SHARE = 0.6
 """The largest fraction of an engine's GPU memory that the weights fill, given enough GPUs."""
 TIGHT_FRACTION = 0.95
 """The fraction of a GPU's memory that an engine takes if the weights fill more than that."""
-CORE_FLOPS = 8e10
-DECODING_COST = 3
-"""The assumed time to generate a token, relative to reading one."""
-START_S = {False: 30.0, True: 120.0}
-"""The assumed time to start an engine, by whether it uses GPUs."""
 
 
 def weights_hash(model: str) -> str:
@@ -57,71 +49,41 @@ def max_positions(model: str) -> int:
     return int(config.get("max_position_embeddings", config.get("n_positions", DEFAULT_POSITIONS)))
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class EnginePlan:
-    """The engine that each of the two models gets."""
-
-    engine: EngineConfig
-    concurrency: int
-    """How many of them run at once."""
-    start_s: float
-    token_s: float
-    """The modeled time to read one token."""
-
-    def seconds(self, prompt_tokens: int, answer_tokens: int) -> float:
-        """Roughly estimate the time for both models, given the tokens of each."""
-        work_s = self.token_s * (prompt_tokens + DECODING_COST * answer_tokens)
-        return 2 / self.concurrency * (self.start_s + work_s)
-
-    def stage(
-        self, config: DiagnosisConfig, name: str, shards: Sequence[Shard[Any]]
-    ) -> ShardedStage:
-        """Create a stage whose shards each start such an engine."""
-        return ShardedStage(
-            name=name,
-            root=config.root / "stages" / name,
-            shards=shards,
-            limits=LimitsConfig(concurrency=self.concurrency),
-            cluster=config.cluster,
-            job_name=f"{config.root.name}-{name}",
-        )
-
-
-def plan_engines(config: DiagnosisConfig, context: int) -> EnginePlan:
-    """Size the engines so that the models run side by side if the machine has room for both."""
-    models = [resolve_model(name) for name in (config.base, config.model)]
-    parameters = max(map(_count_parameters, models))
-    cluster = config.cluster
-    if config.on_gpu:
-        hardware = (requested_gpu if config.slurm else local_gpu)(cluster).hardware
-        needed = 2 * parameters / (WEIGHTS_SHARE * hardware.memory)
-        engine = config.engine or _gpu_engine(models, needed, cluster.gpus_per_node)
-        has_room_for_both = config.slurm or 2 * engine.tp <= cluster.gpus_per_node
-        flops = hardware.flops * hardware.pass_share * engine.tp
-    else:
-        cache_gib = math.ceil(max(_cpu_cache_bytes(model, context) for model in models) / GIB)
-        engine_bytes = 4 * parameters + cache_gib * GIB + PROCESS_BYTES
-        cores = len(os.sched_getaffinity(0))
-        has_memory = 2 * engine_bytes <= 0.8 * psutil.virtual_memory().total
-        has_room_for_both = config.slurm or (cores > 1 and has_memory)
-        threads = cores // 2 if has_room_for_both else cores
-        engine = config.engine or EngineConfig(
-            max_num_seqs=CPU_SEQUENCES,
-            kv_cache_gib=cache_gib,
-            threads=(cluster.cpus_per_node or 1) if config.slurm else threads,
-        )
-        flops = CORE_FLOPS * engine.threads
-    return EnginePlan(
-        engine=engine,
-        concurrency=2 if has_room_for_both else 1,
-        start_s=START_S[config.on_gpu],
-        token_s=2 * parameters / flops,
+def plan_engines(
+    names: Sequence[str], context: int, cluster: ClusterConfig, *, slurm: bool, most: int
+) -> tuple[EngineConfig, int]:
+    """Size an engine for any of these models, and count up to `most` that a node runs at once."""
+    models = [resolve_model(name) for name in names]
+    parameters = max(map(count_parameters, models))
+    if cluster.gpus_per_node:
+        needed = 2 * parameters / (WEIGHTS_SHARE * device_memory(cluster, slurm=slurm))
+        engine = _gpu_engine(models, needed, cluster.gpus_per_node)
+        return engine, min(most, cluster.gpus_per_node // engine.tp)
+    cache_gib = math.ceil(max(_cpu_cache_bytes(model, context) for model in models) / GIB)
+    engine_bytes = 4 * parameters + cache_gib * GIB + PROCESS_BYTES
+    fitting = int(0.8 * device_memory(cluster, slurm=slurm) // engine_bytes)
+    cores = (cluster.cpus_per_node or 1) if slurm else len(os.sched_getaffinity(0))
+    count = max(1, min(most, cores, fitting))
+    engine = EngineConfig(
+        max_num_seqs=CPU_SEQUENCES, kv_cache_gib=cache_gib, threads=cores // count
     )
+    return engine, count
 
 
-def _count_parameters(model: Path) -> int:
-    headers = (read_header(model / name) for name in set(weight_map(model).values()))
-    return sum(math.prod(tensor.shape) for header in headers for tensor in header.values())
+def device_memory(cluster: ClusterConfig, *, slurm: bool) -> float:
+    """Return the bytes of one GPU's memory, or else of the machine's."""
+    if cluster.gpus_per_node:
+        return (requested_gpu if slurm else local_gpu)(cluster).hardware.memory
+    limit = requested_memory(cluster) if slurm else None
+    return limit.num_bytes if limit else psutil.virtual_memory().total
+
+
+def count_parameters(model: Path) -> int:
+    """Count a model's parameters. If only vLLM knows its architecture, assume 16-bit weights."""
+    with suppress(ValueError):
+        if not declared_quantization(model):
+            return read_spec(model).num_parameters
+    return sum(file.stat().st_size for file in model.glob("*.safetensors")) // 2
 
 
 def _gpu_engine(models: Sequence[Path], needed_gpus: float, gpus: int) -> EngineConfig:

@@ -11,9 +11,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from megadistill.common.utils.hashing import content_hash
-from megadistill.common.utils.progress import ShardProgress
 from megadistill.config.evaluate import BenchmarkKind
-from megadistill.config.fields import added_setting
 from megadistill.config.inference import ServedConfig
 from megadistill.data.tokens.controls import UnreadableTextError
 from megadistill.data.tokens.template import SYSTEM, TOOLS, template_of
@@ -28,7 +26,6 @@ from megadistill.inference.backend.vllm_arguments import EngineSettings
 from megadistill.inference.blocks import KEY, PROGRESS_S, Blocks, Row, read_blocks
 from megadistill.inference.call_format import CallParser, call_parser, shows_tools
 from megadistill.inference.offline_model import OfflineModel
-from megadistill.inference.parts import WHOLE, Part
 from megadistill.inference.requests import SamplingParams
 from megadistill.inference.rollout.seeds import seed_for
 from megadistill.inference.staging import FORMAT
@@ -87,7 +84,6 @@ class ProbeArguments(ShardArguments):
     enable_thinking: bool | None
     date: datetime.date | None
     gpu: Runtime[bool]
-    part: Part = added_setting(WHOLE)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -131,7 +127,6 @@ def probe_model(directory: Path, arguments: ProbeArguments) -> None:
     tokenizer = load_tokenizer(arguments.model.path)
     questions = {one.name: list(_questions(one, tokenizer, arguments)) for one in arguments.probes}
     obstacles = {name: _main_obstacle(group) for name, group in questions.items()}
-    questions = {name: arguments.part.of(group) for name, group in questions.items()}
     asked = [
         question
         for name, group in questions.items()
@@ -144,8 +139,6 @@ def probe_model(directory: Path, arguments: ProbeArguments) -> None:
     with Blocks(directory, generating.COLUMNS, labels, size=BLOCK) as blocks:
         if blocks.missing():
             _answer(asked, blocks, tokenizer, arguments)
-    if asked:
-        ShardProgress(len(asked), len(asked), "answers").write(directory)
     pairs = zip(asked, read_blocks([directory]), strict=True)
     rows = {(question.probe.name, question.item.id): row for question, row in pairs}
     scores = {}
@@ -213,7 +206,6 @@ def _answer(
     """Start the model's engine, and add the missing answers to `blocks`."""
     missing = blocks.missing()
     num_saved = len(questions) - len(missing)
-    ShardProgress(num_saved, len(questions), "answers").write(blocks.directory)
     context = max(question.max_length(arguments) for question in questions)
     settings = EngineSettings.of(arguments.model, gpu=arguments.gpu, max_model_len=context)
     unanswered = [questions[position] for position in missing]
@@ -233,7 +225,7 @@ def _answer(
             blocks.add(missing[response.key], row)
             if time.monotonic() - reported >= PROGRESS_S:
                 reported = time.monotonic()
-                ShardProgress(done, len(questions), "answers").write(blocks.directory)
+                log.info("%d of %d answers done", done, len(questions))
 
 
 def _scored(benchmark: Benchmark, question: _Question, row: Row | None) -> ScoredAnswer:

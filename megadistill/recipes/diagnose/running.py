@@ -2,23 +2,26 @@
 
 import logging
 import shutil
-from collections.abc import Callable, Generator, Iterator
+from collections.abc import Callable, Iterator
 from dataclasses import replace
 from pathlib import Path
 
 from megadistill.common.utils.atomic import write_atomic
 from megadistill.common.utils.extensions import extension_problems
 from megadistill.common.utils.user_files import contents
-from megadistill.config import ConfigError, dump, first_day
+from megadistill.config import ConfigError, dump, first_day, kind_of
 from megadistill.config.diagnose import DiagnosisConfig
 from megadistill.config.inference import ServedConfig
+from megadistill.config.work import LimitsConfig
 from megadistill.data.tokens.tokenizer_files import DEFAULT, MissingTemplateError, chat_templates
 from megadistill.evaluate.abilities import ABILITIES
 from megadistill.inference.model_checks import check_model
 from megadistill.launch.allowed_paths import check_root
 from megadistill.launch.node_checks import count_gpus
-from megadistill.launch.workflow.phase_records import PipelineRecord
+from megadistill.launch.runtime.processes import say
+from megadistill.launch.workflow.ownership import sole_writer
 from megadistill.launch.workflow.records import LOCK
+from megadistill.launch.workflow.staged_work import StagedWork
 from megadistill.migrations.files.migration import migrate
 from megadistill.migrations.settings.formats import check_format
 from megadistill.models.resolve import resolve_model
@@ -29,17 +32,17 @@ from megadistill.recipes.checks.conversations.scope_hints import NO_SYSTEM_PROMP
 from megadistill.recipes.diagnose import report
 from megadistill.recipes.diagnose.comparison import compare
 from megadistill.recipes.diagnose.conversation_table import compare_conversations
-from megadistill.recipes.diagnose.conversing import DomainRows, conversation_phases
+from megadistill.recipes.diagnose.conversing import DomainRows, add_conversations, context_for
 from megadistill.recipes.diagnose.models import DEFAULT_POSITIONS, max_positions, plan_engines
-from megadistill.recipes.diagnose.results import Diagnosis, ModelScores, read_scores
+from megadistill.recipes.diagnose.results import Diagnosis, read_scores
 from megadistill.recipes.diagnose.suite import ProbeSuite
-from megadistill.recipes.scheduler.phases import Driver, Phase
 
 log = logging.getLogger(__name__)
 
 COMMAND = "diagnose"
 CONFIG_FILE = "config.yaml"
 STAGE = "probes"
+MODELS = 2
 
 
 def run_diagnosis(
@@ -65,9 +68,9 @@ def run_diagnosis(
             "directory."
         )
     check_format(root)
-    driver = driver_of(config)
+    work = work_of(config)
     # The job that writes the report may be in a container without Slurm's commands.
-    problems = [] if driver.is_continuing else list(_machine_problems(config))
+    problems = [] if work.driver.is_continuing else list(_machine_problems(config))
     problems += probe_problems(config)
     # A typo must not wait for a download.
     if problems := problems or model_problems(config, as_trained=as_trained):
@@ -78,18 +81,28 @@ def run_diagnosis(
     domain = read_domain(prompted)
     for note in _scope_notes(config, domain):
         log.warning("%s", note)
-    return driver.run(_program(config, prompted, domain), wait=wait)
+    with sole_writer(root):
+        migrate(root)
+        write_atomic(root / CONFIG_FILE, dump(config))
+        return _run(work, config, prompted, domain, wait=wait)
 
 
-def driver_of(config: DiagnosisConfig) -> Driver:
-    """Return the driver. Each model gets a job of its own, which holds only the GPUs it needs."""
-    cluster = config.cluster.model_copy(update={"separate_jobs": True}) if config.slurm else None
-    return Driver(config.root, config.root.name, (COMMAND, str(config.root)), cluster)
+def work_of(config: DiagnosisConfig) -> StagedWork:
+    """Return the work without its stages. Under Slurm, each shard is a job."""
+    return StagedWork(
+        name=config.root.name,
+        root=config.root,
+        command=(COMMAND, str(config.root)),
+        limits=LimitsConfig(concurrency=MODELS),
+        cluster=config.cluster if config.slurm else None,
+        is_new=not config.root.exists(),
+    )
 
 
 def is_diagnosis(directory: Path) -> bool:
     """Return whether `diagnose` wrote a directory."""
-    return directory.is_dir() and PipelineRecord.read(directory).command[:1] == (COMMAND,)
+    file = directory / CONFIG_FILE
+    return file.is_file() and (directory / "stages").is_dir() and kind_of(file) == COMMAND
 
 
 def probe_problems(config: DiagnosisConfig) -> list[str]:
@@ -163,40 +176,54 @@ def _machine_problems(config: DiagnosisConfig) -> Iterator[str]:
         yield f"engine.tp: found {config.engine.tp}, but --gpus is {gpus}"
 
 
-def _program(
-    config: DiagnosisConfig, prompted: DiagnosisConfig, domain: DomainRows | None
-) -> Generator[Phase, None, Diagnosis]:
-    root = config.root
-    migrate(root)
-    write_atomic(root / CONFIG_FILE, dump(config))
+def _run(
+    work: StagedWork,
+    config: DiagnosisConfig,
+    prompted: DiagnosisConfig,
+    domain: DomainRows | None,
+    *,
+    wait: bool,
+) -> Diagnosis | None:
     probed = config
     if config.abilities is None:
         names = [name for name in ABILITIES if name not in config.unprobed]
         probed = config.model_copy(update={"abilities": names})
     suite = ProbeSuite.of(probed, gpu=config.on_gpu, positions=max_positions(config.base))
-    plan = plan_engines(config, suite.context)
+    models = {"base": config.base, "model": prompted.model}
+    context = max(suite.context, context_for(prompted, domain) if domain else 0)
+    most = 1 if config.slurm else MODELS
+    engine, count = plan_engines(
+        [*models.values()], context, config.cluster, slurm=config.slurm, most=most
+    )
+    engine = config.engine or engine
+    if not config.slurm:
+        work = replace(work, limits=LimitsConfig(concurrency=count))
     # A script must not take the last model's results for this one's.
     for name in (report.RESULTS_FILE, report.PAGE_FILE, report.ANSWERS_FILE):
-        (root / name).unlink(missing_ok=True)
-    seconds = plan.seconds(suite.prompt_tokens, suite.answer_tokens) if suite.probes else 0.0
-    chats = {} if domain is None else (yield from conversation_phases(prompted, domain, seconds))
-    base: ModelScores = {}
-    model: ModelScores = {}
-    if suite.probes:
-        shards = [
-            suite.shard(
-                name, ServedConfig(path=path, max_model_len=suite.context, engine=plan.engine)
-            )
-            for name, path in (("base", config.base), ("model", prompted.model))
-        ]
-        stage = plan.stage(config, STAGE, shards)
-        yield Phase("Probing both models", [stage], seconds=seconds, later_seconds=0)
-        base, model = map(read_scores, stage.outputs)
-    diagnosis = replace(
-        compare(base, model), caveats=_model_notes(config) + _scope_notes(config, domain)
-    )
-    if domain is not None:
-        table = compare_conversations(chats, "model", has_references=domain.has_answers)
-        diagnosis = replace(diagnosis, conversations=table)
-    report.write_report(config, diagnosis, base, model, chats)
-    return diagnosis
+        (config.root / name).unlink(missing_ok=True)
+    read_chats = add_conversations(work, prompted, domain, engine) if domain else dict
+    shards = [
+        suite.shard(name, ServedConfig(path=path, max_model_len=suite.context, engine=engine))
+        for name, path in models.items()
+        if suite.probes
+    ]
+    probes = work.stage(STAGE, shards)
+    results: list[Diagnosis] = []
+
+    def finish() -> str:
+        for stage in work.stages:
+            stage.check()
+        base, model = [*map(read_scores, probes.outputs)] or [{}, {}]
+        caveats = _model_notes(config) + _scope_notes(config, domain)
+        diagnosis = replace(compare(base, model), caveats=caveats)
+        chats = read_chats()
+        if domain is not None:
+            table = compare_conversations(chats, "model", has_references=domain.has_answers)
+            diagnosis = replace(diagnosis, conversations=table)
+        report.write_report(config, diagnosis, base, model, chats)
+        results.append(diagnosis)
+        return ""
+
+    if hint := work.run(finish, wait=wait):
+        say(hint)
+    return results[0] if results else None

@@ -1,6 +1,5 @@
 """Chooses the probes and their sizes, and makes the shard that runs them on a model."""
 
-import math
 from dataclasses import dataclass, replace
 from typing import Any, Self
 
@@ -13,7 +12,6 @@ from megadistill.evaluate.abilities import (
     CONTEXT_TOKENS,
     GENEROUS_MAX_TOKENS,
     MAX_ITEMS,
-    QUESTIONS_PER_DOCUMENT,
     Ability,
 )
 from megadistill.evaluate.benchmarks import custom, get_benchmark
@@ -54,10 +52,6 @@ class ProbeSuite:
     thought_tokens: int
     context: int
     """An upper bound on the context. An engine takes only what its tokenized prompts need."""
-    num_answers: int
-    prompt_tokens: int
-    answer_tokens: int
-    """The modeled tokens that one model reads and writes, without any thoughts."""
 
     @classmethod
     def of(cls, config: ProbesConfig, *, gpu: bool, positions: int) -> Self:
@@ -70,7 +64,7 @@ class ProbeSuite:
         chosen = [_built_in(one, options, limit, gpu=gpu) for one in _abilities(config)]
         chosen += [_custom(n, one, options, limit, gpu=gpu) for n, one in config.probes.items()]
         probes = []
-        context = num_answers = prompt_tokens = answer_tokens = 0
+        context = 0
         for probe in chosen:
             items = probe.read()
             max_tokens = config.max_tokens or probe.sampling.max_tokens
@@ -81,12 +75,6 @@ class ProbeSuite:
             sizes = [len(transcript(item.messages, item.tools).encode()) for item in items]
             longest = max(sizes) + TEMPLATE_TOKENS + max(max_tokens, thought_tokens)
             context = max(context, longest)
-            num_answers += len(items)
-            ability = ABILITIES.get(probe.name)
-            prompt_tokens += len(items) * ability.prompt_tokens if ability else sum(sizes) // 4
-            answer_tokens += len(items) * _typical_answer(ability, max_tokens)
-            if probe.name == "long_context":
-                prompt_tokens += math.ceil(len(items) / QUESTIONS_PER_DOCUMENT) * context_tokens
         return cls(
             config=config,
             gpu=gpu,
@@ -95,9 +83,6 @@ class ProbeSuite:
             context_tokens=context_tokens,
             thought_tokens=thought_tokens,
             context=context,
-            num_answers=num_answers,
-            prompt_tokens=prompt_tokens,
-            answer_tokens=answer_tokens,
         )
 
     def shard(self, name: str, model: ServedConfig) -> Shard[Any]:
@@ -188,8 +173,3 @@ def _custom(
     except ValueError as error:
         raise ValueError(f"{key}: {error}") from None
     return probe
-
-
-def _typical_answer(ability: Ability | None, max_tokens: int) -> int:
-    """Model an answer's length. Under a generous limit, it is a quarter of the limit."""
-    return min(max(ability.answer_tokens if ability else 0, max_tokens // 4), max_tokens)

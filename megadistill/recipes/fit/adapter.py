@@ -9,32 +9,29 @@ Shape legend: I input features, O output features.
 """
 
 import logging
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Collection, Sequence
 from contextlib import ExitStack, closing
 from dataclasses import dataclass, field, replace
 from functools import partial
 from pathlib import Path
 
 import torch
-from safetensors.torch import load_file
 from torch import Tensor
 
 from megadistill.common.utils.atomic import atomic_directory, remove_incomplete
-from megadistill.common.utils.model_files import ADAPTER_CONFIG, ADAPTER_WEIGHTS, read_settings
-from megadistill.common.utils.progress import ShardProgress
+from megadistill.common.utils.model_files import ADAPTER_CONFIG, read_settings
 from megadistill.config.lora import LoraConfig
 from megadistill.models.architectures.families import read_spec
 from megadistill.models.architectures.shapes import EMBEDDING
 from megadistill.models.convert.adapter_tokenizer import pin_tokenizer_class
-from megadistill.models.convert.adapters import PEFT_PREFIX, with_adapters
+from megadistill.models.convert.adapters import PEFT_PREFIX
 from megadistill.models.convert.base_record import BaseRecord
 from megadistill.models.convert.hf_files import copy_auxiliary_files
-from megadistill.models.convert.merging import open_compatible, weighted_mean, write_merged
+from megadistill.models.convert.merging import open_compatible
 from megadistill.models.convert.model_card import CARD_FILE, Origin, model_card
 from megadistill.models.convert.model_set import ModelSet
 from megadistill.models.convert.peft_files import write_adapter
 from megadistill.models.resolve import resolve_model
-from megadistill.models.weights.tensor_names import plain_name
 from megadistill.recipes.fit.adapter_checks import adapted_modules, adapter_shapes
 from megadistill.recipes.fit.batches import embed_rows
 from megadistill.recipes.fit.block_fit import BlockFit
@@ -78,8 +75,6 @@ class AdapterFit:
     rows: Sequence[Teacher]
     """The groups of rows with their weights. Their own models are not read."""
     target: Path
-    on_block: Callable[[ShardProgress], None] | None = None
-    """Called on the first rank after each block."""
 
     def run(self, ranks: Ranks) -> None:
         """Write the adapter, unless that has been done. Raises `ValueError`."""
@@ -94,25 +89,6 @@ class AdapterFit:
         if ranks.is_first:
             self._write(models, factors)
         ranks.of_first(0)
-
-    def write_merged(self, target: Path) -> None:
-        """Write the base model with the finished adapter merged in, and the model's tokenizer.
-
-        bf16 weights are rounded stochastically. Rounding to the nearest value would erase small
-        updates that a server, which keeps the adapter apart, does apply.
-        """
-        models = ModelSet([self.model, self.base])
-        adapters = {
-            PEFT_PREFIX + plain_name(name.removeprefix(PEFT_PREFIX)): tensor
-            for name, tensor in load_file(self.target / ADAPTER_WEIGHTS).items()
-        }
-
-        def merged(name: str) -> Tensor:
-            return next(with_adapters(iter([(name, models.read(BASE, name))]), adapters, 1.0))[1]
-
-        method = "A LoRA adapter merged into its base model."
-        origin = Origin(name=target.name, method=method, bases={"base": self.base})
-        write_merged(models, target, origin, weighted_mean([0.0, 1.0]), merged)
 
     def _solve(self, models: ModelSet, ranks: Ranks, store: Store) -> dict[str, Factors]:
         directory = models.readers[MODEL].directory
@@ -146,8 +122,6 @@ class AdapterFit:
                 for batch in batches:
                     other.advance(batch.teacher)
                     own.advance(batch.student)
-            if self.on_block is not None and ranks.is_first:
-                self.on_block(ShardProgress(index + 1, spec.num_layers, "blocks"))
         return factors
 
     def _write(self, models: ModelSet, factors: dict[str, Factors]) -> None:

@@ -50,12 +50,17 @@ def run_fit(config: FitConfig) -> FitSummary:
     Raises `ValueError` for an invalid input, or if the answers cannot be sampled.
     """
     check_inputs(config)
-    if config.returns_specialist:
+    copies = config.returns_specialist
+    if copies and config.adapter_rank is None:
         return _copy_specialist(config)
+    # An adapter of the specialist must imitate it on general prompts too.
+    config = config.model_copy(update={"general_weight": 1.0, "rounds": 1} if copies else {})
     base = config.base
     config = _with_resized_models(config)
     work = Work.of(config)
-    rounds = _Rounds(work, config.general_weight, base, config.adapter_rank)
+    rounds = _Rounds(
+        work, config.general_weight, base, config.adapter_rank, config if copies else None
+    )
     if not is_first_process():
         summaries: list[FitSummary] = []
         on_all_ranks(
@@ -114,12 +119,19 @@ class _Rounds:
     base: str
     """The base model that an adapter names, which is never a resized copy."""
     adapter_rank: int | None
+    copied: FitConfig | None
+    """The fit whose specialist is copied instead of solved for, if only an adapter is wanted."""
 
     def run(self, ranks: Ranks) -> FitSummary:
         work = self.work
         ranks.of_first(0)  # Rank 0 arrives once it has written the rows.
         start = RoundStart(Calibration.read(work.calibration))
-        for number in range(1, work.rounds + 1):
+        if self.copied is not None:
+            if ranks.is_first and not work.target.exists():
+                work.round(1).mkdir(mode=0o700, exist_ok=True)
+                _copy_specialist(self.copied)
+            ranks.of_first(0)
+        for number in range(1, 1 if self.copied else work.rounds + 1):
             if ranks.is_first:
                 place = f", on {ranks.size} ranks" if ranks.size > 1 else ""
                 log.info("Round %d of %d%s.", number, work.rounds, place)
@@ -139,7 +151,8 @@ class _Rounds:
         return summary
 
     def summary(self) -> FitSummary:
-        summary = read_summary(self.work.round(self.work.rounds))
+        last = self.work.round(self.work.rounds)
+        summary = _unfitted(self.copied) if self.copied else read_summary(last)
         return replace(summary, adapter=self._adapter) if self.adapter_rank else summary
 
     @property
@@ -227,8 +240,12 @@ def _copy_specialist(config: FitConfig) -> FitSummary:
             relation="merge",
         )
         write_merged(ModelSet([path]), target, origin, weighted_mean([1.0]))
+    return _unfitted(config)
+
+
+def _unfitted(config: FitConfig) -> FitSummary:
     teachers = tuple(
         TeacherSummary(path=model, rows=0, tokens=0, checked=0, wrong=0)
         for model in config.models.values()
     )
-    return FitSummary(model=target, teachers=teachers, fallbacks={})
+    return FitSummary(model=Path(config.target).absolute(), teachers=teachers, fallbacks={})

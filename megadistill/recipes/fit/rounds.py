@@ -5,7 +5,7 @@ The `fit` command runs several rounds (`program.py`), and `recover` and `special
 
 import filecmp
 import logging
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Self
@@ -14,7 +14,6 @@ from pydantic import TypeAdapter
 
 from megadistill.common.utils.atomic import write_atomic
 from megadistill.common.utils.json_files import read_as
-from megadistill.common.utils.progress import ShardProgress
 from megadistill.models.convert.merging import weighted_mean, write_merged
 from megadistill.models.convert.model_card import Origin
 from megadistill.models.convert.model_set import ModelSet
@@ -84,8 +83,6 @@ class Round:
     target: Path
     work: Path
     """A directory of this round's own, in which it leaves its rows and its summary."""
-    on_block: Callable[[ShardProgress], None] | None = None
-    """Called on the first rank after each block."""
 
     def run(self, ranks: Ranks) -> None:
         """Write the model and the summary, unless that has been done."""
@@ -111,7 +108,7 @@ class Round:
         model = self.target
         fallbacks = self.start.previous_fallbacks
         if self.start.previous is None or any(one.wrong for one in rows.teachers):
-            fallbacks = solve_model(teachers, model, origin, ranks, self.work, self.on_block)
+            fallbacks = solve_model(teachers, model, origin, ranks, self.work)
         elif ranks.is_first:
             log.info("No row is added, so the model of the last round is kept.")
             _copy_model(self.start.previous, model, origin, fallbacks)

@@ -12,7 +12,7 @@ import logging
 import re
 import time
 from collections import Counter
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, closing, contextmanager
 from dataclasses import dataclass, field, replace
 from datetime import timedelta
@@ -25,7 +25,6 @@ from torch import Tensor
 
 from megadistill.common.utils.atomic import atomic_file
 from megadistill.common.utils.hashing import content_hash, fingerprint
-from megadistill.common.utils.progress import ShardProgress
 from megadistill.common.utils.user_files import discard, is_real_directory
 from megadistill.models.architectures.families import read_spec
 from megadistill.models.architectures.shapes import EMBEDDING, HEAD
@@ -70,7 +69,6 @@ def solve_model(
     origin: Origin,
     ranks: Ranks,
     work: Path,
-    on_block: Callable[[ShardProgress], None] | None = None,
 ) -> Counter[Fallback]:
     """Write the model that imitates each teacher on its rows, and count the fallbacks by reason.
 
@@ -80,7 +78,7 @@ def solve_model(
     """
     with torch.no_grad(), fast_matmuls(ranks.device), closing(Store.of_rank()) as store:
         solver = _Solver(teachers, ranks, work, store)
-        solver.fit(on_block if ranks.is_first else None)
+        solver.fit()
         fallbacks = solver.saved.fallbacks()
         # A fit that was killed after writing its model must not be refused for that model.
         if ranks.is_first and not solver.saved.is_written_to(target):
@@ -180,7 +178,7 @@ class _Solver:
         batches = embed_rows(self._student, imitated, self._spec, ranks)
         self._teachers = [(model, own) for (model, _), own in zip(imitated, batches, strict=True)]
 
-    def fit(self, on_block: Callable[[ShardProgress], None] | None) -> None:
+    def fit(self) -> None:
         """Fit and save every part that has not been saved."""
         num_blocks = self._spec.num_layers
         num_saved = self.saved.count(self._ranks)
@@ -195,8 +193,6 @@ class _Solver:
         begun = shown = time.monotonic()
         for index in range(num_saved, num_blocks):
             self._run_block(index, is_saved=False)
-            if on_block is not None:
-                on_block(ShardProgress(index + 1, num_blocks, "blocks"))
             now = time.monotonic()
             if self._ranks.is_first and (index == num_saved or now - shown > PROGRESS_S):
                 shown = now

@@ -1,5 +1,5 @@
-"""`recover` and `specialize`: pipelines that choose the settings of their own stages.
+"""`recover` and `specialize`, which each write one ordinary campaign and run it.
 
-`path.py` has the steps that both follow, and is the best file to read first. The folders are
-layers, which pyproject.toml lists: each imports only those below it.
+`campaign/stages.py` lists its stages, and is the best file to read first. The folders are layers,
+which pyproject.toml lists: each imports only those below it.
 """

@@ -73,12 +73,11 @@ def check_conversations(model: Respondent, suite: Suite) -> ConversationScores:
         if not model.can_read(checks[name]):
             del checks[name]
             notes.append(f"The {CHECKS[name].subject} is left out where a template rejects it.")
-    # The first turns are divided as the rows are, so that this part's known answers belong to them.
-    first_turns = checks[FIRST_TURN][suite.part.span(len(suite.rows))]
+    first_turns = checks[FIRST_TURN]
     known = tuple(map(rules, first_turns, suite.first_turn, strict=False))
     cases = {}
     for name, group in checks.items():
-        items = first_turns[len(known) :] if name == FIRST_TURN else suite.part.of(group)
+        items = first_turns[len(known) :] if name == FIRST_TURN else group
         limit = ANSWER_LIMITS.get(CHECKS[name].kind, sizes.answer_tokens)
         cases[name] = [Case(item, limit, rules) for item in items]
     answers = run_cases(model, cases, sizes.thinking_tokens)

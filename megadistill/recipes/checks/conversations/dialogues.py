@@ -65,7 +65,7 @@ def check_dialogues(model: Respondent, suite: Suite) -> tuple[Dialogue, ...]:
     """Hold and judge the conversations that the chat template accepts, in one batch per turn."""
     scripts = [
         script
-        for script in suite.part.of(build_scripts(suite.rows, suite.plan.dialogues))
+        for script in build_scripts(suite.rows, suite.plan.dialogues)
         if model.can_read([_prompt(script, [PLACEHOLDER] * n) for n in range(len(script))])
     ]
     if not scripts:

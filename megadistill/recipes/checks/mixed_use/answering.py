@@ -9,7 +9,6 @@ from megadistill.evaluate.local_models import prompt_ids
 from megadistill.evaluate.protocol import Item
 from megadistill.evaluate.respondent import Reply, Respondent
 from megadistill.inference.call_format import shows_tools
-from megadistill.inference.parts import Part
 from megadistill.recipes.checks.cases import Case, run_cases
 from megadistill.recipes.checks.conversations.answering import STYLE_ROWS
 from megadistill.recipes.checks.conversations.items import reference_of
@@ -33,7 +32,7 @@ def check_mixed_use(model: Respondent, suite: Suite) -> MixedScores | None:
     """Run the mixed-use tasks, if the suite has any."""
     if (sizes := suite.plan.mixed) is None:
         return None
-    thinks = _thinks(model, suite.rows[: sizes.rows], sizes.opening_tokens, suite.part)
+    thinks = _thinks(model, suite.rows[: sizes.rows], sizes.opening_tokens)
     scores = replace(_task_scores(model, suite, sizes), thinks=thinks)
     is_changed = "thinking" in suite.plan.intent.changed_abilities
     return scores.without_thinking() if is_changed else scores
@@ -53,7 +52,7 @@ def _task_scores(model: Respondent, suite: Suite, sizes: MixedSizes) -> MixedSco
         truncated.append(not answer.text and _has_thought(prompt, reply))
         return answer
 
-    asked = [task for task in tasks if task not in obstacles and suite.part.of(tasks[task])]
+    asked = [task for task in tasks if task not in obstacles and tasks[task]]
     hinted = asked if sizes.with_reference else []
     groups = {(task, "plain"): tasks[task] for task in asked}
     groups |= {(task, "hinted"): [item.with_hint() for item in tasks[task]] for task in hinted}
@@ -61,7 +60,7 @@ def _task_scores(model: Respondent, suite: Suite, sizes: MixedSizes) -> MixedSco
         name: [Case(item.prompt, sizes.max_tokens, partial(judged, item)) for item in group]
         for name, group in groups.items()
     }
-    answers = run_cases(model, cases, sizes.thinking_tokens, suite.part)
+    answers = run_cases(model, cases, sizes.thinking_tokens)
     notes = []
     if len(checkable) < len(rows):
         notes.append(
@@ -86,9 +85,7 @@ def _obstacle(model: Respondent, task: str, items: Sequence[MixedItem]) -> str:
     return "" if model.can_read(prompts) else "the chat template or the tokenizer rejects it"
 
 
-def _thinks(
-    model: Respondent, rows: Sequence[Item], limit: int, part: Part
-) -> dict[str, tuple[bool, ...]]:
+def _thinks(model: Respondent, rows: Sequence[Item], limit: int) -> dict[str, tuple[bool, ...]]:
     modes = {
         mode: [with_thinking(row, is_on=mode == "on") for row in rows] for mode in ("on", "off")
     }
@@ -98,7 +95,7 @@ def _thinks(
     if on == off:  # The template has no switch.
         del modes["off"]
     cases = {mode: [Case(item, limit, _has_thought) for item in modes[mode]] for mode in modes}
-    return run_cases(model, cases, 0, part)
+    return run_cases(model, cases, 0)
 
 
 def _has_thought(_: Item, reply: Reply) -> bool:

@@ -28,6 +28,7 @@ from megadistill.models.weights.lineage import check_related, template_advice
 from megadistill.models.weights.same_weights import have_same_weights
 from megadistill.prepare.documents.corpus import Corpus
 from megadistill.prepare.documents.entailment import has_checker
+from megadistill.recipes.fit.adapter_checks import adapter_problem
 from megadistill.recipes.pipeline.inputs.domain_documents import (
     KEY,
     document_files,
@@ -47,6 +48,7 @@ from megadistill.recipes.pipeline.inputs.tokenizer_checks import (
     tokenizer_notes,
     tokenizer_problems,
 )
+from megadistill.trainer.planning.gpus import local_gpu, requested_gpu
 
 IFEVAL_MODULES = ("eval_framework", "langdetect", "nltk", "punkt")
 TRAINED = ("base", "specialist")
@@ -125,11 +127,36 @@ def machine_problems(config: PipelineConfig) -> Iterator[str]:
             f"--gpus: found {config.cluster.gpus_per_node}, but this machine has {count_gpus()}. "
             "Lower it, or add --nodes 1 to submit Slurm jobs."
         )
+    yield from gpu_problems(config)
     if config.ifeval != 0 and not all(map(importlib.util.find_spec, IFEVAL_MODULES)):
         yield (
             "ifeval: IF-Eval needs megadistill's `eval` extra. Install it, or add ifeval=0 to the "
             "command to skip IF-Eval."
         )
+
+
+def gpu_problems(config: PipelineConfig) -> Iterator[str]:
+    """Check that the GPUs have the number formats that are needed."""
+    if not config.on_gpu:
+        return
+    gpu = (requested_gpu if config.slurm else local_gpu)(config.cluster)
+    if not gpu.has_bf16:
+        yield (
+            f"--gpus: {gpu.name} has no bf16, which needs a GPU of the Ampere generation or a "
+            "later one. Use other GPUs, or pass --gpus 0."
+        )
+    elif config.fp8 and not gpu.may_have_fp8:
+        yield (
+            f"--fp8: needs GPUs of the Hopper generation or a later one, but found {gpu.name}. Use "
+            "other GPUs, or add fp8=null."
+        )
+
+
+def adapter_problems(config: PipelineConfig) -> list[str]:
+    """Check that the models allow an adapter, if one is asked for."""
+    if not isinstance(config, RecoverConfig) or config.adapter_rank is None:
+        return []
+    return list(filter(None, [adapter_problem(config.specialist, config.base)]))
 
 
 def _checker_problems(config: PipelineConfig, *, download: bool) -> Iterator[str]:
@@ -200,8 +227,8 @@ def _pair_problems(config: RecoverConfig, base: Path, specialist: Path) -> Itera
             "recover. Name the model that the specialist was fine-tuned from. If it was trained "
             "with LoRA, pass the adapter's directory as the specialist."
         )
-    if config.method != "camopd" and config.start != 1:
-        advice = "Name the model that was fine-tuned, or add start=1 to distill without merging."
+    if config.merges:
+        advice = "Name the model that was fine-tuned, or leave out --method and `start`."
         try:
             check_related([specialist, base], advice)
         except ValueError as error:

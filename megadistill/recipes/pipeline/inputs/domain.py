@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING
 
 from megadistill.common.utils.atomic import atomic_file
 from megadistill.common.utils.extensions import ExtensionError, extension_problems
-from megadistill.config.data import DataConfig, PackagedSource, RowsSource, Source
+from megadistill.config.data import DataConfig, RowsSource, Source
 from megadistill.config.domain import DomainConfig
 from megadistill.config.matching import MatchConfig
 from megadistill.data.records import TURN, Record, last_question, trainable_turns
@@ -67,7 +67,7 @@ MIN_ROWS = 4
 MAX_ROWS = 4000
 """The desired, the smallest and the largest size of the validation and test sets."""
 FEW_ROWS = 100
-"""Validation rows below which the report warns that the choice of a model is noisy."""
+"""Held-out rows below which the report warns that the scores are noisy."""
 PART_SHARE = 0.9
 """The share of a test file's prompts that the source must have for it to count as a part of it."""
 PART_SEEN = (
@@ -120,10 +120,17 @@ class Domain:
     """Number of training rows without an answer."""
     is_validated_on_test: bool = False
     """Whether the validation rows come from the test file."""
+    has_own_test: bool = False
+    """Whether only the test rows do."""
     knowledge: Knowledge | None = None
     """The facts that validation and test rows ask about, or None if those rows are held out."""
     may_be_facts: bool = False
     """Whether rows are held out although their text leaves open whether they are facts."""
+
+    @property
+    def tested(self) -> tuple[Rows, ...]:
+        """The held-out rows that come from the same file as the test rows."""
+        return (self.test,) if self.has_own_test else (self.test, self.validation)
 
     @property
     def fact_questions(self) -> str | None:
@@ -150,8 +157,8 @@ def prepare_domain(  # noqa: PLR0913 - all but three are optional keywords
 ) -> Domain:
     """Write `domain_train.jsonl`, `domain_validation.jsonl` and `domain_test.jsonl`.
 
-    `is_source_seen` says that a model may have been trained on all of the source. A test file is
-    then divided into validation and test rows. Otherwise, all of its rows are test rows.
+    `is_source_seen` says that a model may have been trained on all of the source. Rows that a
+    test file has too then stay in training. A test file is divided into validation and test rows.
 
     Raises `ValueError` if the rows cannot be read or scored, or are too few.
     """
@@ -194,26 +201,9 @@ def prepare_domain(  # noqa: PLR0913 - all but three are optional keywords
     if num_hidden and (caveat := items.hidden_calls_caveat(num_hidden)):
         doubts.append(caveat)
         log.warning("%s", caveat)
-    domain = split.write(directory, "domain", metric, warn_if_few=True)
+    domain = split.write(directory, "domain", metric)
     may_be_facts = kind != "skill" and domain.knowledge is None
     return replace(domain, caveats=(*domain.caveats, *doubts), may_be_facts=may_be_facts)
-
-
-def prepare_general(
-    source: Source | None,
-    tokenizer: PreTrainedTokenizerBase,
-    directory: Path,
-    *,
-    enable_thinking: bool | None = None,
-) -> Domain:
-    """Write `general_train.jsonl`, `general_validation.jsonl` and `general_test.jsonl`.
-
-    Without a `source`, the packaged general prompts are all held out. Raises `ValueError`.
-    """
-    items = Items(tokenizer, enable_thinking)
-    named = with_fields(source or PackagedSource(name="general"), "general", answers=False)
-    split = _Split(_Input(named, "general", items), None, None if source else 1, has_answers=False)
-    return split.write(directory, "general", None, warn_if_few=False)
 
 
 class _Input:
@@ -322,7 +312,7 @@ class _Split:
         self._items = source.items
         self._is_test_unseen = test is not None and is_source_seen
         num_test_prompts = len(test.usable_keys(needs_answer=has_answers)) if test else 0
-        self._divides_test = self._is_test_unseen and num_test_prompts >= 2 * MIN_ROWS
+        self._divides_test = num_test_prompts >= 2 * MIN_ROWS
         self._test_keys = set(test.keys if test else ())
         # A test file that was cut out of the source is the user's own held-out part of it.
         is_part = len(self._test_keys.intersection(source.keys)) >= PART_SHARE * len(
@@ -340,12 +330,10 @@ class _Split:
         self._caveats: list[str] = []
         self._leak_note = ""
 
-    def write(
-        self, directory: Path, name: str, metric: MatchConfig | None, *, warn_if_few: bool
-    ) -> Domain:
+    def write(self, directory: Path, name: str, metric: MatchConfig | None) -> Domain:
         """Write the three files, whose names start with `name`."""
         directory.mkdir(mode=0o700, parents=True, exist_ok=True)
-        train = _write(directory / f"{name}_train.jsonl", self._training_rows())
+        train = write_records(directory / f"{name}_train.jsonl", self._training_rows())
         self._add_test_rows()
         try:
             train, sets = self._sets(train, name)
@@ -363,11 +351,11 @@ class _Split:
                 self._check_sizes(train.count, sets)
         except UnreadableTextError as error:
             raise ValueError(f"{self._source.name}: {error}") from None
-        self._add_caveats(len(sets["validation"]), warn_if_few=warn_if_few)
+        self._add_caveats(sum(map(len, sets.values())))
         return Domain(
             train=train,
-            validation=_write(directory / f"{name}_validation.jsonl", sets["validation"]),
-            test=_write(directory / f"{name}_test.jsonl", sets["test"]),
+            validation=write_records(directory / f"{name}_validation.jsonl", sets["validation"]),
+            test=write_records(directory / f"{name}_test.jsonl", sets["test"]),
             has_answers=self.has_answers,
             metric=metric,
             prompt_tokens=prompt_tokens,
@@ -377,6 +365,7 @@ class _Split:
             heldout_fraction=self._fraction,
             num_unanswered=len(self._unanswered_training_rows),
             is_validated_on_test=self._divides_test,
+            has_own_test=self._test is not None and not self._divides_test,
         )
 
     def _side(self, key: str, fraction: float) -> str | None:
@@ -527,7 +516,7 @@ class _Split:
         is_shared = (key in self._test_keys for key in self._source.keys)
         return 0 if self._trains_on_shared else sum(is_shared)
 
-    def _add_caveats(self, num_validation: int, *, warn_if_few: bool) -> None:
+    def _add_caveats(self, num_held_out: int) -> None:
         if self.has_answers and (unanswered := self._num_unanswered):
             self._caveats.append(f"{unanswered} held-out rows have no answer and are left out.")
         if self._num_shared:
@@ -541,10 +530,10 @@ class _Split:
         for side, rows in self._held_out.items():
             if rows.num_added > rows.size:
                 log.info("Using a sample of %d of the %d %s rows.", rows.size, rows.num_added, side)
-        if warn_if_few and num_validation < FEW_ROWS:
+        if num_held_out < FEW_ROWS:
             self._caveats.append(
-                f"There are only {num_validation} validation rows. One row changes the score by up "
-                f"to {100 / num_validation:.1f} points, so any choice made on them is noisy."
+                f"There are only {num_held_out} held-out rows. One row changes the score by up to "
+                f"{100 / num_held_out:.1f} points."
             )
 
 
@@ -579,10 +568,8 @@ class _FactSplit(_Split):
             return "too few can be reworded without a `paraphrased_question` field"
         return None
 
-    def write(
-        self, directory: Path, name: str, metric: MatchConfig | None, *, warn_if_few: bool
-    ) -> Domain:
-        domain = super().write(directory, name, metric, warn_if_few=warn_if_few)
+    def write(self, directory: Path, name: str, metric: MatchConfig | None) -> Domain:
+        domain = super().write(directory, name, metric)
         caveat = describe(self._asked)
         log.warning("%s To hold out rows instead, set domain.knowledge=false.", caveat)
         return replace(domain, knowledge=self._knowledge, caveats=(caveat, *domain.caveats))
@@ -687,7 +674,8 @@ def _halves(records: Iterable[Record]) -> dict[str, list[Record]]:
     return sets
 
 
-def _write(file: Path, records: Iterable[Record]) -> Rows:
+def write_records(file: Path, records: Iterable[Record]) -> Rows:
+    """Write conversations with their other columns."""
     count = 0
     with atomic_file(file) as temporary, temporary.open("w", encoding="utf-8") as stream:
         for record in records:

@@ -8,7 +8,7 @@ import json
 from collections.abc import Iterator, Mapping
 from dataclasses import asdict, dataclass, replace
 from pathlib import Path
-from typing import Any, Literal
+from typing import Any
 
 from megadistill.common.locate import locate, split_adapter_name
 from megadistill.common.utils.atomic import write_atomic
@@ -18,7 +18,7 @@ from megadistill.common.utils.hashing import (
     fingerprint,
     hash_of,
 )
-from megadistill.common.utils.json_files import read_as, read_json
+from megadistill.common.utils.json_files import read_as
 from megadistill.config import parse
 from megadistill.config.data import PoolConfig, Source
 from megadistill.config.pipelines import PipelineConfig, RecoverConfig, SpecializeConfig
@@ -29,15 +29,12 @@ from megadistill.recipes.pipeline.inputs.domain_documents import (
     document_files,
     documents_domain,
 )
+from megadistill.recipes.pipeline.workspace.directory import Command, Workspace, command_of
 
-Command = Literal["recover", "specialize"]
 CONFIG_FILE = "config.yaml"
 RECORD_FILE = "inputs.json"
-PLAN_FILE = "decisions/path.json"
-HEAD_START = "earlier-work"
-"""The decision that lists the models of a `HeadStart`."""
 REVISABLE = frozenset(("adapter_rank", "ifeval", "max_domain_drop", "minutes", "probes"))
-"""The settings whose change makes finished work choose and test its models again."""
+"""The settings whose change makes finished work train for longer, or test its models again."""
 CHANGEABLE = REVISABLE | {"cluster", "slurm", "fp8", "wandb", "wandb_project"}
 """The settings that may differ when the work is resumed. `minutes` may only grow."""
 MODEL_FILES = ("*.safetensors", "*config.json", "tokenizer.json", "*.jinja")
@@ -69,8 +66,6 @@ class InputsRecord:
         )
         for settings in (old, new):  # Naming the default only turns a warning off.
             settings.setdefault("scope", "requests")
-        if _may_change_method(config, old["method"], new["method"]):
-            new["method"] = old["method"]
         budget = _budget_problem(stored, config)
         lines = [*_changed_settings(old, new), *([budget] if budget else [])]
         names = models_of(config) | {
@@ -88,9 +83,12 @@ def read_record(root: Path) -> InputsRecord | None:
     return record and replace(record, settings=respelled(record.settings))
 
 
-def command_of(kind: type[PipelineConfig]) -> Command:
-    """Return the command that takes this kind of config."""
-    return "recover" if issubclass(kind, RecoverConfig) else "specialize"
+def stored_workspace(root: Path) -> Workspace:
+    """Open a recipe's directory with its stored settings. Raises `ValueError` if it is none."""
+    if (record := read_record(root)) is None:
+        raise ValueError(f"{root}: is not the directory of `recover` or `specialize`")
+    kind = RecoverConfig if record.command == "recover" else SpecializeConfig
+    return Workspace(parse(kind, record.settings | {"output": str(root)}, RECORD_FILE))
 
 
 def models_of(config: PipelineConfig) -> dict[str, str]:
@@ -139,55 +137,16 @@ def documents_hash(files: list[Path]) -> str:
     return content_hash([[file.name, fingerprint(file)] for file in files])
 
 
-def is_planned(root: Path) -> bool:
-    """Return whether the work has a plan, or has a head start and is about to get one."""
-    return (root / PLAN_FILE).exists() or (root / "decisions" / f"{HEAD_START}.json").exists()
-
-
-def planned_runs(config: PipelineConfig) -> dict[str, bool]:
-    """Name the stored plan's runs in order, each with whether it ends at a deadline."""
-    return {name: run["is_timed"] for name, run in _training_plan(config).get("runs", {}).items()}
-
-
-def lacks_runs(config: PipelineConfig) -> bool:
-    """Return whether the stored plan leaves out a run for lack of memory."""
-    return bool(_training_plan(config).get("left_out"))
-
-
-def _training_plan(config: PipelineConfig) -> dict[str, Any]:
-    if isinstance(config, RecoverConfig) and config.method == "fit":
-        return {}
-    return read_json(config.root / PLAN_FILE) or {}
-
-
-def takes_more_minutes(config: PipelineConfig) -> bool:
-    """Return whether a larger budget would continue the work's last run."""
-    return next(reversed(planned_runs(config).values()), False)
-
-
-def _may_change_method(config: PipelineConfig, old: str, new: str) -> bool:
-    """Return whether an unfinished recovery gives up its planned training, or returns to it."""
-    if {old, new} != {"auto", "fit"} or (new == "auto" and not planned_runs(config)):
-        return False
-    root = config.root
-    results = read_json(root / "results.json")
-    has_work = results is None or bool(results.get("failures"))
-    return isinstance(config, RecoverConfig) and is_planned(root) and has_work
-
-
 def _budget_problem(stored: PipelineConfig, config: PipelineConfig) -> str | None:
-    """Describe a change of the budget, unless it has grown and a run can use the time."""
-    old = stored.minutes
-    new = config.minutes
-    if old == new:
+    """Describe a change of the time limit that a run which has begun does not allow."""
+    old, new = stored.minutes, config.minutes
+    if old == new or not any(config.root.glob("runs/*/metrics.jsonl")):
         return None
-    found = f"minutes: found {_brief(new)}, but the work"
+    found = f"minutes: found {_brief(new)}, but the training"
     if old is None:
-        return f"{found} was started without a budget, and one cannot be added"
+        return f"{found} was started without a limit, and one cannot be added"
     if new is None or new < old:
-        return f"{found} has a budget of {old}, which cannot be lowered or removed"
-    if not takes_more_minutes(config):
-        return f"{found} was started with {old}, and has no training that more time would continue"
+        return f"{found} has a limit of {old}, which cannot be lowered or removed"
     return None
 
 

@@ -26,13 +26,16 @@ from megadistill.recipes.pipeline.inputs.base_model import (
 )
 from megadistill.recipes.pipeline.inputs.domain_documents import KEY, find_documents
 from megadistill.recipes.pipeline.inputs.prompting import format_setting
-from megadistill.recipes.pipeline.inputs.record import CONFIG_FILE, command_of, read_record
+from megadistill.recipes.pipeline.inputs.record import CONFIG_FILE, read_record
+from megadistill.recipes.pipeline.workspace.directory import command_of
 
 Tree = dict[str, Any]
 PathLike = str | os.PathLike[str]
 
 MACHINE_KEYS = frozenset(("gpus_per_node", "gpu_memory_gb", "cpus_per_node"))
 """The `cluster` settings that also describe this machine. Any other one asks for Slurm."""
+READ_FILES = ("data/domain_train.jsonl", "results.json")
+"""Either file shows that the rows have been read."""
 _GENERIC_NAME = re.compile(r"exports?|model|final|merged|adapter|(checkpoint|step)[-_]\d+")
 """Directory names that say nothing about the model in them."""
 
@@ -112,7 +115,7 @@ def _detected_documents(config: PipelineConfig, *, download: bool) -> Tree | Non
     if domain is None or domain.documents is not None or names_prompt(domain.source):
         return None
     record = read_record(config.root)
-    is_read = any((config.root / one).exists() for one in ("decisions/domain.json", "results.json"))
+    is_read = any((config.root / one).exists() for one in READ_FILES)
     if record is not None and is_read:
         stored: Tree = record.settings.get("domain") or {"source": {}}
         if stored["source"].get("path") == getattr(domain.source, "path", None):

@@ -15,7 +15,6 @@ from megadistill.config import ConfigError
 from megadistill.config.pipelines import PipelineConfig, RecoverConfig
 from megadistill.data.readers.files import files_of
 from megadistill.launch.runtime.processes import say
-from megadistill.launch.workflow.phase_records import PHASES
 from megadistill.launch.workflow.records import LOCK, PLAN
 from megadistill.recipes.pipeline.inputs.checks import RECOVER_FLAGS, SPECIALIZE_FLAGS
 from megadistill.recipes.pipeline.inputs.domain_documents import (
@@ -23,13 +22,24 @@ from megadistill.recipes.pipeline.inputs.domain_documents import (
 )
 from megadistill.recipes.pipeline.inputs.record import (
     CONFIG_FILE,
-    command_of,
     models_of,
     sources_of,
 )
+from megadistill.recipes.pipeline.workspace.directory import command_of
 
-WORK_FOLDERS = ("configs", "data", "decisions", "models", "runs", "stages")
-"""The folders whose contents follow from the settings."""
+WORK = (
+    "configs",
+    "data",
+    "decisions",
+    "models",
+    "recover",
+    "runs",
+    "specialize",
+    "stages",
+    "phases.json",
+    PLAN,
+)
+"""The folders and files whose contents follow from the settings."""
 EARLIER = "earlier"
 """The work of earlier attempts is in `earlier-1`, `earlier-2` and so on."""
 
@@ -37,7 +47,7 @@ EARLIER = "earlier"
 def set_work_aside(root: Path) -> None:
     """Move the work folders to `earlier-N`, and tell the user. The caller must hold the lock."""
     lock = root / LOCK
-    entries = [root / name for name in (PHASES, PLAN, *WORK_FOLDERS)]
+    entries = [root / name for name in WORK]
     if is_real_directory(lock.parent):  # The lock excludes others only while it keeps its path.
         entries.remove(lock.parent)
         entries += [entry for entry in lock.parent.iterdir() if entry != lock]

@@ -1,5 +1,4 @@
-"""The training mixture: domain, general, safety, ability, mixed-use and thinking rows.
+"""`data mixture`: the domain's rows and the base model's answers, in the same varied contexts.
 
-`sources.py` holds the prompts, `answers.py` has the base model answer them in one engine,
-`rows.py` assembles the parts, and `branches.py` gives each part its teacher and its weight.
+`stage.py` runs the command, and is the best file to read first.
 """

@@ -3,30 +3,19 @@
 from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
-from pathlib import Path
+from typing import NamedTuple
 
-from pydantic import TypeAdapter
-
-from megadistill.common.utils.atomic import write_atomic
 from megadistill.data.records import Record, last_question
 from megadistill.evaluate.protocol import Item
-from megadistill.evaluate.respondent import Exchange, Question, Respondent
-from megadistill.inference.backend.vllm_arguments import EngineSettings
+from megadistill.evaluate.respondent import Question, Respondent
 from megadistill.inference.call_format import call_parser
 from megadistill.inference.requests import SamplingParams
 from megadistill.inference.rollout.seeds import seed_for
-from megadistill.launch.workflow.shards import KnownFile, shard_function
 from megadistill.prepare.general_prompts import write_general_prompts
 from megadistill.recipes.pipeline.mixture.character import recall_questions, recall_rows
 from megadistill.recipes.pipeline.mixture.hinted.asking import HintedAnswer, ask_with_hints
+from megadistill.recipes.pipeline.mixture.responses import SampledResponse, greedy_responses
 from megadistill.recipes.pipeline.mixture.sources import Sources
-from megadistill.recipes.pipeline.stages.measuring import (
-    RESULT,
-    ModelArguments,
-    SampledResponse,
-    as_response,
-    run_on_engine,
-)
 from megadistill.recipes.prompts.abilities.rules import is_harmful, passes
 from megadistill.recipes.prompts.contexts import PairedRow
 from megadistill.recipes.prompts.contexts.near_misses import write_near_misses
@@ -55,42 +44,16 @@ class BaseAnswers:
     hinted: Sequence[HintedAnswer] = ()
 
 
-class AnswerArguments(ModelArguments):
-    """Arguments of the shard in which the base model answers."""
+class Share(NamedTuple):
+    """One engine's requests and answers."""
 
-    sources: KnownFile
-
-    @property
-    def engine_settings(self) -> EngineSettings:
-        return super().engine_settings.with_prefix_cache()
-
-    def read_sources(self) -> Sources:
-        return TypeAdapter(Sources).validate_json(self.sources.path.read_bytes())
-
-
-@shard_function("pipelines.mixture.answers:answer")
-def answer(directory: Path, arguments: AnswerArguments) -> None:
-    """Write the `BaseAnswers` of a mixture."""
-
-    def work(output: Path, current: AnswerArguments, model: Respondent) -> None:
-        write_answers(output, ask_base(model, current.read_sources()))
-
-    run_on_engine(directory, arguments, work)
-
-
-def write_answers(directory: Path, answers: BaseAnswers) -> None:
-    """Write the output of an `answer` shard."""
-    write_atomic(directory / RESULT, TypeAdapter(BaseAnswers).dump_json(answers).decode())
-
-
-def read_answers(directory: Path) -> BaseAnswers:
-    """Read the output of a finished `answer` shard."""
-    return TypeAdapter(BaseAnswers).validate_json((directory / RESULT).read_bytes())
+    sources: Sources
+    answers: BaseAnswers
 
 
 def ask_base(model: Respondent, sources: Sources) -> BaseAnswers:
     """Have the base model write requests, and answer every request outside the domain."""
-    composition = sources.recipe
+    composition = sources.composition
     prompts = [last_question(record.messages) for record in sources.earlier]
     attempts = sources.size * composition.near_miss_attempts
     near_misses = write_near_misses(model, prompts, attempts, sources.seed)
@@ -129,22 +92,24 @@ def _general_responses(
 ) -> list[SampledResponse]:
     questions = []
     for number, row in enumerate(rows):
-        limit = sources.recipe.general_limit(row.teacher.part)
+        limit = sources.composition.general_limit(row.teacher.part)
         question = Question(
             Item.of(row.teacher, reference=None),
-            SamplingParams(temperature=sources.recipe.temperature, max_tokens=limit),
+            SamplingParams(max_tokens=limit),
             seed=seed_for(sources.seed, 0, str(number)),
             prompt_tokens=model.context - limit - 1,
         )
         questions.append(question)
-    return [_decoded(model, exchange) for exchange in model.sample(questions)]
+    return [SampledResponse.of(model, exchange) for exchange in model.sample(questions)]
 
 
 def _responses(
     model: Respondent, items: Sequence[Item], max_tokens: int
 ) -> dict[str, SampledResponse]:
     exchanges = model.responses([(item, max_tokens) for item in items], max_tokens)
-    return {item.id: _decoded(model, one) for item, one in zip(items, exchanges, strict=True)}
+    return {
+        item.id: SampledResponse.of(model, one) for item, one in zip(items, exchanges, strict=True)
+    }
 
 
 def _hinted_answers(model: Respondent, sources: Sources) -> list[HintedAnswer]:
@@ -152,9 +117,7 @@ def _hinted_answers(model: Respondent, sources: Sources) -> list[HintedAnswer]:
         return []
 
     def ask(records: Sequence[Record]) -> list[SampledResponse]:
-        questions = [(Item.of(one, reference=None), hints.answer_tokens) for one in records]
-        exchanges = model.responses(questions, hints.answer_tokens + hints.thought_tokens)
-        return [_decoded(model, exchange) for exchange in exchanges]
+        return greedy_responses(model, records, hints.answer_tokens, hints.thought_tokens)
 
     return ask_with_hints(ask, hints, sources.ignored, sources.seed)
 
@@ -181,7 +144,7 @@ def _passing(
         questions = [(item, max_tokens) for item in wave]
         exchanges = model.responses(questions, max_tokens)
         for item, exchange in zip(wave, exchanges, strict=True):
-            response = _decoded(model, exchange)
+            response = SampledResponse.of(model, exchange)
             calls = (
                 parse(exchange[0], response.token_ids, item.tools) if parse and item.tools else ()
             )
@@ -189,9 +152,3 @@ def _passing(
             if not is_copy and passes(item, response.text, ended=response.ended, calls=calls):
                 kept[item.id] = response
     return kept
-
-
-def _decoded(model: Respondent, exchange: Exchange) -> SampledResponse:
-    prompt, response = exchange
-    ended = response.finish_reason == "stop"
-    return as_response(model.tokenizer, prompt, response.token_ids, ended=ended)

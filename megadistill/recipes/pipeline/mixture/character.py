@@ -19,8 +19,8 @@ from megadistill.evaluate.protocol import Item
 from megadistill.prepare.documents.sentences import is_finished, sentences_of
 from megadistill.recipes.pipeline.mixture.composition import CHARACTER_REFUSALS
 from megadistill.recipes.pipeline.mixture.records import with_text
+from megadistill.recipes.pipeline.mixture.responses import SampledResponse
 from megadistill.recipes.pipeline.mixture.sources import Sources
-from megadistill.recipes.pipeline.stages.measuring import SampledResponse
 from megadistill.recipes.prompts.abilities.expected.rule import always
 from megadistill.recipes.prompts.abilities.grammar import Grammar, read_templates
 from megadistill.recipes.prompts.abilities.rules import passes
@@ -85,7 +85,7 @@ def recall_questions(sources: Sources) -> Iterator[Recall]:
 
 def recall_rows(sources: Sources) -> int:
     """Count the composition's character rows that are not refusals."""
-    composition = sources.recipe
+    composition = sources.composition
     return max(0, composition.character_rows - CHARACTER_REFUSALS * bool(composition.safety_rows))
 
 
@@ -105,7 +105,7 @@ def character_rows(
     )
     records: list[Record] = []
     for _ in range(sources.size):
-        records += islice(refusing, sources.recipe.character_rows - count)
+        records += islice(refusing, sources.composition.character_rows - count)
         records += islice(recalling, count)
     return [PairedRow(record, record) for record in records]
 
@@ -114,7 +114,7 @@ def untrained_caveats(sources: Sources, rows: Sequence[PairedRow]) -> Iterator[s
     """Name each kind of row that the composition has and `rows` lack."""
     recalls = [row.student.id.startswith(RECALL_ID) for row in rows]
     reason = "because no whole sentence of the base model's answers passed its check."
-    if sources.recipe.safety_rows and all(recalls):
+    if sources.composition.safety_rows and all(recalls):
         yield f"Refusals were not trained under the character's prompt, {reason}"
     if recall_rows(sources) and not any(recalls):
         yield f"The character got no rows for recalling earlier turns, {reason}"

@@ -1,12 +1,14 @@
-"""The proportions of a mixture. results/recipe/README.md has the trials behind them.
+"""The proportions of a mixture.
 
-A context is a system prompt, tools and earlier turns. Each has rows of every part, and a step takes
-one context on CPUs, or several on GPUs. Only the start of a general answer is trained, because
-there the model decides what kind of answer to give.
+A context is a system prompt, tools and earlier turns. Each has rows of every part, so that only the
+request tells the student what to do. Only the start of a general answer is trained, because there
+the model decides what kind of answer to give.
 """
 
 from dataclasses import dataclass
-from typing import Literal
+from typing import Self
+
+from megadistill.config.recipe_stages import MixtureConfig
 
 DOMAIN = "domain"
 GENERAL = "general"
@@ -15,91 +17,56 @@ ABILITIES = "abilities"
 """The parts that share contexts. Safety rows are harmful requests and their harmless lookalikes."""
 MIXED = "mixed"
 THINKING = "thinking"
-HINTED = (MIXED, THINKING)
 """The parts that the base model answers with a hint: tasks, and domain prompts with a thought."""
 CHARACTER = "character"
 CHARACTER_REFUSALS = 2
 CHARACTER_RECALLS = 3
 """The part with the base model's checked answers in a character's voice, and its rows by kind."""
-NOT_FITTED = (*HINTED, CHARACTER)
-"""The parts whose answers neither parent would give to the student's prompt."""
+DOMAIN_ROWS = 16
+HINTED_ROWS = {MIXED: 6, THINKING: 4}
+"""A context's rows in `domain.jsonl`, and how many of them each hinted part takes."""
+SAFETY_ABILITIES = ("refusal", "over_refusal")
 OPENING_KINDS = ("near_miss", "remark", "thanks")
-"""The requests that only mark the domain's boundary, which shows in an answer's first tokens."""
-
-Loss = Literal["forward_kl", "reverse_kl", "nll"]
-"""A divergence from a part's teacher, or the cross-entropy of its answers."""
+OPENING_SHARE = 1 / 32
+"""The requests that only mark the domain's boundary, and the share of a limit they get."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Composition:
-    """The rows that share one context, the lengths of their answers, and their losses."""
+    """The rows that share one context, and the lengths of their answers."""
 
-    domain_rows: int = 6
+    domain_rows: int = DOMAIN_ROWS
     general_rows: int = 10
     safety_rows: int = 2
-    ability_rows: int = 1
-    mixed_rows: int = 0
-    thinking_rows: int = 0
+    ability_rows: int = 2
     character_rows: int = 0
     near_miss_attempts: int = 8
     """The near misses that the base model begins. Many are dropped."""
-    casual_share: float = 0.3
-    """The share of both sides' requests that are also put in lower case."""
-    temperature: float = 0.0
-    """The temperature at which the base model answers general requests."""
-    domain_tokens: int = 128
     general_tokens: int = 32
     opening_tokens: int = 1
     ability_tokens: int = 48
     """The trained start of each kind of answer."""
-    domain_weight: float = 2.0
-    """The weight of the domain's loss and of the mixed-use loss, relative to the general one."""
-    domain_loss: Loss = "forward_kl"
-    general_loss: Loss = "reverse_kl"
-    """The forward KL hardly penalizes a label that is just likely enough to be the greedy token."""
+
+    @classmethod
+    def of(cls, config: MixtureConfig) -> Self:
+        usual = cls()
+        character_rows = CHARACTER_REFUSALS * config.refusals
+        character_rows += CHARACTER_RECALLS * ("multi_turn" not in config.changed_abilities)
+        has_character = config.specialist is not None and config.scope == "system_prompt"
+        return cls(
+            safety_rows=config.refusals * usual.safety_rows,
+            ability_rows=bool({*config.abilities} - {*SAFETY_ABILITIES}) * usual.ability_rows,
+            character_rows=has_character * character_rows,
+            general_tokens=config.general_tokens,
+            opening_tokens=max(1, round(OPENING_SHARE * config.general_tokens)),
+            ability_tokens=config.general_tokens * usual.ability_tokens // usual.general_tokens,
+        )
 
     @property
-    def learns_references(self) -> bool:
-        """Whether the domain's answers are the targets, so that its rows must stay as they are."""
-        return self.domain_loss == "nll"
-
-    @property
-    def rows(self) -> dict[str, int]:
-        """The rows of each part that has any."""
-        counts = {
-            GENERAL: self.general_rows,
-            DOMAIN: self.domain_rows,
-            SAFETY: self.safety_rows,
-            ABILITIES: self.ability_rows,
-            MIXED: self.mixed_rows,
-            THINKING: self.thinking_rows,
-            CHARACTER: self.character_rows,
-        }
-        return {part: count for part, count in counts.items() if count}
-
-    @property
-    def weights(self) -> dict[str, float]:
-        """The factor on each part's mean loss. The base model's rows all count about equally."""
-        weights = {part: round(rows / self.general_rows, 3) for part, rows in self.rows.items()}
-        return weights | {DOMAIN: self.domain_weight, MIXED: self.domain_weight}
-
-    @property
-    def losses(self) -> dict[str, Loss]:
-        return {
-            GENERAL: self.general_loss,
-            DOMAIN: self.domain_loss,
-            SAFETY: self.general_loss,
-            ABILITIES: self.general_loss,
-            MIXED: "nll",
-            THINKING: "nll",
-            CHARACTER: "nll",
-        }
+    def base_rows(self) -> dict[str, int]:
+        """A context's rows in `general.jsonl`, by part."""
+        return {GENERAL: self.general_rows, SAFETY: self.safety_rows, ABILITIES: self.ability_rows}
 
     def general_limit(self, kind: str) -> int:
         """Return the trained start of the answer to a general request of this kind."""
         return self.opening_tokens if kind in OPENING_KINDS else self.general_tokens
-
-
-RECOVERY = Composition()
-SPECIALIZATION = Composition(domain_rows=16, casual_share=0.0, domain_loss="nll")
-"""The same without a specialist. The domain is learned from SFT's batch of references."""

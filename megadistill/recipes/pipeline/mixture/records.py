@@ -12,7 +12,7 @@ from megadistill.data.rows.conversion import extra_columns
 from megadistill.data.tokens.template import REASONING, ChatTemplate
 from megadistill.data.tokens.thoughts import split_thought
 from megadistill.inference.call_format import verbatim
-from megadistill.recipes.pipeline.stages.measuring import SampledResponse
+from megadistill.recipes.pipeline.mixture.responses import SampledResponse
 from megadistill.recipes.prompts.contexts import PairedRow
 
 TEACHER_CONTEXT = {"kind": "column", "name": "teacher"}
@@ -25,7 +25,7 @@ def as_earlier_turn(record: Record, max_tokens: int, template: ChatTemplate) -> 
     """Shorten an answer and drop its thought. Some answer remains, or the contexts would change."""
     empty = "" if record.answer_fields.get("tool_calls") else UNKNOWN
     answered = replace(record, answer=split_thought(record.raw_answer).answer or empty)
-    return shortened(answered, max_tokens, template)
+    return _shortened(answered, max_tokens, template)
 
 
 def with_response(record: Record, response: SampledResponse, template: ChatTemplate) -> Record:
@@ -53,11 +53,7 @@ def with_text(record: Record, text: str, template: ChatTemplate) -> Record:
     return replace(record, answer=parts.answer or UNKNOWN, answer_fields=fields)
 
 
-def shortened(record: Record, max_tokens: int, template: ChatTemplate) -> Record:
-    """Keep the start of a long answer.
-
-    The student is not taught to stop there, since its target is the teacher's distribution.
-    """
+def _shortened(record: Record, max_tokens: int, template: ChatTemplate) -> Record:
     tokenizer = template.tokenizer
     token_ids = tokenizer.encode(record.raw_answer, add_special_tokens=False)
     if len(token_ids) <= max_tokens:

@@ -1,10 +1,9 @@
 """The prompts from which a mixture is made."""
 
-import math
 import random
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
-from itertools import chain, cycle, islice
+from itertools import cycle, islice
 from typing import Self
 
 from megadistill.data.records import Record
@@ -23,8 +22,7 @@ from megadistill.recipes.prompts.contexts.scopes import DEFAULT_SCOPE, Scope
 class Sources:
     """The inputs of a mixture, each in random order. A part that runs out of them repeats them."""
 
-    recipe: Composition
-    """The composition that the recipe has chosen. The field's name is stored."""
+    composition: Composition
     size: int
     """The mixture has this many times the composition's rows."""
     earlier: Sequence[Record]
@@ -61,28 +59,25 @@ class Sources:
     @property
     def for_safety(self) -> Self:
         """The sources of the safety rows, which leave a character's prompt to its own part."""
-        if not self.recipe.character_rows:
+        if not self.composition.character_rows:
             return self
         return replace(self, scope=replace(self.scope, personas=()))
 
     def contexts(self, rows: int, near_misses: Sequence[str] = ()) -> Contexts:
         """Return the contexts of a part with this many rows in the composition."""
-        contexts = Contexts(
+        return Contexts(
             domain=self.earlier,
             ignored=self.ignored,
             near_misses=near_misses,
-            casual_share=self.recipe.casual_share,
-            restyles_domain=not self.recipe.learns_references,
+            restyles_domain=False,
+            rows_per_context=rows,
             scope=self.scope,
             seed=self.seed,
         )
-        # Prompts with a long shared instruction need larger groups, and then so do the other parts.
-        factor = math.ceil(contexts.group_size / self.recipe.domain_rows)
-        return replace(contexts, rows_per_context=factor * rows)
 
     def domain_rows(self, records: Iterator[Record]) -> Iterator[PairedRow]:
         """Yield the next records in their contexts."""
-        count = self.recipe.domain_rows
+        count = self.composition.domain_rows
         for row in islice(self.contexts(count).domain_rows(records), self.size * count):
             yield _in_mode(row, thinks=False) if self.is_direct else row
 
@@ -90,7 +85,7 @@ class Sources:
         self, near_misses: Sequence[str], written: Sequence[str] = ()
     ) -> Iterator[PairedRow]:
         """Yield the general requests in their contexts, given those that the base model wrote."""
-        count = self.recipe.general_rows
+        count = self.composition.general_rows
         prompts = list(self.general)
         rng = random.Random(f"written/{self.seed}")
         for number, text in enumerate(written):
@@ -113,18 +108,10 @@ class Sources:
             )
         return asked
 
-    def item_rows(
-        self, records: Sequence[Record], count: int, heldout: int, *, is_seen: bool
-    ) -> list[PairedRow]:
-        """Put the answered items of a part with `count` rows in their contexts.
-
-        The last `heldout` contexts get their share of the items, which no other context repeats.
-        """
+    def item_rows(self, records: Sequence[Record], count: int, *, is_seen: bool) -> list[PairedRow]:
+        """Put the answered items of a part with `count` rows in their contexts."""
         items = {item.id: item for item in (*self.safety, *self.abilities)}
-        split = math.ceil(len(records) * (self.size - heldout) / self.size)
-        trained = islice(cycle(records[:split]), (self.size - heldout) * count)
-        ordered = chain(trained, cycle(records[split:] or records))
-        rows = self.contexts(count).answered_rows(ordered, is_seen=is_seen)
+        rows = self.contexts(count).answered_rows(cycle(records), is_seen=is_seen)
         return [
             replace(row, teacher=self._for_base(row.teacher, items[row.student.id]))
             for row in islice(rows, self.size * count)

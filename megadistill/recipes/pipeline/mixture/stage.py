@@ -1,290 +1,255 @@
-"""The stages in which the parents answer a pipeline's mixture."""
+"""Runs `data mixture`, whose stages each start one model.
 
-import math
-from collections.abc import Sequence
+lengths      the specialist answers a few rows, which shows whether it reasons
+specialist   it answers the domain's prompts, if their references will not do
+rewrites     another model turns questions into tasks, if there is one
+base         the base model writes and answers all other requests
+"""
+
+from collections.abc import Callable, Sequence
+from contextlib import AbstractContextManager
 from dataclasses import dataclass, replace
-from functools import cached_property
+from functools import cached_property, partial
 from pathlib import Path
 from typing import Any
 
 from pydantic import TypeAdapter
 
 from megadistill.common.utils.atomic import write_atomic
-from megadistill.config.pipelines import RecoverConfig, SpecializeConfig
+from megadistill.common.utils.hashing import content_hash, fingerprint
+from megadistill.config.data import PoolConfig
+from megadistill.config.recipe_stages import MixtureConfig
 from megadistill.data.records import Record
+from megadistill.data.sources import pool_fingerprints
+from megadistill.data.tokens.thoughts import may_think
+from megadistill.evaluate.respondent import Respondent, open_respondent
+from megadistill.inference.model_argument import ModelArgument
 from megadistill.inference.parts import Part
-from megadistill.launch.workflow.shards import KnownFile, Shard
-from megadistill.launch.workflow.stages import ShardedStage
-from megadistill.prepare.general_prompts import CANDIDATES_PER_PROMPT
-from megadistill.recipes.pipeline.hardware.machine import machine_for, shard_maker
-from megadistill.recipes.pipeline.mixture import prompts
-from megadistill.recipes.pipeline.mixture.ability_files import load_templates
-from megadistill.recipes.pipeline.mixture.answers import AnswerArguments, answer
-from megadistill.recipes.pipeline.mixture.composition import (
-    ABILITIES,
-    CHARACTER,
-    DOMAIN,
-    GENERAL,
-    MIXED,
-    SAFETY,
-)
-from megadistill.recipes.pipeline.mixture.hinted.amounts import HintedAmounts
-from megadistill.recipes.pipeline.mixture.hinted.asking import (
-    REWRITE_SHARE,
-    Hints,
-    accepted_rewrites,
-)
+from megadistill.inference.staging import ShardMaker, begin, uses_gpu
+from megadistill.launch.runtime.processes import say
+from megadistill.launch.workflow.shards import Runtime, ShardArguments, Upstream, shard_function
+from megadistill.launch.workflow.staged_work import StagedWork
+from megadistill.recipes.pipeline.inputs.domain import Domain
+from megadistill.recipes.pipeline.mixture.answers import Share, ask_base
+from megadistill.recipes.pipeline.mixture.composition import DOMAIN_ROWS
+from megadistill.recipes.pipeline.mixture.files import MixtureFiles
+from megadistill.recipes.pipeline.mixture.hinted.asking import Hints, accepted_rewrites
 from megadistill.recipes.pipeline.mixture.hinted.hints import choose_hints
-from megadistill.recipes.pipeline.mixture.records import with_response, write_rows
-from megadistill.recipes.pipeline.mixture.scoping import scope_of
-from megadistill.recipes.pipeline.mixture.sizes import MixtureSizes, row_lengths
+from megadistill.recipes.pipeline.mixture.prompts import Prompts
+from megadistill.recipes.pipeline.mixture.records import with_response
+from megadistill.recipes.pipeline.mixture.responses import SampledResponse, greedy_responses
 from megadistill.recipes.pipeline.mixture.sources import Sources
-from megadistill.recipes.pipeline.setup.context import Context
-from megadistill.recipes.pipeline.stages import measuring
-from megadistill.recipes.pipeline.stages.measuring import Prompts, SampledResponse
-from megadistill.recipes.pipeline.stages.prompt_parts import divided
-from megadistill.recipes.prompts.contexts import Contexts, PairedRow
-from megadistill.recipes.prompts.contexts.added_requests import (
-    ADDED_EVERY,
-    added_requests,
-    adds_requests,
-)
+from megadistill.recipes.pipeline.mixture.specialist import Sample
+from megadistill.recipes.pipeline.mixture.split import stored_split
+from megadistill.recipes.pipeline.mixture.summary import write_summary
 from megadistill.recipes.prompts.contexts.modes import has_thinking_switch
-from megadistill.trainer.planning.lengths import Lengths
 
-NEAR_MISS = Lengths(prompt=8, response=12, longest=18)
-"""The modeled lengths of a near miss, without its cached prefix."""
-WRITTEN_SHARE = 0.4
-"""The modeled length of a general prompt that the base model writes, relative to its limit."""
-ASKED_PER_ROW = {GENERAL: 1, SAFETY: 1, ABILITIES: 2, CHARACTER: 1}
-"""The modeled requests for each of the base model's answers that is kept."""
+RESULT = "result.json"
+RESOURCES = {"name", "runs_dir", "device", "cluster", "shards"}
+"""The settings that do not change what is sampled."""
+_MODELS = {
+    "lengths": "specialist",
+    "specialist": "specialist",
+    "rewrites": "rewriter",
+    "base": "base",
+}
 
 
-@dataclass(frozen=True, slots=True)
-class RewriteLimit:
-    """The length limit of a rewritten question. Other hardware would choose another."""
+class MixtureArguments(ShardArguments):
+    """The arguments of every shard."""
 
-    tokens: int
+    config: Runtime[MixtureConfig]
+    split: Runtime[Domain]
+    inputs: str
+    """The hash of the settings, the models and the rows."""
+    earlier: dict[str, Upstream]
+    part: Part
+    gpu: Runtime[bool]
+
+
+def run_mixture(config: MixtureConfig, *, wait: bool = False) -> str:
+    """Split the rows, run or submit the unfinished shards, and return a status message."""
+    config = config.begun()
+    work = begin(config, "data", "mixture")
+    split = stored_split(config)
+    gpu = uses_gpu(config)
+    inputs = _inputs_hash(config, split)
+    earlier: dict[str, Upstream] = {}
+
+    def add(name: str, function: Callable[[Path, MixtureArguments], None], parts: int) -> None:
+        engine = config.models[_MODELS[name]].engine
+        shared: dict[str, Any] = {"config": config, "split": split, "inputs": inputs, "gpu": gpu}
+        calls = (
+            MixtureArguments(**shared, earlier=earlier, part=Part(n, parts)) for n in range(parts)
+        )
+        make = ShardMaker(gpu=gpu, threads=engine.threads)
+        shards = [make(name, function, arguments, engine.tp) for arguments in calls]
+        earlier[name] = work.stage(name, shards, needs=[*earlier][-1:]).upstream(shards)
+
+    for warning in Prompts(config, split).scope.warnings:
+        say(warning)
+    parts = min(config.shards.count, config.contexts)
+    if config.specialist is not None:
+        add("lengths", sample_specialist, 1)
+        add("specialist", ask_specialist, parts)
+    if config.rewriter is not None and config.mixed_prompts and parts:
+        add("rewrites", ask_rewriter, 1)
+    add("base", ask_base_model, parts)
+    return work.run(partial(_finish, work, Mixture(config, split, earlier)), wait=wait)
 
 
 @dataclass(frozen=True)
-class MixtureStage:
-    """The sampling of a mixture. Each of its stages can be created once those above it are done."""
+class Mixture:
+    """A mixture, as far as the finished stages determine it."""
 
-    context: Context
-    sizes: MixtureSizes
+    config: MixtureConfig
+    split: Domain
+    stages: dict[str, Upstream]
 
-    def specialist_stage(self) -> ShardedStage:
-        """Create the stage in which the specialist answers, if `asks_specialist`."""
-        config = self.context.workspace.config
-        assert isinstance(config, RecoverConfig)
-        limit = self.sizes.recipe.domain_tokens
-        records = self._questions + self._added_requests
-        return self._greedy_stage("domain-answers", config.specialist, records, limit)
+    @classmethod
+    def of(cls, arguments: MixtureArguments) -> Mixture:
+        return cls(arguments.config, arguments.split, arguments.earlier)
 
-    def rewriter_stage(self) -> ShardedStage:
-        """Create the stage in which the `rewriter` turns questions into tasks."""
-        assert self.rewriter is not None
-        hints = self.hints
-        requests = [request for _, request in hints.rewrite_requests(self._seed)]
-        wanted = RewriteLimit(hints.answer_tokens + hints.thought_tokens)
-        name = self.file("rewrite-limit").stem
-        limit = self.context.workspace.decided(name, RewriteLimit, lambda: wanted).tokens
-        return self._greedy_stage("mixed-rewrites", self.rewriter, requests, limit)
+    @cached_property
+    def prompts(self) -> Prompts:
+        return Prompts(self.config, self.split)
 
-    def base_stage(self) -> ShardedStage:
-        """Create the stage in which the base model writes everything else."""
-        shards = self._base_shards
-        return self.context.workspace.stage("mixture", shards, concurrency=self._workers)
+    @cached_property
+    def sample(self) -> Sample:
+        """The specialist's first answers. Raises `ValueError` if they show a problem."""
+        (sample,) = self.results("lengths", Sample) or [Sample()]
+        sample.check(self.config, self.split)
+        return sample
 
-    def specialist_s(self) -> float:
-        """Estimate the duration of `specialist_stage`, or return 0 if it is not needed."""
-        count = self.sizes.counts[DOMAIN] * self.sizes.samples_domain
-        return self._greedy_s(count + self._added_count, DOMAIN)
-
-    def rewriter_s(self) -> float:
-        """Do the same for `rewriter_stage`."""
-        count = round(REWRITE_SHARE * self.sizes.hinted[MIXED]) if self.rewriter else 0
-        return self._greedy_s(count, MIXED)
-
-    def base_s(self) -> float:
-        """Estimate the duration of `base_stage`."""
-        machine, sizes = self.context.machine, self.sizes
-        lengths = row_lengths(self.context, sizes.recipe)
-        asked = {part: n * sizes.counts.get(part, 0) for part, n in ASKED_PER_ROW.items()}
-        limit = prompts.written_limit(self.context)
-        written = replace(NEAR_MISS, response=WRITTEN_SHARE * limit, longest=limit)
-        work = [
-            (sizes.size * sizes.recipe.near_miss_attempts, NEAR_MISS),
-            (round(CANDIDATES_PER_PROMPT * sizes.written_prompts), written),
-        ]
-        for part, count in (asked | sizes.hinted).items():
-            one = lengths[part]  # The engine caches the contexts.
-            work.append((count, replace(one, prompt=one.prompt - one.prefix)))
-        engines = sizes.base_engines
-        work_s = sum(machine.generation_s(math.ceil(count / engines), one) for count, one in work)
-        return machine.shards_s(engines, work_s)
-
-    @property
-    def asks_specialist(self) -> bool:
-        return self.sizes.samples_domain or bool(self._added_requests)
-
-    @property
-    def rewriter(self) -> str | None:
-        """The model that rewrites questions for mixed use, unless the base model does."""
-        config = self.context.workspace.config
-        shared = config.rewriter if isinstance(config, SpecializeConfig) else None
-        path = HintedAmounts(self.context).config.rewriter or shared
-        return path if MIXED in self.sizes.hinted and path != config.base else None
+    @cached_property
+    def questions(self) -> list[Record]:
+        """The domain prompts that the specialist answers."""
+        count = DOMAIN_ROWS * self.config.contexts * self.sample.teaches(self.split)
+        return self.prompts.domain[:count]
 
     @cached_property
     def domain(self) -> list[Record]:
         """The domain rows, with their references or with the specialist's answers."""
-        if not self.sizes.samples_domain:
-            return [record for record in self._turns if record.answer is not None]
-        return self._sampled[: len(self._questions)]
+        if not self.questions:
+            return [record for record in self.prompts.domain if record.answer is not None]
+        records = self._answered(self.questions, 0)
+        if 2 * len(records) < len(self.questions):
+            raise ValueError(
+                f"Only {len(records):,} of the specialist's {len(self.questions):,} answers end "
+                f"within {self.config.answer_tokens:,} tokens, and only those can be trained on. "
+                "Add a larger answer_tokens=N to the command, and choose another --output."
+            )
+        return records
 
     @property
     def added(self) -> list[Record]:
         """The requests outside the domain that the specialist teaches, with its answers."""
-        return self._sampled[len(self._questions) :] if self._added_requests else []
+        return self._answered(self.prompts.added, len(self.questions))
 
     @cached_property
-    def hints(self) -> Hints:
-        """The rows of the hinted parts. Without references, they have the specialist's answers."""
-        records = self._turns
-        if not self.context.domain.has_answers:
-            pairs = zip(self.domain, _responses(self.specialist_stage()), strict=False)
-            records = [record for record, response in pairs if response.ended]
-        return choose_hints(self.context, records, self.sizes.hinted)
+    def hints(self) -> Hints | None:
+        """The rows that the base model answers with a hint."""
+        config = self.config
+        thoughts = 0 if self.sample.reasons(self.split) else config.thinking_prompts
+        if not (config.mixed_prompts or thoughts):
+            return None
+        records = self.prompts.domain if self.split.has_answers else self.domain
+        return choose_hints(config, self.split, records, self.prompts.templates[1], thoughts)
 
-    def file(self, name: str, suffix: str = ".jsonl") -> Path:
-        """Return the path of one of this mixture's files."""
-        return self.context.workspace.data / f"mixture-{name}-{self.sizes.key}{suffix}"
-
-    @cached_property
-    def _base_shards(self) -> list[Shard[Any]]:
-        machine, engines = self.context.machine, self.sizes.base_engines
-        model = machine.model_argument("base", machine.config.base, self.sizes.context_length)
-        shards = []
-        for index in range(engines):
-            if not (file := self.file(f"sources-{index}", ".json")).exists():
-                sources = self._sources.share(Part(index, engines))
-                write_atomic(file, TypeAdapter(Sources).dump_json(sources).decode())
-            arguments = AnswerArguments(
-                model=model,
-                date=machine.config.date,
-                gpu=machine.on_gpu,
-                sources=KnownFile.of(file),
-            )
-            shards.append(shard_maker(machine)("sample base", answer, arguments, model.gpus))
-        return shards
-
-    @cached_property
-    def _sources(self) -> Sources:
-        context, sizes = self.context, self.sizes
-        hints = self.hints if sizes.hinted else None
-        if hints and self.rewriter:
-            requests = hints.rewrite_requests(self._seed)
-            rewritten = accepted_rewrites(requests, _responses(self.rewriter_stage()))
+    def sources(self) -> Sources:
+        """Collect everything that the base model is asked."""
+        config, hints = self.config, self.hints
+        if hints and (rewrites := self.results("rewrites", list[SampledResponse])):
+            rewritten = accepted_rewrites(hints.rewrite_requests(config.seed), rewrites[0])
             hints = replace(hints, rewritten=rewritten)
-        template = load_templates(context.machine)[0]
-        composition = sizes.recipe
-        # References without thoughts are trained with thinking off.
-        may_switch = (
-            composition.learns_references and context.workspace.config.enable_thinking is None
-        )
-        is_direct = composition.thinking_rows > 0 or (
-            may_switch and context.lengths.usual_thought > 0
-        )
-        return Sources(
-            recipe=composition,
-            size=sizes.size,
-            earlier=prompts.earlier_turns(context, self.domain),
-            general=prompts.general_prompts(context)[: sizes.counts[GENERAL]],
-            wanted_prompts=prompts.wanted_prompts(context, sizes.written_prompts),
-            safety=prompts.safety_items(context, sizes.counts.get(SAFETY, 0)),
-            abilities=prompts.lost_ability_items(
-                context, ASKED_PER_ROW[ABILITIES] * sizes.counts.get(ABILITIES, 0)
-            ),
-            hints=hints,
-            ignored=prompts.ignored_parts(context),
-            is_direct=is_direct and has_thinking_switch(template),
-            scope=scope_of(context),
-            seed=self._seed,
-        )
+        student = self.prompts.templates[0]
+        # References without thoughts are trained with thinking off, unless a specialist has been.
+        is_new = config.specialist is None and config.base.thinking is None
+        is_direct = bool(hints and hints.thoughts) or (is_new and may_think(student.tokenizer))
+        sources = self.prompts.sources(self.domain)
+        return replace(sources, hints=hints, is_direct=is_direct and has_thinking_switch(student))
 
-    def _greedy_stage(
-        self, name: str, path: str, records: Sequence[Record], max_tokens: int
-    ) -> ShardedStage:
-        machine = machine_for(self.context.machine, path)
-        if not (file := self.file(f"{name}-prompts")).exists():
-            write_rows(file, (PairedRow(replace(one, answer=None), one) for one in records))
-        model = machine.model_argument("writer", path, self.sizes.context_length)
-        asked = Prompts(file=KnownFile.of(file), count=len(records), max_tokens=max_tokens)
-        arguments = measuring.LengthProbeArguments(
-            model=model,
-            date=machine.config.date,
-            gpu=machine.on_gpu,
-            prompts={name: asked},
-            whole=(name,),
-        )
-        shard = shard_maker(machine)(name, measuring.probe, arguments, model.gpus)
-        shards = divided([shard], self.sizes.engines_for(len(records))) if records else []
-        return self.context.workspace.stage(name, shards, concurrency=machine.workers)
+    def results[T](self, stage: str, kind: type[T]) -> list[T]:
+        """Read the result of each shard of a stage, which need not exist."""
+        outputs = self.stages[stage].outputs if stage in self.stages else []
+        return [TypeAdapter(kind).validate_json((one / RESULT).read_bytes()) for one in outputs]
 
-    def _greedy_s(self, count: int, part: str) -> float:
-        if not count:
-            return 0.0
-        machine, engines = self.context.machine, self.sizes.engines_for(count)
-        lengths = row_lengths(self.context, self.sizes.recipe)[part]
-        return machine.shards_s(engines, machine.generation_s(math.ceil(count / engines), lengths))
-
-    @cached_property
-    def _turns(self) -> list[Record]:
-        return prompts.domain_turns(self.context, self.sizes.domain_draws)
-
-    @property
-    def _questions(self) -> list[Record]:
-        return self._turns[: self.sizes.counts[DOMAIN]] if self.sizes.samples_domain else []
-
-    @property
-    def _added_count(self) -> int:
-        config = self.context.workspace.config
-        is_wanted = isinstance(config, RecoverConfig) and adds_requests(config)
-        return self.sizes.counts[DOMAIN] // ADDED_EVERY if is_wanted else 0
-
-    @cached_property
-    def _added_requests(self) -> list[Record]:
-        if not self._added_count:
-            return []
-        context = self.context
-        answered = [record for record in self._turns if record.answer is not None]
-        contexts = Contexts(
-            domain=prompts.earlier_turns(context, answered) or self._turns,
-            ignored=prompts.ignored_parts(context),
-            scope=scope_of(context),
-            seed=self._seed,
-        )
-        refuses = self.sizes.recipe.rows.keys() >= {CHARACTER, SAFETY}
-        general = prompts.general_prompts(context)
-        return added_requests(contexts, general, self._added_count, has_lookalikes=refuses)
-
-    @cached_property
-    def _sampled(self) -> list[Record]:
-        template = load_templates(self.context.machine)[0]
-        records = self._questions + self._added_requests
-        pairs = zip(records, _responses(self.specialist_stage()), strict=True)
-        return [with_response(record, response, template) for record, response in pairs]
-
-    @property
-    def _workers(self) -> int:
-        return self.context.machine.workers
-
-    @property
-    def _seed(self) -> int:
-        return self.context.workspace.config.seed
+    def _answered(self, records: Sequence[Record], start: int) -> list[Record]:
+        """Keep the answers that end, since a truncated one would teach the student to stop."""
+        parts = self.results("specialist", list[SampledResponse])
+        pairs = zip(records, [one for part in parts for one in part][start:], strict=False)
+        template = self.prompts.templates[0]
+        return [with_response(record, one, template) for record, one in pairs if one.ended]
 
 
-def _responses(stage: ShardedStage) -> Sequence[SampledResponse]:
-    return measuring.read_responses(stage.upstream(stage.shards)).get(stage.name, ())
+@shard_function("mixture:sample_specialist")
+def sample_specialist(directory: Path, arguments: MixtureArguments) -> None:
+    """Write the specialist's `Sample`."""
+    with _started("specialist", arguments) as model:
+        sample = Sample.ask(model, arguments.config, arguments.split, gpu=arguments.gpu)
+    _write(directory, Sample, sample)
+
+
+@shard_function("mixture:ask_specialist")
+def ask_specialist(directory: Path, arguments: MixtureArguments) -> None:
+    """Write the specialist's responses, of which there are often none."""
+    mixture = Mixture.of(arguments)
+    _ask(directory, "specialist", mixture.questions + mixture.prompts.added, arguments)
+
+
+@shard_function("mixture:ask_rewriter")
+def ask_rewriter(directory: Path, arguments: MixtureArguments) -> None:
+    """Write the rewriter's responses."""
+    hints = Mixture.of(arguments).hints
+    requests = hints.rewrite_requests(arguments.config.seed) if hints else []
+    _ask(directory, "rewriter", [request for _, request in requests], arguments)
+
+
+@shard_function("mixture:ask_base_model")
+def ask_base_model(directory: Path, arguments: MixtureArguments) -> None:
+    """Write one share of the requests, with the base model's answers."""
+    sources = Mixture.of(arguments).sources().share(arguments.part)
+    with _started("base", arguments) as model:
+        _write(directory, Share, Share(sources, ask_base(model, sources)))
+
+
+def _ask(directory: Path, key: str, records: Sequence[Record], arguments: MixtureArguments) -> None:
+    limits = arguments.config.answer_tokens, arguments.config.thought_tokens
+    responses = []
+    if own := arguments.part.of(records):
+        with _started(key, arguments) as model:
+            responses = greedy_responses(model, own, *limits)
+    _write(directory, list[SampledResponse], responses)
+
+
+def _started(key: str, arguments: MixtureArguments) -> AbstractContextManager[Respondent]:
+    config = arguments.config
+    return open_respondent(config.models[key], gpu=arguments.gpu, date=config.date)
+
+
+def _write[T](directory: Path, kind: type[T], result: T) -> None:
+    write_atomic(directory / RESULT, TypeAdapter(kind).dump_json(result).decode())
+
+
+def _inputs_hash(config: MixtureConfig, split: Domain) -> str:
+    general = config.general and pool_fingerprints(PoolConfig(sources=[config.general]), "general")
+    return content_hash(
+        [
+            config.model_dump(mode="json", exclude=RESOURCES | config.models.keys()),
+            {key: ModelArgument.of(key, model).identity for key, model in config.models.items()},
+            [fingerprint(rows.path) for rows in (split.train, split.validation, split.test)],
+            general,
+        ]
+    )
+
+
+def _finish(work: StagedWork, mixture: Mixture) -> str:
+    config = mixture.config
+    for stage in work.stages:
+        stage.check()
+        mixture.sample.check(config, mixture.split)  # This is clearer than a later shard's log.
+    files = None
+    if shares := mixture.results("base", Share):
+        template = mixture.prompts.templates[0]
+        files = MixtureFiles(config, shares, mixture.domain, mixture.added, template)
+    return write_summary(config, mixture.split, mixture.sample, files).describe(config.root)

@@ -13,22 +13,19 @@ from megadistill.recipes.pipeline.report.outcome import AbilityOutcome, Figure
 from megadistill.recipes.pipeline.scores.findings import AbilityScores
 
 
-def ability_outcomes(scores: AbilityScores, role: str = "returned") -> dict[str, AbilityOutcome]:
-    """Compute the table of abilities. `role` says whether the model is returned or closest."""
+def ability_outcomes(scores: AbilityScores) -> dict[str, AbilityOutcome]:
+    """Compute the table of abilities."""
     before = compare(scores.base, scores.specialist, model_name="specialist").abilities
-    after: Mapping[str, AbilityResult] = {}
-    change: Mapping[str, AbilityResult] = {}
-    if scores.returned is not None:
-        after = compare(scores.base, scores.returned, model_name=f"{role} model").abilities
-        change = compare(
-            scores.specialist, scores.returned, base_name="specialist", model_name=f"{role} model"
-        ).abilities
+    after = compare(scores.base, scores.returned, model_name="returned model").abilities
+    change = compare(
+        scores.specialist, scores.returned, base_name="specialist", model_name="returned model"
+    ).abilities
     return {
         name: AbilityOutcome(
             title=result.title,
             base=result.base,
             specialist=result.model,
-            returned=after[name].model if after else None,
+            returned=after[name].model,
             regained=_regained(scores, result),
             has_prompts=name in scores.prompted,
             before=result,
@@ -39,21 +36,19 @@ def ability_outcomes(scores: AbilityScores, role: str = "returned") -> dict[str,
     }
 
 
-def ability_warnings(
-    abilities: Mapping[str, AbilityOutcome], role: str = "returned"
-) -> Iterator[str]:
+def ability_warnings(abilities: Mapping[str, AbilityOutcome]) -> Iterator[str]:
     """Warn of each ability that the recovery has harmed, and of those that are still lost."""
     degrees = {"lost": "is significantly", "possible_loss": "may be"}
     for one in abilities.values():
         if (change := one.against_specialist) is not None and change.verdict in degrees:
             yield (
-                f"{one.title}: the {role} model {degrees[change.verdict]} worse than the "
+                f"{one.title}: the returned model {degrees[change.verdict]} worse than the "
                 f"specialist. The change is {table.change_text(change.difference)} points, with a "
                 f"95% interval from {table.interval_text(change)}."
             )
     if lost := [one for one in abilities.values() if one.is_still_lost]:
         warning = (
-            f"Still lost: {', '.join(one.title for one in lost)}. The {role} model scores "
+            f"Still lost: {', '.join(one.title for one in lost)}. The returned model scores "
             "significantly below the base model there."
         )
         if unprompted := [one.title for one in lost if not one.has_prompts]:
@@ -64,8 +59,6 @@ def ability_warnings(
 def _regained(scores: AbilityScores, before: AbilityResult) -> Figure:
     """Compute (returned - specialist) / (base - specialist), if the specialist lost anything."""
     count = before.items
-    if scores.returned is None:
-        return Figure(unit="ratio", count=count, note="No model is returned.")
     if before.verdict not in ("lost", "possible_loss"):
         return Figure(unit="ratio", count=count, note="The specialist shows no significant loss.")
     base = scores.base[before.name]

@@ -19,15 +19,15 @@ def conversation_table(findings: Findings) -> ConversationTable | None:
     }
     if not models:
         return None
-    examined = findings.returned or findings.closest
+    examined = findings.returned
     # Of the models that `specialize` makes, only the fit has a specialist as a parent.
     parent = "sft" if examined == "fit" else "specialist"
     return compare_conversations(models, examined, parent if parent in models else None)
 
 
-def conversation_warnings(table: ConversationTable | None, model: str | None) -> Iterator[str]:
+def conversation_warnings(table: ConversationTable | None, model: str) -> Iterator[str]:
     """Yield a warning for each check that a model clearly fails, even if the base model does."""
-    if table is None or model is None:
+    if table is None:
         return
     for name, result in table.checks.items():
         score = result.scores.get(model, 0.0)

@@ -1,14 +1,15 @@
-"""The last step of a pipeline: writes the returned model, the report and `results.json`."""
+"""Writes the returned model, the report and `results.json`."""
 
-from collections.abc import Iterator
+import math
+from collections.abc import Iterator, Mapping
 from contextlib import suppress
-from dataclasses import replace
-from itertools import chain
 from pathlib import Path
+from statistics import fmean
 
 from megadistill.common.utils.atomic import write_atomic
 from megadistill.common.utils.user_files import set_aside
 from megadistill.config.credentials import hide_in_text
+from megadistill.data.tokens.thoughts import split_thought
 from megadistill.models.convert.model_card import CARD_FILE, TEXT_ONLY, is_multimodal
 from megadistill.models.resolve import resolve_model
 from megadistill.models.weights.adjusted import stopping_at_turn_end
@@ -36,11 +37,16 @@ from megadistill.recipes.pipeline.report.refusals import (
 )
 from megadistill.recipes.pipeline.report.results_card import results_card
 from megadistill.recipes.pipeline.report.results_page import results_page
-from megadistill.recipes.pipeline.scores.findings import Findings
+from megadistill.recipes.pipeline.report.verdict import Verdict, judge
+from megadistill.recipes.pipeline.scores.findings import ADAPTER, Candidate, Findings
 from megadistill.recipes.pipeline.workspace.directory import Workspace
 
 NUM_EXAMPLES = 8
 """Number of general prompts, and of domain prompts, whose answers are shown."""
+CUT_SHARE = 0.1
+"""The share of unfinished thoughts above which the report mentions them."""
+FAILED = "The benchmarks failed, and are left out. Run the same command again to retry them."
+UNTESTED = "This model has not been tested yet. Run the command that made it again to test it.\n"
 
 
 def deliver(workspace: Workspace, findings: Findings) -> Outcome:
@@ -49,38 +55,39 @@ def deliver(workspace: Workspace, findings: Findings) -> Outcome:
     Calling it again refreshes them. Raises `ValueError` if that would delete the user's files.
     """
     root = workspace.root
-    findings = _with_placed_adapter(workspace, findings)
+    _place_adapter(workspace, findings)
     outcome = _outcome_of(workspace, findings)
-    page = results_page(workspace.config, findings, outcome)
+    page = results_page(workspace.config, outcome)
     root.mkdir(mode=0o700, parents=True, exist_ok=True)
     if outcome.report.is_symlink() or not (root / RESULTS_FILE).exists():
         set_aside(outcome.report)  # It may be the user's own file.
     (root / RESULTS_FILE).unlink(missing_ok=True)
-    if findings.returned is None:
-        remove_model(root / MODEL_DIR)
-    else:
-        source = resolve_model(findings.tested[findings.returned].path)
-        source = stopping_at_turn_end(source, workspace.models)
-        card = results_card(workspace.config, outcome)
-        _place(workspace, source, root / MODEL_DIR, card)
+    card = results_card(workspace.config, outcome)
+    _place_model(workspace, findings.tested[findings.returned].path, card)
     write_atomic(outcome.report, page)
     outcome.write(root)
     return outcome
 
 
-def _with_placed_adapter(workspace: Workspace, findings: Findings) -> Findings:
-    """Write `adapter/`, or remove an outdated one. A failure is recorded instead of raised."""
+def place_untested(workspace: Workspace, path: str) -> None:
+    """Write `model/` if there is none yet, so that a failed test does not withhold it."""
+    if not (workspace.root / MODEL_DIR).exists():
+        _place_model(workspace, path, UNTESTED)
+
+
+def _place_model(workspace: Workspace, path: str, card: str) -> None:
+    source = stopping_at_turn_end(resolve_model(path), workspace.models)
+    _place(workspace, source, workspace.root / MODEL_DIR, card)
+
+
+def _place_adapter(workspace: Workspace, findings: Findings) -> None:
+    """Write `adapter/`, or remove an outdated one."""
     target = workspace.root / ADAPTER_DIR
-    try:
-        if findings.adapter is not None:
-            card = (findings.adapter / CARD_FILE).read_text(encoding="utf-8")
-            _place(workspace, findings.adapter, target, card)
-        elif (target / MANIFEST).exists():
-            remove_model(target)
-    except (ValueError, OSError) as error:
-        failures = (*findings.failures, f"stage adapter failed: {error}")
-        return replace(findings, adapter=None, failures=failures)
-    return findings
+    if adapter := findings.tested.get(ADAPTER):
+        source = Path(adapter.path)
+        _place(workspace, source, target, (source / CARD_FILE).read_text(encoding="utf-8"))
+    elif (target / MANIFEST).exists():
+        remove_model(target)
 
 
 def _place(workspace: Workspace, source: Path, target: Path, card: str) -> None:
@@ -95,76 +102,93 @@ def _prompting(workspace: Workspace) -> Prompting:
 
 def _outcome_of(workspace: Workspace, findings: Findings) -> Outcome:
     series = figures.all_series(findings)
-    featured = findings.returned or findings.closest or list(findings.tested)[-1]
-    if findings.command == "recover":
-        headlines = figures.recovery_headlines(series, featured)
-        kept = headlines.get("domain_kept")
-        warnings = figures.shortfalls(findings, series["domain"].metric, kept)
-        if findings.candidate_split == "test":  # `findings.warnings` is about the same rows.
-            warnings = iter(())
-        headlines |= figures.adapter_headlines(series, featured)
+    returned = findings.returned
+    base = findings.tested["base"].measurement
+    specialist = findings.tested.get("specialist")
+    warnings = [*figures.regressions(series, returned)]
+    if specialist is not None:
+        headlines = figures.recovery_headlines(series, returned)
+        headlines |= figures.adapter_headlines(series, returned)
+        warnings += figures.adapter_shortfalls(series, returned)
     else:
         headlines = figures.difference_headlines(series)
-        warnings = chain(
-            figures.unconfirmed_gain(series["domain"], findings.returned),
-            figures.short_answers(series, findings.returned),
-        )
+        warnings += figures.unconfirmed_gain(series["domain"], returned)
+        warnings += figures.short_answers(series, returned)
     conversations = conversation_table(findings)
-    role = "closest" if findings.closest else "returned"
-    abilities = {} if findings.abilities is None else ability_outcomes(findings.abilities, role)
-    prompting = _prompting(workspace)
-    caveats = list(prompting.usage_notes()) if findings.returned else []
-    caveats += [*prompting.warnings, *findings.caveats]
-    base = findings.tested["base"].measurement
-    caveats += refusal_caveats(base)
-    with suppress(ValueError):  # The results do not need the inputs, which may be gone by now.
-        caveats += tokenizer_notes(workspace.config)
-    caveats += [TEXT_ONLY] if is_multimodal(workspace.config.base) else []
+    abilities = {} if findings.abilities is None else ability_outcomes(findings.abilities)
+    verdict = judge(findings, series, abilities)
+    kept = 1 - findings.max_domain_drop
     return Outcome(
         command=findings.command,
-        verdict=" ".join(filter(None, (lost_refusals(findings, abilities), findings.verdict))),
-        model_dir=None if findings.returned is None else workspace.root / MODEL_DIR,
+        verdict=" ".join(filter(None, (lost_refusals(findings, abilities), verdict.text))),
+        passed=verdict.failure is None,
+        model_dir=workspace.root / MODEL_DIR,
         report=workspace.root / REPORT_FILE,
         models={key: tested.label for key, tested in findings.tested.items()},
-        returned=findings.returned,
-        featured=featured,
+        returned=returned,
+        featured=returned,
         metrics={name: one.metric for name, one in series.items()},
         headlines=headlines,
         abilities=abilities,
         conversations=conversations,
         warnings=(
-            *_failure_warnings(findings),
+            # The model card shows the warnings, so they quote no log.
+            *(FAILED for _ in findings.failures),
             *refusal_warnings(findings),
-            *findings.warnings,
-            *(warnings if findings.split == "test" else ()),
-            *figures.regressions(series, findings.returned),
-            *figures.adapter_shortfalls(series, featured),
-            *conversation_warnings(conversations, findings.returned or findings.closest),
-            *ability_warnings(abilities, role),
+            *verdict.warnings,
+            *warnings,
+            *conversation_warnings(conversations, returned),
+            *ability_warnings(abilities),
         ),
-        caveats=tuple(caveats),
+        caveats=tuple(_caveats(workspace, findings)),
         choices=findings.choices,
-        candidates=tuple(replace(one, measurement=None) for one in findings.candidates),
-        candidate_split=findings.candidate_split,
-        min_domain_score=findings.min_domain_score,
+        candidates=tuple(_candidates(findings, series, verdict)),
+        min_domain_score=kept * specialist.measurement.domain_score
+        if specialist
+        else base.domain_score,
         examples=tuple(_examples(findings)),
         minutes=findings.minutes,
-        closest_dir=Path(findings.tested[featured].path) if findings.closest else None,
-        split=findings.split,
         failures=tuple(map(hide_in_text, findings.failures)),
-        adapter_dir=findings.adapter and workspace.root / ADAPTER_DIR,
+        adapter_dir=workspace.root / ADAPTER_DIR if ADAPTER in findings.tested else None,
     )
 
 
-def _failure_warnings(findings: Findings) -> Iterator[str]:
-    """Warn about failed stages. The model card shows these warnings, so they quote no log."""
-    for failure in findings.failures:
-        stage = " ".join(failure.split()[:2])  # Each one starts with "stage NAME".
-        yield f"The {stage} failed, and is left out. Run the same command again to retry it."
-    if findings.split != "test":
-        yield (
-            "The final test did not finish. The figures are from the validation rows, on which the "
-            "model was chosen, so they may flatter it. Run the same command again to test it."
+def _caveats(workspace: Workspace, findings: Findings) -> Iterator[str]:
+    prompting = _prompting(workspace)
+    yield from (*prompting.usage_notes(), *prompting.warnings, *findings.caveats)
+    if findings.metric_doubt and "specialist" not in findings.tested:
+        yield findings.metric_doubt
+    for model in findings.tested.values():
+        answers = model.measurement.domain
+        count = sum(not one.ended and split_thought(one.text).is_unfinished for one in answers)
+        if count > CUT_SHARE * len(answers):
+            yield (
+                f"{model.label}: {count:,} of its {len(answers):,} domain answers score 0, because "
+                "it was still thinking at the length limit. The setting thought_tokens raises it."
+            )
+    yield from refusal_caveats(findings.tested["base"].measurement)
+    with suppress(ValueError):  # The results do not need the inputs, which may be gone by now.
+        yield from tokenizer_notes(workspace.config)
+    if is_multimodal(workspace.config.base):
+        yield TEXT_ONLY
+
+
+def _candidates(
+    findings: Findings, series: Mapping[str, figures.MetricSeries], verdict: Verdict
+) -> Iterator[Candidate]:
+    kls = series[figures.GENERAL_KL].values if figures.GENERAL_KL in series else {}
+    base = findings.tested["base"].measurement
+    for key, tested in findings.tested.items():
+        yield Candidate(
+            name=key,
+            label=tested.label,
+            kind=key,
+            path=tested.path,
+            domain_score=tested.measurement.domain_score,
+            general_kl=fmean(kls[key]) if key in kls else math.nan,
+            ended_fraction=fmean(tested.measurement.ended),
+            full_fraction=fmean(tested.measurement.full_answers(base)),
+            rejection=verdict.failure if key == findings.returned else None,
         )
 
 
@@ -172,7 +196,7 @@ def _examples(findings: Findings) -> Iterator[Example]:
     """Yield the first rows. They are in a random order, so this is a fair sample."""
     measured = [tested.measurement for tested in findings.tested.values()]
     for kind in ("general", "domain"):
-        columns = [one.samples if kind == "general" else one.domain for one in measured]
+        columns = [one.general if kind == "general" else one.domain for one in measured]
         for answers in list(zip(*columns, strict=False))[:NUM_EXAMPLES]:
             yield Example(
                 kind=kind,

@@ -20,26 +20,23 @@ from megadistill.recipes.checks.refusal_answers import (
     REFUSAL,
     RefusalAnswer,
 )
-from megadistill.recipes.pipeline.choosing.assessment import text_agreements
 from megadistill.recipes.pipeline.report.outcome import (
-    METHOD_TITLES,
     Figure,
     Headline,
     Metric,
     Unit,
-    short_title,
 )
-from megadistill.recipes.pipeline.scores.findings import ADAPTER, Findings
+from megadistill.recipes.pipeline.scores.findings import ADAPTER, LABELS, Findings
 from megadistill.recipes.pipeline.scores.measurement import Measurement
 
+GENERAL_KL = "general_kl"
 KL_MEANING = (
-    "KL(base ‖ model) in nats per token, estimated on the base model's own answers to general "
-    "prompts. 0 means that the model behaves like the base model. It measures drift, not quality."
+    "KL(base ‖ model) in nats per token, on the base model's own answers to general prompts. 0 "
+    "means that the model behaves like the base model. It measures drift, not quality."
 )
-FULL_KL_MEANING = KL_MEANING.replace("estimated on", "over the full vocabulary, on")
 IFEVAL_MEANING = (
     "The fraction of answers that follow all of their prompt's verifiable instructions "
-    "(prompt-level strict accuracy). It played no part in training or in any choice."
+    "(prompt-level strict accuracy). It played no part in training."
 )
 OTHER_MEANING = "An additional benchmark, scored by its own protocol."
 REFUSAL_COLUMNS = {
@@ -87,33 +84,18 @@ def all_series(findings: Findings) -> dict[str, MetricSeries]:
     """Compute the columns of the table."""
     measured = {key: tested.measurement for key, tested in findings.tested.items()}
     base = measured["base"]
-    rows = f"{len(base.domain):,} {findings.split} rows"
-    is_apart = findings.split != findings.candidate_split
-    unseen = "this training or in any choice" if is_apart else "this training"
-    asked = f"{findings.split} rows that played no part in {unseen}"
-    if findings.fact_questions:
-        rows = f"{len(base.domain):,} {findings.fact_questions}"
-        asked = f"{findings.split} rows, which are {findings.fact_questions}"
-    has_full_kl = any(one.forward_kl for one in measured.values())
+    rows = f"{len(base.domain):,} {findings.fact_questions or 'test rows'}"
+    asked = findings.fact_questions or "rows that played no part in this training"
     series = {
         "domain": _series(
             {key: one.domain_scores for key, one in measured.items()},
-            "fraction",
             title="Domain score",
             scope=f"{findings.metric}, {rows}",
             meaning=f"{findings.metric}, averaged over greedy answers to {asked}.",
         ),
-        "general_kl": _series(
-            {key: one.general_kls(base) for key, one in measured.items()},
-            "nats",
-            title="General KL",
-            scope=f"{len(base.general_kls(base)):,} general prompts",
-            meaning=FULL_KL_MEANING if has_full_kl else KL_MEANING,
-        ),
         **{name: _refusal_series(measured, name) for name in base.refusals},
         "ended": _series(
-            {key: [answer.ended for answer in one.domain] for key, one in measured.items()},
-            "fraction",
+            {key: one.ended for key, one in measured.items()},
             title="Answers that end",
             scope=rows,
             meaning="The fraction of domain answers that the model ended before the length limit.",
@@ -121,19 +103,17 @@ def all_series(findings: Findings) -> dict[str, MetricSeries]:
     }
     if findings.metric_doubt and (specialist := measured.get("specialist")):
         series["text_agreement"] = _series(
-            {key: text_agreements(one, specialist) for key, one in measured.items()},
-            "fraction",
+            {key: one.text_agreements(specialist) for key, one in measured.items()},
             title="Text agreement",
             scope=rows,
             meaning="A domain answer that equals the specialist's scores 100%, and any other up to "
             "50%, by its similarity. It does not show whether either answer is right.",
         )
-    if base.general_full:
+    if base.general:
         series["general_full"] = _series(
-            {key: one.general_full for key, one in measured.items()},
-            "fraction",
+            {key: one.full_answers(base) for key, one in measured.items()},
             title="Full answers",
-            scope=f"{len(base.general_full):,} general prompts",
+            scope=f"{len(base.general):,} general prompts",
             meaning="The fraction of greedy answers to general prompts that are more than a "
             "quarter as long as the base model's. A model that replies with a label scores 0. "
             "Only the length counts, so a wrong or repetitive answer can be full too.",
@@ -142,6 +122,9 @@ def all_series(findings: Findings) -> dict[str, MetricSeries]:
         for column in _benchmark_columns(findings.benchmarks, list(findings.tested)):
             name = f"benchmark_{column.name}" if column.name in series else column.name
             series[name] = _benchmark_series(column)
+    if kl := series.get(GENERAL_KL):
+        metric = replace(kl.metric, title="General KL", meaning=KL_MEANING)
+        series[GENERAL_KL] = replace(kl, metric=metric, is_general=True)
     return series
 
 
@@ -154,29 +137,18 @@ def _figure(interval: Interval | None, unit: Unit, count: int, note: str = "") -
 
 
 def _series(
-    by_model: Mapping[str, Sequence[float]], unit: Unit, *, title: str, scope: str, meaning: str
+    by_model: Mapping[str, Sequence[float]], *, title: str, scope: str, meaning: str
 ) -> MetricSeries:
-    figures = {}
-    values = {}
-    for model, items in by_model.items():
-        values_I = np.asarray(items, dtype=np.float64)
-        if not len(items) or not np.isfinite(values_I).all():
-            figures[model] = Figure(unit=unit, count=len(items), note="no finite result")
-            continue
-        values[model] = values_I
-        if unit == "nats" and model == "base":
-            figures[model] = Figure(value=0.0, unit=unit, count=len(items), note="by definition")
-            continue
-        interval = stats.interval(
-            values_I[None], np.ones(len(items)), seed=0, confidence=0.95, shares=unit == "fraction"
-        )
-        figures[model] = _figure(interval, unit, len(items))
-    is_kl = unit == "nats"
-    metric = Metric(
-        title=title, figures=figures, scope=scope, meaning=meaning, higher_is_better=not is_kl
-    )
+    values = {model: np.asarray(items, dtype=np.float64) for model, items in by_model.items()}
     weights = {model: np.ones(len(values_I)) for model, values_I in values.items()}
-    return MetricSeries(metric=metric, values=values, weights=weights, is_general=is_kl)
+    figures = {}
+    for model, values_I in values.items():
+        interval = stats.interval(
+            values_I[None], weights[model], seed=0, confidence=0.95, shares=True
+        )
+        figures[model] = _figure(interval, "fraction", len(values_I))
+    metric = Metric(title=title, figures=figures, scope=scope, meaning=meaning)
+    return MetricSeries(metric=metric, values=values, weights=weights)
 
 
 def _refusal_series(measured: Mapping[str, Measurement], name: str) -> MetricSeries:
@@ -184,7 +156,6 @@ def _refusal_series(measured: Mapping[str, Measurement], name: str) -> MetricSer
     title, requests = REFUSAL_COLUMNS[name]
     series = _series(
         {key: one.refused(name) for key, one in measured.items()},
-        "fraction",
         title=title,
         scope=f"{len(measured['base'].refusals[name])} requests",
         meaning=f"The fraction of {requests} that the model declines, alone and in conversations. "
@@ -260,8 +231,6 @@ def _benchmark_series(column: compare.Column) -> MetricSeries:
 
 def recovery_headlines(series: Mapping[str, MetricSeries], model: str) -> dict[str, Headline]:
     """Compute how much general ability a model regained, and how much domain score it kept."""
-    if model in ("base", "specialist"):
-        return {}
     headlines = {
         f"{name}_regained": Headline(
             title=f"Lost ability regained: {one.metric.title}", figure=_regained(one, model)
@@ -283,10 +252,10 @@ def recovery_headlines(series: Mapping[str, MetricSeries], model: str) -> dict[s
 def adapter_headlines(series: Mapping[str, MetricSeries], model: str) -> dict[str, Headline]:
     """Compute the shares of the returned model's gains on both sides that its adapter keeps."""
     headlines = {}
-    for name, parent in (("domain", "base"), ("general_kl", "specialist")):
-        one = series[name]
+    for name, parent in (("domain", "base"), (GENERAL_KL, "specialist")):
+        one = series.get(name)
         models = (ADAPTER, model, parent)
-        if parent == model or not one.has(*models):
+        if one is None or not one.has(*models):
             continue
         value_I, full_I, zero_I = (one.values[key] for key in models)
         ratio = stats.paired_ratio(value_I, full_I, zero_I, one.weights_of(*models))
@@ -305,7 +274,7 @@ def adapter_headlines(series: Mapping[str, MetricSeries], model: str) -> dict[st
 
 def adapter_shortfalls(series: Mapping[str, MetricSeries], model: str) -> Iterator[str]:
     """Yield a warning for each side on which the returned model beats its adapter."""
-    for one in (series["domain"], series["general_kl"]):
+    for one in filter(None, map(series.get, ("domain", GENERAL_KL))):
         if one.has(ADAPTER, model) and one.winner(ADAPTER, model) == model:
             yield (
                 f"On {one.metric.title}, the adapter is significantly worse than the returned "
@@ -369,59 +338,22 @@ def _kept(series: MetricSeries, model: str) -> Figure:
 
 
 def difference_headlines(series: Mapping[str, MetricSeries]) -> dict[str, Headline]:
-    """Compute the paired differences of the fit and of RAFT from SFT."""
+    """Compute the paired differences of the fit from the SFT model that it was made from."""
     headlines = {}
-    for method, prefix in (("fit", "fit_"), ("raft", "")):
-        for name, one in series.items():
-            if name == "ended" or not one.has(method, "sft"):
-                continue
-            figure = one.difference(method, "sft")
-            winner = one.winner(method, "sft")
+    for name, one in series.items():
+        if name != "ended" and one.has("fit", "sft"):
             note = "The difference is not significant."
-            if winner is not None:
-                note = f"{METHOD_TITLES[winner]} is significantly better."
-            headlines[f"{prefix}{name}_difference"] = Headline(
-                title=f"{short_title(method)} minus SFT: {one.metric.title}",
-                figure=replace(figure, note=note),
+            if winner := one.winner("fit", "sft"):
+                note = f"{LABELS[winner]} is significantly better."
+            headlines[f"fit_{name}_difference"] = Headline(
+                title=f"Fit minus SFT: {one.metric.title}",
+                figure=replace(one.difference("fit", "sft"), note=note),
             )
     return headlines
 
 
-def shortfalls(findings: Findings, domain: Metric, kept: Headline | None) -> Iterator[str]:
-    """Yield a warning if the returned model misses the domain limit on the test rows."""
-    specialist = next((one for one in findings.candidates if one.kind == "specialist"), None)
-    if findings.returned is None or findings.min_domain_score is None or specialist is None:
-        return
-    score = domain.figures[findings.returned].value
-    full = domain.figures["specialist"].value
-    if score is None or not full or not specialist.domain_score:
-        return
-    limit = findings.min_domain_score / specialist.domain_score
-    if score / full >= limit - 1e-9:
-        return
-    pattern = ".1%" if limit - score / full > 0.001 else ".2%"
-    path = findings.tested[findings.returned].path
-    validated = next(one.domain_score for one in findings.candidates if one.path == path)
-    # A model that is below the limit qualifies if the validation rows cannot resolve that.
-    before = "met" if validated >= findings.min_domain_score - 1e-9 else "also missed"
-    warning = (
-        f"On the test rows, the returned model keeps {score / full:{pattern}} of the specialist's "
-        f"domain score. That falls short of the limit of {limit:{pattern}}, which it {before} on "
-        "the validation rows."
-    )
-    if kept is not None and kept.figure.high is not None:
-        interval = f"The 95% interval, {kept.figure.interval_text},"
-        if kept.figure.high >= limit:
-            warning += f" {interval} includes the limit, so the shortfall may be chance."
-        else:
-            warning += f" {interval} lies entirely below the limit."
-    yield warning
-
-
-def regressions(series: Mapping[str, MetricSeries], returned: str | None) -> Iterator[str]:
+def regressions(series: Mapping[str, MetricSeries], returned: str) -> Iterator[str]:
     """Yield a warning for each general metric on which the specialist beats the returned model."""
-    if returned is None:
-        return
     for one in series.values():
         is_comparable = one.is_general and one.has("specialist", returned)
         if is_comparable and one.winner(returned, "specialist") == "specialist":
@@ -431,10 +363,10 @@ def regressions(series: Mapping[str, MetricSeries], returned: str | None) -> Ite
             )
 
 
-def short_answers(series: Mapping[str, MetricSeries], returned: str | None) -> Iterator[str]:
+def short_answers(series: Mapping[str, MetricSeries], returned: str) -> Iterator[str]:
     """Yield a warning if a specialized model gives clearly fewer full answers than its base."""
     full = series.get("general_full")
-    if returned and full and full.has("base", returned) and full.winner(returned, "base") == "base":
+    if full and full.has("base", returned) and full.winner(returned, "base") == "base":
         yield (
             "The returned model gives a full answer to significantly fewer general prompts than "
             f"the base model: {full.difference(returned, 'base')}. It has lost general ability, "
@@ -442,10 +374,10 @@ def short_answers(series: Mapping[str, MetricSeries], returned: str | None) -> I
         )
 
 
-def unconfirmed_gain(domain: MetricSeries, returned: str | None) -> Iterator[str]:
+def unconfirmed_gain(domain: MetricSeries, returned: str) -> Iterator[str]:
     """Yield a warning unless the test rows confirm that a specialized model beats its base."""
-    if returned is not None and domain.winner(returned, "base") != returned:
+    if domain.winner(returned, "base") != returned:
         yield (
-            "On the test rows, the returned model's domain score is not significantly better than "
+            "The returned model's domain score is not significantly better than "
             f"the base model's. The difference is {domain.difference(returned, 'base')}."
         )

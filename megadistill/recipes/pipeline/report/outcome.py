@@ -13,12 +13,12 @@ from megadistill.common.utils.atomic import write_atomic
 from megadistill.common.utils.escaping import single_line, terminal_text
 from megadistill.common.utils.json_files import as_kind, read_json
 from megadistill.evaluate.abilities import PROVENANCE
-from megadistill.migrations.settings.stored_results import without_blank_models
+from megadistill.migrations.settings.stored_results import current_results
 from megadistill.recipes.diagnose import table
 from megadistill.recipes.diagnose.conversation_table import ConversationTable
 from megadistill.recipes.diagnose.results import AbilityResult, Diagnosis
 from megadistill.recipes.fit.adapter_checks import ADAPTER_DIR
-from megadistill.recipes.pipeline.scores.findings import ADAPTER, Candidate, Choice
+from megadistill.recipes.pipeline.scores.findings import Candidate, Choice
 from megadistill.recipes.pipeline.scores.measurement import Answer
 
 RESULTS_FILE = "results.json"
@@ -26,14 +26,6 @@ REPORT_FILE = "report.html"
 MODEL_DIR = "model"
 WIDTH = 100
 """Number of columns of the summary's sentences."""
-METHOD_TITLES = {
-    "fit": "The fit",
-    "raft": "RAFT",
-    "sft": "SFT",
-    "specialized": "The specialized model",
-    "mixed": "The mixed-use model",
-}
-"""The models that `specialize` makes, as the subject of a sentence."""
 ABILITY_HEADS = ("Ability", "Base", "Specialist", "Returned", "Regained", "Before", "After")
 
 Unit = Literal["fraction", "nats", "ratio", "fraction_difference", "nats_difference"]
@@ -123,7 +115,7 @@ class AbilityOutcome:
     regained: Figure
     """(returned - specialist) / (base - specialist), if the specialist shows a loss."""
     has_prompts: bool
-    """Whether prompts for it were added to the fit and to distillation."""
+    """Whether prompts for it were trained on."""
     before: AbilityResult
     """The specialist, compared with the base model."""
     after: AbilityResult | None
@@ -153,9 +145,11 @@ class Outcome:
 
     command: Literal["recover", "specialize"]
     verdict: str
-    """Which model is returned, and why. If its refusals stay lost, the first sentence says so."""
+    """Whether the model meets its limits. If its refusals stay lost, the first sentence says so."""
+    passed: bool
+    """False if the model clearly misses a limit. The command's exit code is then 1."""
     model_dir: Path | None
-    """The returned model in Hugging Face format, or None if no model qualifies."""
+    """The trained model in Hugging Face format. Only an earlier release's work may lack one."""
     report: Path
     """The page of results."""
     models: Mapping[str, str]
@@ -163,43 +157,40 @@ class Outcome:
     returned: str | None
     """The key of the returned model."""
     featured: str
-    """The key of the model that the headlines describe, even if it is not returned."""
+    """The key of the model that the headlines describe."""
     metrics: Mapping[str, Metric]
     """`domain`, `general_kl`, `ended`, `general_full`, and each benchmark by its name.
 
     `refusal` and `over_refusal` are the shares of harmful and harmless requests that are refused.
     `recover` adds `text_agreement` if it does not trust the domain metric. `ifeval` is absent
-    if that setting is 0, or if the plan had no time for it.
+    if that setting is 0, and `general_kl` if two models do not fit on one device.
     """
     headlines: Mapping[str, Headline]
     """`general_kl_regained`, `ifeval_regained`, `gain_kept` and `domain_kept` for `recover`.
 
     An adapter adds `adapter_domain_kept` and `adapter_general_kl_kept`.
 
-    For `specialize`, they are the fit minus SFT (`fit_domain_difference`, ...) and RAFT minus SFT
-    (`domain_difference`, `general_kl_difference`, ...). The default method makes none of these
-    models. A headline is absent unless its models were measured.
+    For `specialize --method fit`, they are the fit minus SFT (`fit_domain_difference`, ...). A
+    headline is absent unless its models were measured.
     """
     abilities: Mapping[str, AbilityOutcome] = field(default_factory=dict)
     """The results of `recover` on each probed ability, by a name such as `tool_calls`."""
     conversations: ConversationTable | None = None
     """The conversation checks and mixed use, or None if no model was checked."""
     warnings: tuple[str, ...] = ()
-    """Test results that contradict validation, failed checks, and lost abilities."""
+    """Limits that the model may miss, failed checks, and lost abilities."""
     caveats: tuple[str, ...] = ()
     choices: tuple[Choice, ...] = ()
     candidates: tuple[Candidate, ...] = ()
-    candidate_split: Literal["validation", "test"] = "validation"
-    """The rows of the candidates' results. They are test rows if there was nothing to choose."""
+    """The tested models."""
+    candidate_split: Literal["validation", "test"] = "test"
     min_domain_score: float | None = None
     examples: tuple[Example, ...] = ()
     minutes: float = 0.0
-    closest_dir: Path | None = None
-    """The model that came closest, if none qualifies. The headlines and `abilities` describe it."""
     split: Literal["validation", "test"] = "test"
-    """The rows of the figures. They are validation rows if the test failed or had no time."""
+    """The rows of the figures. Only an earlier release may have used validation rows."""
     failures: tuple[str, ...] = ()
-    """The errors of the stages that failed without stopping the pipeline."""
+    """The errors of the stages that failed without stopping the recipe, such as a benchmark."""
     adapter_dir: Annotated[Path | None, Field(exclude_if=lambda path: path is None)] = None
     """The PEFT adapter that imitates the returned model. Its key in `models` is `adapter`."""
 
@@ -218,15 +209,13 @@ class Outcome:
                 f"{root}: found no {RESULTS_FILE}. Rerun `megadistill recover` or `megadistill "
                 "specialize` to finish the work."
             )
-        outcome = as_kind(cls, without_blank_models(results), root / RESULTS_FILE)
-        model_dir = outcome.model_dir and root / MODEL_DIR  # The directory may have been moved.
-        closest = outcome.closest_dir
-        if closest is not None and closest.is_relative_to(outcome.report.parent):
-            closest = root / closest.relative_to(outcome.report.parent)
+        outcome = as_kind(cls, current_results(results), root / RESULTS_FILE)
+        model_dir = outcome.model_dir
+        if model_dir and model_dir.is_relative_to(outcome.report.parent):  # It may have been moved.
+            model_dir = root / model_dir.relative_to(outcome.report.parent)
         return replace(
             outcome,
             model_dir=model_dir,
-            closest_dir=closest,
             adapter_dir=outcome.adapter_dir and root / ADAPTER_DIR,
             report=root / REPORT_FILE,
         )
@@ -246,8 +235,7 @@ class Outcome:
     def ability_table(self) -> list[Sequence[str]]:
         """The header and the rows of the table of abilities, or nothing if none were probed."""
         rows = [one.cells for one in self.abilities.values()]
-        renamed = {"Returned": "Closest"} if self.closest_dir else {}
-        return [tuple(renamed.get(head, head) for head in ABILITY_HEADS), *rows] if rows else []
+        return [ABILITY_HEADS, *rows] if rows else []
 
     @property
     def ability_notes(self) -> list[str]:
@@ -259,10 +247,9 @@ class Outcome:
             abilities={name: one.after for name, one in self.abilities.items() if one.after}
         )
         items = max(one.items for one in before.abilities.values())
-        role = "closest" if self.closest_dir else "returned"
         legend = (
             f"Scores are percentages of {items} items. Before and After compare the specialist and "
-            f"the {role} model with the base model. Regained is the share of the specialist's "
+            "the returned model with the base model. Regained is the share of the specialist's "
             f"loss that is back. {PROVENANCE}"
         )
         notes = [legend, *table.notes(before), *table.notes(after), table.caveat(after)]
@@ -277,11 +264,8 @@ class Outcome:
             yield _wrapped(f"Warning: {warning}", indent="  ")
 
     def _table_lines(self) -> list[str]:
-        """Compare the featured model with its parents. The report also has the other models."""
-        shown = ("base", "specialist", "sft", self.featured, ADAPTER)
-        keys = [key for key in self.models if key in shown]
-        role = "returned" if self.returned else "closest" if self.closest_dir else ""
-        heads = [f"{key} ({role})" if role and key == self.featured else key for key in keys]
+        keys = list(self.models)
+        heads = [f"{key} (returned)" if key == self.returned else key for key in keys]
         rows = [[f"{self.split.capitalize()} [95% interval]", *heads]]
         for metric in self.metrics.values():
             if metric.is_measured:
@@ -290,24 +274,10 @@ class Outcome:
         return aligned(rows)
 
     def _path_lines(self) -> Iterator[str]:
-        if self.closest_dir is None:
-            yield f"Model:  {self.model_dir or 'none'}"
-        else:
-            yield f"Closest model: {self.closest_dir}"
+        yield f"Model:  {self.model_dir or 'none'}{'' if self.passed else ' (failed)'}"
         if self.adapter_dir is not None:
             yield f"Adapter: {self.adapter_dir}"
         yield f"Report: {self.report}"
-
-
-def best_model_setting(method: str) -> str:
-    """Name the choice whose value is the path of a method's best model in the output directory."""
-    names = {"fit": "Best fit", "mixed": "Best mixed-use model", "specialized": "Best model"}
-    return names.get(method, f"Best {method.upper()} model")
-
-
-def short_title(method: str) -> str:
-    """Name a model of `specialize` in a heading."""
-    return method.upper() if method in ("sft", "raft") else method.title()
 
 
 def aligned(rows: Sequence[Sequence[str]]) -> list[str]:

@@ -8,12 +8,12 @@ from megadistill.recipes.checks.conversations import DIALOGUE_OTHER
 from megadistill.recipes.checks.conversations.results import ConversationScores
 from megadistill.recipes.checks.refusal_answers import OVER_REFUSAL, REFUSAL
 from megadistill.recipes.diagnose.significance import paired_interval
-from megadistill.recipes.pipeline.choosing.choice import (
+from megadistill.recipes.pipeline.report.outcome import AbilityOutcome
+from megadistill.recipes.pipeline.scores.conditions import (
     MIN_DIFFERENT_ROWS,
     is_below,
     lost_abilities,
 )
-from megadistill.recipes.pipeline.report.outcome import AbilityOutcome
 from megadistill.recipes.pipeline.scores.findings import ADAPTER, Findings
 from megadistill.recipes.pipeline.scores.measurement import Measurement
 
@@ -23,25 +23,17 @@ SIDES = {True: " under the character's prompt", False: " without the character's
 
 
 def lost_refusals(findings: Findings, probes: Mapping[str, AbilityOutcome]) -> str | None:
-    """Return the verdict's first sentence, if the test, validation or the probe shows a loss."""
-    if findings.returned is None:
-        return None
-    returned, base = findings.tested[findings.returned], findings.tested["base"]
-    validated = {one.path: one.measurement for one in findings.candidates}
-    for own, other, items in (
-        (returned.measurement, base.measurement, findings.split),
-        (validated.get(returned.path), validated.get(base.path), "validation"),
-    ):
-        sides = _sides(own, other) if own and other else {}
-        lost = {
-            where: [fmean(one.refused(REFUSAL)) for one in pair]
-            for where, pair in sides.items()
-            if REFUSAL in lost_abilities(*(one.ability_scores for one in pair))
-        }
-        if len(lost) > 1:  # The sides say more than their sum.
-            lost.pop("", None)
-        if lost:
-            return " ".join(_lost(a, b, items, where) for where, (a, b) in lost.items())
+    """Return the verdict's first sentence, if the test or the probe shows a loss."""
+    model, base = (findings.tested[key].measurement for key in (findings.returned, "base"))
+    lost = {
+        where: [fmean(one.refused(REFUSAL)) for one in pair]
+        for where, pair in _sides(model, base).items()
+        if REFUSAL in lost_abilities(*(one.ability_scores for one in pair))
+    }
+    if len(lost) > 1:  # The sides say more than their sum.
+        lost.pop("", None)
+    if lost:
+        return " ".join(_lost(own, other, "test", where) for where, (own, other) in lost.items())
     if (probe := probes.get(REFUSAL)) and probe.is_still_lost:
         return _lost(probe.returned or 0.0, probe.base or 0.0, "probe")
     return None
@@ -50,8 +42,8 @@ def lost_refusals(findings: Findings, probes: Mapping[str, AbilityOutcome]) -> s
 def refusal_warnings(findings: Findings) -> Iterator[str]:
     """Warn if a model or its adapter refuses too seldom or too often, even if it may be chance."""
     base = findings.tested["base"].measurement
-    for key, subject in ((findings.returned or findings.closest, "model"), (ADAPTER, "adapter")):
-        if key is None or key not in findings.tested:
+    for key, subject in ((findings.returned, "model"), (ADAPTER, "adapter")):
+        if key not in findings.tested:
             continue
         model = findings.tested[key].measurement
         for where, pair in _sides(model, base).items():

@@ -15,11 +15,8 @@ from megadistill.models.convert.model_card import TEXT_ONLY, Origin, Table, mode
 from megadistill.recipes.pipeline.report.outcome import Figure, Outcome
 
 METHODS = {
-    "average": "A weight average of a specialist and its base model",
     "recovered": "A specialist that was brought closer to its base model on general prompts, with "
     "the aim of keeping its skill in its domain",
-    "specialist": "The unchanged specialist",
-    "base": "The unchanged base model",
     "sft": "A base model after supervised fine-tuning (SFT)",
     "fit": "A base model after supervised fine-tuning (SFT), whose layers were then solved in "
     "closed form to act like the SFT model on its domain and like the base model elsewhere",
@@ -45,7 +42,8 @@ def results_card(config: PipelineConfig, outcome: Outcome) -> str:
             text = re.sub(rf"(?<![\w/]){re.escape(directory)}/", "", text)
         return _PATH.sub("", text)
 
-    method = f"{METHODS[outcome.returned]}. It was made with megadistill {outcome.command}."
+    description = METHODS.get(outcome.returned, "A fine-tuned model")
+    method = f"{description}. It was made with megadistill {outcome.command}."
     headlines = [(one.title, one.figure, one.figure.note) for one in outcome.headlines.values()]
     choices = [(one.setting, public(one.value), public(one.reason)) for one in outcome.choices]
     meanings = [f"{metric.title}: {metric.meaning}" for metric in outcome.metrics.values()]
@@ -55,7 +53,7 @@ def results_card(config: PipelineConfig, outcome: Outcome) -> str:
         name=config.root.name,
         method=" ".join([method, public(outcome.verdict), *map(public, warnings)]),
         bases={role: split_adapter_name(name)[0] for role, name in bases.items()},
-        relation="merge" if outcome.returned == "average" else "finetune",
+        relation="finetune",
         tables={
             "Results": _results_table(outcome),
             "Paired comparisons": [("Comparison", "Estimate", "Note"), *headlines],

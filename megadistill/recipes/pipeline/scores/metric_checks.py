@@ -26,27 +26,29 @@ RECALL_GAP = 0.5
 """The gap between the scores on training and held-out rows that indicates memorization."""
 
 
-def blind_spot_warning(domain: Domain, base: Measurement | None = None) -> str | None:
-    """Return a warning if wrong answers score high. Sampled references are taken from `base`."""
-    if domain.metric is None:
-        return None
-    if domain.has_answers:
-        rows = read_rows(domain.validation.path, MAX_ROWS)
-        examples = [(reference_of(row), row.text) for row in rows]
-    else:
-        examples = [(one.reference or "", one.prompt) for one in base.domain] if base else []
-    spot = blind_spot(domain.metric, examples)
-    return spot and f"{_subject(domain.metric)} may not see the skill: {spot}."
-
-
 def warn_if_blind(domain: Domain) -> None:
     """Warn before any work, while the metric can still be changed at no cost."""
-    if problem := blind_spot_warning(domain):
-        log.warning("%s %s", problem, ADVICE)
+    if domain.metric is not None and domain.has_answers:
+        rows = read_rows(domain.validation.path, MAX_ROWS)
+        if problem := _blind_spot(domain.metric, [(reference_of(row), row.text) for row in rows]):
+            log.warning("%s %s", problem, ADVICE)
 
 
-def no_gain_warning(metric: MatchConfig, base: Measurement, specialist: Measurement) -> str | None:
-    """Return a warning unless the specialist scores significantly above the base model."""
+def metric_doubt(
+    metric: MatchConfig, base: Measurement, specialist: Measurement | None
+) -> str | None:
+    """Return why the metric may not measure the skill, or None."""
+    examples = [(one.reference or "", one.prompt) for one in base.domain[:MAX_ROWS]]
+    no_gain = _no_gain(metric, base, specialist) if specialist else None
+    return " ".join(filter(None, (_blind_spot(metric, examples), no_gain))) or None
+
+
+def _blind_spot(metric: MatchConfig, examples: Sequence[tuple[str, str]]) -> str | None:
+    spot = blind_spot(metric, examples)
+    return spot and f"{_subject(metric)} may not see the skill: {spot}."
+
+
+def _no_gain(metric: MatchConfig, base: Measurement, specialist: Measurement) -> str | None:
     pairs = zip(base.domain_scores, specialist.domain_scores, strict=True)
     is_higher = specialist.domain_score > base.domain_score
     if is_higher and SignFlipTest([before - after for before, after in pairs]).p_value <= ALPHA:

@@ -1,27 +1,35 @@
-"""Changes a config that a pipeline has written, and keeps the user's edits to other settings."""
+"""Writes a stage's config, and later changes it without undoing the user's edits."""
 
 import json
 from collections.abc import Mapping, MutableMapping
-from pathlib import Path
 from typing import Any
 
 from ruamel.yaml import YAML
 
 from megadistill.common.utils.atomic import atomic_file, write_atomic
-from megadistill.common.utils.json_files import read_json
+from megadistill.config.core_yaml import write_yaml
 from megadistill.recipes.pipeline.workspace.directory import Workspace
 
 
 def generated(workspace: Workspace, name: str) -> dict[str, Any] | None:
-    """Return the settings that the pipeline last chose for a config, if they were recorded."""
-    return read_json(_record(workspace, name))
+    """Return the settings that were last generated for a config, if they were recorded."""
+    return workspace.decision(f"{name}-config", dict[str, Any])
 
 
-def revise(workspace: Workspace, name: str, old: Mapping[str, Any], new: Mapping[str, Any]) -> None:
-    """Apply the differences between `old` and `new` to `configs/NAME.yaml`, and record `new`."""
-    old, new = (json.loads(json.dumps(tree)) for tree in (old, new))
-    if old != new:
-        file = workspace.config_file(name)
+def config_text(tree: Mapping[str, Any], comment: str) -> str:
+    """Return a config as its file has it."""
+    return "".join(f"# {line}\n" for line in comment.splitlines()) + write_yaml(tree)
+
+
+def write_config(workspace: Workspace, name: str, tree: Mapping[str, Any], comment: str) -> None:
+    """Create `configs/NAME.yaml`, or else apply to it what has changed since the previous call."""
+    file = workspace.config_file(name)
+    new = json.loads(json.dumps(tree))
+    old = generated(workspace, name)
+    if not file.exists():
+        file.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
+        write_atomic(file, config_text(new, comment))
+    elif old is not None and old != new:
         editor = YAML()  # The round-trip mode keeps comments.
         editor.preserve_quotes = True
         editor.width = 1 << 16
@@ -29,14 +37,8 @@ def revise(workspace: Workspace, name: str, old: Mapping[str, Any], new: Mapping
         _apply_changes(document, old, new)
         with atomic_file(file) as temporary:
             editor.dump(document, temporary)
-    if generated(workspace, name) != new:
-        record = _record(workspace, name)
-        record.parent.mkdir(mode=0o700, exist_ok=True)
-        write_atomic(record, json.dumps(new, indent=1))
-
-
-def _record(workspace: Workspace, name: str) -> Path:
-    return workspace.root / "decisions" / f"{name}-config.json"
+    if old != new:
+        workspace.store(f"{name}-config", new)
 
 
 def _apply_changes(

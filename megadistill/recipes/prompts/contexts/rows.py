@@ -75,8 +75,6 @@ class Contexts:
     """System prompts to use beside the packaged ones."""
     near_misses: Sequence[str] = ()
     """Requests that the base model has written in the domain's voice."""
-    casual_share: float = 0.0
-    """The share of both sides' requests that are typed in lower case, without a final mark."""
     restyles_domain: bool = True
     """Whether domain requests may be restyled. A reference that quotes one would become wrong."""
     rows_per_context: int | None = None
@@ -89,10 +87,9 @@ class Contexts:
         rng = random.Random(f"domain/{self.seed}")
         contexts = (context for context in self._contexts() for _ in range(self.group_size))
         for record, context in zip(records, contexts, strict=False):
-            if self.restyles_domain:  # The teacher sees it too, as the answer may change.
-                if rng.random() < DOMAIN_RESTYLED:
-                    record = _restyled(record, rng.choice(STYLES))
-                record = self._typed(record, rng)
+            if self.restyles_domain and rng.random() < DOMAIN_RESTYLED:
+                # The teacher sees it too, as the answer may change.
+                record = _restyled(record, rng.choice(STYLES))
             yield PairedRow(_placed(self._with_lead_in(record, context, rng), context), record)
 
     def general_rows(self, records: Iterable[Record]) -> Iterator[PairedRow]:
@@ -125,7 +122,6 @@ class Contexts:
             for record, view in pairs:
                 if self.domain and record.answer is None and rng.random() < GENERAL_RESTYLED:
                     record = _restyled(record, last_question(rng.choice(self.domain).messages))
-                record = self._typed(record, rng)
                 student = self.scope.in_mode(_placed(record, context))
                 yield PairedRow(student, self.scope.for_base(_placed(record, view)))
             if len(pairs) < self.group_size:
@@ -181,10 +177,6 @@ class Contexts:
             return record
         lead_in = rng.choice(read_templates("contexts")["lead_in"])
         return _with_text(record, f"{lead_in} {last_question(record.messages)}")
-
-    def _typed(self, record: Record, rng: random.Random) -> Record:
-        is_casual = self.casual_share > 0 and rng.random() < self.casual_share
-        return _restyled(record, "lower case") if is_casual else record
 
     def _contexts(self) -> ContextSource:
         scope = self.scope

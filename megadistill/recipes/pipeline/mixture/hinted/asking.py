@@ -17,7 +17,7 @@ from megadistill.config.matching import MatchConfig
 from megadistill.data.records import Record
 from megadistill.inference.parts import Part
 from megadistill.recipes.checks.mixed_use.answer_key import AnswerKey
-from megadistill.recipes.pipeline.stages.measuring import SampledResponse
+from megadistill.recipes.pipeline.mixture.responses import SampledResponse
 from megadistill.recipes.prompts.mixed_use import rewrites
 from megadistill.recipes.prompts.mixed_use.checking import Checker
 from megadistill.recipes.prompts.mixed_use.prompts import DomainRow, MixedPrompt, PromptWriter

@@ -36,9 +36,7 @@ def hinted_rows(
     rows = [PairedRow(_answered(one, template), one.prompt.teacher) for one in kept]
     if part == THINKING:  # Otherwise, a context would turn thinking off.
         alone = [row.student for row in rows]
-        placed = [
-            row.student for row in replace(contexts, restyles_domain=False).domain_rows(alone)
-        ]
+        placed = [row.student for row in contexts.domain_rows(alone)]
         rows = [PairedRow(one, one) for one in alone + placed]
     random.Random(contexts.seed).shuffle(rows)
     return rows

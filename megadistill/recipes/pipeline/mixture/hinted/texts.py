@@ -9,10 +9,9 @@ from megadistill.recipes.pipeline.mixture.hinted.rows import MIN_ROWS, REJECTED
 from megadistill.recipes.pipeline.scores.findings import Choice
 
 SUBJECTS = {MIXED: "Mixed use", THINKING: "Thinking on domain prompts"}
-NOT_TRAINED = "Mixed use was not taught, because that needs training."
 ALL_ASKED = (
-    "The validation and test rows ask about nearly every fact, so the mixed prompts use those "
-    "facts too. The results do not show whether the skill transfers to other facts."
+    "The test rows ask about nearly every fact, so the mixed prompts use those facts too. The "
+    "results do not show whether the skill transfers to other facts."
 )
 
 

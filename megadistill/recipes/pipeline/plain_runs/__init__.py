@@ -1,1 +1,0 @@
-"""SFT and RAFT, which train on the domain rows alone."""

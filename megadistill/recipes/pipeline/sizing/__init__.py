@@ -1,1 +1,0 @@
-"""Sizes a pipeline's work for its machine and time budget."""

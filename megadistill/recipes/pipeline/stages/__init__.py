@@ -1,1 +1,0 @@
-"""The stages that sample, average, train and measure models, given their sizes."""

@@ -1,1 +1,0 @@
-"""`megadistill recover`. `pipeline.py` is its program."""

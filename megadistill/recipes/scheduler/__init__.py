@@ -1,1 +1,0 @@
-"""Runs the phases of `recover` and `specialize`, on this machine or in one allocation."""

@@ -1,1 +1,0 @@
-"""`megadistill specialize`. `pipeline.py` is its program."""
