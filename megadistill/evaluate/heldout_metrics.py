@@ -28,6 +28,7 @@ from megadistill.data.tokens.targets import answered_ids, describe, with_target
 from megadistill.data.tokens.teacher_view import paired
 from megadistill.data.tokens.template_diff import first_difference, representatives
 from megadistill.data.tokens.tokenizer import generation_ids
+from megadistill.data.tokens.vocabularies import Vocabulary
 from megadistill.evaluate.benchmarks.recorded import scored
 from megadistill.evaluate.heldout import load_scorer, measure_texts, text_span
 from megadistill.evaluate.scoring import COLUMNS
@@ -40,6 +41,8 @@ from megadistill.inference.rollout.seeds import seed_for
 from megadistill.launch.workflow.shards import Runtime, ShardArguments, Upstream, shard_function
 from megadistill.migrations.files.id_split import sides_by_id
 from megadistill.migrations.files.stored_reading import data_as_begun
+from megadistill.models.architectures.families import read_spec
+from megadistill.models.resolve import resolve_model
 from megadistill.models.tokenizers import load_tokenizer
 from megadistill.types import Prompt
 
@@ -192,7 +195,8 @@ def measure(directory: Path, arguments: HeldoutArguments) -> None:
     for name, signal in arguments.signals.items():
         writer = arguments.writers[name]
         writer_tokenizer = load_tokenizer(writer.served.path)
-        if writer_tokenizer.get_vocab() != tokenizer.get_vocab():
+        is_same = writer_tokenizer.get_vocab() == tokenizer.get_vocab()
+        if not is_same and not _share_tokens(models[system].path, writer.served.path):
             raise ValueError(
                 f"heldout_metrics: {system} and {writer.name} have different tokenizers, but "
                 "held-out metrics require the same vocabulary"
@@ -222,6 +226,13 @@ def measure(directory: Path, arguments: HeldoutArguments) -> None:
         rows = [{**row, "written": text} for row, text in pairs]
         write_rows(directory / f"{name}.parquet", rows, COLUMNS)
     scorer.close()
+
+
+def _share_tokens(*models: str) -> bool:
+    """Return whether two models have as many IDs, of which none means different things to them."""
+    first, second = (Vocabulary.read(resolve_model(model)) for model in models)
+    sizes = {read_spec(one.directory).vocab_size for one in (first, second)}
+    return bool(first.ids and second.ids) and len(sizes) == 1 and not first.conflicts(second)
 
 
 def _in_own_template(
