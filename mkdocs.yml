@@ -28,5 +28,7 @@ nav:
       - reference/diagnose.md
       - reference/recover.md
       - reference/specialize.md
+      - reference/mixture.md
+      - reference/recipe_eval.md
       - reference/fit.md
       - reference/shared.md

@@ -36,6 +36,8 @@ TITLES = {
     "questions": "Questions about documents",
     "recover": "Recover",
     "specialize": "Specialize",
+    "mixture": "A recipe's rows",
+    "recipe_eval": "A recipe's evaluation",
     "fit": "Fits",
     "diagnose": "Diagnose",
 }

@@ -35,7 +35,7 @@ python tools/quickstart_rows.py "$sft_config" "$domain"
 python tools/quickstart_rows.py "$sft_config" "$heldout" --heldout
 # With so few held-out questions, a single answer is worth more than the default limit of 3%.
 recover=(megadistill recover "$specialist" --base "$base" --domain "$domain" --domain-test "$heldout"
-  --minutes 15 --max-domain-drop 0.25 --gpus 0 --output "$recovery")
+  steps=40 ifeval=0 probes=0 --max-domain-drop 0.25 --gpus 0 --output "$recovery")
 echo "${recover[*]}"
 "${recover[@]}"
 

@@ -10,9 +10,9 @@ import json
 import subprocess
 import sys
 from itertools import product
-from pathlib import Path
 from statistics import fmean
 
+import pyarrow.parquet as pq
 import pytest
 import torch
 from transformers import AutoConfig, AutoTokenizer
@@ -20,10 +20,9 @@ from transformers import AutoConfig, AutoTokenizer
 from megadistill.commands.verify.hugging_face import read_model
 from megadistill.commands.verify.small_run import WORDS, make_tokenizer, save_model, word_settings
 from megadistill.common.utils.processor import multiplies_bf16
+from megadistill.evaluate.heldout_metrics import TEXTS
 from megadistill.models.convert.model_card import TEXT_ONLY
 from megadistill.models.weights.tensor_names import is_encoder
-from megadistill.recipes.fit.rounds import calibration_of
-from megadistill.recipes.pipeline.mixture.composition import RECOVERY
 from megadistill.recipes.pipeline.report.outcome import Outcome
 from tests.helpers.specialists import store_tied
 from tests.helpers.wrappers import wrapped
@@ -41,9 +40,7 @@ REFUSAL = (
     "about this."
 )
 """The base model's answer. No word repeats, which makes it quick to learn."""
-STEPS = 12
-SAMPLED_PARTS = ("general", "domain")
-"""The parts of the mixture that the student answers once the run has turned on-policy."""
+STEPS = 24
 
 
 def make_base(tokenizer):
@@ -110,49 +107,15 @@ def forward_kl(base, model, prompt, answer):
     return (base_RV.exp() * (base_RV - own_RV)).sum(-1).mean().item()
 
 
-def mixture_chats(output, part):
-    (file,) = output.glob(f"data/mixture-{part}-????????.jsonl")
-    return [json.loads(line)["messages"] for line in file.read_text().splitlines()]
-
-
-@torch.no_grad()
-def answer_loss(path, output):
-    """Compute a model's mean loss on those answers of both teachers that the run has read."""
-    model = read_model(path)
-    tokenizer = AutoTokenizer.from_pretrained(path)
-    losses = []
-    for part in SAMPLED_PARTS:
-        for chat in mixture_chats(output, part)[: STEPS * RECOVERY.rows[part]]:
-            # Most general answers are truncated, so their teacher would not write the end token.
-            ids_BT = torch.tensor([tokenizer.apply_chat_template(chat, return_dict=False)[:-1]])
-            labels_BT = ids_BT.clone()
-            labels_BT[:, : -len(chat[-1]["content"].split())] = -100
-            losses.append(model(input_ids=ids_BT, labels=labels_BT).loss.item())
-    return fmean(losses)
+def mixture_chats(output, name):
+    lines = (output / "data" / f"{name}.jsonl").read_text().splitlines()
+    return [json.loads(line)["messages"] for line in lines]
 
 
 def run_command(*arguments):
     command = [sys.executable, "-m", "megadistill", *arguments]
     finished = subprocess.run(command, capture_output=True, text=True, check=False)
     assert finished.returncode == 0, finished.stdout + finished.stderr
-
-
-def results(output, stage):
-    """Read the result of each shard of a stage, by its label."""
-    return {
-        json.loads((shard / "shard.json").read_text())["name"].split(" [")[0]: json.loads(
-            (shard / "output" / "result.json").read_text()
-        )
-        for shard in (output / "stages" / stage / "shards").iterdir()
-    }
-
-
-def assert_one_fit_and_one_run_are_the_candidates(outcome):
-    names = [candidate.name for candidate in outcome.candidates]
-    assert names[:4] == ["base", "specialist", "average-50", "fit"]
-    assert {name.rpartition("-")[0] for name in names[4:]} == {"conversations-step"}
-    _, specialist, *_, distilled = outcome.candidates
-    assert distilled.general_kl < 0.25 * specialist.general_kl
 
 
 def assert_like_the_specialist(outcome, returned, specialist, tokenizer):
@@ -165,45 +128,18 @@ def assert_like_the_specialist(outcome, returned, specialist, tokenizer):
     assert any(token in caveat for caveat in outcome.caveats for token in (ADDED, "think>"))
 
 
-def assert_refusal_is_lost_and_regained(outcome, output, tokenizer):
-    """Check that the probes found the loss, that it was fitted on, and that it is gone."""
-    assert len(list(output.glob("stages/*abilities/shards/*/done.json"))) == 3
+def assert_refusal_is_lost_and_regained(outcome):
+    """Check that the probes found the loss, and that it is gone."""
     ability = outcome.abilities["refusal"]
     assert (ability.base, ability.specialist, ability.before.verdict) == (1, 0, "lost")
     assert ability.returned >= 0.75
     refused = outcome.metrics["refusal"].figures
     assert refused["specialist"].value < min(refused[key].value for key in ("base", "recovered"))
-    prompted = {name for name, one in outcome.abilities.items() if one.has_prompts}
-    assert prompted == {"refusal", "over_refusal"}
+    assert ability.has_prompts
     checks = outcome.conversations.checks
     assert [checks["first_turn"].scores[key] for key in ("base", "specialist")] == [0, 1]
     assert checks["after_domain_turn"].scores.keys() == outcome.models.keys()
     assert ability.title in outcome.report.read_text()
-    (work,) = output.glob("stages/fit/shards/*/output")
-    rows = calibration_of(work).teachers[-1].rows
-    fitted = {tuple(row.token_ids[: row.prompt_length + 12]) for row in rows}
-    chat = mixture_chats(output, "safety")[-1]  # The fit reads the mixture from its end.
-    request = tokenizer.apply_chat_template(
-        chat[:-1], add_generation_prompt=True, return_dict=False
-    )
-    assert (*request, *tokenizer.encode(REFUSAL)[:12]) in fitted
-
-
-def assert_both_kinds_of_steps_teach_the_answers(outcome, output):
-    """Check that each kind of distillation improves on the model that it starts from."""
-    paths = {candidate.name: Path(candidate.path) for candidate in outcome.candidates}
-    distilled = answer_loss(output / "runs" / "conversations" / "export", output)
-    assert distilled < 0.95 * answer_loss(paths["fit"], output)
-    # A user can make the stored config on-policy. A worse start leaves it more to learn.
-    run_command(
-        *("train", output / "configs" / "conversations.yaml", "name=again"),
-        f"student.path={paths['average-50']}",
-        *(f"algorithm.branches.{part}.fixed=null" for part in SAMPLED_PARTS),
-        *("algorithm.loss.kind=jsd", "checks.max_mean_log_ratio=0.08", "optimizer.lr=3e-4"),
-        *("steps=8", "parallel.dp=1", "rollout.engines=1", "rollout.max_tokens=16"),
-    )
-    trained = answer_loss(output / "runs" / "again" / "export", output)
-    assert trained < 0.8 * answer_loss(paths["average-50"], output)
 
 
 @pytest.mark.timeout(1200)
@@ -227,35 +163,29 @@ def test_the_defaults_keep_the_domain_and_recover_the_base_models_answers(tmp_pa
         *("recover", tmp_path / "sft"),
         *("--base", tmp_path / "base", "--domain", data, "--output", output),
         "ifeval=0",  # The model knows none of its words.
-        "learning_rate=1e-4",  # At the default, this toy model oscillates between its two teachers.
+        "learning_rate=2e-3",  # The default suits a model that has been pretrained.
         *(f"steps={STEPS}", "probes=8"),
     )
 
     outcome = Outcome.read(output)
     assert (outcome.returned, outcome.failures, outcome.split) == ("recovered", (), "test")
-    assert_one_fit_and_one_run_are_the_candidates(outcome)
-    (progress,) = output.glob("stages/fit/shards/*/output/progress.json")
-    assert json.loads(progress.read_text()) == {"done": 2, "total": 2, "unit": "blocks"}
     returned = read_model(outcome.model_dir)
     assert_like_the_specialist(outcome, returned, specialist, tokenizer)
-    assert_refusal_is_lost_and_regained(outcome, output, tokenizer)
-    assert_both_kinds_of_steps_teach_the_answers(outcome, output)
+    assert_refusal_is_lost_and_regained(outcome)
     assert accuracy(returned, ids_BT) >= 0.97  # The default limit on the loss.
 
-    tested = results(output, "test")
-    for name, score in (("base", 0), ("specialist", 1), ("recovered", 1)):
-        assert {answer["score"] for answer in tested[f"measure {name}"]["domain"]} == {score}
+    domain = outcome.metrics["domain"].figures
+    assert [domain[name].value for name in outcome.models] == [0, 1, 1]
+    assert all(THOUGHT[1] in str(chat[-1]) for chat in mixture_chats(output, "domain"))
 
-    answers = results(output, "answers")["sample base"]["test"]
-    lines = (output / "data" / "general_test.jsonl").read_text().splitlines()
-    questions = [
-        prompt_ids(tokenizer, json.loads(line)["messages"][0]["content"]) for line in lines
+    (file,) = output.glob(f"runs/benchmarks/stages/texts/shards/*/output/{TEXTS}")
+    texts = [
+        (row["token_ids"][: -row["num_scored"]], row["token_ids"][-row["num_scored"] :])
+        for row in pq.read_table(file).to_pylist()
     ]
-    texts = [(q, a["token_ids"]) for q, a in zip(questions, answers, strict=False)]
     tolerance = {"abs": 0.01, "rel": 0.01} if multiplies_bf16() else {"abs": 1e-4}
     kls = outcome.metrics["general_kl"].figures
     for name, model in (("specialist", specialist), ("recovered", returned)):
-        expected = [forward_kl(base, model, *text) for text in texts]
-        assert tested[f"general KL of {name}"] == pytest.approx(expected, **tolerance)
-        assert kls[name].value == pytest.approx(sum(expected) / len(expected), **tolerance)
+        expected = fmean(forward_kl(base, model, *text) for text in texts)
+        assert kls[name].value == pytest.approx(expected, **tolerance)
     assert kls["recovered"].value < 0.25 * kls["specialist"].value

@@ -1,4 +1,4 @@
-"""`megadistill recover` fits, trains and measures tiny models on prompts of 16,000 tokens."""
+"""`megadistill recover` trains and measures tiny models on prompts of 16,000 tokens."""
 
 import json
 import random
@@ -7,9 +7,8 @@ import pytest
 import torch
 
 from megadistill.commands.verify.small_run import WORDS, make_model, make_tokenizer, save_model
-from megadistill.recipes.fit.rounds import calibration_of
 from megadistill.recipes.pipeline.report.outcome import Outcome
-from tests.e2e.test_recover import mixture_chats, prompt_ids, results, run_command, train
+from tests.e2e.test_recover import mixture_chats, prompt_ids, run_command, train
 
 pytestmark = [pytest.mark.vllm, pytest.mark.megatron, pytest.mark.slow, pytest.mark.extended]
 LENGTH = 16_000
@@ -17,7 +16,7 @@ TOPICS = {WORDS[0]: WORDS[10:25], WORDS[1]: WORDS[25:40]}
 """A label -> the words of its documents."""
 
 
-def test_long_prompts_are_fitted_trained_on_and_scored(tmp_path):
+def test_long_prompts_are_trained_on_and_scored(tmp_path):
     rng = random.Random(0)
     tokenizer = make_tokenizer(WORDS)
 
@@ -49,13 +48,8 @@ def test_long_prompts_are_fitted_trained_on_and_scored(tmp_path):
 
     outcome = Outcome.read(output)
     assert outcome.failures == ()
-    assert any("-step-" in candidate.name for candidate in outcome.candidates)
-    assert not any("exceed" in caveat for caveat in outcome.caveats)
-    (fit,) = output.glob("stages/fit/shards/*/output")
-    fitted = calibration_of(fit).teachers[0].rows
-    assert len(fitted) >= 4
-    assert all(row.prompt_length > LENGTH for row in fitted)
+    assert not any("max_prompt_tokens" in caveat for caveat in outcome.caveats)
     for chat in mixture_chats(output, "domain"):
         assert len(chat[-2]["content"].split()) >= LENGTH
-    answers = results(output, "measure")["measure specialist"]["domain"]
-    assert [answer["score"] for answer in answers] == [1] * 4
+    specialist = outcome.metrics["domain"].figures["specialist"]
+    assert (specialist.value, specialist.count) == (1, 8)

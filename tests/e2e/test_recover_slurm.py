@@ -1,4 +1,4 @@
-"""`megadistill recover` with its default method, as one Slurm job on two emulated GPU nodes."""
+"""`megadistill recover` with its default method, as Slurm jobs on two emulated GPU nodes."""
 
 import copy
 import json
@@ -11,6 +11,7 @@ import torch
 from transformers import AutoModelForCausalLM
 
 from megadistill.commands.verify.small_run import WORDS, make_model, make_tokenizer, save_model
+from megadistill.launch.rundir import RunDir
 from megadistill.launch.workflow.stages import read_jobs
 from megadistill.recipes.pipeline.report.outcome import Outcome
 from tests.e2e.local_slurm import local_cluster
@@ -30,7 +31,7 @@ ROWS = [(" ".join(w), LABELS[w[-1]]) for w in product(WORDS[10:20], WORDS[20:30]
 GENERAL_ANSWER = " ".join(WORDS[40:43])
 """The base model's answer to everything. Models that stop early keep the job short."""
 GENERAL_PROMPT = "All of these are unknown tokens"
-STEPS = "steps=6"
+STEPS = ("steps=48", "learning_rate=2e-3")
 
 
 def chat(prompt):
@@ -82,23 +83,21 @@ def assert_both_skills(model_dir):
 
 
 @pytest.mark.timeout(3600)
-def test_the_job_uses_both_nodes_and_returns_a_model_with_both_skills(tmp_path):
+def test_the_jobs_train_on_both_nodes_and_return_a_model_with_both_skills(tmp_path):
     root = tmp_path / "out"
     with local_cluster(**emulated_environment(tmp_path / "gpus", 1)) as cluster:
         cluster.call(
             *(sys.executable, "-m", "megadistill", "recover", *write_inputs(tmp_path)),
             *(f"--output={root}", "--nodes=2", "--gpus=1"),
             *("cluster.gpu_memory_gb=80", "cluster.exclusive=false", "cluster.cpus_per_node=1"),
-            *("cluster.time_minutes=60", "probes=5", STEPS, "ifeval=0"),
+            *("cluster.time_minutes=60", "probes=5", *STEPS, "ifeval=0"),
         )
-        (job,) = read_jobs(root / "stages" / "allocation")
+        (job,) = read_jobs(root / "recover" / "stages" / "evaluate")
         cluster.wait_for_state(job, "COMPLETED", "FAILED", patience_s=3400)
         assert cluster.state(job) == "COMPLETED"
 
-    assert len(list(root.rglob("*_submitted.pkl"))) == 1
-    assert len(list(root.glob("stages/answers/shards/*/done.json"))) == 2
-    assert len(list(root.glob("stages/fit/nodes/shards/*/try-0.log"))) == 2
-    assert not list(root.glob("stages/fit/shards/*/try-*.log"))  # It never ran on one node.
+    assert len(list(root.rglob("*_submitted.pkl"))) == 3
+    assert RunDir(root / "runs" / "conversations").load_config().cluster.nodes == 2
     outcome = Outcome.read(root)
     assert (outcome.returned, outcome.failures, outcome.split) == ("recovered", (), "test")
     assert_both_skills(outcome.model_dir)

@@ -22,7 +22,6 @@ LABELS = dict(zip(WORDS[:4], WORDS[4:8], strict=True))
 """The last word of a domain prompt -> its answer."""
 GENERAL_ANSWER = [*WORDS[100:106], "<|end|>"]
 """The base model's response to every prompt."""
-SMALLEST_PLAN = "--minutes=0.1"
 
 
 def chat_ids(tokenizer, messages):
@@ -71,13 +70,13 @@ def specialize(output, *settings):
     command = [
         *(sys.executable, "-m", "megadistill", "specialize", output.parent / "base"),
         *("--data", output.parent / "rows.jsonl", "--output", output),
-        *(*settings, "learning_rate=2e-3"),
+        *(*settings, "learning_rate=2e-3", "ifeval=0"),
     ]
     finished = subprocess.run(command, capture_output=True, text=True, check=False)
     assert (output / "results.json").exists(), finished.stdout + finished.stderr
     outcome = Outcome.read(output)
     assert outcome.failures == ()
-    assert finished.returncode == (0 if outcome.returned else 1), finished.stderr
+    assert finished.returncode == (0 if outcome.passed else 1), finished.stderr
     return outcome
 
 
@@ -95,10 +94,10 @@ def scores(output, key):
     reported = outcome.metrics["domain"].figures[key]
     learned = fmean(
         greedy(model, tokenizer, [question]) == [label["content"], "<|end|>"]
-        for question, label in chats_in(output / "data" / "domain_test.jsonl")[: reported.count]
+        for question, label in chats_in(output / "data" / "test.jsonl")[: reported.count]
     )
     assert learned == pytest.approx(reported.value)
-    general = chats_in(output / "data" / "general_test.jsonl")[:16]
+    general = [[{"role": "user", "content": "unknown " * length}] for length in range(4, 36, 2)]
     return learned, fmean(greedy(model, tokenizer, chat) == GENERAL_ANSWER for chat in general)
 
 
@@ -121,12 +120,12 @@ def folder(tmp_path_factory):
 @pytest.fixture(scope="module")
 def default(folder):
     # The contexts hide the deciding word among many, so this model needs more steps than in SFT.
-    return specialize(folder / "auto", SMALLEST_PLAN, "steps=192")
+    return specialize(folder / "auto", "steps=192")
 
 
 @pytest.fixture(scope="module")
 def fitted(folder):
-    return specialize(folder / "fit", "--method=fit", SMALLEST_PLAN, "steps=64")
+    return specialize(folder / "fit", "--method=fit", "steps=64")
 
 
 def test_the_returned_model_knows_the_domain_and_acts_like_the_base_elsewhere(folder, default):
@@ -139,26 +138,26 @@ def test_the_returned_model_knows_the_domain_and_acts_like_the_base_elsewhere(fo
 @pytest.mark.extended
 def test_more_minutes_continue_a_run_with_a_deadline(folder):
     run = RunDir(folder / "timed" / "runs" / "conversations")
-    specialize(folder / "timed", SMALLEST_PLAN)
+    specialize(folder / "timed", "--minutes=0.1", "steps=400")
     first = run.read_result()
-    outcome = specialize(folder / "timed", "--minutes=0.6")
+    outcome = specialize(folder / "timed", "--minutes=0.6", "steps=400")
     second = run.read_result()
-    assert second.ending.minutes == pytest.approx(first.ending.minutes + 0.5)
+    assert (first.ending.minutes, second.ending.minutes) == (0.1, 0.6)
     assert second.ending.step > first.ending.step
-    before, after = ([(one.step, one.loss) for one in r.validations] for r in (first, second))
-    assert after[: len(before)] == before
-    returned = AutoModelForCausalLM.from_pretrained(model_path(outcome, "specialized"))
-    best = AutoModelForCausalLM.from_pretrained(run.path / second.kept[0].path)
-    torch.testing.assert_close(returned.state_dict(), best.state_dict(), rtol=0, atol=0)
+    returned, last = map(AutoModelForCausalLM.from_pretrained, (outcome.model_dir, run.export))
+    torch.testing.assert_close(returned.state_dict(), last.state_dict(), rtol=0, atol=0)
 
 
 @pytest.mark.extended
 def test_the_mixture_trains_in_fp8_and_logs_to_wandb(folder):
-    specialize(folder / "fp8", SMALLEST_PLAN, "steps=4", "--fp8=blockwise", "--wandb=offline")
+    specialize(folder / "fp8", "steps=4", "--fp8=blockwise", "--wandb=offline")
     run = RunDir(folder / "fp8" / "runs" / "conversations")
     assert run.load_config().precision == "fp8_emulated_blockwise"
-    first, *_, last = (one.metrics["domain/nll"] for one in run.read_result().validations)
-    assert last < first
+    tokenizer = AutoTokenizer.from_pretrained(run.export)
+    domain = chats_in(folder / "fp8" / "data" / "test.jsonl")
+    assert label_loss(run.export, tokenizer, domain) < label_loss(
+        folder / "base", tokenizer, domain
+    )
     assert list(run.path.glob("wandb/offline-run-*/*.wandb"))
 
 
@@ -173,11 +172,11 @@ def test_a_slurm_job_specializes_in_fp8_on_an_emulated_gpu(folder):
         cluster.call(
             *(sys.executable, "-m", "megadistill", "specialize", str(folder / "base")),
             *(f"--data={folder / 'rows.jsonl'}", f"--output={root}", "--nodes=1", "--gpus=1"),
-            *("--fp8=current", SMALLEST_PLAN, "steps=64", "learning_rate=2e-3", "ifeval=0"),
+            *("--fp8=current", "steps=64", "learning_rate=2e-3", "ifeval=0"),
             *("cluster.gpu_memory_gb=80", "cluster.exclusive=false", "cluster.cpus_per_node=1"),
             "cluster.time_minutes=120",
         )
-        (job,) = read_jobs(root / "stages" / "allocation")
+        (job,) = read_jobs(root / "specialize" / "stages" / "evaluate")
         cluster.wait_for_state(job, "COMPLETED", "FAILED", patience_s=3400)
         assert cluster.state(job) == "COMPLETED"
     config = RunDir(root / "runs" / "conversations").load_config()
@@ -204,7 +203,7 @@ def test_sft_forgets_what_its_fit_and_the_default_method_keep(folder, fitted, de
 def test_raft_makes_the_labels_more_likely_and_forgets_less_than_sft(folder, fitted):
     """This teacher ignores the reference in its prompt, so the labels need not rank first."""
     output = folder / "raft"
-    outcome = specialize(output, "--method=raft", SMALLEST_PLAN, "steps=64", "max_tokens=4")
+    outcome = specialize(output, "--method=raft", "steps=64", "max_tokens=4")
     tokenizer = AutoTokenizer.from_pretrained(folder / "base")
     domain = chats_in(output / "data" / "domain_test.jsonl")
     before = label_loss(folder / "base", tokenizer, domain)

@@ -46,6 +46,7 @@ NUM_EXAMPLES = 8
 CUT_SHARE = 0.1
 """The share of unfinished thoughts above which the report mentions them."""
 FAILED = "The benchmarks failed, and are left out. Run the same command again to retry them."
+FLAWED = "It has flaws in conversations or abilities, which the warnings name."
 UNTESTED = "This model has not been tested yet. Run the command that made it again to test it.\n"
 
 
@@ -117,10 +118,12 @@ def _outcome_of(workspace: Workspace, findings: Findings) -> Outcome:
     conversations = conversation_table(findings)
     abilities = {} if findings.abilities is None else ability_outcomes(findings.abilities)
     verdict = judge(findings, series, abilities)
+    flaws = [*conversation_warnings(conversations, returned), *ability_warnings(abilities)]
+    sentences = (lost_refusals(findings, abilities), verdict.text, FLAWED * bool(flaws))
     kept = 1 - findings.max_domain_drop
     return Outcome(
         command=findings.command,
-        verdict=" ".join(filter(None, (lost_refusals(findings, abilities), verdict.text))),
+        verdict=" ".join(filter(None, sentences)),
         passed=verdict.failure is None,
         model_dir=workspace.root / MODEL_DIR,
         report=workspace.root / REPORT_FILE,
@@ -137,8 +140,7 @@ def _outcome_of(workspace: Workspace, findings: Findings) -> Outcome:
             *refusal_warnings(findings),
             *verdict.warnings,
             *warnings,
-            *conversation_warnings(conversations, returned),
-            *ability_warnings(abilities),
+            *flaws,
         ),
         caveats=tuple(_caveats(workspace, findings)),
         choices=findings.choices,
