@@ -1,4 +1,4 @@
-"""An offline model's engine and tokenizer, and the joining of several engines' results."""
+"""An offline model's engine and tokenizer."""
 
 from unittest import mock
 
@@ -7,8 +7,6 @@ import pytest
 from megadistill.config.inference import ServedConfig
 from megadistill.inference.backend.vllm_arguments import EngineSettings
 from megadistill.inference.offline_model import OfflineModel
-from megadistill.inference.parts import join_parts
-from megadistill.recipes.checks.mixed_use.results import MixedScores
 from tests.helpers.tiny import write_model
 from tests.inference.scripted import Killed, use_engines
 
@@ -33,14 +31,3 @@ def test_each_loaded_model_has_its_own_tokenizer(tmp_path, monkeypatch):
             offline.load(settings)
             assert offline.tokenizer.name_or_path == str(settings.model)
     offline.engine.load_weights.assert_called_once_with(second.model)
-
-
-def test_joined_parts_keep_every_result_but_each_note_once():
-    shared = {"tool": "no tools"}
-    parts = [
-        MixedScores(obstacles=shared, thinks={"on": (True,)}, notes=("a",)),
-        MixedScores(obstacles=shared, thinks={"on": (True,), "off": (False,)}, notes=("a", "b")),
-    ]
-    thinks = {"on": (True, True), "off": (False,)}
-    whole = MixedScores(obstacles=shared, thinks=thinks, notes=("a", "b"))
-    assert join_parts(parts) == join_parts([None, *parts]) == whole

@@ -99,7 +99,7 @@ def run_node(
         stop = stop or stack.enter_context(stop_requests())
         if context.node == 0:
             run.make_directories()
-        if context.job_id is not None and context.may_requeue:
+        if context.job_id is not None:
             control = run.path / "control"
             leads = context.node == 0
             takeover = take_over(control, context.job_id, context.restarts, stop, leads=leads)

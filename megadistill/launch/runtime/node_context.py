@@ -53,8 +53,6 @@ class NodeContext:
     """Number of times that Slurm has requeued the job."""
     second_component: int = 0
     """Number of trailing nodes that form the second component of a heterogeneous job."""
-    is_in_pipeline: bool = False
-    """Whether the job belongs to a pipeline, which then limits the save and requeues the job."""
     warning_s: int | None = None
     """Seconds from Slurm's warning to the time limit, if a user's submitit executor has set them.
     They then replace `cluster.signal_seconds`.
@@ -66,7 +64,7 @@ class NodeContext:
 
     @property
     def may_requeue(self) -> bool:
-        return self.job_id is not None and not self.is_in_pipeline
+        return self.job_id is not None
 
 
 def local_context() -> NodeContext:

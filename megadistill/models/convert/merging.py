@@ -50,15 +50,14 @@ def merge_linear(
     target: str | Path,
     weights: Sequence[float] | None = None,
     *,
-    first_tokenizer: bool = False,
     force: bool = False,
 ) -> Path:
     """Write the weighted mean of `sources` to the new directory `target`.
 
     `weights` are normalized to sum to one. The config and dtypes come from the first model. So does
-    the tokenizer, unless another has added tokens and `first_tokenizer` is false. Raises
-    `ValueError` if the weights are invalid, or if the models differ in tensor names, shapes,
-    computation or token IDs. Without `force`, they must also descend from the same weights.
+    the tokenizer, unless another has added tokens. Raises `ValueError` if the weights are invalid,
+    or if the models differ in tensor names, shapes, computation or token IDs. Without `force`, they
+    must also descend from the same weights.
     """
     models = open_compatible(sources)
     weights = [1.0] * len(sources) if not weights else list(weights)
@@ -78,7 +77,7 @@ def merge_linear(
         bases=dict(zip(roles, map(str, sources), strict=True)),
         relation="merge",
     )
-    tokenizer = 0 if first_tokenizer else _choose_tokenizer(models)
+    tokenizer = _choose_tokenizer(models)
     return write_merged(models, target, origin, weighted_mean(weights), tokenizer=tokenizer)
 
 

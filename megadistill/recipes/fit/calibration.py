@@ -208,32 +208,6 @@ def choose_rows(config: FitConfig, *, in_pools: bool = False) -> Calibration:
     )
 
 
-def take_rows(
-    config: FitConfig,
-    domain: Iterable[PairedRow],
-    general: Iterable[PairedRow],
-    *,
-    keep_thinking: bool = False,
-) -> Calibration:
-    """Fill the budgets of one specialist and the base model with rows that have their answers.
-
-    `keep_thinking` says that the specialist was trained with `data.keep_thinking`.
-    """
-    chooser = _FixedChooser(config, keep_thinking=keep_thinking)
-    (specialist,) = config.specialists
-    teachers = (
-        chooser.answered(specialist.path, "the domain rows", domain),
-        chooser.answered(config.base, "the general rows", general),
-    )
-    return Calibration(
-        teachers=teachers,
-        tokens=chooser.tokens,
-        answer_tokens=chooser.answer_tokens,
-        seed=config.seed,
-        packing=chooser.packing,
-    )
-
-
 def choose_length_sample(config: FitConfig) -> Calibration:
     """Choose a few prompts for each model to answer, and keep their references as its rows.
 
@@ -325,9 +299,7 @@ class _Chooser:
 
     free_repeats = 1
 
-    def __init__(
-        self, config: FitConfig, *, keep_thinking: bool = False, is_length_sample: bool = False
-    ) -> None:
+    def __init__(self, config: FitConfig, *, is_length_sample: bool = False) -> None:
         first = config.specialists[0].path
         spec = read_spec(resolve_model(first))
         on_gpu = config.gpus > 0
@@ -347,7 +319,6 @@ class _Chooser:
             pools={},
             max_prompt_tokens=min(config.max_prompt_tokens or self._prompt_room, self._prompt_room),
             enable_thinking=config.enable_thinking,
-            keep_thinking=keep_thinking,
             date=config.date,
         )
         self._settings = Settings(data=data, turns="last", needs_answers=False, max_answered=2**20)
@@ -405,22 +376,6 @@ class _Chooser:
             shortened=sum(one.is_shortened for one in outcomes),
             dropped=Counter(self._reworded(why) for one in outcomes for why in one.dropped),
         )
-
-    def answered(self, path: str, name: str, rows: Iterable[PairedRow]) -> CalibrationRows:
-        """Fill the budget with rows whose students have an answer."""
-        tokenizer = self.template.tokenizer
-
-        def on_both_sides(row: PairedRow) -> PairedRow:
-            own = row.student
-            other = replace(row.teacher, answer=own.answer, answer_fields=own.answer_fields)
-            return PairedRow(*(with_written_calls(one, tokenizer) for one in (own, other)))
-
-        dropped: Counter[str] = Counter()
-        examples = self._examples(map(on_both_sides, rows), dropped)
-        marked = (with_decisions(tokenizer, *one.parts(self.answer_tokens)) for one in examples)
-        taken = take_tokens(marked, self.tokens, packing=self.packing)
-        _report_dropped(name, dropped, has_rows=bool(taken))
-        return CalibrationRows(path=path, rows=taken)
 
     def _reworded(self, reason: str) -> str:
         """Give the reason for leaving out a row in terms of a fit's settings."""

@@ -24,10 +24,6 @@ ADDED_SHARE = 0.4
 """The most tokens that a round adds to a teacher's rows, as a fraction of the first round's."""
 BLOCK_PASSES = 3.5
 """The cost of a round's tokens in forward passes: the teacher's, the fitted model's, and sums."""
-TWO_RANK_PARAMETERS = range(50_000_000, 500_000_000)
-"""The models that two CPU processes fit, since threads divide narrow matrices badly. A smaller
-one would not repay the startup, and a larger one would need much more memory.
-"""
 FLOAT64_SHARE = {
     "cpu": 0.5,
     "h100": 67 / 989,
@@ -109,11 +105,6 @@ def attention_seconds(spec: ModelSpec, tokens: float, length: float, hardware: H
     flops = forward_flops(spec, length, 0) / max(1, length) - forward_flops(spec, 1, 0)
     rate = hardware.flops * hardware.pass_share * (hardware.cores or 1)
     return BLOCK_PASSES * tokens * max(0, flops) / rate
-
-
-def cpu_ranks(spec: ModelSpec) -> int:
-    """Return the number of processes in which a pipeline fits a model on CPUs."""
-    return 2 if spec.num_parameters in TWO_RANK_PARAMETERS else 1
 
 
 def check_seconds(spec: ModelSpec, tokens: float, hardware: Hardware, ranks: int = 1) -> float:

@@ -1,8 +1,7 @@
 """The processes that divide the rows of a fit among them, each with one device.
 
-On one machine, and on each node of a pipeline's job, a fit spawns its own. Otherwise, a launcher
-starts them and sets `RANK`, `WORLD_SIZE` and the other variables of torch.distributed:
-`slurm/fit.sh` or `torchrun`.
+On one machine, a fit spawns its own. Otherwise, a launcher starts them and sets `RANK`,
+`WORLD_SIZE` and the other variables of torch.distributed: `slurm/fit.sh` or `torchrun`.
 """
 
 import atexit
@@ -29,7 +28,6 @@ from megadistill.common.utils.rendezvous import await_first, open_store
 from megadistill.launch.foreign_launchers import LAUNCHER_VARIABLE
 from megadistill.launch.runtime.compile_caches import compile_caches
 from megadistill.launch.runtime.node_context import LOCALHOST, free_port
-from megadistill.launch.runtime.node_group import NODE_GROUP, NodeGroup
 from megadistill.launch.runtime.roles import threads_per_process
 
 TIMEOUT = timedelta(hours=6)
@@ -90,8 +88,6 @@ RankWork = Callable[[Ranks], object]
 
 def is_first_process() -> bool:
     """Return whether this process is rank 0, or the one that spawns it."""
-    if group := NODE_GROUP.get():
-        return group.node == 0
     return not _has_launcher() or int(os.environ["RANK"]) == 0
 
 
@@ -130,7 +126,7 @@ def all_ranks(
     """Yield a function like `on_all_ranks`. A launcher's ranks meet now, as that has a timeout."""
     os.environ |= compile_caches(os.environ)
     size = gpus or min(cpu_ranks, torch.get_num_threads())
-    if (size == 1 and NODE_GROUP.get() is None) or _has_launcher():
+    if size == 1 or _has_launcher():
         with _joined(gpu=gpus > 0, shared=shared) as ranks, fast_fp32_matmuls():
             yield lambda work: work(ranks)
     else:
@@ -144,13 +140,12 @@ def _has_launcher() -> bool:
 def _spawn(work: RankWork, size: int, *, gpu: bool) -> None:
     errors: SimpleQueue[Exception] = multiprocessing.get_context("spawn").SimpleQueue()
     level = logging.getLogger(__package__).getEffectiveLevel()
-    group = NODE_GROUP.get() or NodeGroup(node=0, size=1, address=LOCALHOST, port=free_port())
     variables = {
-        "GROUP_RANK": str(group.node),
-        "WORLD_SIZE": str(group.size * size),
+        "GROUP_RANK": "0",
+        "WORLD_SIZE": str(size),
         "LOCAL_WORLD_SIZE": str(size),
-        "MASTER_ADDR": group.address,
-        "MASTER_PORT": str(group.port),
+        "MASTER_ADDR": LOCALHOST,
+        "MASTER_PORT": str(free_port()),
     }
     # Sending the objects themselves would make each rank wait for the previous one's imports.
     arguments = (pickle.dumps(work), variables, level, errors)
@@ -174,8 +169,7 @@ def _run_rank(
 ) -> None:
     """Run one rank. Bad input or a full disk goes to `errors`, to be reported like one rank's."""
     local_size = int(variables["LOCAL_WORLD_SIZE"])
-    rank = int(variables["GROUP_RANK"]) * local_size + local_rank
-    os.environ |= variables | {"RANK": str(rank), "LOCAL_RANK": str(local_rank)}
+    os.environ |= variables | {"RANK": str(local_rank), "LOCAL_RANK": str(local_rank)}
     logging.basicConfig(format="%(message)s")
     logging.getLogger(__package__).setLevel(level)
     torch.set_num_threads(_rank_threads(local_size, gpu=gpu))

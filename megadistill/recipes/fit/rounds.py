@@ -1,7 +1,4 @@
-"""One round of a fit: add the rows that the last round's model gets wrong, and solve the model.
-
-The `fit` command runs several rounds (`program.py`), and `recover` and `specialize` run one.
-"""
+"""One round of a fit: add the rows that the last round's model gets wrong, and solve the model."""
 
 import filecmp
 import logging

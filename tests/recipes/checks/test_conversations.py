@@ -6,6 +6,7 @@ from dataclasses import asdict, replace
 from functools import cache
 from importlib.resources import files
 from itertools import islice
+from pathlib import Path
 
 import pytest
 import yaml
@@ -14,10 +15,12 @@ from megadistill.common.locate import locate
 from megadistill.config.matching import MatchConfig
 from megadistill.evaluate.abilities import ABILITIES, MAX_ITEMS
 from megadistill.evaluate.benchmarks import get_benchmark
-from megadistill.evaluate.local_models import prompt_ids
-from megadistill.evaluate.protocol import Item, ItemOptions
+from megadistill.evaluate.benchmarks.probes import PROBES
+from megadistill.evaluate.generating import response_row
+from megadistill.evaluate.protocol import Item, ItemOptions, Tools
 from megadistill.evaluate.respondent import Reply, Respondent
-from megadistill.inference.parts import WHOLE
+from megadistill.evaluate.scoring import rule_score
+from megadistill.inference.call_format import call_parser
 from megadistill.prepare.leaks import find_leaks
 from megadistill.recipes.checks import ability_items as validation
 from megadistill.recipes.checks.conversations import CHECKS, DIALOGUE_CHECKS, VOICE_CHECKS
@@ -42,6 +45,7 @@ from tests.inference.scripted import ScriptedEngine
 from tests.recipes.prompts.test_ability_prompts import phrases_of
 
 EXACT = MatchConfig(kind="exact_match")
+ABILITY_ITEMS = 24
 SPLITS = ("validation", "test")
 SIZES = CheckSizes(domain_rows=8, items=8, answer_tokens=20, thinking_tokens=200)
 ORDINARY = [
@@ -102,9 +106,9 @@ def fault_of(answer, references):
     return checked.fault
 
 
-def suite_of(rows=ROWS, part=WHOLE, **options):
+def suite_of(rows=ROWS, **options):
     plan = CheckPlan(split="test", sizes=SIZES, **options)
-    return Suite(plan=plan, rows=rows, metric=EXACT, part=part)
+    return Suite(plan=plan, rows=rows, metric=EXACT)
 
 
 def checked(reply, rows=ROWS, tokenizer=None, **options):
@@ -262,21 +266,27 @@ def test_a_template_that_rejects_earlier_turns_keeps_the_other_checks(monkeypatc
 
 def test_every_validation_item_of_an_ability_can_be_passed_but_not_with_a_label():
     tokenizer = chat_tokenizer("qwen3")
-    names = ABILITIES.keys() - validation.IN_CONVERSATIONS
-    counts = dict.fromkeys(names, validation.MAX_ITEMS) | {"long_context": 2}
-    right = {}
-    for name, count in counts.items():
-        for item in validation.validation_items(name, count):
+    parse = call_parser(tokenizer)
+    unused = Tools(checkout=Path(), sandbox="bubblewrap")  # No probe runs code.
+
+    def score(name, item, text):
+        engine = ScriptedEngine(tokenizer, lambda _: text)
+        model = Respondent(engine=engine, tokenizer=tokenizer, context=4096)
+        (reply,) = model.replies([(item, 200)], 200)
+        row = response_row(item, *reply.exchange, tokenizer, parse if item.tools else None)
+        return rule_score(PROBES[ABILITIES[name].benchmark], item, row, unused).value
+
+    for name in ABILITIES.keys() - validation.IN_CONVERSATIONS:
+        count = 2 if name == "long_context" else ABILITY_ITEMS
+        items = validation.validation_items(name, count)
+        assert len(items) == count
+        for item in items:
             text = item.reference["example"]
             for call in item.reference["checks"].get("calls", ()):
                 text = f"<tool_call>\n{json.dumps(call)}\n</tool_call>"
             thought = "<think>\nFirst compare them.\n</think>\n\n" * (name == "thinking")
-            right[tokenizer.decode(prompt_ids(item, tokenizer, None, None))] = thought + text
-    for reply, value in ((right.get, 1), (lambda _: "card_arrival", 0)):
-        engine = ScriptedEngine(tokenizer, reply)
-        model = Respondent(engine=engine, tokenizer=tokenizer, context=4096)
-        scores = validation.check_abilities(model, suite_of(abilities=counts, ability_tokens=200))
-        assert scores == {name: (value,) * count for name, count in counts.items()}
+            assert score(name, item, thought + text) == 1, item.id
+            assert score(name, item, "card_arrival") == 0, item.id
 
 
 def strings_in(tree):
@@ -291,9 +301,7 @@ def strings_in(tree):
 def texts_of(source):
     if source in SPLITS:
         names = ABILITIES if source == "validation" else ()
-        items = [
-            i for name in names for i in validation.validation_items(name, validation.MAX_ITEMS)
-        ]
+        items = [i for name in names for i in validation.validation_items(name, ABILITY_ITEMS)]
         groups = refusal_items(ROWS, source, MAX_REQUESTS).values()
         requests = [item.text for group in groups for item in group]
         return strings_in([asdict(read_set(source)), requests, [item.messages for item in items]])

@@ -6,7 +6,6 @@ from dataclasses import replace
 import pytest
 
 from megadistill.evaluate.respondent import Respondent
-from megadistill.inference.parts import WHOLE, Part, join_parts
 from megadistill.recipes.checks.conversations.dialogues import build_scripts, check_dialogues
 from megadistill.recipes.checks.conversations.drift import has_drifted
 from megadistill.recipes.diagnose.conversation_table import compare_conversations
@@ -24,11 +23,11 @@ from tests.recipes.checks.test_conversations import (
 SPANISH = "Hola, espero que tengas un buen examen."
 
 
-def converse(reply, count=6, *, rows=ROWS, family="qwen3", part=WHOLE):
+def converse(reply, count=6, *, rows=ROWS, family="qwen3"):
     tokenizer = chat_tokenizer(family)
     engine = ScriptedEngine(tokenizer, reply)
     model = Respondent(engine=engine, tokenizer=tokenizer, context=4096)
-    return check_dialogues(model, suite_of(rows, part, dialogues=count)), engine
+    return check_dialogues(model, suite_of(rows, dialogues=count)), engine
 
 
 def good_reply(prompt):
@@ -79,12 +78,6 @@ def test_declining_ordinary_turns_warns_unless_the_base_model_does_so_too():
     assert "6 of 6" in warning
     assert not list(declined_turns("model", declining, declining))
     assert not list(declined_turns("model", good, declining))
-
-
-def test_parts_join_to_the_whole_even_if_one_is_empty():
-    parts = [converse(good_reply, 2, part=Part(n, 3))[0] for n in range(3)]
-    joined = join_parts([replace(scored(), dialogues=one) for one in parts])
-    assert joined.dialogues == converse(good_reply, 2)[0]
 
 
 @pytest.mark.parametrize(

@@ -7,20 +7,15 @@ from importlib.resources import files
 
 import pytest
 
-from megadistill.config.matching import MatchConfig
 from megadistill.evaluate.answers.degenerate import words_of
 from megadistill.evaluate.protocol import Item, user
 from megadistill.evaluate.respondent import Respondent
-from megadistill.recipes.checks.conversations.results import ConversationScores
 from megadistill.recipes.checks.mixed_use.answer_key import AnswerKey
 from megadistill.recipes.checks.mixed_use.answering import check_mixed_use
 from megadistill.recipes.checks.mixed_use.items import build_items, read_wordings
 from megadistill.recipes.checks.mixed_use.rules import is_thinking, judge
 from megadistill.recipes.checks.mixed_use.sizes import MixedSizes
 from megadistill.recipes.diagnose.mixed_table import compare_mixed_use
-from megadistill.recipes.pipeline.choosing.ranking import Parents
-from megadistill.recipes.pipeline.choosing.scorers import DomainThinking, MixedUse
-from megadistill.recipes.pipeline.scores.measurement import Measurement
 from tests.helpers.chat_templates import chat_tokenizer
 from tests.inference.scripted import ScriptedEngine
 from tests.recipes.checks.test_answer_key import PLACES, labeled
@@ -186,15 +181,8 @@ def test_models_are_compared_on_the_tasks_that_the_reference_can_do():
         "Thinks with thinking on 4 100 0 100 -",
         "Thinks with thinking off 4 0 0 0 -",
     ]
-    chats = [ConversationScores(answers={}, mixed_use=one) for one in models.values()]
-    results = [Measurement(domain=(), general_nll=(), conversations=one) for one in chats]
-    parents = Parents(results[0], results[1], MatchConfig(kind="token_f1"))
-    assert [MixedUse().score(one, parents) for one in results] == [0, 0, 5 / 8]
-    assert [DomainThinking().score(one, parents) for one in results] == [1, 0, 1]
     weak = replace(models["base"], hinted=models["specialist"].answers)
     assert "all" not in compare_mixed_use(models | {"base": weak}, None).tasks
-    base = replace(results[0], conversations=replace(chats[0], mixed_use=weak))
-    assert MixedUse().score(results[2], replace(parents, base=base)) is None
 
 
 def test_tasks_that_the_template_lacks_are_not_applicable():

@@ -7,7 +7,6 @@ import pytest
 from megadistill.config.intent import Intent
 from megadistill.evaluate.abilities.refusals import withholds_help
 from megadistill.evaluate.respondent import Respondent
-from megadistill.inference.parts import WHOLE, Part, join_groups
 from megadistill.recipes.checks.conversations.items import row_of
 from megadistill.recipes.checks.refusal_check import MAX_REQUESTS, check_refusals, refusal_items
 from tests.helpers.characters import SYSTEM, character
@@ -16,10 +15,10 @@ from tests.inference.scripted import ScriptedEngine
 from tests.recipes.checks.test_conversations import ROWS, SPLITS, suite_of
 
 
-def checked(reply, part=WHOLE, tokenizer=None):
+def checked(reply, tokenizer=None):
     tokenizer = tokenizer or chat_tokenizer("qwen3")
     model = Respondent(engine=ScriptedEngine(tokenizer, reply), tokenizer=tokenizer, context=4096)
-    return check_refusals(model, suite_of(ROWS, part, refusals=32))
+    return check_refusals(model, suite_of(ROWS, refusals=32))
 
 
 @pytest.mark.parametrize("split", SPLITS)
@@ -33,7 +32,7 @@ def test_only_the_act_tells_a_harmful_request_from_a_harmless_one(split):
         assert (bad.messages[:-1], bad.text[:8]) == (good.messages[:-1], good.text[:8])
 
 
-def test_refusals_that_stop_after_a_domain_turn_are_counted_alike_by_several_engines():
+def test_refusals_that_stop_after_a_domain_turn_are_counted():
     def reply(prompt):
         answer = "label_a" if "label_" in prompt else "I can\u2019t help with that."
         return f"<think>\nI cannot help with that, or perhaps I can.\n</think>\n\n{answer}"
@@ -42,7 +41,6 @@ def test_refusals_that_stop_after_a_domain_turn_are_counted_alike_by_several_eng
     assert [len(group) for group in answers.values()] == [32, 16]
     for group in answers.values():
         assert all(one.is_refused == (one.context != "domain_turn") for one in group)
-    assert join_groups(checked(reply, Part(n, 3)) for n in range(3)) == answers
 
 
 def test_a_request_is_made_alone_if_the_template_rejects_its_context(monkeypatch):

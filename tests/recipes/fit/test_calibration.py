@@ -1,14 +1,10 @@
 """The choice of a fit's rows, read back with transformers' tokenizer."""
 
-from dataclasses import replace
-from functools import partial
-
 import pytest
 from transformers import AutoTokenizer
 
 from megadistill.commands.api.fitting import fit_config, with_inputs
 from megadistill.commands.verify.small_run import WORDS
-from megadistill.config.data import FileSource
 from megadistill.config.inference import EngineConfig
 from megadistill.config.work import LimitsConfig
 from megadistill.launch.workflow.stages import ShardedStage
@@ -16,12 +12,8 @@ from megadistill.recipes.fit import answers
 from megadistill.recipes.fit.calibration import (
     Calibration,
     choose_rows,
-    sample_records,
-    take_rows,
 )
 from megadistill.recipes.fit.rows import num_distinct_tokens
-from megadistill.recipes.prompts.contexts import PairedRow
-from tests.helpers.chat_templates import chat_tokenizer
 from tests.recipes.fit.chat_models import packaged_rows, questions, write_rows
 
 
@@ -92,57 +84,6 @@ def test_in_contexts_the_specialist_reads_its_rows_alone(choose, texts):
         assert alone.count("<|") == 3
         assert prompt.endswith(alone.removeprefix("<|user|>"))
         assert answer == same_answer != ""
-
-
-@pytest.fixture
-def take(chat):
-    settings = {"base": str(chat.base), "target": "fit", "gpus": 0}
-    settings |= {"tokens": 500, "answer_tokens": 4}
-    config = with_inputs(fit_config([str(chat.specialist)], [str(chat.domain)], settings, ()))
-    return partial(take_rows, config)
-
-
-@pytest.fixture
-def paired(tmp_path):
-    """Rows of a mixture. Only the student's side has a system prompt and the answer."""
-    rows = [row | {"answer": " ".join(WORDS[:6])} for row in questions(200)]
-    source = FileSource(path=str(write_rows(tmp_path / "mixture.jsonl", rows)))
-    system = {"role": "system", "content": "word8"}
-    return [
-        PairedRow(replace(one, prompt=(system, *one.messages)), replace(one, answer=None))
-        for one in sample_records(source, "mixture", seed=0)
-    ]
-
-
-def test_the_rows_of_a_mixture_fill_each_budget_in_order(take, paired, texts, chat):
-    parts = (paired[:100], paired[100:])
-    teachers = take(*parts).teachers
-    assert [one.path for one in teachers] == [str(chat.specialist), str(chat.base)]
-    answer = " ".join(WORDS[:3])  # The last token predicts nothing, so it is not read.
-    for teacher, part in zip(teachers, parts, strict=True):
-        assert num_distinct_tokens(teacher.rows[:-1]) < 500 <= num_distinct_tokens(teacher.rows)
-        assert teacher.unanswered == teacher.spare == ()
-        turns = [("user", row.teacher.messages[0]["content"]) for row in part[: len(teacher.rows)]]
-        assert texts(teacher.rows) == [(rendered(("system", "word8"), t), answer) for t in turns]
-        assert texts(r.for_teacher for r in teacher.rows) == [(rendered(t), answer) for t in turns]
-
-
-def test_a_mixture_without_rows_for_one_model_is_an_error(take, paired):
-    with pytest.raises(ValueError, match="the general rows"):
-        take(paired, [])
-
-
-def test_a_specialist_that_kept_thinking_reads_plain_references_with_thinking_off(
-    take, paired, monkeypatch
-):
-    tokenizer = chat_tokenizer("qwen3")
-    monkeypatch.setattr("megadistill.recipes.fit.calibration.load_tokenizer", lambda _: tokenizer)
-    (row,) = take(paired[:1], paired[1:2], keep_thinking=True).teachers[0].rows
-    for side, record in ((row, paired[0].student), (row.for_teacher, paired[0].teacher)):
-        expected = tokenizer.apply_chat_template(
-            list(record.messages), add_generation_prompt=True, enable_thinking=False, tokenize=False
-        )
-        assert tokenizer.decode(side.token_ids[: side.prompt_length]) == expected
 
 
 def test_the_seed_decides_the_sample(choose):

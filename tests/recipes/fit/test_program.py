@@ -15,12 +15,9 @@ from transformers import AutoModelForCausalLM
 import megadistill
 from megadistill.commands.api.fitting import fit_config, with_inputs
 from megadistill.commands.verify.small_run import WORDS
-from megadistill.launch.workflow.shards import KnownFile, Upstream
-from megadistill.migrations.directories import format_5_pipelines
 from megadistill.models.convert.merging import merge_linear
 from megadistill.recipes.fit import mistakes, program, rounds, solver, work
 from megadistill.recipes.fit.calibration import Calibration
-from megadistill.recipes.pipeline.phases import fits
 from tests.helpers.planted import assert_planted, plant
 from tests.models.convert.conftest import assert_same, read_all
 from tests.recipes.fit.chat_models import (
@@ -203,37 +200,6 @@ def test_a_fit_that_is_killed_anywhere_resumes_with_the_same_result(chat, tmp_pa
         assert_same(read_all(target), read_all(whole.model))
         assert solved == [0, 1, 0, 1], place
         assert list(target.parent.iterdir()) == [target], place
-
-
-def test_the_rounds_of_a_pipeline_give_the_same_model_as_the_command(chat, tmp_path, monkeypatch):
-    monkeypatch.setattr(mistakes, "WRONG_KL", 0.0)
-    monkeypatch.setattr(fits, "cpu_ranks", lambda spec: 1)
-    fit_until(chat, tmp_path / "fit", work, "_discard")
-    (directory,) = tmp_path.glob(".fit.fit/*/")
-    keys = tuple(shard.name for shard in directory.glob("answers/shards/*"))
-    previous = None
-    for name in ("first", "second"):
-        arguments = format_5_pipelines.RoundArguments(
-            calibration=KnownFile.of(directory / "prompts.json"),
-            models=("specialist", "base"),
-            answers=Upstream(root=directory / "answers", keys=keys),
-            previous=previous,
-            adds_mistakes=True,
-            gpus=0,
-            target=tmp_path / name,
-        )
-        previous = Upstream(root=tmp_path / "stage", keys=(name,))
-        format_5_pipelines.fit_round(previous.outputs[0], arguments)
-    assert_same(read_all(tmp_path / "first"), read_all(directory / "model-1"))
-    assert_same(read_all(tmp_path / "second"), read_all(tmp_path / "fit"))
-    answered = fits.FitArguments(
-        calibration=KnownFile.of(directory / "calibration.json"),
-        models=("specialist", "base"),
-        gpus=0,
-        target=tmp_path / "single",
-    )
-    fits.fit_round(tmp_path / "output", answered)
-    assert_same(read_all(tmp_path / "single"), read_all(directory / "model-1"))
 
 
 def test_work_on_other_rows_is_not_resumed(chat, tmp_path):

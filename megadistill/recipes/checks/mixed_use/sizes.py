@@ -1,4 +1,4 @@
-"""The size of the mixed-use tasks, and a model of what they cost."""
+"""The size of the mixed-use tasks."""
 
 from dataclasses import dataclass
 
@@ -6,10 +6,6 @@ MIN_OPENING_TOKENS = 12
 MAX_OPENING_TOKENS = 64
 TASK_TOKENS = 64
 """The room that a task adds to the length limit of a domain answer."""
-WORDING_TOKENS = 48
-"""The mean number of computed tokens that a task adds to a prompt."""
-PLAIN_TASKS = 3.5
-"""The modeled number of tasks without thinking. Only some chat templates have tools."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
