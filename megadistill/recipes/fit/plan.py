@@ -98,6 +98,8 @@ def describe_plan(
     if config.returns_specialist:
         disk = estimate.disk_bytes(config, 2 * spec.num_parameters)
         yield f"The general weight is 0, so it only copies the specialist ({disk / GIB:.1f} GiB)."
+        if config.adapter_rank is not None:
+            yield "It then fits an adapter of it, whose time and memory are not modeled."
         return
     yield config.intent_sentence
     node = _Node.of(gpus)

@@ -50,17 +50,15 @@ def run_fit(config: FitConfig) -> FitSummary:
     Raises `ValueError` for an invalid input, or if the answers cannot be sampled.
     """
     check_inputs(config)
-    copies = config.returns_specialist
-    if copies and config.adapter_rank is None:
+    if config.returns_specialist and config.adapter_rank is None:
         return _copy_specialist(config)
-    # An adapter of the specialist must imitate it on general prompts too.
-    config = config.model_copy(update={"general_weight": 1.0, "rounds": 1} if copies else {})
     base = config.base
     config = _with_resized_models(config)
-    work = Work.of(config)
-    rounds = _Rounds(
-        work, config.general_weight, base, config.adapter_rank, config if copies else None
-    )
+    copied = config.model_copy(update={"rounds": 1}) if config.returns_specialist else None
+    work = Work.of(copied or config)
+    # An adapter of the specialist must imitate it on general prompts too.
+    config = copied.model_copy(update={"general_weight": 1.0}) if copied else config
+    rounds = _Rounds(work, config.general_weight, base, config.adapter_rank, copied)
     if not is_first_process():
         summaries: list[FitSummary] = []
         on_all_ranks(
@@ -127,9 +125,8 @@ class _Rounds:
         ranks.of_first(0)  # Rank 0 arrives once it has written the rows.
         start = RoundStart(Calibration.read(work.calibration))
         if self.copied is not None:
-            if ranks.is_first and not work.target.exists():
-                work.round(1).mkdir(mode=0o700, exist_ok=True)
-                _copy_specialist(self.copied)
+            if ranks.is_first:
+                self._copy(self.copied)
             ranks.of_first(0)
         for number in range(1, 1 if self.copied else work.rounds + 1):
             if ranks.is_first:
@@ -158,6 +155,14 @@ class _Rounds:
     @property
     def _adapter(self) -> Path:
         return self.work.target / ADAPTER_DIR
+
+    def _copy(self, config: FitConfig) -> None:
+        """Write the specialist, unless this fit has. The round's directory marks the target."""
+        work = self.work
+        if not (work.round(1).exists() and (work.target / "config.json").exists()):
+            check_target(work.target)
+            work.round(1).mkdir(mode=0o700, exist_ok=True)
+            _copy_specialist(config)
 
     def _fit_adapter(self, calibration: Calibration, rank: int, ranks: Ranks) -> None:
         model = self.work.target

@@ -6,7 +6,6 @@ import shutil
 import subprocess
 import sys
 from dataclasses import replace
-from types import SimpleNamespace
 
 import peft
 import pytest
@@ -30,10 +29,10 @@ from megadistill.recipes.fit.least_squares import RIDGE
 from megadistill.recipes.fit.low_rank import truncate
 from megadistill.recipes.fit.ranks import Ranks
 from megadistill.recipes.fit.rows import Teacher
-from megadistill.recipes.recover import adapter as recover_adapter
 from tests.commands.test_cli import run_cli
 from tests.helpers.family_models import MODELS as FAMILY_MODELS
 from tests.helpers.family_models import make as make_family
+from tests.models.convert.conftest import assert_same, read_all
 from tests.recipes.fit.chat_models import SINGLE_PROMPTS
 from tests.recipes.fit.dense import dense_fit
 from tests.recipes.fit.models import (
@@ -141,9 +140,7 @@ def test_a_model_that_peft_merged_gets_its_adapter_back(tmp_path, name):
     wanted = logprobs(merged)
     assert kl(wanted, logprobs(read_model(base))) > 1e-3
     fit = fit_adapter(tmp_path / "model", base, 3)
-    fit.write_merged(tmp_path / "measured")
-    for model in (with_peft(base, fit.target), read_model(tmp_path / "measured")):
-        torch.testing.assert_close(logprobs(model), wanted, atol=1e-3, rtol=0)
+    torch.testing.assert_close(logprobs(with_peft(base, fit.target)), wanted, atol=1e-3, rtol=0)
 
 
 @torch.no_grad()
@@ -189,26 +186,58 @@ def test_a_failed_adapter_leaves_the_model_and_a_rerun_fits_only_the_adapter(
         patch.setattr(adapter, "write_adapter", lambda *_: os.write(-1, b""))
         assert run_cli(*words, "--adapter-rank", "2") == 2
     assert f"{target} is complete" in capsys.readouterr().err
-    (work,) = target.parent.glob(".fit.fit/*/round-1")
-    arguments = SimpleNamespace(
-        model=str(target),
-        base=str(chat.base),
-        rank=4,
-        rows=SimpleNamespace(outputs=[work]),
-        calibration=None,
-        gpus=0,
-        adapter=tmp_path / "of-recover",
-        merged=tmp_path / "merged",
-    )
-    recover_adapter.fit_adapter(tmp_path, arguments)
     monkeypatch.setattr(rounds, "solve_model", None)
     assert run_cli(*words, "--adapter-rank", "4") == 0
     assert capsys.readouterr().out.split()[-2:] == [str(target), str(target / "adapter")]
     assert list(target.parent.iterdir()) == [target]
-    found = logprobs(with_peft(chat.base, target / "adapter"))
-    torch.testing.assert_close(logprobs(read_model(arguments.merged)), found, atol=1e-4, rtol=0)
+    assert with_peft(chat.base, target / "adapter").peft_config["default"].r == 4
     tokenizers = map(AutoTokenizer.from_pretrained, (target, target / "adapter"))
     assert len({tokenizer.chat_template for tokenizer in tokenizers}) == 1
+
+
+def test_a_general_weight_of_zero_copies_the_specialist_and_fits_only_its_adapter(
+    chat, tmp_path, asked, monkeypatch, capsys
+):
+    torch.manual_seed(0)
+    settings = peft.LoraConfig(r=2, target_modules="all-linear", init_lora_weights=False)
+    merged = peft.get_peft_model(read_model(chat.base), settings).merge_and_unload()
+    specialist = shutil.copytree(chat.base, tmp_path / "specialist")
+    merged.save_pretrained(specialist)
+    target = tmp_path / "out/fit"
+    target.mkdir(parents=True)  # An empty directory is no model.
+    words = ["convert", "fit", *replace(chat, specialist=specialist).arguments(target)]
+    words += ["--general-weight", "0", "--adapter-rank", "3", SINGLE_PROMPTS]
+    monkeypatch.setattr(rounds, "solve_model", None)
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(adapter, "write_adapter", lambda *_: os.write(-1, b""))
+        assert run_cli(*words) == 2
+    assert f"{target} is complete" in capsys.readouterr().err
+    written = (target / "model.safetensors").stat().st_mtime_ns
+
+    assert run_cli(*words) == 0
+    assert capsys.readouterr().out.split()[-2:] == [str(target), str(target / "adapter")]
+    assert asked == ["base"]  # The adapter is fitted on general rows too, which are answered once.
+    assert (target / "model.safetensors").stat().st_mtime_ns == written
+    assert list(target.parent.iterdir()) == [target]
+    assert_same(read_all(target), read_all(specialist))
+    wanted = logprobs(merged)
+    assert kl(wanted, logprobs(read_model(chat.base))) > 1e-3
+    found = logprobs(with_peft(chat.base, target / "adapter"))
+    torch.testing.assert_close(found, wanted, atol=1e-3, rtol=0)
+
+    assert run_cli(*words) == 2
+    assert "already exists" in capsys.readouterr().err
+    assert list(target.parent.iterdir()) == [target]
+
+
+@pytest.mark.usefixtures("asked")
+def test_a_fitted_model_is_not_taken_for_the_copy_of_its_specialist(chat, tmp_path, capsys):
+    words = ["convert", "fit", *chat.arguments(tmp_path / "fit"), "--rounds", "1", SINGLE_PROMPTS]
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(AdapterFit, "run", lambda *_: os.write(-1, b""))
+        assert run_cli(*words, "--adapter-rank", "2") == 2
+    assert run_cli(*words, "--adapter-rank", "2", "--general-weight", "0") == 2
+    assert "already exists" in capsys.readouterr().err
 
 
 @pytest.mark.usefixtures("asked")
@@ -229,7 +258,7 @@ def test_what_vllm_cannot_serve_is_rejected_before_any_work(chat, tmp_path, caps
     for words, message in (
         ([*fit, "--adapter-rank", "8"], "<diagnosis>"),
         ([*fit, "--adapter-rank", "513"], "513"),
-        ([*fit, "--adapter-rank", "8", "--general-weight", "0"], "general_weight"),
+        ([*fit, "--adapter-rank", "8", "--general-weight", "0"], "<diagnosis>"),
         ([*recover, "--adapter-rank", "8"], "<diagnosis>"),
         ([*recover, "--adapter-rank", "8", "--dry-run"], "<diagnosis>"),
         ([*recover, "--adapter-rank", "8", "--method", "camopd"], "<diagnosis>"),
