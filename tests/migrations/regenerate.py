@@ -3,8 +3,8 @@
     python -m tests.migrations.regenerate [VERSION ...]
 
 This needs the git history, vLLM and Megatron-Core, and takes several minutes per release. To cover
-a new release, add it to `support.RELEASES`, `support.STOPPED_RUNS` and
-`simulated_pipelines.SCENARIOS`, and run this script for it.
+a new release, add it to `support.RELEASES` and `support.STOPPED_RUNS`, and run this script for it.
+The archives of `recover` and `specialize` are not regenerated (see `simulated_pipelines.py`).
 """
 
 import io
@@ -346,14 +346,6 @@ def write_snapshots(version, source, work):
     shutil.copytree(source / "configs", work / "configs", ignore=ignored)
 
 
-def write_pipelines(version, source, work):
-    """Have the release write finished and stopped directories of `recover` and `specialize`."""
-    work.mkdir()
-    script = Path(__file__).with_name("simulated_pipelines.py")
-    run_release(source, work, script, version, FIXTURES / f"{version}-pipelines.json")
-    pack(work, FIXTURES / f"{version}-pipelines.tar.xz")
-
-
 def write_commands(version, source, work):
     """Have the release write finished and stopped directories of `diagnose` and `convert fit`."""
     work.mkdir()
@@ -376,8 +368,6 @@ def regenerate(version, scratch):
         write_stopped_work(source, work)
         relocate_checkpoints(work)
     pack(work, FIXTURES / f"{version}-directories.tar.xz")
-    if version not in ("0.1", "0.2"):
-        write_pipelines(version, source, scratch / "pipelines")
     if version not in ("0.1", "0.2", "0.3"):
         write_commands(version, source, scratch / "commands")
 

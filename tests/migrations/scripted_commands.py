@@ -1,7 +1,7 @@
 """Run `diagnose` and `convert fit` with the real probes and solver, but with scripted engines.
 
-`regenerate.py` runs this under a release, like `simulated_pipelines.py`. Each command runs once,
-and its directory is copied to `COMMAND/STOP` at each stop, together with the work done so far.
+`regenerate.py` runs this under a release. Each command runs once, and its directory is copied to
+`COMMAND/STOP` at each stop, together with the work done so far.
 """
 
 import json

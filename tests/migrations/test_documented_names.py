@@ -18,18 +18,28 @@ REMOVED = {
     "command convert megatron --model": "convert megatron --model",
     "command eval run --output": "eval run --output",
     "command probe": "probe",
+    "python megadistill.Outcome.closest_dir": "Outcome.closest_dir",
     "python megadistill.Outcome.omitted": "Outcome.omitted",
     "setting run:algorithm.selection=kept_graph": "algorithm.selection: kept_graph",
+    "setting specialize:method=all": "specialize --method all",
     "word config_schema": "config_schema",
+    "word context_use": "context_use",
+    "word domain_in_contexts": "domain_in_contexts",
     "word dump_config": "dump_config",
     "word forward_kl_loss": "forward_kl_loss",
     "word gkd_loss": "gkd_loss",
+    "word ordinary_answers": "ordinary_answers",
     "word parse_config": "parse_config",
     "word reverse_kl_loss": "reverse_kl_loss",
     "word teacher_top_k": "teacher_top_k",
     "word topk_temperature_kl": "topk_temperature_kl",
 }
 """A name that no longer exists -> its spelling in the changelog, which has the upgrade step."""
+REMOVED |= {
+    name: "cluster.separate_jobs"
+    for name in snapshot("0.7", "names")
+    if name.endswith(":cluster.separate_jobs")
+}
 RENAMED = re.compile(
     r"setting \w+:(?:[\w.*]+[.=])?(verb|signals|most_holes|give_up_alike|figures|mirror"
     r"|dealing|turns|publish|carry\.most|evaluate\.probe)\b.*|word (most_holes|give_up_alike)"

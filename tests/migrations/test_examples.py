@@ -22,15 +22,13 @@ from megadistill.config.matching import CustomMetric
 from megadistill.data.sources import read_pool
 from megadistill.evaluate.custom_metric import custom_score
 from megadistill.launch.rundir import RunDir
-from megadistill.recipes.pipeline.choosing import comparison
-from megadistill.recipes.pipeline.report import delivery
 from tests.extensions.conftest import project  # noqa: F401
 from tests.extensions.helpers import custom, write_module
 from tests.helpers.tiny import camopd_tree, make_config, make_scored
 from tests.migrations import examples, scripted_commands
-from tests.migrations.simulated_pipelines import INPUTS, OUTPUT, Scenario, simulated
+from tests.migrations.simulated_pipelines import INPUTS
 from tests.migrations.support import unpack
-from tests.recipes.pipeline.reuse import reuse_inputs, write_few_rows
+from tests.recipes.pipeline.simulation import QUICK, Simulation, write_inputs
 
 pytestmark = [pytest.mark.integration, pytest.mark.usefixtures("project")]
 
@@ -47,26 +45,16 @@ def test_the_examples_of_recover_and_specialize_run(monkeypatch, capsys):
     outcomes = {}
 
     def simulate(function, model, **options):
-        """Run each distinct call once, in the directory that the simulation knows."""
+        """Run each distinct call once, and without IF-Eval, which would be downloaded."""
         key = (function.__name__, *map(str, options.items()))
         if key not in outcomes:
-            scenario = Scenario("", results={"instruct": (0.0, 0.0)}, checks={"specialist": {}})
-            with simulated(scenario):
-                outcomes[key] = function(model, output=OUTPUT, gpus=0, **options)
-            if function.__name__ == "recover":
-                shutil.copy(OUTPUT / "results.json", "runs/recover_specialist")
-            shutil.rmtree(OUTPUT)
+            settings = [*QUICK, *["probes=0"] * (function.__name__ == "recover")]
+            with Simulation(INPUTS, None).active():
+                outcomes[key] = function(model, gpus=0, **options | {"overrides": settings})
         return outcomes[key]
 
-    unpack("0.6-pipelines", INPUTS, "inputs/")
+    write_inputs(INPUTS)
     name_inputs("specialist")
-    Path("runs/recover_specialist").mkdir(parents=True)
-    Path("OUT").symlink_to("runs/recover_specialist")
-    write_few_rows(monkeypatch)
-    reuse_inputs(monkeypatch)
-    monkeypatch.setattr(delivery, "results_page", lambda *_: "The page is slow to draw.")
-    no_benchmarks = mock.Mock(return_value=([], lambda: None))  # IF-Eval would be downloaded.
-    monkeypatch.setattr(comparison, "ifeval_stages", no_benchmarks)
     for name in ("recover", "specialize"):
         monkeypatch.setattr(megadistill, name, partial(simulate, getattr(megadistill, name)))
 
@@ -75,7 +63,7 @@ def test_the_examples_of_recover_and_specialize_run(monkeypatch, capsys):
         assert outcome.returned == "fit"
         assert outcome.metrics["domain"].figures.keys() == outcome.models.keys()
     for code in examples.of_kind("outcome"):
-        assert examples.run(code, {"megadistill": megadistill})["score"].value == pytest.approx(0.8)
+        assert examples.run(code, {"megadistill": megadistill})["score"].value == 1
     assert len(outcomes) == 2
     assert "'recovered': " in capsys.readouterr().out
 

@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from megadistill.config import KINDS, ConfigError, RunConfig, kind_of, load, read_tree
+from megadistill.config import KINDS, ConfigError, kind_of, load, read_tree
 from megadistill.config.core_yaml import read_yaml
 from megadistill.launch.workflow.campaign import Campaign
 from megadistill.migrations.files.migration import migrate
@@ -16,7 +16,6 @@ from megadistill.migrations.settings.renamed_settings import (
     respelled,
     respelled_override,
 )
-from megadistill.recipes.pipeline.inputs.record import PLAN_FILE
 from tests.helpers.tiny import camopd_tree, vanilla_mopd
 
 CONFIGS = Path(__file__).parents[2] / "configs"
@@ -98,6 +97,54 @@ def test_a_campaign_of_0_7_keeps_the_hashes_of_stages_with_renamed_settings(tmp_
         campaign.begin()
 
 
+@pytest.mark.parametrize("number", [7, CURRENT_FORMAT])
+@pytest.mark.parametrize("name", ["campaign.yaml", "study.yaml"])
+def test_a_stored_workflow_loses_separate_jobs_at_every_depth(tmp_path, name, number):
+    def workflow(cluster):
+        return {"cluster": cluster, "stages": {"one": {"config": {"cluster": cluster}}}}
+
+    (tmp_path / "FORMAT").write_text(f"{number}\n")
+    (tmp_path / name).write_text(json.dumps(workflow({"nodes": 2, "separate_jobs": False})))
+    assert read_tree(tmp_path / name) == workflow({"nodes": 2})
+
+
+REMOVED = {
+    "flag": ("model --method all", "model --method raft"),
+    "joined": ("model --method=all", "model --method=raft"),
+    "setting": ("model method=all", 'model method="raft"'),
+    "jobs": ("model cluster.separate_jobs=true", "model cluster={}"),
+}
+"""The arguments of a stage that runs `specialize`, as 0.7 stored them and as they are run."""
+
+
+def test_a_campaign_of_0_7_keeps_the_hashes_of_stages_with_removed_settings(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    Path("own.yaml").write_text("cluster: {nodes: 1}")  # It had `separate_jobs: true` too.
+    stages = {
+        name: {"verb": "specialize", "args": old.split()} for name, (old, _) in REMOVED.items()
+    }
+    stages["file"] = {"verb": "specialize", "config": "own.yaml"}
+    root = Path("runs/old")
+    root.mkdir(parents=True)
+    (root / "FORMAT").write_text("7\n")
+    tree = {"name": "old", "cluster": {"separate_jobs": True}, "stages": stages}
+    (root / "campaign.yaml").write_text(json.dumps(tree))
+    # Release 0.7 computed these.
+    hashes = {
+        "flag": "9a7d6ef6a6fc75a7",
+        "joined": "4b707eb3cdd3b849",
+        "setting": "b2097b21e73813a2",
+        "jobs": "29cedc03831bbe2a",
+        "file": "07394b619f768dd6",
+    }
+    for _ in range(2):  # The first pass migrates the directory.
+        campaign = Campaign.load(root)
+        assert {name: plan.digest for name, plan in campaign.plans.items()} == hashes
+        for name, (_, new) in REMOVED.items():
+            assert campaign.commands()[name] == [["specialize", *new.split()]]
+        campaign.begin()
+
+
 def test_the_config_that_a_user_edited_in_a_pipeline_is_respelled_with_its_comments(tmp_path):
     for name in ("configs", "decisions"):
         (tmp_path / name).mkdir()
@@ -112,17 +159,6 @@ def test_the_config_that_a_user_edited_in_a_pipeline_is_respelled_with_its_comme
     assert read_yaml(file.read_text()) == expected
     assert file.read_text().startswith("# Mine.")
     assert json.loads(record.read_text()) == {"rollout": {"weight_sync": "broadcast"}}
-
-
-def test_the_colocated_layout_that_a_pipeline_planned_still_gives_a_valid_run(tmp_path):
-    (tmp_path / "decisions").mkdir()
-    (tmp_path / "config.yaml").write_text("base: org/model")
-    (tmp_path / "FORMAT").write_text("7\n")
-    layout = {"overrides": {"rollout.placement": "colocated", "rollout.publish": "broadcast"}}
-    (file := tmp_path / PLAN_FILE).write_text(json.dumps({"runs": {"run": {"layout": layout}}}))
-    migrate(tmp_path)
-    overrides = json.loads(file.read_text())["runs"]["run"]["layout"]["overrides"]
-    assert load(RunConfig, CONFIGS / RUN, overrides).rollout.weight_sync == "broadcast"
 
 
 @pytest.mark.parametrize("share", [0.75, 1.0])

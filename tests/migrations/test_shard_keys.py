@@ -47,7 +47,8 @@ def test_every_stored_shard_gets_its_stored_key(entries, archive):
             content.replace(b'"give_up_alike"', b'"max_repeated_errors"')
         )
         for path, (content, _) in archived(archive).items()
-        if path.endswith("/shard.json")
+        # Of a recipe's shards, only those of the ordinary commands in `runs` are still used.
+        if path.endswith("/shard.json") and ("/runs/" in path or "pipelines" not in archive)
     }
     assert calls
     for key, call in calls.items():

@@ -1,10 +1,11 @@
 """Continues a recipe of formats 3 to 7, which scheduled its own phases, as a campaign.
 
-The split is kept, and nothing is deleted. The campaign starts from the most advanced of these:
+The split is kept, and nothing is deleted. A model that the recipe has returned or named as the
+closest is only tested again. Otherwise, the campaign starts from the latest of these:
 
-1. the model that the recipe has returned or named as the closest, which is only tested again;
-2. the last run that has begun, which continues from its checkpoint with its own config;
-3. the last finished fit, on which today's training follows.
+- a run that has begun, which continues from its checkpoint with its own config;
+- a finished fit, or the one step that was kept of a run. Today's training follows these, as it
+  follows SFT and RAFT.
 
 Questions, prompts and rewrites continue from their own configs. Every step can be repeated, and
 `phases.json` is renamed last.
@@ -26,14 +27,13 @@ from megadistill.launch.rundir import RunDir
 from megadistill.launch.slurm import PERSON_PATIENCE_S, live_jobs
 from megadistill.launch.workflow.stages import read_jobs
 from megadistill.models.convert.model_card import CARD_FILE
-from megadistill.models.weights.adjusted import SOURCE_FILE
-from megadistill.recipes.pipeline.campaign.method import METHOD, RUN, Method, choose_method
+from megadistill.recipes.pipeline.campaign.method import METHOD, Method, choose_method
 from megadistill.recipes.pipeline.inputs.domain import Domain
-from megadistill.recipes.pipeline.inputs.model_pair import UNRESIZED
 from megadistill.recipes.pipeline.inputs.prompting import PROMPTING, Prompting
 from megadistill.recipes.pipeline.mixture.split import StoredSplit
 from megadistill.recipes.pipeline.report.model_directory import MANIFEST
 from megadistill.recipes.pipeline.report.outcome import MODEL_DIR, RESULTS_FILE, Outcome
+from megadistill.recipes.pipeline.workspace.config_edits import generated
 from megadistill.recipes.pipeline.workspace.directory import BENCHMARKS, Workspace
 
 NOTICE = "An earlier version of megadistill began this work, and its split and models are kept."
@@ -58,8 +58,10 @@ def adopt(workspace: Workspace) -> None:
     if (split := workspace.decision("domain", Domain)) is not None:
         _keep_split(workspace, split)
         method = workspace.decided(METHOD, Method, lambda: _method(workspace, split, stages))
-        for name in {RUN, "sft", "raft", *method.runs}:
-            if not RunDir(workspace.runs / name).metrics_file.exists():
+        for name in filter(None, (method.plain, *method.runs)):
+            if _can_continue(workspace, name):
+                _keep_minutes(workspace, name)
+            else:
                 _set_aside(workspace, name, workspace.runs / name)
     if not workspace.decision_file(f"{BENCHMARKS}-config").exists():  # Edits cannot be told apart.
         _set_aside(workspace, BENCHMARKS)
@@ -76,32 +78,52 @@ def _keep_split(workspace: Workspace, split: Domain) -> None:
     StoredSplit(inputs=None, domain=replace(split, has_own_test=is_apart)).write(workspace.data)
     if isinstance(config, RecoverConfig):  # Versions 0.3 and 0.4 used plain prompts.
         workspace.decided(PROMPTING, Prompting, Prompting)
-    is_from_0_3 = workspace.decision_file("plan").exists()  # It resized no model.
-    if is_from_0_3 and not any(workspace.models.glob(f"*/{SOURCE_FILE}")):
-        workspace.store(UNRESIZED, True)
 
 
 def _method(workspace: Workspace, split: Domain, stages: list[dict[str, Any]]) -> Method:
-    if (result := _result(workspace)) is not None:
+    if (result := _result(workspace, stages)) is not None:
         return Method(first=str(result), caveats=(NOTICE,))
     today = choose_method(workspace.config, split)
-    today = replace(today, caveats=(NOTICE, *today.caveats))
+    runs = {_unused_name(workspace, name): way for name, way in today.runs.items()}
+    today = replace(today, runs=runs, caveats=(NOTICE, *today.caveats))
     for stage in reversed(stages):
         name = stage["name"]
-        if stage["run"] is None:
-            if name.startswith("fit") and (fit := _fitted(stage)):
-                return Method(first=fit, runs=today.runs, caveats=(NOTICE,))
-        elif _can_continue(workspace, name):
+        if stage["run"] is None or not _can_continue(workspace, name):
+            if model := _left_model(workspace, stage):
+                merge = today.merge if name == today.plain else None
+                return Method(first=model, merge=merge, runs=runs, caveats=(NOTICE,))
+        else:
+            if name == today.plain:  # Refining again could change the run's answers.
+                return replace(today, rewriter=None)
             if name in ("sft", "raft"):
-                return today if name == today.plain else Method(plain=name, caveats=(NOTICE,))
+                return Method(plain=name, runs=runs, caveats=(NOTICE,))
             return Method(runs={name: "fixed"}, has_rows=True, caveats=(NOTICE,))
     return today
 
 
-def _result(workspace: Workspace) -> Path | None:
+def _unused_name(workspace: Workspace, name: str) -> str:
+    """Return the name of a new run, which must not be taken for an earlier one."""
+    run = RunDir(workspace.runs / name)
+    return unused_path(run.path).name if run.metrics_file.exists() else name
+
+
+def _keep_minutes(workspace: Workspace, name: str) -> None:
+    """Record a run's share of the old budget as an edit, so that only a larger limit raises it."""
+    record = generated(workspace, name) or {}
+    if record.get("minutes") and (minutes := workspace.config.minutes):
+        workspace.store(f"{name}-config", record | {"minutes": minutes})
+
+
+def _result(workspace: Workspace, stages: list[dict[str, Any]]) -> Path | None:
     """Return a finished recipe's model, in a place where it is not replaced."""
     root = workspace.root
-    model = Outcome.read(root).model_dir if (root / RESULTS_FILE).exists() else None
+    if not (root / RESULTS_FILE).exists():
+        return None
+    outcome = Outcome.read(root)
+    runs = (RunDir(workspace.runs / stage["name"]) for stage in stages if stage["run"])
+    if outcome.failures and not all(run.read_progress().done for run in runs):
+        return None  # The model only stood in for that of a failed run.
+    model = outcome.model_dir
     if model is None or not _has_weights(model):
         return None
     if model != root / MODEL_DIR:
@@ -125,9 +147,13 @@ def _can_continue(workspace: Workspace, name: str) -> bool:
     return has_begun and not (is_deleted or name.startswith("trial"))
 
 
-def _fitted(stage: dict[str, Any]) -> str | None:
-    """Return the model of a finished fit."""
-    for key in stage["keys"]:
+def _left_model(workspace: Workspace, stage: dict[str, Any]) -> str | None:
+    """Return the model of a finished fit, or the step that a search has kept of a run."""
+    name = stage["name"]
+    if stage["run"] is not None and not name.startswith("trial"):
+        exports = filter(_has_weights, reversed(RunDir(workspace.runs / name).step_exports()))
+        return next(map(str, exports), None)
+    for key in stage["keys"] if name.startswith("fit") else ():
         folder = Path(stage["root"]) / "shards" / key
         target = (read_json(folder / "shard.json") or {}).get("arguments", {}).get("target")
         if target and (folder / "done.json").exists() and _has_weights(Path(target)):

@@ -1,6 +1,7 @@
 """The command lines that earlier releases spelled differently."""
 
 from collections.abc import Iterator, Sequence
+from itertools import pairwise
 
 _COMMANDS = {"prepare-model": "download", "probe": "gradients"}
 _OPTIONS = {"--picture": "--plot", "--most-holes": "--max-missing-fraction"}
@@ -26,6 +27,8 @@ def respelled_command(line: Sequence[str]) -> Iterator[str]:
     yield _COMMANDS.get(command, command)
     if (subcommand := _FLAGS.get(command)) and f"--{subcommand}" in arguments:
         arguments = [subcommand, *(word for word in arguments if word != f"--{subcommand}")]
+    if command == "specialize":
+        arguments = list(_without_method_all(arguments))
     is_run = command == "eval" and "compare" not in arguments[:1]
     ignored = _IGNORED_OPTIONS.get((command, "run" if is_run else "".join(arguments[:1])), ())
     words = iter(arguments)
@@ -35,3 +38,10 @@ def respelled_command(line: Sequence[str]) -> Iterator[str]:
             yield _OPTIONS.get(option, option) + separator + value
         elif not separator:
             next(words, None)
+
+
+def _without_method_all(words: Sequence[str]) -> Iterator[str]:
+    """Replace the method `all` with `raft`, as in the directory that the command resumes."""
+    for before, word in pairwise(["", *words]):
+        is_all = word == "--method=all" or (before, word) == ("--method", "all")
+        yield word.replace("all", "raft") if is_all else word

@@ -65,6 +65,7 @@ def _new_name(path: str, key: object) -> str | None:
 
 def respell(tree: Any) -> None:
     """Give the settings in `tree` today's names and values, in place."""
+    drop_removed(tree)
     for path, section in _sections(tree):
         for key, value in list(section.items()):
             if _ARGUMENTS.fullmatch(_join(path, key)) and isinstance(value, list):
@@ -74,13 +75,18 @@ def respell(tree: Any) -> None:
         for sections, key, old, new in OLD_VALUES:
             if re.fullmatch(sections, path) and section.get(key) == old:
                 section[key] = new
-        if path.rpartition(".")[2] == "cluster":
-            section.pop("separate_jobs", None)
         if path == "algorithm" and section.get("kind") == "mopd" and "branches" not in section:
             _name_branches(section)
         if path == "checkpoint.on_export" and "command" in section and "args" in section:
             line = map(str, [section["command"], *section["args"]])
             section["command"], *section["args"] = respelled_command(list(line))
+
+
+def drop_removed(tree: Any) -> None:
+    """Delete `cluster.separate_jobs`, which no hash has covered, at any depth and in place."""
+    for path, section in _sections(tree):
+        if path.rpartition(".")[2] == "cluster":
+            section.pop("separate_jobs", None)
 
 
 def respelled[Tree](tree: Tree) -> Tree:
@@ -102,6 +108,8 @@ def respelled_override(word: str) -> str:
     tree = respelled(tree)
     names = []
     for _ in key.split("."):
+        if not tree:  # The setting is removed.
+            return f"{'.'.join(names)}={{}}"
         ((name, tree),) = tree.items()
         names.append(name)
     return f"{'.'.join(names)}={text if repr(tree) == repr(value) else json.dumps(tree)}"

@@ -4,6 +4,7 @@ Every config file passes through `current_config` as it is read, so a directory 
 written to. The migration stores the same result.
 """
 
+import copy
 from pathlib import Path
 from typing import Any
 
@@ -14,7 +15,7 @@ from megadistill.migrations.settings.formats import (
     is_stored,
     read_format,
 )
-from megadistill.migrations.settings.renamed_settings import respelled
+from megadistill.migrations.settings.renamed_settings import drop_removed, respelled
 
 TOLERATED_CONFLICTS = ("signal_seconds:", "optimizer.warmup_steps:", "checkpoint.export_every:")
 """The conflicts between settings that 0.1 did not reject, so that its runs may have them."""
@@ -28,6 +29,7 @@ def current_config(file: Path, tree: dict[str, Any]) -> dict[str, Any]:
     """Return the settings that were read from `file`, which are unchanged unless it is stored."""
     is_workflow = file.name in ("campaign.yaml", "study.yaml")
     if is_workflow and read_format(file.parent) == CURRENT_FORMAT:
+        drop_removed(tree := copy.deepcopy(tree))
         return tree
     # A study's saved results may have neither a format number nor a `state`.
     if is_stored(file) or (file.name == "config.yaml" and file.with_name("metrics.jsonl").exists()):

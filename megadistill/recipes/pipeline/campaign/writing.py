@@ -4,8 +4,10 @@ A stage keeps its config once it is done, so that other hardware repeats nothing
 begun changes only its layout, its logging and its minutes.
 """
 
+import shutil
 from pathlib import Path
 
+from megadistill.common.utils.user_files import move, unused_path
 from megadistill.config import CampaignConfig, load, read_tree
 from megadistill.config.loading import apply_overrides
 from megadistill.config.pipelines import PipelineConfig, RecoverConfig, SpecializeConfig
@@ -13,7 +15,7 @@ from megadistill.launch.rundir import RunDir
 from megadistill.launch.workflow.campaign import Campaign
 from megadistill.launch.workflow.records import PLAN, read_plan
 from megadistill.launch.workflow.run_stage import Gang
-from megadistill.launch.workflow.stages import BEGUN
+from megadistill.launch.workflow.stages import BEGUN, ShardedStage
 from megadistill.recipes.pipeline.campaign.layout import with_layout
 from megadistill.recipes.pipeline.campaign.method import METHOD, Method, choose_method
 from megadistill.recipes.pipeline.campaign.plan import Plan
@@ -67,9 +69,11 @@ def write_campaign(plan: Plan) -> Campaign:
             write_config(workspace, stage.name, tree, stage.comment)
     write_config(workspace, CAMPAIGN, campaign_tree(plan, stages), CAMPAIGN_COMMENT)
     campaign = Campaign.of(load(CampaignConfig, workspace.config_file(CAMPAIGN)))
-    for gang in campaign.stages.values():
-        if isinstance(gang, Gang) and not gang.may_be_queued():
-            _reopen(gang, is_extended=gang.name in extended)
+    for name, planned in campaign.stages.items():
+        if not isinstance(planned, Gang):
+            _make_room(planned, workspace.models / name)
+        elif not planned.may_be_queued():
+            _reopen(planned, is_extended=name in extended)
     return campaign
 
 
@@ -88,6 +92,14 @@ def _update_run(plan: Plan, stage: Stage, *, may_grow: bool) -> bool:
     workspace.store(f"{stage.name}-config", old)
     write_config(workspace, stage.name, new, stage.comment)
     return grows
+
+
+def _make_room(stage: ShardedStage, model: Path) -> None:
+    """Rename the model that a stage made from other inputs, since `convert` overwrites none."""
+    if model.exists() and not any(folder.path.exists() for folder in stage.folders.values()):
+        for file in stage.root.glob("shards/*/done.json"):  # Those inputs may come back.
+            shutil.rmtree(file.parent)
+        move(model, unused_path(model.with_name(f"{model.name}.earlier")))
 
 
 def _reopen(gang: Gang, *, is_extended: bool) -> None:
