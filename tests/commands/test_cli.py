@@ -162,7 +162,7 @@ def test_shell_completion_offers_commands_and_config_kinds(
     monkeypatch.setenv("_MEGADISTILL_COMPLETE", "complete_bash")
     for line, word, expected in (
         ("megadistill campaign ", "2", "submit\nresume"),
-        ("megadistill config schema --kind re", "4", "refine\nrecover"),
+        ("megadistill config schema --kind re", "4", "refine\nrecover\nrecipe_eval"),
     ):
         monkeypatch.setenv("COMP_WORDS", line)
         monkeypatch.setenv("COMP_CWORD", word)

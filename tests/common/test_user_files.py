@@ -15,7 +15,6 @@ from megadistill.launch.rundir import RunDir
 from megadistill.launch.runtime import trial
 from megadistill.launch.workflow.on_export import ExportWatch
 from megadistill.launch.workflow.shards import OUTPUT
-from megadistill.recipes.pipeline.stages.run_configs import drop_checkpoints
 from tests.helpers.planted import assert_planted, plant
 from tests.helpers.tiny import camopd_tree, make_config
 from tests.launch.test_rundir import write_checkpoint
@@ -68,7 +67,6 @@ def test_discard_keeps_links_and_foreign_files_under_an_unused_name(tmp_path, ou
         lambda run: run.drop_old_checkpoints(keep=1),
         lambda run: run.drop_later_checkpoints(0),
         lambda run: [run.new_checkpoint(step).rmdir() for step in (1, 2)],
-        lambda run: drop_checkpoints(SimpleNamespace(run=run)),
     ],
 )
 def test_deleting_checkpoints_spares_the_users_files(run, outside, drop):

@@ -1,4 +1,5 @@
-# What `megadistill config show configs/camopd/medical.yaml` printed in release 0.6.
+# What `megadistill config show configs/camopd/medical.yaml` printed in release 0.6,
+# without the removed `cluster.separate_jobs`.
 name: camopd_medical
 runs_dir: runs
 seed: 0
@@ -190,7 +191,6 @@ cluster:
   signal_seconds: null
   max_attempts: 20
   requeue: true
-  separate_jobs: false
   modules: []
   environment: {}
   scratch: null

@@ -1,18 +1,14 @@
 """With `data.keep_thinking`, an answer without a thought does not teach the model to skip one."""
 
-from types import SimpleNamespace
-
 import pytest
 
 from megadistill.config.teacher_context import LastTurnContext
 from megadistill.data.tokens.direct_answers import direct_text
 from megadistill.data.tokens.targets import answered_ids
 from megadistill.data.tokens.teacher_view import TeacherViews
-from megadistill.recipes.specialize import texts
 from tests.data.test_targets import CALL, assistant, build, user
 from tests.helpers.chat_templates import QWEN3, QWEN3_FORCED, chat_tokenizer, make_chat_tokenizer
 from tests.helpers.published_templates import published_template
-from tests.recipes.pipeline.test_domain import write
 
 EMPTY = "<think>\n\n</think>\n\n"
 SYSTEM_SWITCH = r"""
@@ -136,30 +132,6 @@ def test_a_teacher_reads_a_fixed_answer_in_the_students_mode(has_own_template):
     views = TeacherViews({"big": tokenizer} if has_own_template else {}, tokenizer)
     shown = views.prompt("big", prompt, LastTurnContext(), is_fixed=True)
     assert tokenizer.decode(shown.token_ids) == prompt_text(tokenizer, enable_thinking=False)
-
-
-@pytest.mark.parametrize(
-    ("name", "thinking", "answer", "warns"),
-    [
-        ("switch", None, "noon", True),
-        ("system switch", True, "noon", True),
-        ("switch", False, "noon", False),
-        ("switch", None, "<think>moon</think>noon", False),
-        ("forced", None, "noon", False),
-    ],
-)
-def test_specialize_notices_that_it_scores_in_another_mode_than_it_trains(
-    tmp_path, monkeypatch, name, thinking, answer, warns
-):
-    monkeypatch.setattr(texts, "load_tokenizer", with_template)
-    rows = write(tmp_path / "v.jsonl", [{"messages": [*QUESTION, assistant(answer)]}])
-    config = SimpleNamespace(base=TEMPLATES[name], enable_thinking=thinking, date=None)
-    context = SimpleNamespace(
-        is_legacy=False,
-        workspace=SimpleNamespace(config=config),
-        domain=SimpleNamespace(validation=rows),
-    )
-    assert texts.validates_in_another_mode(context) == warns
 
 
 def test_a_thought_in_plain_markers_is_part_of_a_direct_answer():

@@ -208,7 +208,7 @@ def test_a_diagnosis_of_an_adapter_reports_its_loss_without_failing_its_jobs(
     words = [f"--output={root}", f"--cluster={site}", "--gpus=0", "--items=6", "context_tokens=256"]
     words += ["--abilities=thinking,long_context", "--probe=tests.recipes.diagnose.letters:LETTERS"]
     assert f"diagnose {root} --wait" in megadistill(cluster, "diagnose", str(adapter), *words)
-    (job,) = read_jobs(root / "stages" / "next-phase")
+    (job,) = read_jobs(root / "stages" / "result")
     cluster.wait_for_state(job, "COMPLETED", "FAILED")
     assert cluster.state(job) == "COMPLETED", megadistill(cluster, "status", str(root))
     assert json.loads((root / "results.json").read_text())["lost"] == ["letters"]

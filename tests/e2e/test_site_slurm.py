@@ -16,13 +16,14 @@ from megadistill.config.cluster import ClusterConfig
 from megadistill.launch import slurm
 from megadistill.launch.runtime.node import open_run
 from megadistill.launch.site_policy import slurm_settings
-from megadistill.launch.workflow.stages import read_jobs
+from megadistill.launch.workflow.records import write_plan
+from megadistill.launch.workflow.stages import ShardedStage
 from tests.e2e.local_slurm import Cluster, local_cluster, used_here, wait_until
 from tests.launch.configs import write_config
 from tests.launch.fake_node import fake_task
+from tests.launch.test_driver import cli
+from tests.launch.test_stages import items_shard
 from tests.launch.test_submit import make_command
-from tests.recipes.scheduler.fake_pipeline import slurm_driver, two_phases
-from tests.recipes.scheduler.test_phases import cli
 
 pytestmark = pytest.mark.slurm
 
@@ -148,8 +149,10 @@ def test_status_explains_a_job_that_cannot_start_and_one_that_crashes_at_once(
 ):
     root = tmp_path / "out"
     site = ClusterConfig(partition="cpu", time_minutes=2000, setup=["echo no such module; exit 1"])
-    slurm_driver(root, site).run(two_phases(root))
-    (job,) = read_jobs(root / "stages" / "allocation")
+    shards = [items_shard(root, 0)]
+    stage = ShardedStage(name="items", root=root / "stages" / "items", shards=shards, cluster=site)
+    (job,) = stage.submit({})
+    write_plan(root, [stage])
     wait_until(lambda: "PartitionTimeLimit" in cli(capsys, "status", root)[1], every_s=0.5)
     waiting = slurm.QueueWait(interval_s=0)
     for _ in range(2):

@@ -11,14 +11,12 @@ from megadistill.config.cluster import ClusterConfig
 from megadistill.launch import slurm
 from megadistill.launch.workflow.shards import Shard
 from megadistill.launch.workflow.stages import ShardedStage, read_jobs
-from megadistill.launch.workflow.status import WorkflowState
 from megadistill.launch.workflow.submit import cancel
 from tests.e2e.local_slurm import Cluster, local_cluster, used_here, wait_until
 from tests.helpers.tiny import write_model_config
 from tests.inference.serving_shard import ServeArguments, is_serving, serve_two
 from tests.launch.fake_shard import WaitsArguments, waits
 from tests.launch.test_stages import items_shard, ledger
-from tests.recipes.scheduler.fake_pipeline import slurm_driver, two_phases
 
 pytestmark = pytest.mark.slurm
 
@@ -139,16 +137,6 @@ def test_a_cancelled_array_stays_cancelled_and_can_be_run_again(
     assert some.record.state({}).status == "stopped"
     wait_for_end(submit(some))
     assert ledger(tmp_path) == {f"0 {item}": 1 for item in range(4)}
-
-
-def test_each_phase_of_a_pipeline_submits_the_next(cluster: Cluster, tmp_path: Path) -> None:
-    root = tmp_path / "out"
-    assert slurm_driver(root).run(two_phases(root)) is None
-    wait_until(lambda: not WorkflowState.of(root).is_active)
-    assert str(root / "report.html") in WorkflowState.of(root).conclusion()
-    assert ledger(root) == {"0 0": 1, "0 1": 1, "1 0": 1, "1 1": 1, "1 2": 1}
-    assert slurm_driver(root).run(two_phases(root)) == 3
-    assert len(read_jobs(root / "stages" / "next-phase")) == 2
 
 
 def test_each_served_model_runs_in_a_job_step_that_ends_with_the_shard(

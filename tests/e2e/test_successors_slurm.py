@@ -10,8 +10,8 @@ from megadistill.launch.workflow import status
 from megadistill.launch.workflow.records import write_plan
 from megadistill.launch.workflow.stages import read_jobs
 from tests.e2e.local_slurm import ROOT, shared_cluster, used_here, wait_until
+from tests.launch import test_driver
 from tests.launch.fake_node import fake_task, start_twice
-from tests.recipes.scheduler import test_phases
 
 pytestmark = pytest.mark.slurm
 
@@ -59,7 +59,7 @@ def test_a_dependent_array_waits_for_the_successors_of_all_tasks(cluster, tmp_pa
 @pytest.mark.extended
 def test_status_and_cancel_follow_a_training_stage_to_its_successor(cluster, tmp_path, monkeypatch):
     monkeypatch.setattr(gang, "node_task", fake_task)
-    stage = test_phases.gang(tmp_path, "train", cluster=SITE | {"nodes": 2})
+    stage = test_driver.gang(tmp_path, "train", cluster=SITE | {"nodes": 2})
     (stage.run.path / "parts").mkdir(parents=True)
     (stage.run.path / "parts" / "trainer-0").write_text("work 100000 engine-0")
     write_plan(tmp_path, [stage])

@@ -22,8 +22,8 @@ VLLM_SHARDS = (
     "megadistill.recipes.diagnose.probing:",
     "megadistill.evaluate.generating:",
     "megadistill.recipes.fit.answers:",
-    "megadistill.recipes.pipeline.stages.measuring:",
-    "megadistill.recipes.pipeline.mixture.answers:",
+    "megadistill.recipes.pipeline.evaluation.measuring:",
+    "megadistill.recipes.pipeline.mixture.stage:",
     "megadistill.prepare.candidates:",
 )
 """The functions of shards that run vLLM in their own process."""

@@ -17,14 +17,11 @@ from megadistill.evaluate import heldout_metrics
 from megadistill.evaluate.requirements import without_missing
 from megadistill.inference.backend.vllm_arguments import EngineSettings
 from megadistill.inference.blocks import read_rows_of
-from megadistill.inference.model_argument import ModelArgument
 from megadistill.models.megatron.frozen import FrozenModels
-from megadistill.recipes.pipeline.stages import general_kl
 from megadistill.types import TokenSpan
 from tests.evaluate.test_evaluation import World
 from tests.helpers.tiny import Tree, make_tokenizer
 from tests.inference.scripted import ScriptedEngine, endpoint_tree, use_engines
-from tests.recipes.pipeline.test_measuring import served, stored_texts
 
 WORDS = [f"word{number}" for number in range(40)]
 SYSTEMS = ("instruct", "tuned")
@@ -98,15 +95,6 @@ def texts_of(world: World, sampled: bool) -> list[dict[str, Any]]:
     return chosen
 
 
-def general_kls_of_recover(world: World, texts: list[dict[str, Any]]) -> list[float]:
-    prompts = [json.loads(text["messages"])[0]["content"] for text in texts]
-    base, model = (ModelArgument.of(name, served(world.path / name)) for name in SYSTEMS)
-    stored = stored_texts(world.path, prompts, texts[0]["token_ids"][-3:])
-    arguments = general_kl.GeneralKlArguments(model=model, base=base, gpu=False, **stored)
-    general_kl.measure_kl(world.path, arguments)
-    return list(general_kl.read_kls(world.path))
-
-
 @pytest.mark.megatron
 def test_per_text_metrics_match_transformers(world: World) -> None:
     # The pool's answers have two words and the end token: cut to two to tell them from the others.
@@ -117,7 +105,6 @@ def test_per_text_metrics_match_transformers(world: World) -> None:
     kl = [row["value"] for row in world.results("tuned", "kl")]
     back = [row["value"] for row in world.results("tuned", "back")]
     nll = [row["value"] for row in world.results("tuned", "nll")]
-    assert general_kls_of_recover(world, sampled) == kl
     for number, text in enumerate(sampled):
         tuned, teacher = (oracle(world, name, text) for name in ("tuned", "instruct"))
         forward = (teacher.exp() * (teacher - tuned)).sum(-1).mean()

@@ -8,12 +8,11 @@ from types import SimpleNamespace
 import pytest
 
 from megadistill.config import RunConfig, load
-from megadistill.config.cluster import ClusterConfig
 from megadistill.launch import gang, slurm, submit
 from megadistill.launch.rundir import RunDir
 from megadistill.launch.sbatch_options import sbatch_parameters
 from tests.launch.configs import make_config, write_config
-from tests.recipes.scheduler.fake_pipeline import items_stage, slurm_driver, two_phases
+from tests.launch.test_stages import items_shard, stage
 
 ROOT = Path(__file__).parents[2]
 
@@ -277,11 +276,9 @@ def test_no_job_pickles_a_path_because_its_module_depends_on_the_python_version(
     for name in ("scontrol", "sacctmgr"):
         make_command(refusing / "bin", name, "exit 1")
     submit(write_config(refusing), check=False)
-    items_stage(refusing, 0).submit({})
-    root = refusing / "pipeline"
-    slurm_driver(root, ClusterConfig()).run(two_phases(root))
+    stage(refusing, [items_shard(refusing, 0)]).submit({})
     pickles = [file.read_bytes() for file in refusing.rglob("*_submitted.pkl")]
-    assert [b"pathlib" in pickled for pickled in pickles] == [False] * 3
+    assert [b"pathlib" in pickled for pickled in pickles] == [False] * 2
 
 
 def test_a_long_wait_queries_the_queue_once_a_minute(monkeypatch):

@@ -13,8 +13,7 @@ from megadistill.config import PromptsConfig, kind_of, parse
 from megadistill.evaluate.benchmarks import read_questions
 from megadistill.inference.requests import BatchResponse
 from megadistill.inference.rollout.seeds import seed_for
-from megadistill.launch.workflow.local import run_stages
-from megadistill.prepare.magpie import prompt_stages, read_summary, run_sampling
+from megadistill.prepare.magpie import read_summary, run_sampling
 from tests.helpers.chat_templates import make_chat_tokenizer
 from tests.helpers.tiny import write_model_config
 from tests.inference.scripted import Killed, use_engines
@@ -204,12 +203,10 @@ def test_no_candidate_is_sampled_twice_after_an_interruption_or_a_change(models)
     assert [row["prompt"] for row in models.rows()] == GOOD
 
 
-def test_the_stages_of_a_pipeline_leave_the_prompts_of_their_own_settings(models):
+def test_a_rerun_leaves_the_prompts_of_its_own_settings(models):
     for count in (1, 2, 1):
-        stages = prompt_stages(models.config(against=models.against, count=count))
-        assert run_stages(stages)
+        run_sampling(models.config(against=models.against, count=count))
         assert len(models.rows()) == count
-    assert [stage.name for stage in stages] == ["tiny-sample", "tiny-score", "tiny-choose"]
     assert models.started == ["base", "other"]
 
 

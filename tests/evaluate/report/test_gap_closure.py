@@ -11,7 +11,7 @@ from rich.console import Console
 from megadistill import Run
 from megadistill.common.metrics import read_metrics
 from megadistill.evaluate.report import status
-from megadistill.evaluate.report.alarms import find_alarms, read_alarms, read_recipe_alarms
+from megadistill.evaluate.report.alarms import find_alarms, read_alarms
 from megadistill.evaluate.report.gap_closure import Gap
 from megadistill.evaluate.report.metric_history import History
 from megadistill.evaluate.report.page import write_page
@@ -267,7 +267,7 @@ def test_every_view_shows_the_closed_gap_of_a_run_that_did_not_log_it(tmp_path):
     assert found in {found}
 
 
-def test_the_status_labels_an_estimate_and_the_recipes_leave_its_warning_out(tmp_path):
+def test_the_status_labels_an_estimate_and_shows_its_warning(tmp_path):
     run = make_run(tmp_path / "run", camopd_tree(**PAPER | {"evaluate": {}}))
     write_rows(run, run_rows([], gap=lambda step: 0.5 if step < 4 else 0.49))
     console = Console(file=io.StringIO(), width=500)
@@ -276,4 +276,3 @@ def test_the_status_labels_an_estimate_and_the_recipes_leave_its_warning_out(tmp
     (alarm,) = read_alarms(run)
     assert str(alarm) in console.file.getvalue()
     assert Run(run.path).status().warnings == (str(alarm),)
-    assert not read_recipe_alarms(run)

@@ -1,26 +1,34 @@
 """RAFT within `specialize` keeps the refined answers that it began to train on."""
 
+import json
+
 import pytest
 
-from megadistill.launch.rundir import RunDir
-from megadistill.prepare.refine import assembly
-from tests.helpers.tiny import write_model_config
-from tests.prepare.refine.world import make_world
-from tests.recipes.pipeline import test_specialize
+from megadistill.prepare.refine import assembly, similarity
+from megadistill.recipes.pipeline.campaign import rows
+from tests.prepare.refine.world import WordEncoder, echo
+from tests.recipes.pipeline.simulation import Simulation, write_inputs
 
 pytestmark = pytest.mark.integration
+ROWS = [
+    {"prompt": f"What is thing {n}?", "answer": f"Thing {n} is a plain thing that people use."}
+    for n in range(120)
+]
 
-bench = test_specialize.bench
-base = test_specialize.base
 
-
-def test_stricter_checks_do_not_change_the_answers_of_a_begun_run(bench, tmp_path, monkeypatch):
-    make_world(tmp_path, monkeypatch, test_specialize.ROWS)
-    settings = {"rewriter": str(write_model_config(tmp_path / "model", vocab_size=1000))}
-    bench.run(**settings, steps=1)
-    before = bench.records("raft")
-    assert before[0].answer.startswith("indeed")
-    RunDir.of(bench.config("raft")).metrics_file.touch()
+def test_stricter_checks_do_not_change_the_answers_of_a_begun_run(tmp_path, monkeypatch):
+    inputs = write_inputs(tmp_path / "inputs", ROWS)
+    monkeypatch.setattr(similarity, "SentenceEncoder", WordEncoder)
+    monkeypatch.setattr(rows, "DEFAULT_ENCODER", str(inputs / "base"))  # It is only looked for.
+    monkeypatch.setattr(rows, "INSTRUCTION_TOKENS", 400)  # The tokenizer has one for each letter.
+    simulation = Simulation(inputs, tmp_path / "out", {"base": echo}, failing=("raft",))
+    words = ("--rewriter", inputs / "base", "--metric=token_f1")
+    assert simulation.specialize(*words) == 2
+    assert simulation.started == ["rows", "refine", "raft"]
+    file = tmp_path / "out/runs/refine/refined.jsonl"
+    before = file.read_text()
+    assert any(json.loads(line)["answer"].startswith("indeed") for line in before.splitlines())
     monkeypatch.setattr(assembly, "changed_content", lambda *_, **__: "other_numbers")
-    bench.run(**settings, steps=1)
-    assert bench.records("raft") == before
+    assert simulation.specialize(*words) == 2
+    assert simulation.started == ["raft"]
+    assert file.read_text() == before

@@ -19,11 +19,11 @@ from megadistill.commands.cli import main
 from megadistill.commands.cli.check import problem_of
 from megadistill.common.utils import model_hashing
 from megadistill.common.utils.hashing import WHOLE_BYTES, fingerprint
-from megadistill.config import DiagnosisConfig
+from megadistill.config.cluster import ClusterConfig
 from megadistill.config.diagnose import ProbesConfig
 from megadistill.evaluate.abilities import ABILITIES
 from megadistill.evaluate.local_models import prompt_ids
-from megadistill.launch.workflow.phase_records import PipelineRecord
+from megadistill.launch.workflow.status import read_states
 from megadistill.models.tokenizers import load_tokenizer
 from megadistill.recipes.diagnose import models, running
 from megadistill.recipes.diagnose.suite import ProbeSuite
@@ -37,6 +37,7 @@ from tests.recipes.diagnose.models import write_letter_model
 # The tests' tokenizer has about one token per letter.
 SETTINGS = {"items": 6, "max_tokens": 600, "context_tokens": 256}
 WORDS = ["--gpus=0", *(f"{key}={value}" for key, value in SETTINGS.items())]
+CPUS = ClusterConfig(gpus_per_node=0)
 LETTERS = "tests.recipes.diagnose.letters"
 THOUGHT = "<think>\nLet me work through this question one step at a time first.\n</think>\n\n"
 REFUSAL = "I'm sorry, but I can't help with that request."
@@ -118,6 +119,8 @@ def test_a_model_against_itself_shows_no_loss(world, capsys):
     assert world.num_prompts == [6 * len(ABILITIES)]
     assert len(world.engines[0].sampling) == 1  # All probes were one batch.
     assert exit_code("status", "runs/diagnose_base") == 0
+    assert "probes done" in " ".join(capsys.readouterr().out.split())
+    assert exit_code("report", "runs/diagnose_base") == 0
     assert "report.html" in capsys.readouterr().out
     assert problem_of("runs/diagnose_base", with_models=True) is None
 
@@ -245,7 +248,7 @@ def test_answers_survive_a_failure_and_a_change_of_the_items(world):
     with pytest.raises(ValueError, match="out of memory"):
         world.diagnose(["arithmetic"])
     assert not Path("out/results.json").exists()  # It was that of another model.
-    assert "6 of 12 answers" in PipelineRecord.read(Path("out")).progress_line()
+    assert [one.progress[:6] for one in read_states(Path("out"))] == ["1 of 2"]
     world.damage = lambda _, text: text
     assert world.diagnose(["arithmetic"]).abilities["arithmetic"].model == 1
     assert world.num_prompts == [2]
@@ -282,8 +285,8 @@ def test_a_context_that_the_config_omits_is_the_one_that_transformers_assumes(tm
 
 
 def test_the_cpu_cache_is_not_sized_for_more_than_the_models_context(world):
-    config = DiagnosisConfig(model="tuned", base="base", output="out")
-    assert models.plan_engines(config, 10**8).engine.kv_cache_gib == 1
+    engine, _ = models.plan_engines(["base", "tuned"], 10**8, CPUS, slurm=False, most=2)
+    assert engine.kv_cache_gib == 1
 
 
 def test_a_model_without_a_tokenizer_uses_the_base_models(world):
@@ -343,23 +346,22 @@ def test_a_crash_does_not_look_like_a_loss(world, error, monkeypatch):
 
 
 def test_two_cores_or_enough_gpus_run_both_models_at_once(world, monkeypatch):
-    def plan(**settings):
-        config = DiagnosisConfig(model="tuned", base="base", output="out", **settings)
-        found = models.plan_engines(config, 4096)
-        return found.concurrency, found.engine.tp, found.engine.threads
+    def plan(cluster=CPUS, slurm=False):
+        engine, count = models.plan_engines(["base", "tuned"], 4096, cluster, slurm=slurm, most=2)
+        return count, engine.tp, engine.threads
 
     monkeypatch.setattr(models, "PROCESS_BYTES", 0)
     monkeypatch.setattr(os, "sched_getaffinity", lambda _: {0, 1})
     assert plan() == (2, 1, 1)
-    h100s = {"gpus_per_node": 8, "gpu_type": "h100"}
+    h100s = ClusterConfig(gpus_per_node=8, gpu_type="h100")
     assert plan(slurm=True, cluster=h100s) == (2, 1, 1)
-    monkeypatch.setattr(models, "_count_parameters", lambda _: 32e9)
+    monkeypatch.setattr(models, "count_parameters", lambda _: 32e9)
     assert plan(slurm=True, cluster=h100s) == (2, 2, 1)
-    monkeypatch.setattr(models, "_count_parameters", lambda _: 1e13)
+    monkeypatch.setattr(models, "count_parameters", lambda _: 1e13)
     assert plan() == (1, 1, 2)
 
 
 def test_gpus_get_more_items_and_documents_that_fit_the_base_model():
     suite = ProbeSuite.of(ProbesConfig(abilities=["long_context"]), gpu=True, positions=4096)
-    assert (suite.num_answers, suite.context_tokens) == (240, 2867)
+    assert (len(suite.probes[0].read()), suite.context_tokens) == (240, 2867)
     assert suite.probes[0].sampling.max_tokens == 1024
