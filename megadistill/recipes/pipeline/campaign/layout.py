@@ -10,6 +10,7 @@ from megadistill.recipes.pipeline.campaign.plan import Plan, Tree
 from megadistill.recipes.pipeline.inputs.model_pair import spec_of
 from megadistill.trainer.planning.estimate import PlannedJob
 from megadistill.trainer.planning.gpus import local_gpu
+from megadistill.trainer.planning.host import host_problems
 from megadistill.trainer.planning.plan import make_job
 from megadistill.trainer.planning.suggest import best_fit, differences, problems
 
@@ -54,7 +55,8 @@ def with_layout(plan: Plan, tree: Tree, *, has_begun: bool = False) -> tuple[Tre
             if (best := best_fit(job)) is not None:
                 return apply_overrides(candidate, differences(job, best)), best
     advice = "Raise --gpus or --nodes, or use --method fit, which needs far less memory."
-    raise ValueError(f"Training does not fit in memory. {' '.join([*problems(job), advice])}")
+    reasons = " ".join([*problems(job), *host_problems(job), advice])
+    raise ValueError(f"Training does not fit in memory. {reasons}")
 
 
 def _students(plan: Plan, tree: Tree) -> Iterator[Tree]:

@@ -1,6 +1,7 @@
 """The configs of the stages that write a recipe's rows."""
 
 import math
+from collections.abc import Iterable
 
 from megadistill.config.documents import DocumentsConfig
 from megadistill.config.inference import EndpointConfig
@@ -134,6 +135,7 @@ def refine_tree(plan: Plan, rewriter: str, rows: int) -> Tree:
         }
         judges = [name for name, one in models.items() if one in config.judges] or ["fuser"]
         tree["models"] = {name: _chat_model(plan, one) for name, one in models.items()}
+        _check_gpus(plan, tree["models"].values())
         tree["fusion"] = {"model": "fuser", "judges": judges}
         if max_tokens > FUSED_TOKENS:
             tree["fusion"]["max_tokens"] = max_tokens
@@ -144,6 +146,16 @@ def _chat_model(plan: Plan, model: str | EndpointConfig) -> Tree:
     if isinstance(model, EndpointConfig):
         return {"kind": model.kind, **model.model_dump(mode="json", exclude_defaults=True)}
     return {"kind": "serve", **plan.served(model), **DIRECT}
+
+
+def _check_gpus(plan: Plan, models: Iterable[Tree]) -> None:
+    """Raise `ValueError` unless one node can serve all of these models at once."""
+    needed = sum(one.get("engine", {}).get("tp", 1) for one in models if one["kind"] == "serve")
+    if 0 < (gpus := plan.config.cluster.gpus_per_node) < needed:
+        raise ValueError(
+            f"--gpus: found {gpus}, but the fuser and the judges need {needed} GPUs on one node. "
+            "Use more GPUs, fewer judges, or endpoints."
+        )
 
 
 def _abilities(plan: Plan) -> list[str]:

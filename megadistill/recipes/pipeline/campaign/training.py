@@ -23,7 +23,7 @@ from megadistill.recipes.pipeline.mixture.composition import (
 )
 from megadistill.recipes.pipeline.mixture.records import TEACHER_CONTEXT
 from megadistill.recipes.pipeline.workspace.directory import REFINE
-from megadistill.trainer.planning.learning_rate import model_rate
+from megadistill.trainer.planning.learning_rate import default_rate, model_rate
 
 MIXTURE_FACTOR = 3
 CAMOPD_FACTOR = 0.5
@@ -145,7 +145,7 @@ def _run_tree(
     precision = plan.precision
     if config.fp8:
         precision = f"fp8_{config.fp8}" if config.on_gpu else EMULATED_FP8[config.fp8]
-    rate = rate_factor * model_rate(config.base, spec_of(config.base).num_parameters)
+    rate = rate_factor * _sft_rate(config.base)
     response_tokens = _response_tokens(plan) * samples
     prompt_tokens = min(plan.prompt_tokens + CONTEXT_TOKENS, plan.positions - response_tokens - 1)
     data = config.model_dump(mode="json", include={"date", "enable_thinking"}, exclude_none=True)
@@ -172,6 +172,14 @@ def _run_tree(
     if samples:
         tree["rollout"] = {"max_tokens": response_tokens}
     return tree
+
+
+def _sft_rate(model: str) -> float:
+    parameters = spec_of(model).num_parameters
+    try:
+        return model_rate(model, parameters)
+    except ValueError:  # Only a dry run gets this far without the weights.
+        return default_rate(parameters)
 
 
 def _response_tokens(plan: Plan) -> int:
@@ -207,4 +215,4 @@ def _has_passages(plan: Plan) -> bool:
     if plan.split is None:
         return True
     with plan.split.train.path.open(encoding="utf-8") as lines:
-        return PASSAGE in json.loads(lines.readline())
+        return any(json.loads(line).get(PASSAGE) for line in lines)

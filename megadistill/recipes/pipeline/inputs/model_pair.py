@@ -15,9 +15,6 @@ from megadistill.recipes.pipeline.inputs.prompting import (
 )
 from megadistill.recipes.pipeline.workspace.directory import Workspace
 
-UNRESIZED = "unresized"
-"""The decision to use the models as they are, because work on them has already been done."""
-
 
 def spec_of(path: str) -> ModelSpec:
     """Read a model's architecture."""
@@ -50,8 +47,6 @@ def with_comparable_models(workspace: Workspace) -> Workspace:
     """
     config = workspace.config
     assert isinstance(config, RecoverConfig)
-    if workspace.decision(UNRESIZED, bool):
-        return workspace
     specialist, base = with_common_rows([config.specialist, config.base], workspace.models)
     changes = {"specialist": specialist, "base": base}
     return replace(workspace, config=config.model_copy(update=changes))

@@ -10,6 +10,7 @@ from megadistill.data.records import Record
 from megadistill.evaluate.protocol import Item
 from megadistill.inference.parts import Part
 from megadistill.prepare.general_prompts import WantedPrompts
+from megadistill.prepare.refine.reasoning import has_reasoning
 from megadistill.recipes.pipeline.mixture.composition import Composition
 from megadistill.recipes.pipeline.mixture.hinted.asking import Hints
 from megadistill.recipes.prompts.abilities.rules import is_harmful
@@ -38,7 +39,7 @@ class Sources:
     ignored: Sequence[str] = ()
     """The parts of a conversation that a chat template leaves out."""
     is_direct: bool = False
-    """Whether the domain rows turn thinking off, because other rows teach their thoughts."""
+    """Whether domain rows without a thought turn thinking off, so as not to teach skipping it."""
     scope: Scope = DEFAULT_SCOPE
     seed: int = 0
 
@@ -79,7 +80,8 @@ class Sources:
         """Yield the next records in their contexts."""
         count = self.composition.domain_rows
         for row in islice(self.contexts(count).domain_rows(records), self.size * count):
-            yield _in_mode(row, thinks=False) if self.is_direct else row
+            is_direct = self.is_direct and not has_reasoning(row.student)
+            yield _in_mode(row, thinks=False) if is_direct else row
 
     def general_rows(
         self, near_misses: Sequence[str], written: Sequence[str] = ()

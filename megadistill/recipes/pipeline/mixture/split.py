@@ -1,11 +1,13 @@
 """Splits a mixture's domain once, so that a rerun keeps its test rows."""
 
+import random
 from dataclasses import dataclass
+from itertools import accumulate
 from pathlib import Path
 
 from pydantic import TypeAdapter
 
-from megadistill.common.utils.atomic import write_atomic
+from megadistill.common.utils.atomic import atomic_file, write_atomic
 from megadistill.common.utils.hashing import content_hash
 from megadistill.common.utils.json_files import read_as
 from megadistill.config.data import PoolConfig
@@ -74,6 +76,18 @@ def split_domain(
             f"{name_of(settings.source)} have no answer, and there is no specialist to write one. "
             "If a field holds them, add domain.source.answer=FIELD to the command."
         )
+    if not is_trained:
+        _shuffle(domain.train.path)
     warn_if_blind(domain)
     StoredSplit(inputs=inputs, domain=domain).write(directory)
     return domain
+
+
+def _shuffle(file: Path) -> None:
+    """Put the rows in random order, because `refine` may rewrite only the first ones."""
+    with file.open("rb") as source, atomic_file(file) as temporary, temporary.open("wb") as target:
+        *starts, _ = accumulate(map(len, source), initial=0)
+        random.Random(0).shuffle(starts)
+        for start in starts:
+            source.seek(start)
+            target.write(source.readline())
