@@ -79,6 +79,15 @@ class RecipeTest:
     def rows(self) -> MixtureSummary:
         return MixtureSummary.read(self.workspace.data)
 
+    @cached_property
+    def answer_tokens(self) -> int:
+        """The length limit of a domain answer, without its thought."""
+        tokens = self.rows.answer_tokens
+        if self.rows.metric.kind == "token_f1":  # The other metrics need the end of an answer.
+            tokens = min(tokens, 3 * PROSE_TOKENS[self.gpu])
+        room = min(model.max_model_len for model in self.config.models.values()) // 2
+        return min(self.config.answer_tokens or tokens, room)
+
     def measuring_shard(self, key: str) -> Shard[Any]:
         """Return the shard that measures a model."""
         config = self.config
@@ -141,6 +150,7 @@ class RecipeTest:
             metric_doubt=metric_doubt(rows.metric, measured["base"], measured.get("specialist")),
             max_domain_drop=config.max_domain_drop,
             keeps_voice=workspace.config.keeps_voice,
+            cuts_references=self.answer_tokens < rows.split.answer_tokens.p95,
             choices=(*rows.choices, *history.choices(workspace, config)),
             caveats=(*config.caveats, *history.caveats(workspace), *rows.caveats),
         )
@@ -159,20 +169,15 @@ class RecipeTest:
         if self.config.benchmarks is None:
             return findings
         try:
-            benchmarks = load(EvaluateConfig, self.config.benchmarks)
-            run_evaluation(benchmarks, wait=True)
+            results = _run_benchmarks(load(EvaluateConfig, self.config.benchmarks))
         except (ValueError, OSError) as error:
             return replace(findings, failures=(f"stage benchmarks failed: {error}",))
-        return replace(findings, benchmarks=benchmarks.root / "results")
+        return replace(findings, benchmarks=results)
 
     def _checks(self, *, is_base: bool) -> CheckPlan:
         config, recipe = self.config, self.workspace.config
         count = min(config.domain_rows, self.rows.test.count)
-        answer_tokens = self.rows.answer_tokens
-        if self.rows.metric.kind == "token_f1":  # The other metrics need the end of an answer.
-            answer_tokens = min(answer_tokens, 3 * PROSE_TOKENS[self.gpu])
-        room = min(model.max_model_len for model in config.models.values()) // 2
-        answer_tokens = min(config.answer_tokens or answer_tokens, room)
+        answer_tokens = self.answer_tokens
         thinking_tokens = config.thought_tokens + max(answer_tokens, config.general_tokens)
         in_contexts = min(count, max(FEWEST_ITEMS, round(ROW_SHARE * count)))
         sizes = CheckSizes(
@@ -197,3 +202,15 @@ class RecipeTest:
             refusals=MAX_REQUESTS * recipe.refusals,
             intent=recipe.intent,
         )
+
+
+def _run_benchmarks(config: EvaluateConfig) -> Path:
+    """Run an evaluation, and return the directory of its results."""
+    table = config.root / "report" / "table.md"
+    table.unlink(missing_ok=True)
+    try:
+        run_evaluation(config, wait=True)
+    except ValueError:
+        if not table.exists():  # Otherwise, only a score is missing, and its figure says why.
+            raise
+    return config.root / "results"

@@ -51,14 +51,17 @@ def judge(
     kl = series.get(GENERAL_KL)
     kls = {key: list(values) for key, values in kl.values.items()} if kl else {}
     if (specialist := tested.get("specialist")) is None:
-        conditions = [Condition.at_least(ENDED, model.ended, [MIN_ENDED] * len(base.domain))]
+        ends = Condition.at_least(ENDED, model.ended, [MIN_ENDED] * len(base.domain))
+        conditions = [] if findings.cuts_references else [ends]
         obstacle = _no_gain(model, base)
     else:
         conditions = list(_recovery_conditions(findings, model, base, specialist))
-        has_lost = bool(lost_abilities(specialist.ability_scores, base.ability_scores))
-        has_lost |= any(one.before.verdict == "lost" for one in abilities.values())
+        lost = set(lost_abilities(specialist.ability_scores, base.ability_scores))
+        has_lost = bool(lost) or any(one.before.verdict == "lost" for one in abilities.values())
         obstacle = _obstacle(specialist, None if has_lost else kls.get("specialist"))
         has_regained = any((one.regained.value or 0) >= 1 / 2 for one in abilities.values())
+        better = lost_abilities(specialist.ability_scores, model.ability_scores)
+        has_regained |= not lost.isdisjoint(better)  # Refusals are checked even without probes.
         # A voice that is meant to stay also keeps the model away from the base model.
         if kls.keys() >= {findings.returned, "specialist"} and not (
             has_regained or findings.keeps_voice

@@ -89,6 +89,8 @@ class Findings:
     max_domain_drop: float = 0.03
     keeps_voice: bool = False
     """Whether the model is meant to differ from the base model outside the domain too."""
+    cuts_references: bool = False
+    """Whether the length limit is so short that even a right answer may not end."""
     benchmarks: Path | None = None
     """The `results` directory of an evaluation whose systems are the keys of `tested`."""
     abilities: AbilityScores | None = None
