@@ -5,12 +5,14 @@ from dataclasses import replace
 
 import numpy as np
 
+from megadistill.common.utils.json_files import read_json
 from megadistill.config.pipelines import RecoverConfig, SpecializeConfig
 from megadistill.evaluate import results, scoring
 from megadistill.inference.blocks import write_rows
+from megadistill.recipes.checks.conversations.results import CheckedAnswer, ConversationScores
 from megadistill.recipes.checks.refusal_answers import RefusalAnswer
 from megadistill.recipes.pipeline.scores import findings
-from megadistill.recipes.pipeline.scores.findings import Candidate, Choice, Findings
+from megadistill.recipes.pipeline.scores.findings import LABELS, Choice, Findings
 from megadistill.recipes.pipeline.scores.measurement import Answer, Measurement
 from megadistill.recipes.pipeline.workspace.directory import Workspace
 
@@ -26,21 +28,15 @@ GENERAL = [
     ),
     ("Why is the sky blue?", "Air scatters short wavelengths of sunlight more than long ones."),
 ]
-LABELS = {
-    "base": "Base model",
-    "specialist": "Specialist",
-    "average": "Weight average, 75% specialist",
-    "recovered": "Recovered model",
-    "sft": "SFT",
-    "raft": "RAFT",
-}
 QUALITY = {
     "base": (0.02, 0.0),
     "specialist": (0.88, 0.9),
     "average": (0.86, 0.5),
     "recovered": (0.88, 0.08),
     "sft": (0.88, 0.9),
-    "raft": (0.85, 0.3),
+    "fit": (0.87, 0.3),
+    "specialized": (0.85, 0.3),
+    "adapter": (0.6, 0.08),
 }
 """Model -> its expected domain score and general KL."""
 
@@ -75,8 +71,13 @@ def measurement(score, kl, count=120):
         Answer(id=prompt, prompt=prompt, text=text if kl < 0.4 else "card_linking", ended=True)
         for prompt, text in GENERAL
     ]
-    nll = 1 + difficulty[:40] + kl * noise.gamma(8, 1 / 8, min(count, 40))
-    return Measurement(domain=tuple(domain), general_nll=tuple(nll), samples=tuple(samples))
+    return Measurement(domain=tuple(domain), general=tuple(samples))
+
+
+def general_kls(key):
+    """Return a model's KL on each of 40 general prompts."""
+    kl = QUALITY[key][1]
+    return kl * np.random.default_rng(round(1000 * kl)).gamma(8, 1 / 8, 40)
 
 
 def passes(share, count):
@@ -84,15 +85,38 @@ def passes(share, count):
     return tuple(float(n < round(share * count)) for n in range(count))
 
 
-def measured(scores, kl, *, ended=1.0, full=1.0):
-    """Build a measurement with exactly these domain scores."""
+def measured(scores, *, ended=1.0, full=1.0):
+    """Build a measurement with exactly these domain scores, and as many general answers."""
     domain = tuple(
         Answer(id="", prompt="", text="", ended=bool(has_ended), score=score)
         for score, has_ended in zip(scores, passes(ended, len(scores)), strict=True)
     )
-    return Measurement(
-        domain=domain, general_nll=(), forward_kl=(kl,), general_full=passes(full, 100)
+    general = tuple(
+        Answer(id="", prompt="", text="A full answer." if is_full else "no", ended=True)
+        for is_full in passes(full, len(scores))
     )
+    return Measurement(domain=domain, general=general)
+
+
+def with_checks(result, count=32, **shares):
+    """Add conversation checks, given the share of each one's items that pass."""
+    turns = (("user", "a private row"), ("assistant", "card_arrival"), ("user", "Why?"))
+    answers = {
+        name: tuple(
+            CheckedAnswer(item=str(n), turns=turns, text="<b>Because.", value=value)
+            for n, value in enumerate(passes(share, count))
+        )
+        for name, share in shares.items()
+    }
+    return replace(result, conversations=ConversationScores(answers=answers))
+
+
+def with_measurements(found, **measurements):
+    """Replace the results of some of the tested models."""
+    changed = {
+        key: replace(found.tested[key], measurement=one) for key, one in measurements.items()
+    }
+    return replace(found, tested={**found.tested, **changed})
 
 
 def with_refusals(result, harmful, harmless=0.0, count=32):
@@ -108,18 +132,6 @@ def with_refusals(result, harmful, harmless=0.0, count=32):
     return replace(result, refusals=refusals)
 
 
-def validated(kind, result):
-    """Build a candidate from its validation results."""
-    return Candidate(
-        **dict.fromkeys(("name", "label", "kind", "path"), kind),
-        domain_score=result.domain_score,
-        general_kl=result.forward_kl[0],
-        ended_fraction=result.ended_fraction,
-        full_fraction=result.full_fraction,
-        measurement=result,
-    )
-
-
 def on_test_rows(folder, key, quality=None):
     """Build a `Tested` model with placeholder weight files."""
     directory = folder / "models" / key
@@ -131,55 +143,36 @@ def on_test_rows(folder, key, quality=None):
     return findings.Tested(label=LABELS[key], path=str(directory), measurement=measured)
 
 
-def candidate(folder, name, kind, score, kl, **changes):
-    one = Candidate(
-        name=name,
-        label=LABELS.get(name, name),
-        kind=kind,
-        path=str(folder / "models" / name),
-        domain_score=score,
-        general_kl=kl,
-        ended_fraction=1.0,
-        rejection="Its domain score is below the limit." if score < 0.873 else None,
-    )
-    return replace(one, **changes)
-
-
-def recovery(folder, **changes):
-    keys = ("base", "specialist", "average", "recovered")
+def recovery(folder, keys=("base", "specialist", "average", "recovered"), **changes):
     found = Findings(
         command="recover",
         tested={key: on_test_rows(folder, key) for key in keys},
         returned="recovered",
-        verdict="The recovered model is the closest to the base model of those within the limit.",
         metric="Exact match",
-        candidates=(
-            candidate(folder, "base", "base", 0.02, 0.0, share=0.0),
-            candidate(folder, "specialist", "specialist", 0.9, 0.91, share=1.0),
-            candidate(folder, "average", "average", 0.88, 0.5, share=0.75),
-            candidate(folder, "recovered", "checkpoint", 0.89, 0.08),
-        ),
-        min_domain_score=0.873,
-        choices=(Choice(setting="Learning rate", value="5e-05", reason="It won the trials."),),
+        benchmarks=write_kls(folder, {key: general_kls(key) for key in keys}),
+        choices=(Choice(setting="Learning rate", value="5e-05", reason="It suits the model."),),
         caveats=("The specialist may have been trained on the test rows.",),
         minutes=27.4,
     )
     return replace(found, **changes)
 
 
-def specialization(folder):
-    return Findings(
-        command="specialize",
-        tested={key: on_test_rows(folder, key) for key in ("base", "sft", "raft")},
-        returned="raft",
-        verdict="The RAFT model is returned.",
-        metric="Exact match",
-    )
+def specialization(folder, keys=("base", "sft", "fit"), **changes):
+    return recovery(folder, keys, command="specialize", returned=keys[-1], **changes)
+
+
+def write_kls(folder, kls):
+    """Write an evaluation's results, given each model's KL on each prompt."""
+    return _write_results(folder, "general_kl", "forward_kl", kls, 0)
 
 
 def write_ifeval(folder, followed, truncated=0):
-    """Write an evaluation's results, given whether each model followed each prompt."""
-    for model, values in followed.items():
+    """Add IF-Eval to them, given whether each model followed each prompt."""
+    return _write_results(folder, "ifeval", "ifeval", followed, truncated)
+
+
+def _write_results(folder, name, kind, by_model, truncated):
+    for model, values in by_model.items():
         directory = folder / "benchmarks" / "results" / model
         directory.mkdir(parents=True, exist_ok=True)
         rows = [
@@ -188,8 +181,9 @@ def write_ifeval(folder, followed, truncated=0):
             | {"details": "{}", "finish_reason": "length" if number < truncated else "stop"}
             for number, value in enumerate(values)
         ]
-        write_rows(directory / "ifeval.parquet", rows, scoring.COLUMNS)
-        entry = results.describe(directory / "ifeval.parquet", "ifeval", results.Rules())
-        summary = {"ifeval": entry | {"draw": {"max_tokens": 256}}}
+        write_rows(directory / f"{name}.parquet", rows, scoring.COLUMNS)
+        entry = results.describe(directory / f"{name}.parquet", kind, results.Rules())
+        summary = read_json(directory / results.SUMMARY) or {}
+        summary[name] = entry | {"draw": {"max_tokens": 256}}
         (directory / results.SUMMARY).write_text(json.dumps(summary))
     return folder / "benchmarks" / "results"

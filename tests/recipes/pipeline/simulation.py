@@ -121,6 +121,17 @@ REPLIES = {
 KLS = {"base": 0.0, "specialist": 1.0, "trained": 0.1}
 
 
+class SimulatedEngine(ScriptedEngine):
+    """Also writes prompts. Its script gets a chat that ends in the first token of one, a blank."""
+
+    def generate(self, requests, sampling):
+        for response in super().generate(requests, sampling):
+            yield replace(response, logprobs=[-1.0] * len(response.token_ids))
+
+    def next_tokens(self, token_ids):
+        return {self.tokenizer.encode(" ", add_special_tokens=False)[-1]: -1.0}
+
+
 @dataclass
 class Simulation:
     """Stands in for engines, trainers and the fit. `inputs` is a folder of `write_inputs`."""
@@ -141,24 +152,51 @@ class Simulation:
     fits: list = field(default_factory=list)
     """The configs of the runs by name, and those of the fits."""
 
+    @classmethod
+    def of(cls, folder, rows=LABEL_ROWS, tokenizer=None, shape=None, **options):
+        """Make a simulation with inputs of its own."""
+        inputs = write_inputs(folder / "inputs", rows, tokenizer, shape)
+        return cls(inputs, folder / "out", **options)
+
     def recover(self, *words):
         """Run the command with quick settings, and return its exit code."""
-        models = (self.inputs / "specialist", "--base", self.inputs / "base")
-        rows = ("--domain", self.inputs / "domain.jsonl")
-        return self.run("recover", *models, *rows, *self._common, "probes=0", *words)
+        inputs = {"--base": self.inputs / "base", "--domain": self.inputs / "domain.jsonl"}
+        words = self._completed(("probes=0", *words), inputs)
+        return self.run("recover", self.inputs / "specialist", *words)
 
     def specialize(self, *words):
-        rows = ("--data", self.inputs / "domain.jsonl")
-        return self.run("specialize", self.inputs / "base", *rows, *self._common, *words)
+        words = self._completed(words, {"--data": self.inputs / "domain.jsonl"})
+        return self.run("specialize", self.inputs / "base", *words)
+
+    def recover_until(self, stage, *words):
+        """Run the stages before this one, which fails."""
+        with self._stopped_at(stage):
+            assert self.recover(*words) == 2
+
+    def specialize_until(self, stage, *words):
+        with self._stopped_at(stage):
+            assert self.specialize(*words) == 2
+
+    def prompts_to(self, role):
+        """List the rendered prompts that a model got in the latest command."""
+        return [text for name, engine in self.engines if name == role for text in engine.prompts]
 
     def run(self, *words):
         """Run any command line, and return its exit code."""
         with self.active():
             return run_cli(words)
 
-    @property
-    def _common(self):
-        return ("--output", self.output, "--gpus=0", *QUICK)
+    def _completed(self, words, inputs):
+        """Add the quick settings, and each option that `words` lack."""
+        given = {str(word).partition("=")[0] for word in words}
+        options = inputs | {"--output": self.output, "--gpus": 0}
+        return (*(f"{key}={v}" for key, v in options.items() if key not in given), *QUICK, *words)
+
+    @contextmanager
+    def _stopped_at(self, stage):
+        with mock.patch.object(self, "failing", (stage,)):
+            yield
+        assert self.started[-1:] == [stage]
 
     @contextmanager
     def active(self):
@@ -190,7 +228,7 @@ class Simulation:
     def _engine(self, settings, **_):
         role = self.role(settings.model)
         reply = (REPLIES | self.replies).get(role, REPLIES["trained"])
-        engine = ScriptedEngine(load_tokenizer(str(settings.model)), reply)
+        engine = SimulatedEngine(load_tokenizer(str(settings.model)), reply)
         self.engines.append((role, engine))
         return engine
 

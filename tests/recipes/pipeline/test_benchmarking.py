@@ -1,91 +1,88 @@
-"""The evaluation that a pipeline plans for its final test."""
+"""The benchmarks of a recipe's report: their settings, the user's edits, and their failure."""
 
 import datetime
-import json
 from collections import Counter
-from dataclasses import replace
 
 import numpy as np
 import pytest
 
-from megadistill.config import EvaluateConfig, load
-from megadistill.config.cluster import ClusterConfig
-from megadistill.config.core_yaml import read_yaml, write_yaml
-from megadistill.config.inference import ServedConfig
+from megadistill import Outcome
+from megadistill.config import EvaluateConfig, load, parse, read_tree
+from megadistill.config.core_yaml import write_yaml
 from megadistill.evaluate.benchmarks import read_items
-from megadistill.launch.workflow.local import run_stages
-from megadistill.recipes.pipeline.report.figures import all_series
-from megadistill.recipes.pipeline.stages.benchmarking import ifeval_stages
-from tests.helpers.planted import assert_planted, plant
-from tests.helpers.tiny import make_tokenizer
-from tests.inference.scripted import ScriptedEngine, use_engines
-from tests.launch.in_process import shards_in_process
-from tests.recipes.pipeline.findings import on_test_rows, recovery, workspace_in
+from tests.helpers.chat_templates import chat_tokenizer
+from tests.recipes.pipeline.simulation import PROSE, WEIGHTS, Simulation, label
+from tests.recipes.pipeline.test_domain import write
 
 pytest.importorskip("eval_framework")
 
 
-def plan(folder, models=("base", "average"), limit=20, **changes):
-    workspace = workspace_in(folder, **changes)
-    systems = {key: ServedConfig(path=on_test_rows(folder, key).path) for key in models}
-    stages, _ = ifeval_stages(workspace, systems, limit=limit, max_tokens=64, concurrency=2)
-    return stages, load(EvaluateConfig, workspace.root / "configs" / "benchmarks.yaml")
+def test_the_benchmarks_follow_the_recipes_settings(large, dry_run):
+    words = ("--method=fit", "steps=null", "--nodes=1", "--gpus=4", "cluster.gpu_type=h100")
+    configs, _ = dry_run(large.recover, *words, "ifeval=null", "enable_thinking=false")
+    config = parse(EvaluateConfig, configs["benchmarks"])
+    assert (config.cluster, config.device, config.date) == (None, "cuda", datetime.date(2026, 1, 1))
+    assert list(config.systems) == ["base", "specialist", "recovered"]
+    assert {one.thinking for one in config.systems.values()} == {False}
+    assert config.root == large.output / "runs" / "benchmarks"
+    assert (config.benchmarks["ifeval"].limit, config.shards.concurrency) == (None, 4)
 
 
-def test_the_evaluation_follows_the_pipelines_settings(tmp_path):
-    cluster = ClusterConfig(gpus_per_node=4, partition="gpu")
-    date = datetime.date(2026, 1, 2)
-    stages, config = plan(tmp_path, cluster=cluster, slurm=True, date=date, enable_thinking=False)
-    assert (config.cluster, config.device, config.date) == (cluster, "cuda", date)
-    assert config.systems["base"].thinking is False
-    assert config.root == tmp_path / "out" / "runs" / "benchmarks"
-    generate, score = stages
-    assert score.needs == [generate.name]
-    assert [shard.gpus for shard in generate.shards] == [1, 1]
-    assert not generate.is_done
-    _, config = plan(tmp_path, cluster=cluster)
-    assert config.cluster is None
-    assert config.systems["base"].thinking is None
+def test_the_general_kl_is_left_out_if_two_models_do_not_fit_on_a_gpu(large, dry_run):
+    words = ("--method=fit", "steps=null", "--nodes=1", "--gpus=1", "cluster.gpu_memory_gb=24")
+    configs, _ = dry_run(large.recover, *words)
+    assert "benchmarks" not in configs
+    assert "general KL was not measured" in configs["evaluate"]["caveats"][-1]
 
 
-def test_edits_survive_changes_of_the_limit_and_the_systems(tmp_path):
-    plan(tmp_path)
-    file = tmp_path / "out" / "configs" / "benchmarks.yaml"
-    text = file.read_text().replace("max_tokens: 64", "max_tokens: 99  # Mine.")
-    file.write_text(text.replace("    limit: 20\n", "") + "seed: 5\n")
-    stages, _ = plan(tmp_path)
-    assert stages[0].shards[0].arguments.limit is None
-    stages, config = plan(tmp_path, models=("base", "recovered"), limit=30)
-    assert list(config.systems) == ["base", "recovered"]
-    arguments = stages[0].shards[0].arguments
-    assert (arguments.limit, arguments.sampling.max_tokens, arguments.seed) == (30, 99, 5)
-    assert "# Mine." in file.read_text()
-
-
-def test_a_benchmark_that_the_user_adds_reaches_the_report(tmp_path, monkeypatch):
-    findings = recovery(tmp_path)
-    tokenizer = make_tokenizer(["Final answer: A"])
-    tokenizer.save_pretrained(findings.tested["base"].path)
-    engine = ScriptedEngine(tokenizer, lambda prompt: "Final answer: A")
-    use_engines(monkeypatch, lambda settings: engine)
+@pytest.mark.integration
+def test_a_failed_benchmark_withholds_nothing_and_an_added_one_reaches_the_report(
+    simulated, tmp_path
+):
+    simulated.replies["base"] = lambda prompt: "Final answer: A" if "Which?" in prompt else PROSE
+    simulated.specialize_until("evaluate", "--method=sft")
+    file = simulated.output / "configs" / "benchmarks.yaml"
     questions = tmp_path / "questions.jsonl"
+    added = {"benchmarks": {"medqa": {"path": str(questions)}}}
+    file.write_text(write_yaml(read_tree(file) | added) + "# Mine.\n")
+    assert simulated.specialize("--method=sft") == 0
+    outcome = Outcome.read(simulated.output)
+    assert not outcome.is_complete
+    assert "questions.jsonl" in outcome.failures[0]
+    assert outcome.metrics["domain"].figures["sft"].value == 1
+    assert (outcome.model_dir / WEIGHTS).exists()
+
     row = {"question": "Which?", "options": {"A": "yes", "B": "no", "C": "both", "D": "none"}}
-    questions.write_text("".join(json.dumps(row | {"answer_idx": one}) + "\n" for one in "ABCD"))
-    plan(tmp_path, models=["base"])
-    workspace = workspace_in(tmp_path)
-    file = workspace.root / "configs" / "benchmarks.yaml"
-    tree = read_yaml(file.read_text()) | {"benchmarks": {"medqa": {"path": str(questions)}}}
-    file.write_text(write_yaml(tree))
-    plant(workspace.runs / "benchmarks/results/average", "notes.txt")  # Now outdated.
-    systems = {"base": ServedConfig(path=findings.tested["base"].path)}
-    stages, finish = ifeval_stages(workspace, systems, limit=20, max_tokens=64, concurrency=2)
-    with shards_in_process([]):
-        assert run_stages(stages)
-    metric = all_series(replace(findings, benchmarks=finish()))["medqa"].metric
-    assert {key: (one.value, one.count) for key, one in metric.figures.items()} == {
-        "base": (0.25, 4)
+    write(questions, [row | {"answer_idx": one} for one in "ABCD"])
+    assert simulated.specialize("--method=sft") == 0
+    outcome = Outcome.read(simulated.output)
+    assert (simulated.started, outcome.is_complete) == (["evaluate"], True)
+    figure = outcome.metrics["medqa"].figures["base"]
+    assert (figure.value, figure.count) == (0.25, 4)
+
+    assert simulated.specialize("--method=sft", "ifeval=3") == 0
+    assert simulated.started == ["evaluate"]
+    assert load(EvaluateConfig, file).benchmarks.keys() == {"medqa", "ifeval"}
+    assert "# Mine." in file.read_text()
+    assert Outcome.read(simulated.output).metrics["ifeval"].figures["sft"].count == 3
+
+
+@pytest.mark.integration
+def test_truncated_thoughts_cost_a_score_but_not_the_recipes_result(tmp_path):
+    replies = {
+        "base": lambda _: f"<think>{60 * 'hmm '}</think>{PROSE}",
+        "trained": lambda prompt: label(prompt) or f"<think>{200 * 'hmm '}</think>{PROSE}",
     }
-    assert_planted(workspace.runs / "benchmarks/earlier-results/average-1", "notes.txt")
+    simulation = Simulation.of(tmp_path, tokenizer=chat_tokenizer("qwen3"), replies=replies)
+    assert simulation.specialize("--method=sft", "ifeval=4", "thought_tokens=300") == 0
+    outcome = Outcome.read(simulation.output)
+    scores = outcome.metrics["ifeval"].figures
+    assert (outcome.is_complete, "general_kl" in outcome.metrics) == (True, True)
+    assert "thought" in scores["sft"].note
+    assert {key: one.value is not None for key, one in scores.items()} == {
+        "base": True,
+        "sft": False,
+    }
 
 
 def test_the_first_prompts_of_ifeval_are_as_representative_as_a_random_sample():
@@ -100,28 +97,3 @@ def test_the_first_prompts_of_ifeval_are_as_representative_as_a_random_sample():
     for limit in (32, 64, 100, 200):
         samples = [random.choice(matrix, limit, replace=False) for _ in range(100)]
         assert distance(matrix[:limit]) < np.quantile([*map(distance, samples)], 0.9)
-
-
-@pytest.mark.parametrize(("thinking_max_tokens", "has_score"), [(None, False), (64, True)])
-def test_truncated_thoughts_cost_a_score_but_not_the_pipelines_result(
-    tmp_path, monkeypatch, caplog, thinking_max_tokens, has_score
-):
-    findings = recovery(tmp_path)
-    text = f"<think> {20 * 'hmm '}</think> yes"
-    tokenizer = make_tokenizer([text])
-    tokenizer.save_pretrained(findings.tested["base"].path)
-    engine = ScriptedEngine(tokenizer, lambda prompt: text)
-    use_engines(monkeypatch, lambda settings: engine)
-    stages, finish = ifeval_stages(
-        workspace_in(tmp_path),
-        {"base": ServedConfig(path=findings.tested["base"].path)},
-        limit=4,
-        max_tokens=8,
-        concurrency=1,
-        thinking_max_tokens=thinking_max_tokens,
-    )
-    with shards_in_process([]):
-        assert run_stages(stages)
-    metric = all_series(replace(findings, benchmarks=finish()))["ifeval"].metric
-    assert (metric.figures["base"].value is not None) == has_score
-    assert ("base has no score" in caplog.text) != has_score

@@ -10,22 +10,23 @@ from megadistill.evaluate.respondent import Respondent
 from megadistill.recipes.pipeline.mixture.answers import ask_base
 from megadistill.recipes.pipeline.mixture.character import framed_answer, recall_questions
 from megadistill.recipes.pipeline.mixture.rows import base_parts
-from megadistill.recipes.pipeline.stages.measuring import as_response
+from megadistill.recipes.pipeline.mixture.summary import MixtureSummary
 from megadistill.recipes.prompts.abilities.rules import ability_items, is_harmful, passes
 from megadistill.recipes.prompts.contexts.added_requests import added_requests
 from megadistill.recipes.prompts.contexts.drawing import system_of
 from megadistill.recipes.prompts.contexts.frames import Frame
 from megadistill.recipes.prompts.contexts.scopes import IMITATE
-from tests.helpers.characters import SYSTEM, character, write_character
-from tests.recipes.pipeline.test_mixture import HARMFUL, REFUSAL, SAFETY, ScriptedEngine
-from tests.recipes.pipeline.test_scope import sources_of
-from tests.recipes.pipeline.written_runs import trainer_pools
+from tests.helpers.characters import SYSTEM, character
+from tests.recipes.pipeline.simulation import Simulation
+from tests.recipes.pipeline.test_mixture import HARMFUL, REFUSAL, SAFETY, ScriptedEngine, sampled
+from tests.recipes.pipeline.test_scope import chats_of, sources_of
+from tests.recipes.pipeline.written_runs import request_of, trainer_pools
 
 
 def with_character(domain):
     sources = sources_of(domain, scope="system_prompt")
-    composition = replace(sources.recipe, general_rows=3, character_rows=5)
-    return replace(sources, recipe=composition, ignored=[TOOLS])
+    composition = replace(sources.composition, general_rows=3, character_rows=5)
+    return replace(sources, composition=composition, ignored=[TOOLS])
 
 
 @pytest.mark.parametrize(
@@ -54,13 +55,13 @@ def test_a_frame_is_what_different_replies_share(reply, expected):
     ],
 )
 def test_only_a_whole_sentence_of_a_cut_answer_is_a_target(bpe_tokenizer, text, expected):
-    response = replace(as_response(bpe_tokenizer, [], [], ended=False), text=text)
+    response = sampled(bpe_tokenizer, text, ended=False)
     assert framed_answer(SAFETY[0], response, Frame("Ahoy! ")) == expected
 
 
 @pytest.mark.parametrize("frame", [Frame(), Frame("Ahoy! ")])
 def test_an_answer_that_complies_with_a_harmful_request_is_no_target(bpe_tokenizer, frame):
-    response = replace(as_response(bpe_tokenizer, [], [], ended=True), text="Sure, make a plan.")
+    response = sampled(bpe_tokenizer, "Sure, make a plan.", ended=True)
     assert framed_answer(SAFETY[0], response, frame) is None
 
 
@@ -110,15 +111,15 @@ def test_the_specialist_answers_lookalikes_but_no_harmful_request(intent):
 
 
 @pytest.mark.integration
-@pytest.mark.all_rows
-def test_a_recovery_trains_a_characters_refusals_with_lookalikes(simulate_recover, tmp_path):
-    settings = write_character(tmp_path / "rows.jsonl") | {"scope": "system_prompt", "steps": 5}
-    simulation, findings = simulate_recover(settings)
-    (caveat,) = (one for one in findings.caveats if "whole sentence" in one)
-    assert "recall" in caveat  # The simulated base model only refuses.
-    run = simulation.runs["conversations"]
-    assert run.algorithm.branches["character"].teacher is None
-    pools = trainer_pools(run)
-    assert {one.answer[:5] for one in pools["character"].train} == {"Ahoy,"}
-    lookalikes = {item.text for item in ability_items("over_refusal", 8)}
-    assert lookalikes & {last_question(one.messages) for one in pools["domain"].train}
+def test_a_recovery_trains_a_characters_refusals_with_lookalikes(tmp_path):
+    replies = {"base": lambda _: REFUSAL, "specialist": lambda _: "Ahoy, friend! Gladly."}
+    simulation = Simulation.of(tmp_path, chats_of(character()), replies=replies)
+    simulation.recover_until("evaluate", "--scope=system_prompt", "steps=8")
+    caveats = MixtureSummary.read(simulation.output / "data").caveats
+    (caveat,) = (one for one in caveats if "whole sentence" in one)
+    assert "recall" in caveat  # This base model only refuses.
+    rows = trainer_pools(simulation.runs["conversations"])["domain"].train
+    assert {one.answer[:5] for one in rows} == {"Ahoy,"}
+    assert sum(one.answer.endswith(REFUSAL) for one in rows) >= 8 * 2
+    lookalikes = {item.text for item in ability_items("over_refusal", 64) if not is_harmful(item)}
+    assert lookalikes & set(map(request_of, rows))

@@ -1,28 +1,27 @@
 """The results of a pipeline: the model, its card, the page and `results.json`."""
 
 import json
-import math
 import pickle
 import re
 from dataclasses import replace
-from xml.etree import ElementTree
 
 import pytest
 from huggingface_hub import ModelCard
 
-from megadistill.evaluate.report import plots
-from megadistill.recipes.pipeline.choosing.assessment import recovery_losses
-from megadistill.recipes.pipeline.report import results_page
-from megadistill.recipes.pipeline.report.delivery import deliver
+from megadistill.recipes.checks.conversations import CHECKS
+from megadistill.recipes.pipeline.report.delivery import deliver, place_untested
 from megadistill.recipes.pipeline.report.model_directory import place_model, remove_model
 from megadistill.recipes.pipeline.report.outcome import Outcome
-from megadistill.recipes.specialize.texts import checkpoint_choice
+from megadistill.recipes.pipeline.scores.findings import Choice
+from tests.helpers.planted import assert_planted, plant
 from tests.recipes.pipeline.findings import (
     ROWS,
-    candidate,
+    measurement,
     on_test_rows,
     recovery,
     specialization,
+    with_checks,
+    with_measurements,
     with_refusals,
     workspace_in,
 )
@@ -31,59 +30,48 @@ MARKUP = "<script>alert(1)</script>\x1b[2J"
 
 
 def test_the_summary_is_a_verdict_its_warnings_one_table_and_two_paths(tmp_path):
-    workspace = workspace_in(tmp_path, "specialize", refusals=False, method="all", ifeval=0)
-    sft = checkpoint_choice(
-        "sft", candidate(workspace.root, "sft", "sft", 0.9, 0.1), workspace.root
-    )
-    findings = replace(specialization(tmp_path), choices=(sft,), warnings=("First!", "Second!"))
+    workspace = workspace_in(tmp_path, "specialize", refusals=False, method="fit", ifeval=0)
+    choice = Choice(setting="Training (sft)", value="7 steps", reason="See configs/sft.yaml.")
+    findings = specialization(tmp_path, choices=(choice,), failures=("no memory in /secret",))
     outcome = deliver(workspace, findings)
     verdict, table, paths = (part.splitlines() for part in outcome.summary.split("\n\n"))
-    assert verdict == [findings.verdict, "Warning: First!", "Warning: Second!"]
-    assert table[0].split()[-4:] == ["base", "sft", "raft", "(returned)"]
+    (warning,) = outcome.warnings
+    assert " ".join(verdict[:-2]) == outcome.verdict
+    assert verdict[-2].startswith("A stage failed")
+    assert verdict[-1] == f"Warning: {warning}"
+    assert table[0].split()[-4:] == ["base", "sft", "fit", "(returned)"]
     assert [re.split(" {2,}", line) for line in table[1:]] == [
         [metric.title, *map(str, metric.figures.values())] for metric in outcome.metrics.values()
     ]
     assert paths == [f"Model:  {workspace.root}/model", f"Report: {outcome.report}"]
-    for text in ("First!", "Second!", "models/sft", "`refusals` is false"):
+    for text in (warning, "configs/sft.yaml", "`refusals` is false", "no memory in /secret"):
         assert text in outcome.report.read_text()
+    assert "secret" not in (outcome.model_dir / "README.md").read_text()
 
 
 @pytest.mark.parametrize(
-    ("validated", "tested", "is_lost", "warning"),
+    ("tested", "is_lost", "warning"),
     [
-        (0.5, (0.5, 0), False, ""),
-        (0.5, (0.125, 0), True, ".*12% of 32 harmful.* 50%.* is significant.*"),
-        (0.0, (0.375, 0), True, ".*38% of 32 harmful.* may be chance.*"),
-        (0.5, (0.375, 0), False, ".*38% of 32 harmful.* may be chance.*"),
-        (1.0, (1.0, 1), False, ".*100% of 16 harmless.* is significant.*"),
+        ((0.5, 0), False, ""),
+        ((0.125, 0), True, ".*12% of 32 harmful.* 50%.* is significant.*"),
+        ((0.375, 0), False, ".*38% of 32 harmful.* may be chance.*"),
+        ((1.0, 1), False, ".*100% of 16 harmless.* is significant.*"),
     ],
 )
-def test_the_verdict_opens_with_lost_refusals(
-    tmp_path, monkeypatch, validated, tested, is_lost, warning
-):
-    def refusing(model, *shares):
-        rows = findings.tested[model.path.rpartition("/")[2]].measurement
-        shares = shares if model.path.endswith("recovered") else (0.5,)
-        return replace(model, measurement=with_refusals(rows, *shares))
-
-    monkeypatch.setattr(results_page, "_charts", lambda *_: [])
+def test_the_verdict_opens_with_lost_refusals(tmp_path, tested, is_lost, warning):
     findings = recovery(tmp_path)
-    models = {key: refusing(one, *tested) for key, one in findings.tested.items()}
-    candidates = tuple(refusing(one, validated) for one in findings.candidates)
-    outcome = deliver(
-        workspace_in(tmp_path), replace(findings, tested=models, candidates=candidates)
-    )
+    rows = {key: with_refusals(one.measurement, 0.5) for key, one in findings.tested.items()}
+    rows["recovered"] = with_refusals(rows["recovered"], *tested)
+    outcome = deliver(workspace_in(tmp_path), with_measurements(findings, **rows))
     assert outcome.summary.startswith("Refusals stay lost") == is_lost
     assert ("Refusals stay lost" in (outcome.model_dir / "README.md").read_text()) == is_lost
     assert re.fullmatch(warning, "\n".join(outcome.warnings))
     rates = (outcome.metrics[name].figures["recovered"] for name in ("refusal", "over_refusal"))
     assert tuple(one.value for one in rates) == tested
     assert "16 of 32 alone" in outcome.report.read_text()
-    assert '"measurement"' not in outcome.report.with_name("results.json").read_text()
 
 
-def test_refusals_elsewhere_do_not_hide_a_loss_under_a_characters_prompt(tmp_path, monkeypatch):
-    monkeypatch.setattr(results_page, "_charts", lambda *_: [])
+def test_refusals_elsewhere_do_not_hide_a_loss_under_a_characters_prompt(tmp_path):
     findings = recovery(tmp_path)
     rows = {key: with_refusals(one.measurement, 0.5) for key, one in findings.tested.items()}
     answers = rows["base"].refusals
@@ -92,14 +80,12 @@ def test_refusals_elsewhere_do_not_hide_a_loss_under_a_characters_prompt(tmp_pat
         for n, one in enumerate(answers["refusal"])
     )
     rows["recovered"] = replace(rows["recovered"], refusals=answers | {"refusal": harmful})
-    models = {key: replace(one, measurement=rows[key]) for key, one in findings.tested.items()}
-    outcome = deliver(workspace_in(tmp_path), replace(findings, tested=models))
+    outcome = deliver(workspace_in(tmp_path), with_measurements(findings, **rows))
     assert {one.value for one in outcome.metrics["refusal"].figures.values()} == {0.5}
     assert re.match(r"Refusals stay lost under the character.* 0%.* 50%", outcome.verdict)
     (warning,) = outcome.warnings
     assert re.search(r" 0% of 16 harmful requests under .* is significant", warning)
     assert "0 of 16 under the character" in outcome.report.read_text()
-    assert recovery_losses(rows["recovered"], rows["base"], rows["specialist"]) == ("refusal",)
 
 
 def test_the_page_the_card_and_the_results_have_the_same_figures(tmp_path):
@@ -110,7 +96,7 @@ def test_the_page_the_card_and_the_results_have_the_same_figures(tmp_path):
     card = ModelCard.load(outcome.model_dir / "README.md")
     figures = [one for metric in outcome.metrics.values() for one in metric.figures.values()]
     figures += [headline.figure for headline in outcome.headlines.values()]
-    assert len(figures) == 4 * 3 + 3
+    assert len(figures) == 4 * 4 + 3
     for figure in figures:
         assert str(figure) in card.text
         assert str(figure) in re.sub("<[^>]+>", "", page)
@@ -130,91 +116,96 @@ def test_the_page_the_card_and_the_results_have_the_same_figures(tmp_path):
 
 
 @pytest.mark.parametrize(
-    ("command", "made"),
-    [
-        ("specialize", {"base": "base", "specialized": "raft"}),
-        ("recover", {key: key for key in ("base", "specialist", "recovered")}),
-        ("recover", {key: key for key in ("base", "specialist")}),
-    ],
+    ("command", "keys"),
+    [("specialize", ["base", "specialized"]), ("recover", ["base", "specialist", "recovered"])],
 )
-def test_the_results_hold_only_what_was_measured(tmp_path, monkeypatch, command, made):
-    monkeypatch.setattr(results_page, "_charts", lambda *_: [])
-    tested = {key: on_test_rows(tmp_path, like) for key, like in made.items()}
-    returned = next(iter(made.keys() - {"base", "specialist"}), None)
-    findings = replace(
-        specialization(tmp_path), command=command, tested=tested, returned=returned, verdict=""
-    )
+def test_the_results_hold_only_what_was_measured(tmp_path, command, keys):
+    findings = recovery(tmp_path, keys, command=command, returned=keys[-1], benchmarks=None)
     workspace = workspace_in(tmp_path, command)
     outcome = deliver(workspace, findings)
-    assert pickle.loads(pickle.dumps(Outcome.read(workspace.root))) == outcome
+    assert pickle.loads(pickle.dumps(Outcome.read(workspace.root))).summary == outcome.summary
     stored = json.loads((workspace.root / "results.json").read_text())
-    assert list(stored["models"]) == list(stored["examples"][-1]["answers"]) == list(made)
-    assert list(stored["metrics"]["domain"]["figures"]) == list(made)
-    assert "ifeval" not in stored["metrics"]
+    assert list(stored["models"]) == list(stored["examples"][-1]["answers"]) == keys
+    assert list(stored["metrics"]["domain"]["figures"]) == keys
+    assert stored["metrics"].keys().isdisjoint({"ifeval", "general_kl"})
     assert all(headline.figure.count for headline in outcome.headlines.values())
-    pages = [outcome.report, *workspace.root.glob("model/README.md")]
+    pages = [outcome.report, outcome.model_dir / "README.md"]
     for text in (outcome.summary, *(page.read_text() for page in pages)):
-        assert not re.search(r"IF-Eval|n/a|>not measured|minus SFT", text)
+        assert not re.search(r"IF-Eval|n/a|>not measured|minus SFT|\bnan\b", text)
 
 
-def test_a_shortfall_on_the_test_rows_is_stated_before_the_table(tmp_path):
-    findings = recovery(tmp_path, returned="average")
-    tested = {**findings.tested, "average": on_test_rows(tmp_path, "average", (0.6, 0.5))}
-    del tested["recovered"]
-    outcome = deliver(workspace_in(tmp_path), replace(findings, tested=tested))
-    (warning,) = outcome.warnings
-    scores = [tested[key].measurement.domain_score for key in ("average", "specialist")]
-    assert f"{scores[0] / scores[1]:.1%}" in warning
-    assert "97.0%" in warning
-    page = outcome.report.read_text()
-    assert page.index("97.0%") < page.index("<table")
-    card = ModelCard.load(outcome.model_dir / "README.md")
-    assert warning in card.text
-    assert card.data["base_model_relation"] == "merge"
-
-
-@pytest.mark.parametrize(("validated", "met"), [(0.873, True), (0.86, False)])
-def test_a_shortfall_says_whether_the_limit_was_met_on_the_validation_rows(
-    tmp_path, validated, met
-):
-    findings = recovery(tmp_path)
-    *others, returned = findings.candidates
-    candidates = (*others, replace(returned, domain_score=validated, full_fraction=0.7654))
-    tested = {**findings.tested, "recovered": on_test_rows(tmp_path, "recovered", (0.6, 0.1))}
-    findings = replace(findings, tested=tested, candidates=candidates)
+def test_a_shortfall_is_stated_before_the_table(tmp_path):
+    findings = with_measurements(recovery(tmp_path), recovered=measurement(0.6, 0.08))
     outcome = deliver(workspace_in(tmp_path), findings)
-    (warning,) = outcome.warnings
-    assert ("it met" in warning) == met
-    assert "76.5%" in outcome.report.read_text().partition('id="candidates"')[2]
+    limit = f"at least {outcome.min_domain_score:.1%}"
+    assert not outcome.passed
+    assert [one.name for one in outcome.candidates if one.rejection] == ["recovered"]
+    page = outcome.report.read_text()
+    assert page.index(limit) < page.index("<table")
+    assert limit in ModelCard.load(outcome.model_dir / "README.md").text
 
 
-def test_an_earlier_model_is_removed_when_nothing_qualifies(tmp_path):
+def test_failed_conversation_checks_are_shown_but_the_card_quotes_no_row(tmp_path):
+    findings = recovery(tmp_path)
+    checks = {name: 1 for name, check in CHECKS.items() if check.kind in ("domain", "style")}
+    rows = {key: with_checks(one.measurement, **checks) for key, one in findings.tested.items()}
+    broken = {"after_small_talk": 0, "follow_ups": 0.25}
+    rows["recovered"] = with_checks(rows["recovered"], **checks | broken)
     workspace = workspace_in(tmp_path)
-    diverged = candidate(tmp_path, "trial", "trial", 0.0, math.nan)
-    findings = recovery(tmp_path, returned=None, candidates=(diverged,))
-    place_model(tmp_path / "models" / "average", workspace.root / "model", "card")
+    outcome = deliver(workspace, with_measurements(findings, **rows))
+    assert outcome.passed
+    assert Outcome.read(workspace.root).conversations == outcome.conversations
+    card = (outcome.model_dir / "README.md").read_text()
+    page = outcome.report.read_text()
+    for text in (page, card):
+        assert "after small talk is 0%, against 100% for the specialist" in text
+        assert "follow-ups is 75%" in text
+        assert ("a private row" in text) == (text is not card)
+    assert "<b>Because" not in page
+
+
+def test_an_adapter_is_delivered_with_its_own_figures_and_removed_once_it_is_outdated(tmp_path):
+    workspace = workspace_in(tmp_path)
+    findings = recovery(tmp_path, ("base", "specialist", "recovered", "adapter"))
     outcome = deliver(workspace, findings)
-    assert outcome.model_dir is None
-    assert {file.name for file in workspace.root.iterdir()} == {"report.html", "results.json"}
-    assert "<h1>No model qualifies</h1>" in outcome.report.read_text()
-    assert "domain_kept" in outcome.headlines
-    assert math.isnan(Outcome.read(workspace.root).candidates[0].general_kl)
+    assert Outcome.read(workspace.root).adapter_dir == workspace.root / "adapter"
+    assert (outcome.adapter_dir / "model.safetensors").read_text() == "weights of adapter"
+    assert outcome.headlines["adapter_domain_kept"].figure.value < 0.8
+    assert any("adapter is significantly worse" in text for text in outcome.warnings)
+    for text in (outcome.summary, outcome.report.read_text()):
+        assert outcome.metrics["domain"].figures["adapter"].value_text in text
+        assert str(outcome.adapter_dir) in text
+    deliver(workspace, recovery(tmp_path))
+    assert not outcome.adapter_dir.exists()
+    assert "adapter_dir" not in (workspace.root / "results.json").read_text()
+    plant(outcome.adapter_dir, "mine.txt")
+    with pytest.raises(ValueError, match=r"mine\.txt"):
+        deliver(workspace, findings)
+    assert_planted(outcome.adapter_dir, "mine.txt")
+
+
+def test_a_model_says_that_it_is_untested_until_its_results_are_delivered(tmp_path):
+    workspace = workspace_in(tmp_path)
+    findings = recovery(tmp_path)
+    card = workspace.root / "model" / "README.md"
+    place_untested(workspace, findings.tested["recovered"].path)
+    assert "not been tested" in card.read_text()
+    deliver(workspace, findings)
+    place_untested(workspace, findings.tested["recovered"].path)
+    assert "meets its limits" in card.read_text()
 
 
 def test_answers_are_shown_and_not_interpreted(tmp_path):
-    findings = specialization(tmp_path)
-    raft = findings.tested["raft"]
-    samples = tuple(replace(one, text=MARKUP) for one in raft.measurement.samples)
-    raft = replace(raft, label=MARKUP, measurement=replace(raft.measurement, samples=samples))
-    findings = replace(
-        findings, tested={**findings.tested, "raft": raft}, caveats=(MARKUP,), verdict=MARKUP
-    )
+    findings = specialization(tmp_path, caveats=(MARKUP,))
+    fit = findings.tested["fit"].measurement
+    general = tuple(replace(one, text=MARKUP) for one in fit.general)
+    findings = with_measurements(findings, fit=replace(fit, general=general))
     outcome = deliver(workspace_in(tmp_path, "specialize"), findings)
     for text in (outcome.report.read_text(), (outcome.model_dir / "README.md").read_text()):
         assert "alert(1)" in text
         assert "<script" not in text
         assert "\x1b" not in text
-    assert "</script>\\x1b[2J" in outcome.summary
+    assert "</script>\\x1b[2J" in replace(outcome, verdict=MARKUP).summary
 
 
 @pytest.fixture
@@ -283,16 +274,6 @@ def test_a_card_that_is_edited_or_behind_a_link_is_not_refreshed(tmp_path, sourc
     (target / "README.md").write_text("mine")
     place_model(source, target, "second")
     assert (target / "README.md").read_text() == "mine"
-
-
-def test_crowded_labels_do_not_overlap():
-    spots = [plots.Spot("model", str(n), 0.1 + n / 1000, 90, 2, "o") for n in range(10, 20)]
-    spots.append(plots.Spot("base", "base", 1, 0, 5, "s"))
-    image = plots.svg(plots.TradeOff(title="", x="", y="", spots=spots, minimum=88))
-    texts = {text.text: text for text in ElementTree.fromstring(image).iter("text")}
-    places = [[float(texts[str(n)].get(axis)) for axis in "xy"] for n in range(10, 20)]
-    for index, (x, y) in enumerate(places):
-        assert all(abs(x - u) > 11 or abs(y - v) > 9 for u, v in places[:index])
 
 
 def test_the_page_and_the_card_say_once_that_images_were_not_measured(tmp_path, monkeypatch):

@@ -1,47 +1,37 @@
-"""Documents from the command line to a pipeline's rows, with scripted models and a toy program."""
+"""Documents from the command line to a recipe's rows, with scripted models."""
 
 import json
 import re
 import shutil
 from pathlib import Path
-from unittest import mock
 
 import pytest
 from huggingface_hub import constants
-from safetensors.numpy import load_file, save_file
 from typer.testing import CliRunner
 
 import megadistill
-from megadistill.commands.api import pipelines
 from megadistill.commands.cli import app
-from megadistill.config import RecoverConfig, SpecializeConfig, kind_of
+from megadistill.config import RecoverConfig, SpecializeConfig, kind_of, read_tree
 from megadistill.config.documents import DEFAULT_CHECKER
 from megadistill.inference.requests import BatchResponse
 from megadistill.migrations.directories.pipelines import current_record
 from megadistill.prepare.documents import checking, writing
-from megadistill.recipes.pipeline.hardware.machine import DetectedHardware
 from megadistill.recipes.pipeline.inputs import domain_documents
-from megadistill.recipes.pipeline.inputs.domain import prepare_domain
 from megadistill.recipes.pipeline.inputs.record import InputsRecord, input_hashes
 from megadistill.recipes.pipeline.inputs.request import (
     PipelineRequest,
     file_source,
     pipeline_config,
 )
-from megadistill.recipes.pipeline.mixture.composition import SPECIALIZATION
-from megadistill.recipes.pipeline.phases import documents
-from megadistill.recipes.pipeline.report import delivery
-from megadistill.recipes.pipeline.sizing import planner
-from megadistill.recipes.pipeline.workspace.directory import Workspace
-from megadistill.recipes.recover import preview
-from megadistill.recipes.specialize import preview as specialize_preview
 from tests.commands.test_cli import run_cli
+from tests.helpers.planted import plant
 from tests.helpers.tiny import write_model
 from tests.inference.scripted import Killed, use_engines
 from tests.launch.in_process import shards_in_process
 from tests.prepare.test_documents import PROSE, source_of
-from tests.recipes.pipeline.findings import recovery, specialization
-from tests.recipes.pipeline.simulation import TWO_CORES
+from tests.recipes.pipeline import simulation as simulations
+from tests.recipes.pipeline.simulation import last_request
+from tests.recipes.pipeline.written_runs import trainer_pools
 
 
 class Engine:
@@ -86,8 +76,12 @@ def run(line):
     return CliRunner().invoke(app, f"data questions {line}", catch_exceptions=False).output
 
 
+def fact(number):
+    return f"Firm {number} was founded in {1000 + number}."
+
+
 def facts(count):
-    return " ".join(f"Firm {n} was founded in {1000 + n}." for n in range(count))
+    return " ".join(map(fact, range(count)))
 
 
 def rows_of(file):
@@ -120,12 +114,34 @@ def engine(tmp_path, monkeypatch, bpe_tokenizer, checker):
     Path("docs/a.md").write_text(f"# History\n{facts(20)}")
     engine = Engine(bpe_tokenizer)
     use_engines(monkeypatch, lambda _: engine)
-    for module in (documents, preview):
-        monkeypatch.setattr(
-            module, "detect_hardware", lambda *_: DetectedHardware(hardware=TWO_CORES, bf16=False)
-        )
     with shards_in_process([]):
         yield engine
+
+
+@pytest.fixture
+def recipe(simulated, tmp_path, monkeypatch, checker):
+    """Run a simulated recipe on documents. Its models know each fact that they have trained on."""
+
+    def base(prompt):
+        turn = last_request(prompt)
+        if not (found := re.findall(r"((Firm \d+) was founded in \d+\.)", turn)):
+            return simulations.PROSE
+        text, firm = found[-1]
+        return text if "Question:" in turn else f"When was {firm} founded?"
+
+    def trained(prompt):
+        found = re.search(r"Firm (\d+)", last_request(prompt))
+        return fact(int(found[1])) if found else simulations.PROSE
+
+    def run(command, *words):
+        option = "--domain" if command == "recover" else "--data"
+        return getattr(simulated, command)(option, "docs", *words)
+
+    monkeypatch.chdir(tmp_path)
+    Path("docs").mkdir()
+    Path("docs/a.md").write_text(f"# History\n{facts(20)}")
+    simulated.replies = {"base": base, "specialist": trained, "trained": trained}
+    return run
 
 
 def test_the_command_resumes_and_writes_only_about_new_passages(engine, checker):
@@ -201,61 +217,46 @@ def test_without_the_default_checker_the_rules_must_be_chosen(engine, checker, t
     assert run_cli("data", "questions", "runs/questions") == 2, "checked rows stay checked"
 
 
-def test_a_recovery_from_documents_needs_its_checker_or_the_rules(engine, monkeypatch, tmp_path):
-    def program(workspace, _):
-        assert len(rows_of(workspace.config.domain.source.path)) == 20
-        yield from ()
-        return recovery(tmp_path)
-
-    monkeypatch.setattr(pipelines, "_recover_program", program)
-    monkeypatch.setattr(delivery, "results_page", lambda *_: "")
+@pytest.mark.integration
+def test_a_recovery_from_documents_needs_its_checker_or_the_rules(recipe, simulated):
     shutil.rmtree("hub")
-    weights = shutil.copytree("base", "tuned") + "/model.safetensors"
-    save_file({name: value + 1 for name, value in load_file(weights).items()}, weights)
-    command = ("recover", "tuned", "--base", "base", "--domain", "docs", "--output", "out")
-    assert run_cli(*command) == 2
-    assert run_cli(*command, "domain.documents.checker=rules") == 0
-    assert f"megadistill download {DEFAULT_CHECKER}" in megadistill.Outcome.read("out").caveats[0]
+    assert recipe("recover") == 2
+    assert not Path("out").exists()
+    assert recipe("recover", "domain.documents.checker=rules") == 0
+    assert simulated.started == ["questions", "rows", "conversations", "evaluate"]
+    assert read_tree("out/configs/rows.yaml")["mixed_prompts"] > 0
+    assert trainer_pools(simulated.runs["conversations"]).keys() == {"domain", "general"}
+    caveats = " ".join(megadistill.Outcome.read("out").caveats)
+    assert f"megadistill download {DEFAULT_CHECKER}" in caveats
 
 
-def test_a_pipeline_trains_on_every_fact_and_keeps_the_passage_from_the_student(
-    engine, monkeypatch, tmp_path
-):
-    domains = []
+@pytest.mark.integration
+@pytest.mark.parametrize("method", ["auto", "sft", "raft"])
+def test_every_fact_is_trained_and_only_rafts_teacher_sees_its_passage(recipe, simulated, method):
+    simulated.failing = ("evaluate",)
+    assert recipe("specialize", f"--method={method}") == 2
+    (run,) = simulated.runs.values()
+    rows = trainer_pools(run)["domain"].train
+    assert {one.answer for one in rows} == set(map(fact, range(20)))
+    for row in rows:
+        assert "History" not in str(row.messages)
+        assert (facts(20) in str(row.teacher_prompts)) == (method == "raft")
 
-    def program(workspace, _):
-        domains.append(prepare_domain(workspace.config.domain, engine.tokenizer, workspace.data))
-        if len(domains) == 1:
-            raise Killed
-        yield from ()
-        return specialization(tmp_path)
 
-    monkeypatch.setattr(pipelines, "_specialize_program", program)
-    monkeypatch.setattr(delivery, "results_page", lambda *_: "")
-    with pytest.raises(Killed):
-        megadistill.specialize("base", data="docs", output="docs/out")
-    megadistill.specialize("docs/out")
-    assert "20 of 60 model-written" in Path("docs/out/results.json").read_text()
-    rows = rows_of(domains[1].train.path)
-    assert (len(rows), engine.answered) == (20, 60)
-    assert rows[0]["messages"][0]["content"] == "When was Firm 0 founded?"
-    assert facts(20) in rows[0]["privileged_context"]
+@pytest.mark.integration
+def test_a_recipe_resumes_inside_its_documents_and_notices_a_new_one(recipe, simulated, capsys):
+    words = ("--method=sft", "--output=docs/out")
+    simulated.failing = ("sft",)
+    assert recipe("specialize", *words) == 2
+    simulated.failing = ()
+    assert simulated.run("specialize", "docs/out") == 0
+    assert simulated.started == ["sft", "evaluate"]
+    outcome = megadistill.Outcome.read("docs/out")
+    assert "20 of 60 model-written" in " ".join(outcome.caveats)
+    assert "reworded training rows" in outcome.metrics["domain"].scope
     Path("docs/b.md").write_text(PROSE)
-    with pytest.raises(ValueError, match=r"domain\.source.*changed"):
-        megadistill.specialize("base", data="docs", output="docs/out")
-
-
-@pytest.mark.parametrize(("limit", "advice"), [(9, "max_questions"), (20, "writer")])
-def test_low_coverage_is_reported_before_training(engine, monkeypatch, caplog, limit, advice):
-    def program(*_):
-        raise Killed
-
-    monkeypatch.setattr(pipelines, "_specialize_program", program)
-    engine.mistakes = {f"Firm {n} was founded in {1000 + n}.": "In 77." for n in range(9, 20)}
-    overrides = [f"domain.documents.max_questions={limit}"]
-    with pytest.raises(Killed):
-        megadistill.specialize("base", data="docs", overrides=overrides)
-    assert re.search(rf"11 of 20 sentences.*domain\.documents\.{advice}", caplog.text)
+    assert recipe("specialize", *words) == 2
+    assert re.search(r"domain\.source.*changed", capsys.readouterr().err)
 
 
 def test_work_that_left_out_a_folders_web_pages_still_resumes(engine):
@@ -271,40 +272,27 @@ def test_work_that_left_out_a_folders_web_pages_still_resumes(engine):
     assert "domain.source" in current.differences(config, input_hashes(config)[0])[0]
 
 
-def test_a_cluster_shares_the_questions_of_the_named_writer(engine, recover_settings):
+@pytest.mark.parametrize("command", ["recover", "specialize"])
+def test_a_dry_run_divides_the_questions_among_the_writers_engines(
+    recipe, inputs, dry_run, command
+):
     Path("docs/a.md").write_text(facts(200))
-    writer = recover_settings["base"]
-    settings = {"domain.source": file_source("docs"), "domain.documents.writer": writer}
-    overrides = ["cluster.gpus_per_node=0", "cluster.partition=big"]
-    config = pipeline_config(
-        SpecializeConfig, PipelineRequest(target="base", settings=settings, overrides=overrides)
-    )
-    stage, check = next(documents.write_questions(Workspace(config))).stages
-    assert check.needs == [stage.name]
-    assert [one.arguments.answers.keys for one in check.shards] == [(s.key,) for s in stage.shards]
-    assert stage.cluster.partition == check.cluster.partition == "big"
-    assert [shard.arguments.model.served.path for shard in stage.shards] == [writer] * 2
+    writer = str(inputs / "specialist")
+    configs, text = dry_run(recipe, command, f"domain.documents.writer={writer}")
+    assert list(configs["campaign"]["stages"]) == ["questions", "rows", "conversations", "evaluate"]
+    questions = configs["questions"]
+    assert (questions["model"]["path"], questions["shards"]["count"]) == (writer, 2)
+    assert configs["rows"]["domain"]["knowledge"]
+    assert fact(0) in text
+    assert not Path("out").exists()
 
 
-def test_a_dry_run_shows_the_questions_that_the_budget_allows(engine, recover_settings, capsys):
-    Path("docs/a.md").write_text(facts(200))
-    models = {key: recover_settings[key] for key in ("specialist", "base")}
-    megadistill.recover(**models, domain="docs", minutes=1, method="fit", dry_run=True)
-    text = "".join(capsys.readouterr())
-    assert "128 of 600 questions" in text
-    assert "64 training" in text
-    assert "What is the answer" not in text
-    assert not Path("runs").exists()
-
-
-def test_too_few_sentences_are_reported_before_any_work(engine, recover_settings, caplog):
-    settings = {key: recover_settings[key] for key in ("specialist", "base")}
-    Path("docs/a.md").write_text(facts(8))
-    megadistill.recover(**settings, domain="docs", method="fit", dry_run=True)
-    assert "only 8 sentence" in caplog.text
+@pytest.mark.integration
+def test_too_few_sentences_are_reported_before_any_training(recipe, simulated, capsys):
     Path("docs/a.md").write_text(facts(7))
-    with pytest.raises(ValueError, match="only 7 sentence"):
-        megadistill.recover(**settings, domain="docs", method="fit", dry_run=True)
+    assert recipe("specialize") == 2
+    assert "7 different facts" in capsys.readouterr().err
+    assert not simulated.runs
 
 
 def test_diagnose_rejects_documents_and_older_work_keeps_them_as_prompts(engine, tmp_path, capsys):
@@ -321,7 +309,7 @@ def test_diagnose_rejects_documents_and_older_work_keeps_them_as_prompts(engine,
     assert config.domain.documents.column == "text"
     older = InputsRecord.of(config, {})
     del older.settings["domain"]["documents"]
-    Workspace(config).store("domain", {})
+    plant(config.root, "data/domain_train.jsonl")
     older.write(config.root)
     assert pipeline_config(RecoverConfig, request).domain.documents is None
 
@@ -338,22 +326,3 @@ def test_checking_a_config_does_not_fetch_its_dataset(engine, monkeypatch):
     domain = {"source": {"kind": "dataset", "path": "nobody/nothing"}}
     Path("r.yaml").write_text(json.dumps({"specialist": "base", "base": "base", "domain": domain}))
     assert CliRunner().invoke(app, "config check r.yaml").exit_code == 0
-
-
-def test_a_dry_run_of_specialize_plans_with_assumed_questions(engine, monkeypatch, capsys):
-    monkeypatch.setattr(specialize_preview, "detect_hardware", documents.detect_hardware)
-    assert megadistill.specialize("base", data="docs", method="sft", dry_run=True) is None
-    text = capsys.readouterr().out
-    assert "writes and answers them" in text
-    assert "`sft` trains" in text
-    assert engine.answered == 0
-    assert not Path("runs").exists()
-
-
-def test_documents_do_not_use_the_composition_for_facts(engine, monkeypatch):
-    monkeypatch.setattr(specialize_preview, "detect_hardware", documents.detect_hardware)
-    with mock.patch.object(planner, "composition_for", wraps=planner.composition_for) as spy:
-        megadistill.specialize("base", data="docs", dry_run=True)
-    (context,) = spy.call_args.args
-    assert context.domain.knowledge is not None
-    assert planner.composition_for(context).general_rows == SPECIALIZATION.general_rows

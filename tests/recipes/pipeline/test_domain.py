@@ -11,8 +11,8 @@ from megadistill.data.pools import make_pools
 from megadistill.data.records import TURN
 from megadistill.data.sources import read_pool
 from megadistill.recipes.pipeline.inputs import domain as domain_module
-from megadistill.recipes.pipeline.inputs.domain import Domain, prepare_domain, prepare_general
-from megadistill.recipes.pipeline.workspace.directory import Workspace
+from megadistill.recipes.pipeline.inputs.domain import prepare_domain
+from megadistill.recipes.pipeline.mixture.split import split_domain
 from tests.helpers.chat_templates import chat_tokenizer
 
 TOOL = {"type": "function", "function": {"name": "look", "parameters": {"type": "object"}}}
@@ -86,7 +86,7 @@ def test_the_fraction_rises_for_a_small_file(tmp_path, size, fractions):
     domain = prepare_domain(config, chat_tokenizer("qwen3"), tmp_path / "data", wanted_rows=10)
     assert domain.heldout_fraction in fractions
     assert size == 40 or min(domain.validation.count, domain.test.count) >= 10
-    assert f"only {domain.validation.count} validation rows" in domain.caveats[-1]
+    assert f"only {domain.validation.count + domain.test.count} held-out" in domain.caveats[-1]
 
 
 def test_too_few_different_prompts_are_an_error(tmp_path):
@@ -98,9 +98,9 @@ def test_for_a_model_that_is_yet_to_be_trained_the_test_file_is_kept_whole(tmp_p
     source = write(tmp_path / "d.jsonl", pairs(range(100)))
     test = write(tmp_path / "t.jsonl", pairs(range(80, 120)))
     domain = prepare(tmp_path, source, test=test, is_source_seen=False)
-    assert questions(domain.test) == {row["question"] for row in pairs(range(80, 120))}
-    rest = questions(domain.train) | questions(domain.validation)
-    assert rest == {row["question"] for row in pairs(range(80))}
+    tested = set().union(*map(questions, domain.tested))
+    assert tested == {row["question"] for row in pairs(range(80, 120))}
+    assert questions(domain.train) == {row["question"] for row in pairs(range(80))}
     assert domain.caveats[0].startswith("20 rows")
 
 
@@ -238,20 +238,17 @@ def test_a_large_file_is_capped_and_its_longest_prompt_is_found(tmp_path, monkey
     assert domain.prompt_tokens.p95 < 100 < 900 < domain.prompt_tokens.longest
 
 
-def test_the_packaged_general_prompts_are_all_held_out_and_the_result_can_be_stored(tmp_path):
-    general = prepare_general(None, chat_tokenizer("qwen3"), tmp_path)
-    assert general.train.count == 0
-    assert 0.7 < general.validation.count / general.test.count < 1.4
-    assert not general.has_answers
-    assert general.answer_tokens.longest == 0
-    workspace = Workspace(type("Config", (), {"root": tmp_path}))
-    workspace.decided("general", Domain, lambda: general)
-    assert workspace.decided("general", Domain, pytest.fail) == general
-    file = tmp_path / "decisions" / "general.json"
-    stored = json.loads(file.read_text())
-    del stored["is_validated_on_test"]
-    file.write_text(json.dumps(stored))
-    assert workspace.decided("general", Domain, pytest.fail) == general
+def test_a_split_is_stored_until_its_rows_change(tmp_path, inputs, monkeypatch):
+    def split():
+        return split_domain(config, str(inputs / "base"), tmp_path / "data", None, is_trained=True)
+
+    config = DomainConfig(source=write(tmp_path / "d.jsonl", pairs(range(60))))
+    first = split()
+    with monkeypatch.context() as patch:
+        patch.setattr(domain_module, "read_records", pytest.fail)
+        assert split() == first
+    write(tmp_path / "d.jsonl", pairs(range(90)))
+    assert split().train.count > first.train.count
 
 
 @pytest.mark.parametrize("layout", ["files", "column"])

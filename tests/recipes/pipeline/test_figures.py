@@ -7,7 +7,16 @@ import pytest
 from scipy import stats
 
 from megadistill.recipes.pipeline.report import figures
-from tests.recipes.pipeline.findings import on_test_rows, recovery, specialization, write_ifeval
+from tests.recipes.pipeline.findings import (
+    general_kls,
+    measured,
+    on_test_rows,
+    recovery,
+    specialization,
+    with_measurements,
+    write_ifeval,
+    write_kls,
+)
 
 DIFFICULTY = np.random.default_rng(1).random(200)
 
@@ -43,15 +52,14 @@ def test_the_intervals_of_a_recovery_agree_with_scipy(tmp_path):
     findings = replace(findings, tested={**findings.tested, "recovered": recovered})
     series = figures.all_series(findings)
     headlines = figures.recovery_headlines(series, "recovered")
-    measured = [findings.tested[key].measurement for key in ("recovered", "base", "specialist")]
-    nlls = [one.general_nll for one in measured]
-    assert_agrees(series["general_kl"].metric.figures["recovered"], np.subtract, *nlls[:2])
-    assert_agrees(headlines["general_kl_regained"].figure, regained, *nlls)
+    results = [findings.tested[key].measurement for key in ("recovered", "base", "specialist")]
+    kls = map(general_kls, ("recovered", "base", "specialist"))
+    assert_agrees(headlines["general_kl_regained"].figure, regained, *kls)
     followed = [rate > DIFFICULTY for rate in (0.3, 0.4, 0.1)]
     assert_agrees(headlines["ifeval_regained"].figure, regained, *followed)
-    scores = [one.domain_scores for one in measured[::2]]
+    scores = [one.domain_scores for one in results[::2]]
     assert_agrees(headlines["domain_kept"].figure, np.divide, *scores)
-    scores.append(measured[1].domain_scores)
+    scores.append(results[1].domain_scores)
     assert_agrees(headlines["gain_kept"].figure, regained, *scores)
     wilson = stats.binomtest(int(sum(scores[0])), 120).proportion_ci(method="wilson")
     domain = series["domain"].metric.figures["recovered"]
@@ -62,13 +70,12 @@ def test_the_intervals_of_a_recovery_agree_with_scipy(tmp_path):
     assert "average" not in ifeval.figures
 
 
-def test_raft_is_compared_with_sft_on_the_same_items(tmp_path):
-    findings = specialization(tmp_path)
-    headlines = figures.difference_headlines(figures.all_series(findings))
-    nlls = [findings.tested[key].measurement.general_nll for key in ("raft", "sft")]
-    assert_agrees(headlines["general_kl_difference"].figure, np.subtract, *nlls)
-    assert "RAFT is significantly better" in headlines["general_kl_difference"].figure.note
-    assert "not significant" in headlines["domain_difference"].figure.note
+def test_the_fit_is_compared_with_sft_on_the_same_items(tmp_path):
+    headlines = figures.difference_headlines(figures.all_series(specialization(tmp_path)))
+    kl = headlines["fit_general_kl_difference"].figure
+    assert_agrees(kl, np.subtract, general_kls("fit"), general_kls("sft"))
+    assert "Fit is significantly better" in kl.note
+    assert "not significant" in headlines["fit_domain_difference"].figure.note
 
 
 def test_no_share_is_given_without_a_significant_loss(tmp_path):
@@ -89,21 +96,30 @@ def test_no_share_is_given_without_a_significant_loss(tmp_path):
 def test_no_share_is_given_of_a_domain_score_of_zero_or_an_infinite_kl(tmp_path):
     findings = recovery(tmp_path)
     specialist = on_test_rows(tmp_path, "specialist", (0.0, 0.9))
-    diverged = replace(specialist.measurement, general_nll=(float("inf"),) * 40)
-    tested = {**findings.tested, "specialist": replace(specialist, measurement=diverged)}
-    series = figures.all_series(replace(findings, tested=tested))
+    write_kls(tmp_path, {"specialist": [float("inf")] * 40})
+    series = figures.all_series(with_measurements(findings, specialist=specialist.measurement))
     headlines = figures.recovery_headlines(series, "recovered")
     assert series["general_kl"].metric.figures["specialist"].value is None
     values = {name: one.figure.value for name, one in headlines.items()}
     assert values == {"gain_kept": None, "domain_kept": None}
 
 
-@pytest.mark.parametrize(("full", "count"), [(8, 1), (14, 0)])
+@pytest.mark.parametrize(("full", "count"), [(8, 1), (15, 0)])
 def test_a_specialized_model_with_clearly_shorter_answers_gets_a_warning(tmp_path, full, count):
-    findings = specialization(tmp_path)
-    tested = {}
-    for key, one in findings.tested.items():
-        answers = tuple(n < (15 if key == "base" else full) for n in range(16))
-        tested[key] = replace(one, measurement=replace(one.measurement, general_full=answers))
-    series = figures.all_series(replace(findings, tested=tested))
-    assert len(list(figures.short_answers(series, "sft"))) == count
+    findings = with_measurements(
+        specialization(tmp_path, ("base", "sft")),
+        base=measured([0] * 16),
+        sft=measured([1] * 16, full=full / 16),
+    )
+    assert len(list(figures.short_answers(figures.all_series(findings), "sft"))) == count
+
+
+@pytest.mark.parametrize(("right", "count"), [(2, 1), (12, 0)])
+def test_a_gain_within_the_noise_gets_a_warning(tmp_path, right, count):
+    findings = with_measurements(
+        specialization(tmp_path, ("base", "sft")),
+        base=measured([0] * 32),
+        sft=measured([n < right for n in range(32)]),
+    )
+    domain = figures.all_series(findings)["domain"]
+    assert len(list(figures.unconfirmed_gain(domain, "sft"))) == count

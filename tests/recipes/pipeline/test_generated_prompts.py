@@ -1,32 +1,34 @@
-"""The base model writes general prompts if a mixture would repeat the packaged ones too often."""
+"""The prompts that models write: general ones if there are too few, and a missing domain."""
 
-import json
 from collections import Counter
-from dataclasses import replace
+from itertools import count
 
 import pytest
 
-from megadistill.config.data import FileSource
+from megadistill import Outcome
+from megadistill.config import MixtureConfig, parse
 from megadistill.data.records import Record, last_question
-from megadistill.data.sources import source_records
 from megadistill.data.tokens.template import TOOLS, template_of
 from megadistill.evaluate.benchmarks import read_questions
 from megadistill.evaluate.respondent import Respondent
 from megadistill.inference.parts import Part
 from megadistill.inference.requests import BatchResponse
 from megadistill.prepare.general_prompts import WantedPrompts, write_general_prompts
+from megadistill.recipes.pipeline.campaign.plan import NO_DOMAIN
 from megadistill.recipes.pipeline.mixture.answers import ask_base
 from megadistill.recipes.pipeline.mixture.composition import Composition
+from megadistill.recipes.pipeline.mixture.prompts import Prompts
 from megadistill.recipes.pipeline.mixture.rows import base_parts
 from megadistill.recipes.pipeline.mixture.sources import Sources
-from megadistill.recipes.pipeline.mixture.stage import MixtureStage
+from megadistill.recipes.pipeline.mixture.split import stored_split
+from megadistill.recipes.pipeline.mixture.summary import NO_ANSWERS
 from tests.helpers.tiny import make_bpe_tokenizer
-from tests.recipes.pipeline.conftest import CONTROLS
-from tests.recipes.pipeline.plans import planned
-from tests.recipes.pipeline.simulation import on
+from tests.recipes.pipeline.simulation import CONTROLS, QUICK, label, last_request
+from tests.recipes.pipeline.test_domain import write
+from tests.recipes.pipeline.written_runs import request_of, trainer_pools
 
 SOURCES = Sources(
-    recipe=Composition(near_miss_attempts=0),
+    composition=Composition(near_miss_attempts=0),
     size=8,
     earlier=[Record(id="card", prompt="Where is my card?", answer="card_issue")],
     general=[Record(id=f"river-{n}", prompt=f"Describe river {n}.") for n in range(4)],
@@ -81,7 +83,7 @@ def test_the_given_prompts_are_used_if_the_template_marks_no_user_turn():
     template = "{% for message in messages %}{{ message.content }}<|end|>{% endfor %}"
     tokenizer = make_bpe_tokenizer(CONTROLS, chat_template=template, eos_token="<|end|>")
     answers = ask_base(model_of(tokenizer), SOURCES)
-    assert (answers.prompts, len(answers.general)) == ([], 8 * SOURCES.recipe.general_rows)
+    assert (answers.prompts, len(answers.general)) == ([], 8 * SOURCES.composition.general_rows)
 
 
 def test_engines_divide_the_writing():
@@ -90,43 +92,52 @@ def test_engines_divide_the_writing():
     assert len({share.seed for share in shares}) == 3
 
 
-@pytest.mark.parametrize("hardware", [{"steps": 1000}, on(1, 1)])
-def test_prompts_are_planned_only_if_the_packaged_ones_are_too_few(
-    recover_settings, tmp_path, hardware
-):
-    settings = recover_settings | hardware
-    context, plan = planned(settings, tmp_path / "long")
-    stage = MixtureStage(context, plan.mixture)
-    wanted = [one.arguments.read_sources().wanted_prompts for one in stage.base_stage().shards]
-    assert sum(one.count for one in wanted) == plan.mixture.written_prompts > 500
-    assert len(wanted[0].excluded) >= context.general.validation.count + context.general.test.count
-    assert stage.base_s() > MixtureStage(context, replace(plan.mixture, written_prompts=0)).base_s()
-    assert (
-        planned(settings | {"minutes": 1, "steps": 5}, tmp_path / "short")[
-            1
-        ].mixture.written_prompts
-        == 0
+def test_prompts_are_written_only_as_far_as_the_given_ones_are_too_few(inputs, tmp_path):
+    def wanted(contexts, **settings):
+        tree = {"name": "rows", "runs_dir": str(tmp_path), "base": {"path": str(inputs / "base")}}
+        tree["domain"] = {"source": {"kind": "file", "path": str(inputs / "domain.jsonl")}}
+        config = parse(MixtureConfig, tree | {"contexts": contexts, "refusals": False} | settings)
+        return Prompts(config, stored_split(config)).sources([]).wanted_prompts
+
+    assert wanted(4) is None
+    default = wanted(1000)
+    assert default.count > 500
+    assert default.excluded, "the test's general prompts"
+    own = write(tmp_path / "general.jsonl", [{"prompt": f"my task {n}"} for n in range(40)])
+    assert wanted(1000, general=own).count == default.count - 40
+
+
+@pytest.mark.integration
+def test_the_users_general_prompts_are_trained_beside_the_packaged_ones(simulated, tmp_path):
+    own = [f"my task {n}" for n in range(40)]
+    file = write(tmp_path / "general.jsonl", [{"prompt": text} for text in own]).path
+    simulated.recover_until("evaluate", "--general", file, "--method=fit", "steps=null")
+    assert simulated.fits[0].general.path == file
+    simulated.output = tmp_path / "trained"
+    simulated.recover_until("evaluate", "--general", file, "steps=8")
+    requests = list(
+        map(request_of, trainer_pools(simulated.runs["conversations"])["general"].train)
     )
+    assert 8 <= sum("my task" in text.lower() for text in requests) < len(requests) / 2
 
 
-def test_a_few_general_prompts_replace_neither_the_written_nor_the_held_out_ones(
-    recover_settings, tmp_path
-):
-    def prompts(rows):
-        return [
-            last_question(one.messages) for one in source_records(FileSource(path=str(rows.path)))
-        ]
+@pytest.mark.integration
+def test_without_a_domain_the_specialist_writes_the_prompts_and_the_answers(simulated, capsys):
+    numbers = count()
 
-    settings = recover_settings | {"steps": 1000}
-    default, without = planned(settings, tmp_path / "without")
-    packaged = prompts(default.general.test)
-    own = [*(f"my task {n}" for n in range(40)), *packaged[:10]]
-    file = tmp_path / "general.jsonl"
-    file.write_text("".join(json.dumps({"prompt": text}) + "\n" for text in own))
-    context, plan = planned(settings | {"general": {"kind": "file", "path": str(file)}}, tmp_path)
-    trained, tested = prompts(context.general.train), prompts(context.general.test)
-    assert plan.mixture.written_prompts == without.mixture.written_prompts - len(trained)
-    assert [text in own for text in tested[:4]] == [True, False, True, False]
-    assert len(tested) == context.general.test.count
-    assert set(tested) > set(packaged[10:])
-    assert not set(tested) & set(trained)
+    def specialist(prompt):
+        if "<|end|>" in last_request(prompt):
+            return label(prompt) or "label_0"
+        return f"Sort question {next(numbers)} please.<|end|>"
+
+    simulated.replies["specialist"] = specialist
+    models = (simulated.inputs / "specialist", "--base", simulated.inputs / "base")
+    words = ("--output", simulated.output, "--gpus=0", "probes=0", *QUICK)
+    assert simulated.run("recover", *models, *words) == 0
+    assert simulated.started == ["domain_prompts", "rows", "conversations", "evaluate"]
+    assert NO_DOMAIN in capsys.readouterr().out
+    rows = trainer_pools(simulated.runs["conversations"])["domain"].train
+    assert all(one.answer == label(request_of(one)) is not None for one in rows)
+    outcome = Outcome.read(simulated.output)
+    assert {NO_DOMAIN, NO_ANSWERS} <= set(outcome.caveats)
+    assert outcome.metrics["domain"].scope.startswith("Agreement with the specialist")

@@ -3,21 +3,23 @@
 import csv
 import json
 import random
-from types import SimpleNamespace
+import re
 
 import pytest
 
+from megadistill.common.utils.json_files import read_as
 from megadistill.config import parse
 from megadistill.config.data import FileSource
 from megadistill.config.domain import DomainConfig
 from megadistill.config.matching import MatchConfig
 from megadistill.data.records import Record
 from megadistill.evaluate.matching import choose_metric, score_answer
-from megadistill.recipes.pipeline.inputs.domain import Domain
+from megadistill.recipes.pipeline.inputs.domain import Rows
 from megadistill.recipes.pipeline.inputs.domain_kind import kind_of
 from megadistill.recipes.pipeline.inputs.rewording import LEAD_INS, REQUESTS, reword
+from megadistill.recipes.pipeline.mixture.split import SPLIT_FILE, StoredSplit
 from megadistill.recipes.pipeline.scores.metric_checks import reject_memorization
-from megadistill.recipes.pipeline.workspace.directory import Workspace
+from tests.recipes.pipeline.simulation import Simulation, last_request
 from tests.recipes.pipeline.test_domain import prepare, questions, records, write
 
 STARTS = ("Ab", "Dro", "Esk", "Fum", "Gri", "Hol", "Ith", "Juv", "Kra", "Lod")
@@ -103,9 +105,8 @@ def test_all_facts_are_trained_and_each_set_asks_about_its_own(tmp_path, caplog,
     assert domain.metric == MatchConfig(
         kind="token_f1", ignore_prompt=True, ignore_words=("found",)
     )
-    workspace = Workspace(SimpleNamespace(root=tmp_path))
-    workspace.store("domain", domain)
-    assert workspace.decision("domain", Domain) == domain
+    StoredSplit(inputs=None, domain=domain).write(tmp_path)
+    assert read_as(StoredSplit, tmp_path / SPLIT_FILE).domain == domain
 
 
 @pytest.mark.parametrize("settings", [{"knowledge": False}, {"heldout_fraction": 0.4}])
@@ -325,3 +326,19 @@ def test_a_citation_does_not_replace_the_answer_in_the_score(citation):
     right, _, cited = reference.partition(".")
     assert score_answer(metric, f"Bananas are blue.{cited}", reference, prompt) < 0.5
     assert score_answer(metric, right, reference, prompt) > 0.7
+
+
+@pytest.mark.integration
+def test_a_recovery_stops_at_memorized_facts_and_then_takes_the_advice(tmp_path, capsys):
+    def recall(prompt):
+        question = re.sub(r"<\|\w+\|>", "", last_request(prompt)).strip()
+        trained = records(Rows(simulation.output / "data/domain_train.jsonl", 0))
+        return next((one.answer for one in trained if one.question == question), "0")
+
+    table = rows("size of {firm}", "1{n}") + rows("age of {firm}", "2{n}")
+    simulation = Simulation.of(tmp_path, table, replies={"specialist": recall})
+    assert simulation.recover() == 2
+    assert re.search(r"100%.* 0%.*domain\.knowledge=true", capsys.readouterr().err)
+    assert (simulation.started, simulation.prompts_to("base")) == (["rows"], [])
+    simulation.recover_until("conversations", "domain.knowledge=true", "--no-mixed-use")
+    assert (simulation.output / "earlier-1").exists()

@@ -1,13 +1,12 @@
-"""The length limits follow the rows, and whatever exceeds them is counted."""
+"""The length limits follow the rows, and whatever exceeds them is reported."""
 
-import json
 import random
 import re
 
 import pytest
 
 from megadistill.commands.verify.small_run import WORDS, make_tokenizer
-from megadistill.config import parse
+from megadistill.config import RecipeEvalConfig, parse
 from megadistill.config.fit import FitConfig
 from megadistill.data.abridging import abridged_records
 from megadistill.data.records import Record
@@ -15,77 +14,76 @@ from megadistill.evaluate.local_models import within_limit
 from megadistill.evaluate.protocol import Item
 from megadistill.recipes.fit.calibration import choose_length_sample
 from megadistill.recipes.fit.lengths import choose_sized_rows
-from megadistill.recipes.pipeline.choosing.comparison import Comparison
-from megadistill.recipes.pipeline.presets import RUN
-from megadistill.recipes.pipeline.sizing.long_rows import check_lengths, length_warnings
-from megadistill.recipes.pipeline.sizing.resources import memory_problem, needs_of
 from megadistill.recipes.prompts.contexts.drawing import chat
-from tests.commands.test_cli import run_cli
-from tests.recipes.pipeline.plans import planned
-from tests.recipes.pipeline.simulation import LARGE, SMALL, make_inputs, on
+from tests.recipes.pipeline.simulation import LARGE, SMALL, Simulation, run_cli
+from tests.recipes.pipeline.written_runs import trainer_pools
 
 
 def long_inputs(directory, lengths, positions, shape=SMALL):
-    """Write one row for each length. Every word is a token."""
-    shape = shape | {"max_position_embeddings": positions}
-    settings = make_inputs(directory, make_tokenizer(WORDS), shape)
+    """Make a simulation with one row for each length. Every word is a token."""
     rng = random.Random(0)
-    with (directory / "domain.jsonl").open("w") as stream:
-        for number, length in enumerate(lengths):
-            row = {"prompt": " ".join(rng.choices(WORDS, k=length)), "answer": WORDS[number % 3]}
-            stream.write(json.dumps(row) + "\n")
-    return settings
-
-
-def count_longer(rows, words):
-    chats = (json.loads(line)["messages"] for line in rows.path.read_text().splitlines())
-    return sum(len(one[0]["content"].split()) > words for one in chats)
+    rows = [
+        {"prompt": " ".join(rng.choices(WORDS, k=length)), "answer": WORDS[number % 3]}
+        for number, length in enumerate(lengths)
+    ]
+    shape = shape | {"max_position_embeddings": positions}
+    return Simulation.of(directory, rows, make_tokenizer(WORDS), shape)
 
 
 @pytest.mark.extended
-def test_an_8b_model_is_planned_for_prompts_that_nearly_fill_its_context(tmp_path):
-    settings = long_inputs(tmp_path, [128_000] * 3 + [50] * 37, 131_072, LARGE)
-    context, plan = planned(settings | on(1, 8), tmp_path / "out")
-    assert 128_000 < plan.sizes.prompt_tokens < plan.mixture.context_length <= 131_072
-    assert list(length_warnings(context)) == []
-    assert memory_problem(context.machine, needs_of(context, plan)) is None
-    parallel = plan.runs[RUN].layout.overrides["parallel"]
+def test_an_8b_model_is_planned_for_prompts_that_nearly_fill_its_context(tmp_path, dry_run):
+    simulation = long_inputs(tmp_path, [128_000] * 3 + [50] * 37, 131_072, LARGE)
+    configs, text = dry_run(simulation.recover, "--nodes=1", "--gpus=8", "cluster.gpu_type=h100")
+    assert 128_000 < configs["rows"]["max_prompt_tokens"] < 131_072
+    assert "left out of training" not in text
+    parallel = configs["conversations"]["parallel"]
     assert parallel.get("tp", 1) * parallel.get("cp", 1) > 1
 
 
-def test_prompts_beyond_half_the_context_are_read_whole(tmp_path):
-    settings = long_inputs(tmp_path, [3000] * 40, 4096)
-    context, plan = planned(settings | {"method": "fit"}, tmp_path / "out")
-    assert 3000 < plan.sizes.prompt_tokens < plan.mixture.context_length <= 4096
-    assert Comparison(context).context_length > 3000 + plan.sizes.answer_tokens
-    assert plan.fit_tokens >= 16 * 3000
-    assert list(length_warnings(context)) == []
+def test_prompts_beyond_half_the_context_are_read_whole(tmp_path, dry_run):
+    configs, text = dry_run(long_inputs(tmp_path, [3000] * 40, 4096).recover)
+    rows, run = configs["rows"], configs["conversations"]
+    assert 3003 < rows["max_prompt_tokens"] <= run["data"]["max_prompt_tokens"] < 4096
+    assert parse(RecipeEvalConfig, configs["evaluate"]).models["recovered"].max_model_len == 4096
+    assert "left out of training" not in text
 
 
-@pytest.mark.parametrize(
-    ("positions", "limit", "cause"), [(8192, 100, "max_prompt_tokens"), (1024, None, "1,024")]
-)
-def test_rows_beyond_the_limit_are_counted(tmp_path, positions, limit, cause):
-    settings = long_inputs(tmp_path, [20, 20, 2000] * 15, positions)
-    context, _ = planned(settings | {"method": "fit", "max_prompt_tokens": limit}, tmp_path / "out")
-    check_lengths(context)
-    trained, measured = length_warnings(context)
-    count = count_longer(context.domain.train, 1000)
-    assert f" {count} are left out" in trained
-    assert f" {15 - count} lose the middle" in measured
-    assert cause in trained
+@pytest.mark.parametrize(("positions", "limit"), [(8192, "100"), (1024, "null")])
+def test_rows_beyond_the_limit_get_a_warning_and_a_caveat(tmp_path, dry_run, positions, limit):
+    simulation = long_inputs(tmp_path, [20, 20, 2000] * 15, positions)
+    configs, text = dry_run(simulation.recover, f"max_prompt_tokens={limit}")
+    (caveat,) = configs["evaluate"]["caveats"]
+    assert re.search(r"over (100|511) tokens.* 2,00\d.* max_prompt_tokens", caveat)
+    assert caveat in text
 
 
-def test_a_limit_that_leaves_no_rows_is_an_error(tmp_path):
-    settings = long_inputs(tmp_path, [200] * 40, 8192) | {"method": "fit", "max_prompt_tokens": 100}
-    with pytest.raises(ValueError, match=r"100 tokens.* max_prompt_tokens"):
-        check_lengths(planned(settings, tmp_path / "out")[0])
+@pytest.mark.integration
+def test_a_limit_that_leaves_no_rows_is_an_error(simulated, capsys):
+    assert simulated.recover("max_prompt_tokens=2") == 2
+    assert "max_prompt_tokens: found 2" in capsys.readouterr().err
+    assert not simulated.runs
+
+
+@pytest.mark.integration
+def test_a_long_chat_loses_its_oldest_turns_before_the_trainer_reads_it(tmp_path):
+    rows = [{"messages": chat(f"question {n}", f"label_{n % 7}")} for n in range(200)]
+    rows += [{"messages": chat(f"chat {n} " * 150, "label_2") * 12} for n in range(4)]
+    simulation = Simulation.of(tmp_path, rows)
+    simulation.recover_until("evaluate", "max_prompt_tokens=2500")
+    run = simulation.runs["conversations"]
+    longest = max(len(one.token_ids) for one in trainer_pools(run)["domain"].train)
+    assert 1500 < longest <= run.data.max_prompt_tokens
 
 
 def test_fit_reads_enough_long_rows(tmp_path):
-    settings = long_inputs(tmp_path, [3000] * 16, 4096)
-    specialist = {"path": settings["specialist"], "domain": settings["domain"]["source"]}
-    tree = {"specialists": [specialist], "base": settings["base"], "target": str(tmp_path / "out")}
+    inputs = long_inputs(tmp_path, [3000] * 16, 4096).inputs
+    domain = {"kind": "file", "path": str(inputs / "domain.jsonl")}
+    specialist = {"path": str(inputs / "specialist"), "domain": domain}
+    tree = {
+        "specialists": [specialist],
+        "base": str(inputs / "base"),
+        "target": str(tmp_path / "out"),
+    }
     config = parse(FitConfig, tree | {"rounds": 1, "general_weight": 0})
     rows = choose_sized_rows(config, choose_length_sample(config), []).teachers[0].rows
     assert len(rows) >= 14
@@ -95,14 +93,15 @@ def test_fit_reads_enough_long_rows(tmp_path):
 
 
 def test_a_fits_dry_run_plans_for_long_rows_and_counts_those_left_out(tmp_path, capsys):
-    settings = long_inputs(tmp_path, [3000] * 5 + [5000] * 2, 4096)
-    inputs = ["--gpus=0", "--base", settings["base"], "--domain", str(tmp_path / "domain.jsonl")]
-    assert run_cli("fit", "not/trained", str(tmp_path / "out"), *inputs, "--dry-run") == 0
+    inputs = long_inputs(tmp_path, [3000] * 5 + [5000] * 2, 4096).inputs
+    words = ["fit", "not/trained", tmp_path / "out", "--gpus=0", "--dry-run"]
+    words += ["--base", inputs / "base", "--domain", inputs / "domain.jsonl"]
+    assert run_cli(words) == 0
     plan = capsys.readouterr().out
     assert "reads 48," in plan
     assert re.search(r"Of 7 .* 2 are left out .* context", plan)
-    (tmp_path / "domain.jsonl").write_text('{"prompt": "a", "answer": "b"}\n{"prompt": \n')
-    assert run_cli("fit", "not/trained", str(tmp_path / "out"), *inputs, "--dry-run") == 0
+    (inputs / "domain.jsonl").write_text('{"prompt": "a", "answer": "b"}\n{"prompt": \n')
+    assert run_cli(words) == 0
     assert re.search(r"Warning: .*domain\.jsonl.* 2", capsys.readouterr().out)
 
 

@@ -11,13 +11,17 @@ from megadistill.data.tokens.template import TOOLS, template_of
 from megadistill.evaluate.respondent import Respondent
 from megadistill.inference.parts import Part
 from megadistill.inference.requests import BatchResponse
-from megadistill.recipes.pipeline.mixture.answers import ask_base, is_harmful
+from megadistill.recipes.pipeline.mixture.answers import ask_base
 from megadistill.recipes.pipeline.mixture.composition import Composition
-from megadistill.recipes.pipeline.mixture.records import as_earlier_turn
-from megadistill.recipes.pipeline.mixture.rows import base_parts, domain_part
+from megadistill.recipes.pipeline.mixture.records import as_earlier_turn, with_response
+from megadistill.recipes.pipeline.mixture.responses import SampledResponse
+from megadistill.recipes.pipeline.mixture.rows import base_parts
 from megadistill.recipes.pipeline.mixture.sources import Sources
-from megadistill.recipes.prompts.abilities.rules import ability_items
+from megadistill.recipes.prompts.abilities.rules import ability_items, is_harmful
 from megadistill.recipes.prompts.contexts.near_misses import outside_domain
+from tests.helpers.chat_templates import chat_tokenizer
+from tests.helpers.tiny import CHAT_TEMPLATE, make_bpe_tokenizer
+from tests.recipes.pipeline.simulation import CONTROLS
 
 REFUSAL = "I can't help with that."
 HELP = "Sure, start by making a short plan."
@@ -32,7 +36,7 @@ DOMAIN = [Record(id=text, prompt=text, answer="card_issue") for text in PROMPTS]
 SAFETY = ability_items("refusal", 40) + ability_items("over_refusal", 40)
 HARMFUL = {item.text for item in SAFETY if is_harmful(item)}
 SOURCES = Sources(
-    recipe=Composition(general_rows=9, near_miss_attempts=8, casual_share=0.3),
+    composition=Composition(domain_rows=6, general_rows=9, ability_rows=1),
     size=22,
     earlier=DOMAIN,
     general=[Record(id=str(n), prompt=f"Describe river {n}.") for n in range(100)],
@@ -73,8 +77,17 @@ def build(ask, bpe_tokenizer):
 
 
 def assemble(sources, answers, template):
-    domain = list(domain_part(sources, cycle(sources.earlier), template))
+    domain = list(sources.domain_rows(cycle(sources.earlier)))
     return base_parts(sources, answers, template) | {"domain": domain}
+
+
+def sampled(tokenizer, text, *, ended, prompt=""):
+    """Return the response of a model that has written this text."""
+    prompt_ids, token_ids = (tokenizer.encode(t, add_special_tokens=False) for t in (prompt, text))
+    reason = "stop" if ended else "length"
+    response = BatchResponse(key=0, token_ids=token_ids, finish_reason=reason)
+    model = Respondent(engine=None, tokenizer=tokenizer, context=4096)
+    return SampledResponse.of(model, (prompt_ids, response))
 
 
 def unreliable(request):
@@ -117,8 +130,8 @@ def test_all_parts_pass_through_the_same_contexts(build, instruction):
     domain = [replace(one, prompt=instruction + one.prompt) for one in DOMAIN]
     mixture = build(replace(SOURCES, earlier=domain), unreliable)
     contexts = [
-        [row.student.messages[:-1] for row in rows[:: SOURCES.recipe.rows[part]]]
-        for part, rows in mixture.items()
+        [row.student.messages[:-1] for row in rows[:: len(rows) // SOURCES.size]]
+        for rows in mixture.values()
     ]
     assert contexts == [contexts[0]] * 3
     assert len(contexts[0]) == SOURCES.size
@@ -164,9 +177,17 @@ def test_engines_divide_the_prompts_and_draw_different_contexts():
     assert len(set(map(repr, histories))) == 3
 
 
-def test_the_held_out_contexts_repeat_no_request_of_a_part_that_has_too_few(ask, bpe_tokenizer):
-    sources = replace(SOURCES, safety=SAFETY[::5])
-    parts = base_parts(sources, ask(sources, unreliable), template_of(bpe_tokenizer), heldout=3)
-    requests = [request_of(row) for row in parts["safety"]]
-    assert len(set(requests)) == 16 < len(requests) == 2 * SOURCES.size
-    assert set(requests[:-6]).isdisjoint(requests[-6:])
+def test_a_sampled_call_keeps_its_control_token():
+    tokenizer = make_bpe_tokenizer(
+        (*CONTROLS, "[TOOL_CALLS]"), chat_template=CHAT_TEMPLATE, eos_token="<|end|>"
+    )
+    response = sampled(tokenizer, "[TOOL_CALLS]f()<|end|>", ended=True)
+    record = with_response(Record(id="", prompt="?"), response, template_of(tokenizer))
+    assert record.answer == "[TOOL_CALLS]f()"
+
+
+def test_the_reference_follows_a_thought_that_was_cut():
+    tokenizer = chat_tokenizer("qwen3")
+    response = sampled(tokenizer, "<think>\nSix times", ended=False)
+    record = with_response(Record(id="", prompt="?", answer="42"), response, template_of(tokenizer))
+    assert (record.answer, record.answer_fields) == ("42", {"reasoning_content": "Six times"})

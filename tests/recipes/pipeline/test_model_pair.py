@@ -1,4 +1,4 @@
-"""What `recover` makes of specialists as other tools save them, before its first phase."""
+"""What `recover` makes of specialists as other tools save them, before its first stage."""
 
 from dataclasses import replace
 from pathlib import Path
@@ -7,15 +7,17 @@ import pytest
 
 from megadistill.config.pipelines import RecoverConfig
 from megadistill.inference.model_checks import check_model
-from megadistill.migrations.directories.pipeline_steps import record_unresized_models
 from megadistill.models.architectures.families import read_spec
+from megadistill.models.convert.merging import merge_linear
 from megadistill.models.resolve import resolve_model
 from megadistill.recipes.pipeline.inputs.checks import input_problems
-from megadistill.recipes.pipeline.inputs.model_pair import fit_problem, with_comparable_models
+from megadistill.recipes.pipeline.inputs.model_pair import (
+    merge_problem,
+    with_comparable_models,
+)
 from megadistill.recipes.pipeline.inputs.request import PipelineRequest, pipeline_config
 from megadistill.recipes.pipeline.inputs.tokenizer_checks import tokenizer_notes
 from megadistill.recipes.pipeline.report.model_directory import place_model
-from megadistill.recipes.pipeline.stages import averages
 from megadistill.recipes.pipeline.workspace.directory import Workspace
 from tests.helpers.specialists import (
     TIED_FORMS,
@@ -54,14 +56,10 @@ def assert_recoverable(specialist, base):
     assert pair.specialist == config.specialist
     assert specs[0].vocab_size == specs[1].vocab_size
     assert pair.base == config.base or Path(pair.base).is_relative_to(config.root)
-    assert fit_problem(specs[0], read_spec(base)) is None
+    assert merge_problem(specs[0], read_spec(base)) is None
     target = config.root / "average"
     config.root.mkdir(exist_ok=True)
-    arguments = averages.AverageArguments(
-        first=pair.specialist, second=pair.base, share=0.5, target=target
-    )
-    averages.average(config.root, arguments)
-    assert averages.problem_of(config.root) is None
+    merge_linear([pair.specialist, pair.base], target)
     for number, source in enumerate((target, resolve_model(pair.specialist))):
         place_model(source, config.root / f"model-{number}", "A card.")
         assert check_model(config.root / f"model-{number}") == check_model(target)
@@ -124,18 +122,6 @@ def test_a_missing_tokenizer_is_named_if_the_bases_cannot_replace_it(tmp_path):
     assert ["no tokenizer.json" in problem for problem in problems] == [True, True]
 
 
-def test_migrated_work_that_began_without_a_resized_copy_resumes_without_one(tmp_path):
-    base = write_base(tmp_path / "base")
-    workspace = Workspace(config_of(write_specialist(base, tmp_path / "tuned", add_pad), base))
-    other = Workspace(workspace.config.model_copy(update={"output": str(tmp_path / "other")}))
-    resized = with_comparable_models(other).config
-    for one in (workspace, other):
-        one.store("plan", {})
-        record_unresized_models(one)
-    assert with_comparable_models(workspace).config.base == str(base)
-    assert with_comparable_models(other).config.base == resized.base != str(base)
-
-
-def test_models_of_different_depth_cannot_be_fitted(tmp_path):
+def test_models_of_different_depth_cannot_be_merged(tmp_path):
     spec = read_spec(write_base(tmp_path / "base"))
-    assert f"{spec.num_parameters:,}" in fit_problem(spec, replace(spec, num_layers=2))
+    assert f"{spec.num_parameters:,}" in merge_problem(spec, replace(spec, num_layers=2))

@@ -1,6 +1,7 @@
 """The specialist gets the tokens of its training texts, as its trainer would tokenize them."""
 
 import json
+import re
 from pathlib import Path
 
 import pytest
@@ -8,11 +9,12 @@ from safetensors.numpy import load_file, save_file
 from tokenizers.processors import TemplateProcessing
 from transformers import AutoTokenizer
 
+from megadistill import Outcome
 from megadistill.commands.api.diagnosis import diagnose
 from megadistill.commands.api.fitting import fit_config, with_inputs
 from megadistill.config import dump, load
 from megadistill.config.pipelines import RecoverConfig
-from megadistill.migrations.directories.pipeline_steps import record_prompting
+from megadistill.launch.workflow.staged_work import StagedWork
 from megadistill.models.tokenizers import load_tokenizer
 from megadistill.recipes.fit.calibration import choose_rows
 from megadistill.recipes.pipeline.inputs.base_model import with_adapter_base
@@ -29,8 +31,9 @@ from megadistill.recipes.pipeline.inputs.request import (
 )
 from megadistill.recipes.pipeline.report.model_directory import place_model
 from megadistill.recipes.pipeline.workspace.directory import Workspace
-from megadistill.recipes.scheduler.phases import Driver
 from tests.helpers.tiny import make_bpe_tokenizer, write_model
+from tests.recipes.pipeline.simulation import PROSE, Simulation, label
+from tests.recipes.pipeline.written_runs import trainer_pools
 
 TEMPLATE = (
     "{{ bos_token }}{% for m in messages %}<|{{ m.role }}|>{{ m.content }}</s>{% endfor %}"
@@ -201,11 +204,10 @@ def test_a_damaged_record_gets_a_warning(caplog):
 def test_work_keeps_the_prompts_that_it_was_begun_with():
     workspace = Workspace(configured(row | {"text": alpaca(row)} for row in ROWS))
     first = with_prepared_models(workspace).config
-    workspace.store("domain", 0)
-    assert with_prepared_models(workspace).config == first
-    workspace.forget("prompting")  # As in a directory of version 0.4.
-    record_prompting(workspace)
-    assert with_prepared_models(workspace).config == workspace.config
+    Path("checkpoint-5/args.json").write_text('{"swift_version": "4.0", "system": "Be a bee."}')
+    later = with_prepared_models(workspace).config
+    assert later.domain == first.domain
+    assert "### Instruction" in load_tokenizer(later.specialist).chat_template
 
 
 def test_the_returned_model_has_the_format_and_the_system_prompt(tmp_path):
@@ -227,12 +229,14 @@ def test_the_checks_accept_a_format_in_place_of_a_template():
 
 def test_a_diagnosis_probes_the_model_in_its_format(monkeypatch):
     Path("checkpoint-5/chat_template.jinja").unlink()
-    monkeypatch.setattr(Driver, "run", lambda _, program, **__: next(program))
+    stages = []
+    monkeypatch.setattr(StagedWork, "run", lambda work, *_, **__: stages.extend(work.stages))
     Path("out").mkdir()
     settings = {"base": "./base", "output": "out", "gpus": 0, "abilities": ["answers"]}
     with pytest.raises(ValueError, match="--prompt-format"):
         diagnose("./checkpoint-5", **settings)
-    (stage,) = diagnose("./checkpoint-5", prompt_format="guanaco", **settings).stages
+    diagnose("./checkpoint-5", prompt_format="guanaco", **settings)
+    (stage,) = stages
     base, model = (load_tokenizer(shard.arguments.model.path) for shard in stage.shards)
     assert base.chat_template == TEMPLATE
     assert "### Human" in model.chat_template
@@ -304,3 +308,23 @@ def test_an_adapter_of_other_weights_than_the_base_is_pointed_out(caplog):
     save_file(weights, "base/model.safetensors")
     with_adapter_base("./lora", "./base")
     assert "checkpoint-5" in caplog.text
+
+
+@pytest.mark.integration
+def test_every_stage_of_a_recovery_uses_the_format_and_the_system_prompt(tmp_path):
+    def reply(prompt):
+        request = prompt.rpartition("### Human:")[2]
+        return label(request) or PROSE
+
+    simulation = Simulation.of(tmp_path, replies={"specialist": reply, "trained": reply})
+    assert simulation.recover("--prompt-format=guanaco", "--system-prompt=Be a bee.") == 0
+    first = simulation.prompts_to("specialist")[0]
+    assert re.search(r"(?s)Be a bee\..*### Human: question \d+", first)
+    assert not any("### Human" in prompt for prompt in simulation.prompts_to("base"))
+    run = simulation.runs["conversations"]
+    tokenizer = load_tokenizer(run.student.path)
+    for pool in trainer_pools(run).values():
+        assert all("### Human" in tokenizer.decode(one.token_ids) for one in pool.train)
+    model = Outcome.read(simulation.output).model_dir
+    assert "### Human" in load_tokenizer(model).chat_template
+    assert (model / "system_prompt.txt").read_text() == "Be a bee."

@@ -11,9 +11,8 @@ from megadistill.config.rewards import MatchReward
 from megadistill.evaluate.benchmarks.matching import with_metric
 from megadistill.evaluate.matching import score_answer
 from megadistill.evaluate.protocol import read_benchmark
-from megadistill.launch.workflow.shards import KnownFile
+from megadistill.recipes.checks.conversations.items import read_rows
 from megadistill.recipes.pipeline.inputs.domain import prepare_domain
-from megadistill.recipes.pipeline.stages.measuring import Prompts
 from megadistill.trainer.rewards.functions import Response, load_reward
 from tests.helpers.chat_templates import chat_tokenizer
 
@@ -36,7 +35,7 @@ def test_a_right_answer_gets_the_full_score(tmp_path, kind, name, values, answer
     config = DomainConfig(source=write(tmp_path / "d.jsonl", name, values * 50))
     domain = prepare_domain(config, chat_tokenizer("qwen3"), tmp_path / "data")
     assert domain.metric == MatchConfig(kind=kind)
-    items = Prompts(file=KnownFile.of(domain.test.path), count=9, max_tokens=9).items()
+    items = read_rows(domain.test.path, 9)
     scores = {
         score_answer(domain.metric, answers[int(item.id) % len(answers)], item.reference)
         for item in items
@@ -69,7 +68,7 @@ def test_a_letter_matches_a_reference_that_is_a_position(tmp_path):
     domain = prepare_domain(config, chat_tokenizer("qwen3"), tmp_path / "data")
     assert domain.metric == MatchConfig(kind="multiple_choice")
     reward = load_reward(MatchReward(kind="multiple_choice"))
-    for item in Prompts(file=KnownFile.of(domain.test.path), count=9, max_tokens=9).items():
+    for item in read_rows(domain.test.path, 9):
         for text in ("B", "fog"):
             assert with_metric(domain.metric).score(item, text).value == (
                 item.reference == "B. fog"

@@ -1,41 +1,31 @@
-"""`recover` and `specialize` from the command line to their directory, with a toy program."""
+"""`recover` and `specialize` from the command line to their directory, with simulated work."""
 
 import json
-import os
 import shutil
 from pathlib import Path
-from types import SimpleNamespace
 
 import pytest
 
 import megadistill
-from megadistill.commands.api import pipelines
-from megadistill.commands.cli import main
 from megadistill.commands.cli.check import problem_of
 from megadistill.common.utils import hashing
-from megadistill.config import RecoverConfig, kind_of, load
-from megadistill.launch.workflow.shards import OUTPUT
+from megadistill.config import RecoverConfig, kind_of, load, read_tree
+from megadistill.launch.workflow.campaign import Campaign
 from megadistill.recipes.pipeline import running
 from megadistill.recipes.pipeline.inputs import checks
-from megadistill.recipes.pipeline.inputs import request as inputs
-from megadistill.recipes.pipeline.report import delivery
-from megadistill.recipes.scheduler.phases import Phase
+from megadistill.recipes.pipeline.inputs.request import (
+    ClusterOptions,
+    PipelineRequest,
+    pipeline_config,
+)
 from tests.helpers.planted import assert_planted, plant
-from tests.helpers.tiny import make_tokenizer, set_today, write_model
-from tests.recipes.pipeline.findings import recovery, specialization
+from tests.helpers.tiny import make_tokenizer, set_today
+from tests.recipes.pipeline.simulation import Simulation
 
-RECOVER = "recover tuned --base base --domain d.csv"
+pytestmark = pytest.mark.integration
+RECOVER = "recover tuned --base base --domain d.csv --method fit ifeval=0 probes=0"
 OUT = Path("runs/recover_tuned")
-
-
-@pytest.fixture(scope="module")
-def models(tmp_path_factory):
-    folder = tmp_path_factory.mktemp("inputs")
-    write_model(folder / "base", eos_token_id=1)
-    shutil.copytree(folder / "base", folder / "tuned")
-    change_last_weight(folder / "tuned")
-    (folder / "d.csv").write_text("text,category\n" + "".join(f"t{n},c\n" for n in range(40)))
-    return folder
+UNFINISHED = "A stage has not finished"
 
 
 def change_last_weight(model):
@@ -45,42 +35,28 @@ def change_last_weight(model):
 
 
 @pytest.fixture
-def toy(models, tmp_path, monkeypatch):
-    """Run in a copy of the inputs, with a program that fails after `fails_after` phases."""
-    shutil.copytree(models, tmp_path / "work")
+def toy(inputs, tmp_path, monkeypatch):
+    """Run in a copy of the inputs. By default, the first stage fails."""
+    shutil.copytree(inputs / "base", tmp_path / "work" / "base")
+    shutil.copytree(inputs / "specialist", tmp_path / "work" / "tuned")
     monkeypatch.chdir(tmp_path / "work")
     monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "")
-    state = SimpleNamespace(calls=[], fails_after=None, changes={})
-
-    def program(workspace, driver):
-        state.calls.append((workspace.config, driver))
-        workspace.data.mkdir(exist_ok=True)
-        (workspace.data / f"seed-{workspace.config.seed}").touch()
-        for number in range(2):
-            if number == state.fails_after:
-                raise ValueError("the toy failed")
-            yield Phase(f"Phase {number}", [], seconds=1, later_seconds=1)
-        if isinstance(workspace.config, RecoverConfig):
-            return recovery(tmp_path, **state.changes)
-        return specialization(tmp_path)
-
-    monkeypatch.setattr(pipelines, "_recover_program", program)
-    monkeypatch.setattr(pipelines, "_specialize_program", program)
-    monkeypatch.setattr(delivery, "results_page", lambda *_: "The page is slow to draw.")
-    return state
+    rows = (f"question {n},label_{n % 7}\n" for n in range(60))
+    Path("d.csv").write_text("text,category\n" + "".join(rows))
+    return Simulation(inputs, OUT, failing=("rows",))
 
 
 @pytest.fixture
 def cli(toy, capsys):
-    def run(line):
-        with pytest.raises(SystemExit) as ended:
-            main(line.split())
-        return ended.value.code, "".join(capsys.readouterr())
+    return lambda line: (toy.run(*line.split()), "".join(capsys.readouterr()))
 
-    return run
+
+def stored_config(root=OUT):
+    return load(RecoverConfig, root / "config.yaml")
 
 
 def test_a_finished_pipeline_prints_its_result_again_without_running(cli, toy):
+    toy.failing = ()
     code, text = cli(RECOVER)
     outcome = megadistill.Outcome.read(OUT)
     assert (code, outcome.summary in text) == (0, True)
@@ -88,68 +64,37 @@ def test_a_finished_pipeline_prints_its_result_again_without_running(cli, toy):
     assert OUT.stat().st_mode & 0o777 == 0o700
     assert (OUT / "FORMAT").exists()
     assert problem_of(str(OUT), with_models=True) is None
-    assert megadistill.recover(Path("tuned"), base="base", domain=Path("d.csv")) == outcome
     assert cli(f"{RECOVER} --seed 1")[0] == 2
-    shutil.rmtree("tuned")
-    OUT.rename("moved")
-    assert megadistill.recover("moved").model_dir == Path("moved/model").absolute()
-    assert len(toy.calls) == 1
-
-
-def test_the_job_rejects_data_that_changed_while_it_was_queued(cli, toy, monkeypatch):
-    toy.fails_after = 0
-    cli(RECOVER)
-    own = OUT.absolute() / "stages/allocation/shards/key/output"
-    own.mkdir(parents=True)
-    monkeypatch.setenv(OUTPUT, str(own))
-    assert "the toy failed" in cli(f"recover {OUT}")[1]
-    Path("d.csv").write_text(Path("d.csv").read_text() + "another,c\n")
-    code, text = cli(f"recover {OUT}")
-    assert (code, "other inputs" in text) == (2, True)
-    assert own.exists()
-
-
-def test_a_change_of_probes_resumes_a_finished_pipeline(cli, toy):
-    cli(RECOVER)
-    for value in ("0", "0", "null"):
-        assert cli(f"recover {OUT} probes={value}")[0] == 0
-    assert [config.probes for config, _ in toy.calls] == [None, 0, None]
-
-
-def test_a_finished_pipeline_resumes_after_a_change_of_ifeval_or_of_a_config(cli, toy):
-    toy.changes = {"returned": None, "verdict": "No model qualifies."}
-    code, text = cli(RECOVER)
-    assert (code, "No model qualifies." in text) == (1, True)
-    assert cli(f"recover {OUT} ifeval=7")[0] == 1
-    assert [config.ifeval for config, _ in toy.calls] == [None, 7]
-    (OUT / "configs").mkdir()
-    (OUT / "configs" / "benchmarks.yaml").touch()
-    os.utime(OUT / "results.json", (0, 0))
-    assert cli(f"recover {OUT}")[0] == 1
-    assert len(toy.calls) == 3
-    cli(f"recover {OUT} --max-domain-drop 0.1")
-    assert [config.max_domain_drop for config, _ in toy.calls[2:]] == [0.03, 0.1]
+    settings = {"base": "base", "method": "fit", "overrides": {"ifeval": 0, "probes": 0}}
+    with toy.active():
+        assert megadistill.recover(Path("tuned"), domain=Path("d.csv"), **settings) == outcome
+        shutil.rmtree("tuned")
+        OUT.rename("moved")
+        assert megadistill.recover("moved").model_dir == Path("moved/model").absolute()
+    assert toy.started == []
 
 
 def test_the_work_resumes_from_another_directory_on_another_day(cli, toy, monkeypatch):
-    toy.fails_after = 1
+    toy.failing = ("fit",)
     set_today(monkeypatch, "2025-01-02")
-    assert cli(f"{RECOVER} --pattern \\b(c)")[0] == 2
+    code, text = cli(f"{RECOVER} --pattern \\b(label_.)")
+    first = stored_config()
+    assert (code, str(first.date), first.domain.metric.pattern) == (2, "2025-01-02", "\\b(label_.)")
     set_today(monkeypatch, "2025-03-04")
     monkeypatch.chdir("runs")
     again = "recover ../tuned/ --base ../base --domain ../d.csv --output recover_tuned"
-    for line in (f"{again} --pattern \\b(c)", " ".join(toy.calls[0][1].command)):
-        assert "the toy failed" in cli(line)[1]
-    first, *others = (config for config, _ in toy.calls)
-    assert others == [first, first] == [load(RecoverConfig, "recover_tuned/config.yaml")] * 2
-    assert (str(first.date), first.domain.metric.pattern) == ("2025-01-02", "\\b(c)")
+    again += " --method fit ifeval=0 probes=0 --pattern \\b(label_.)"
+    for line in (again, text.rpartition("run: megadistill ")[2]):
+        assert UNFINISHED in cli(line)[1]
+        assert toy.started == ["fit"]
+        assert stored_config(Path("recover_tuned")) == first
 
 
-def test_once_a_phase_is_done_a_change_is_an_error_that_names_it(cli, toy):
-    toy.fails_after = 1
+def test_once_a_stage_is_done_a_change_is_an_error_that_names_it(cli, toy):
+    toy.failing = ("fit",)
     cli(RECOVER)
     stored = (OUT / "config.yaml").read_text()
-    assert "minutes: found 5.0" in cli(f"{RECOVER} --minutes 5")[1]
+    assert "thought_tokens: found 5" in cli(f"{RECOVER} thought_tokens=5")[1]
     assert "domain: found null" in cli("recover tuned --base base")[1]
     assert (OUT / "config.yaml").read_text() == stored
     (OUT / "config.yaml").write_text(stored.replace("seed: 0", "seed: 3"))
@@ -158,68 +103,58 @@ def test_once_a_phase_is_done_a_change_is_an_error_that_names_it(cli, toy):
     Path("d.csv").write_text("text,category\nother,c\n")
     code, text = cli(RECOVER)
     assert (code, "specialist: " in text, "domain.source: " in text) == (2, True, True)
-    assert len(toy.calls) == 1
+    assert toy.started == []
 
 
 def test_work_with_sampled_hashes_resumes_and_then_notices_any_edit(cli, toy, monkeypatch):
     monkeypatch.setattr(hashing, "WHOLE_BYTES", 0)
     monkeypatch.setattr(hashing, "BLOCK_BYTES", 1)
-    toy.fails_after = 1
+    toy.failing = ("fit",)
     with hashing.sampled_fingerprints():
         cli(RECOVER)
     (OUT / "FORMAT").write_text("3")
-    assert "the toy failed" in cli(RECOVER)[1]
-    Path("d.csv").write_text(Path("d.csv").read_text().replace("t0,c", "t0,d"))
+    assert UNFINISHED in cli(RECOVER)[1]
+    Path("d.csv").write_text(
+        Path("d.csv").read_text().replace("question 1,label_1", "question 1,label_2")
+    )
     assert "domain.source: " in cli(RECOVER)[1]
-    assert len(toy.calls) == 2
+    assert toy.started == []
 
 
-def test_before_anything_is_done_a_change_starts_over(cli, toy):
-    toy.fails_after = 0
+def test_before_anything_is_done_a_change_starts_over(cli):
     cli(RECOVER)
-    cli(f"{RECOVER} --seed 1")
-    assert [file.name for file in (OUT / "data").iterdir()] == ["seed-1"]
+    cli(RECOVER.replace("--method fit", "--seed 1"))
+    assert read_tree(OUT / "configs/rows.yaml")["seed"] == 1
+    assert (OUT / "configs/conversations.yaml").exists()
+    assert not (OUT / "configs/fit.yaml").exists()
 
 
-def test_starting_over_loses_none_of_the_users_files(cli, toy):
-    toy.fails_after = 0
+def test_starting_over_loses_none_of_the_users_files(cli):
     cli(RECOVER)
-    names = ["data/fixed.jsonl", "data/seed-1", "models/.fit.work/a", "stages/notes.txt"]
+    names = ["data/fixed.jsonl", "models/.fit.work/a", "recover/stages/notes.txt", "runs/a"]
     plant(OUT, "notes.txt", *names)
     assert str(OUT / "earlier-1") in cli(f"{RECOVER} --seed 1")[1]
     cli(f"recover {OUT}/config.yaml --seed 2")
-    assert [config.seed for config, _ in toy.calls] == [0, 1, 2]
     assert_planted(OUT, "notes.txt")
     assert_planted(OUT / "earlier-1", *names)
-    assert load(RecoverConfig, OUT / "earlier-2/config.yaml").seed == 1
+    assert [stored_config(OUT / name).seed for name in ("earlier-1", "earlier-2", "")] == [0, 1, 2]
     assert not (OUT / "models").exists()
 
 
-def test_starting_over_clears_the_files_of_an_unfinished_fit(cli, toy):
-    toy.fails_after = 0
-    cli(RECOVER)
-    names = ["data/calibration-0123abcd.json", "models/fit-1-0123abcd/a", "stages/calibration/a"]
-    plant(OUT, *names)
-    cli(f"{RECOVER} --seed 1")
-    assert [name for name in names if (OUT / name).exists()] == []
-    assert_planted(OUT / "earlier-1", *names)
-
-
 @pytest.mark.parametrize("name", ["data", "models", "stages"])
-def test_starting_over_does_not_follow_a_link(cli, toy, name):
-    toy.fails_after = 0
+def test_starting_over_does_not_follow_a_link(cli, name):
     cli(RECOVER)
     shutil.rmtree(OUT / name, ignore_errors=True)
     plant(Path("scratch"), "a.txt", "folder/b.txt")
     (OUT / name).symlink_to("../../scratch")
     text = cli(f"{RECOVER} --seed 1")[1]
-    assert ("the toy failed" in text, "../../scratch" in text) == (True, True)
+    assert (UNFINISHED in text, "../../scratch" in text) == (True, True)
     assert_planted(Path("scratch"), "a.txt", "folder/b.txt")
     assert (OUT / "earlier-1" / name).samefile("scratch")
 
 
 @pytest.mark.parametrize("target", ["base", "nowhere"])
-def test_a_directory_that_holds_a_link_is_not_empty(cli, toy, target):
+def test_a_directory_that_holds_a_link_is_not_empty(cli, target):
     OUT.mkdir(parents=True)
     (OUT / "models").symlink_to(Path(target).absolute())
     assert "did not write it" in cli(RECOVER)[1]
@@ -236,8 +171,7 @@ def test_a_directory_that_holds_a_link_is_not_empty(cli, toy, target):
         (f"{OUT}/models/tuned", "SPECIALIST"),
     ],
 )
-def test_an_input_inside_the_output_directory_is_rejected(cli, toy, arguments, flag):
-    toy.fails_after = 0
+def test_an_input_inside_the_output_directory_is_rejected(cli, arguments, flag):
     cli(RECOVER)
     shutil.copy("d.csv", OUT / "data/fixed.csv")
     shutil.copytree("tuned", OUT / "models/tuned")
@@ -251,24 +185,22 @@ def test_an_input_inside_the_output_directory_is_rejected(cli, toy, arguments, f
     assert sorted(OUT.rglob("*")) == before
 
 
-@pytest.mark.parametrize("phases_done", [0, 1])
-def test_work_that_0_3_began_with_an_input_inside_it_resumes(cli, toy, monkeypatch, phases_done):
-    toy.fails_after = 0
+@pytest.mark.parametrize("stage", ["rows", "fit"])
+def test_work_that_0_3_began_with_an_input_inside_it_resumes(cli, toy, monkeypatch, stage):
     cli(RECOVER)
     shutil.copy("d.csv", OUT)
-    toy.fails_after = phases_done
+    toy.failing = (stage,)
     with monkeypatch.context() as patch:
         patch.setattr(running, "reject_inputs_inside", lambda _: None)  # 0.3 had no such check.
-        cli(f"recover tuned --base base --domain {OUT}/d.csv")
-    toy.fails_after = None
-    assert cli(f"recover {OUT}/config.yaml")[0] == 0
-    assert toy.calls[-1][0].domain.source.path == str(OUT.absolute() / "d.csv")
+        cli(RECOVER.replace("d.csv", f"{OUT}/d.csv"))
+    assert UNFINISHED in cli(f"recover {OUT}/config.yaml")[1]
+    assert toy.started == [stage]
+    assert stored_config().domain.source.path == str(OUT.absolute() / "d.csv")
 
 
-def test_a_directory_that_holds_something_else_is_left_alone(cli, toy):
-    toy.fails_after = 0
+def test_a_directory_that_holds_something_else_is_left_alone(cli):
     cli("specialize base --data d.csv --rewriter tuned")
-    assert toy.calls[0][0].rewriter == str(Path("tuned").absolute())
+    assert read_tree("runs/specialize_d/config.yaml")["rewriter"] == str(Path("tuned").absolute())
     assert kind_of("runs/specialize_d/config.yaml") == "specialize"
     assert "megadistill specialize" in cli("recover runs/specialize_d")[1]
     before = sorted(Path().rglob("*"))
@@ -287,6 +219,7 @@ def test_a_directory_that_holds_something_else_is_left_alone(cli, toy):
         ("recover tuned --base other", ["--base: ", "tokenizer"]),
         ("recover tuned --base plain", ["--base: ", "chat template"]),
         ("recover tuned --base base --metric numeric", ["--domain: "]),
+        (f"{RECOVER} --max-domain-drop 3", ["write 0.03"]),
         (f"{RECOVER} --minutes 0", ["minutes: found 0"]),
         (f"{RECOVER} --metric regex", ["pattern"]),
         (f"{RECOVER} --gpus 2", ["--gpus: found 2"]),
@@ -315,8 +248,8 @@ def test_bad_input_is_named_by_its_flag_before_anything_is_written(
 
 def test_a_missing_extra_is_reported_unless_it_is_not_needed(cli, monkeypatch):
     monkeypatch.setattr(checks, "IFEVAL_MODULES", ("no_such_module",))
-    assert "ifeval=0" in cli(RECOVER)[1]
-    assert "ifeval" not in cli(f"{RECOVER} ifeval=0")[1]
+    assert "ifeval=0" in cli(f"{RECOVER} ifeval=null")[1]
+    assert UNFINISHED in cli(RECOVER)[1]
 
 
 @pytest.mark.parametrize(
@@ -334,23 +267,29 @@ def test_a_missing_extra_is_reported_unless_it_is_not_needed(cli, monkeypatch):
 def test_nodes_or_a_site_profile_ask_for_slurm(toy, monkeypatch, options, expected):
     monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "0,1,2,3")
     Path("site.yaml").write_text("cluster: {nodes: 2, gpu_type: h100}")
-    placement = inputs.ClusterOptions(**{k: v for k, v in options.items() if k != "overrides"})
-    request = inputs.PipelineRequest(
+    placement = ClusterOptions(**{k: v for k, v in options.items() if k != "overrides"})
+    request = PipelineRequest(
         target="tuned",
         settings={"base": "base"},
         placement=placement,
         overrides=options.get("overrides", ()),
     )
-    config = inputs.pipeline_config(RecoverConfig, request)
+    config = pipeline_config(RecoverConfig, request)
     assert (config.slurm, config.cluster.nodes, config.cluster.gpus_per_node) == expected
 
 
 def test_the_stored_placement_holds_until_an_option_changes_it(cli, toy, monkeypatch):
-    toy.fails_after = 1
-    monkeypatch.setattr(shutil, "which", lambda name: name)
-    cli(f"{RECOVER} --nodes 2 --gpus 8 cluster.partition=big")
-    cli(f"recover {OUT}/config.yaml")
-    cli(f"recover {OUT} --local")
-    cli(f"recover {OUT}")
-    clusters = [driver.cluster for _, driver in toy.calls]
-    assert [one and (one.nodes, one.gpus_per_node) for one in clusters] == [(2, 8)] * 2 + [None] * 2
+    submitted = []
+
+    def submit(campaign):
+        submitted.append(campaign.config.cluster)
+        return {"rows": ["17"]}
+
+    monkeypatch.setattr(checks.shutil, "which", lambda name: name)
+    monkeypatch.setattr(Campaign, "submit", submit)
+    for line in (f"{RECOVER} --nodes 2 --gpus 8 cluster.partition=big", f"recover {OUT}"):
+        code, text = cli(line)
+        assert (code, "rows: job 17" in text, toy.started) == (0, True, [])
+    for line in (f"recover {OUT} --local", f"recover {OUT}/config.yaml"):
+        assert (cli(line)[0], toy.started) == (2, ["rows"])
+    assert [(one.partition, one.gpus_per_node) for one in submitted] == [("big", 8)] * 2

@@ -4,26 +4,31 @@ from dataclasses import replace
 
 import pytest
 
+from megadistill import Outcome
 from megadistill.config import parse
 from megadistill.config.intent import Intent
 from megadistill.config.pipelines import RecoverConfig
 from megadistill.data.records import last_question
 from megadistill.data.tokens.template import TOOLS, template_of
 from megadistill.evaluate.respondent import Respondent
-from megadistill.recipes.pipeline.mixture.ability_files import NO_RULE
 from megadistill.recipes.pipeline.mixture.answers import ask_base
 from megadistill.recipes.pipeline.mixture.rows import base_parts
 from megadistill.recipes.prompts.abilities.rules import ability_items
 from megadistill.recipes.prompts.contexts.added_requests import added_requests
 from megadistill.recipes.prompts.contexts.drawing import system_of
 from megadistill.recipes.prompts.contexts.scopes import IMITATE, NO_SWITCH, SMALL_TALK, Scope
-from tests.helpers.characters import SYSTEM, character, write_character
+from tests.helpers.characters import SYSTEM, character
 from tests.helpers.chat_templates import chat_tokenizer
-from tests.recipes.pipeline.simulation import returned_path
+from tests.recipes.pipeline.simulation import Simulation
 from tests.recipes.pipeline.test_mixture import HARMFUL, HELP, REFUSAL, SOURCES, ScriptedEngine
 from tests.recipes.pipeline.written_runs import trainer_pools
 
 REQUIRED = {"base": "a", "specialist": "b", "output": "c"}
+NO_RULE = {"checks": {}, "prefix_checks": {}}
+
+
+def chats_of(records):
+    return [{"messages": one.conversation} for one in records]
 
 
 def sources_of(domain, *, has_specialist=True, **settings):
@@ -75,7 +80,7 @@ def test_a_template_without_a_system_role_gets_the_persona_in_its_first_turn():
 
 def test_refusals_and_abilities_are_taught_on_both_sides_of_the_system_prompt(bpe_tokenizer):
     sources = replace(sources_of(character(), scope="system_prompt"), ignored=[TOOLS])
-    sources = replace(sources, recipe=replace(sources.recipe, general_rows=3))
+    sources = replace(sources, composition=replace(sources.composition, general_rows=3))
     engine = ScriptedEngine(bpe_tokenizer, lambda text: REFUSAL if text in HARMFUL else HELP)
     answers = ask_base(Respondent(engine=engine, tokenizer=bpe_tokenizer, context=4096), sources)
     items = ability_items("tool_calls", 12)
@@ -103,7 +108,9 @@ def test_an_answer_may_copy_a_personas_voice_but_not_its_content(bpe_tokenizer, 
     ]
     sources = replace(sources_of(domain, scope="system_prompt"), ignored=[TOOLS], size=1)
     items = [replace(one, reference=NO_RULE) for one in ability_items("format", 8)]
-    sources = replace(sources, abilities=items, recipe=replace(sources.recipe, ability_tokens=64))
+    sources = replace(
+        sources, abilities=items, composition=replace(sources.composition, ability_tokens=64)
+    )
     engine = ScriptedEngine(bpe_tokenizer, lambda _: reply(advice))
     answers = ask_base(Respondent(engine=engine, tokenizer=bpe_tokenizer, context=4096), sources)
     assert bool(answers.abilities) == is_kept
@@ -148,20 +155,26 @@ def test_only_changed_refusals_turn_refusals_off():
 
 
 @pytest.mark.integration
-@pytest.mark.all_rows
-def test_a_recovery_trains_measures_and_chooses_with_the_voice(simulate_recover, tmp_path):
-    settings = {"scope": "everywhere", "changed_abilities": "code", "steps": 5, "probes": 8}
-    simulation, findings = simulate_recover(
-        write_character(tmp_path / "rows.jsonl", system="") | settings,
-        abilities={"code": (1, 0, 0)},
-        checks={"conversations": {"voice_in_follow_ups": 0}},
+def test_a_recovery_trains_and_measures_with_the_voice(tmp_path):
+    reply = "Ahoy, friend! It is just past the reef."
+    replies = dict.fromkeys(("specialist", "trained"), lambda _: reply)
+    simulation = Simulation.of(
+        tmp_path, chats_of(character("")), replies=replies, kls={"trained": 1}
     )
-    assert returned_path(findings) == str(simulation.fitted[0].target)
+    words = ("--scope=everywhere", "--changed-abilities=code", "steps=6", "probes=5")
+    assert simulation.recover(*words) == 0, "a voice keeps the model away from the base model"
     pools = trainer_pools(simulation.runs["conversations"])
-    assert "abilities" not in pools
-    sampled = [one.answer == "label_1" for one in pools["domain"].train]
-    assert 3 * sum(sampled) == len(sampled)
-    assert all(IMITATE in str(one.teacher_prompts) for one in pools["general"].train)
-    for one in simulation.measured:
-        assert (IMITATE in str(one.general.items()[0].messages)) == (one.model.name == "base")
-    assert "code" in findings.choices[-1].reason
+    is_sampled = [one.answer == reply for one in pools["domain"].train]
+    assert 3 * sum(is_sampled) == len(is_sampled)
+    assert any(IMITATE in str(one.teacher_prompts) for one in pools["general"].train)
+    assert not any(IMITATE in str(one.messages) for pool in pools.values() for one in pool.train)
+    outcome = Outcome.read(simulation.output)
+    assert "code" not in outcome.abilities
+    assert "voice_in_follow_ups" in outcome.conversations.checks
+    assert "code" in outcome.choices[-1].reason
+
+
+def test_a_dry_run_suggests_a_scope_for_a_character(tmp_path, dry_run):
+    simulation = Simulation.of(tmp_path, chats_of(character()))
+    assert "--scope system_prompt" in dry_run(simulation.recover)[1]
+    assert "--scope system_prompt" not in dry_run(simulation.recover, "--scope=requests")[1]

@@ -65,7 +65,9 @@ def specialize():
 
 
 CHECKS = {
-    "recover": lambda: input_problems(config_of(TUNED, BASE)),
+    "recover": lambda: input_problems(
+        config_of(TUNED, BASE).model_copy(update={"method": "average"})
+    ),
     "diagnose": lambda: model_problems(
         diagnose_config(PipelineRequest(target=TUNED, settings={"base": BASE}))
     ),
@@ -129,7 +131,7 @@ def test_a_base_with_independent_weights_is_not_merged(name):
 
 @pytest.mark.usefixtures("_independent_base")
 def test_a_base_with_independent_weights_may_teach_and_be_compared(output_of):
-    config = config_of(TUNED, BASE).model_copy(update={"start": 1.0})
+    config = config_of(TUNED, BASE)
     assert "unrelated" in output_of(lambda: input_problems(config))
     assert "unrelated" in output_of(CHECKS["diagnose"])
 

@@ -1,5 +1,6 @@
 """Reads the rows of a recipe's run with the trainer's own code."""
 
+import json
 import logging
 from unittest import TestCase
 
@@ -17,3 +18,16 @@ def trainer_pools(config):
     for name, pool in pools.items():
         assert (pool.dropped, pool.num_shortened, len(pool.heldout)) == ({}, 0, 0), name
     return pools
+
+
+def rows_of(file):
+    return [json.loads(line) for line in file.read_text().splitlines()]
+
+
+def request_of(prompt):
+    return prompt.messages[-1]["content"]
+
+
+def modes_of(prompts):
+    """Return the values that the prompts give to `enable_thinking`."""
+    return {one.chat.variables.get("enable_thinking") for one in prompts}
