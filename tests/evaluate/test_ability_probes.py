@@ -12,7 +12,7 @@ import pytest
 from megadistill.config import ConfigError, EvaluateConfig, parse
 from megadistill.data.tokens.thoughts import open_thought
 from megadistill.evaluate import compare, inputs, requirements
-from megadistill.evaluate.abilities import ABILITIES, MAX_ITEMS, PROVENANCE, QUESTIONS_PER_DOCUMENT
+from megadistill.evaluate.abilities import ABILITIES, MAX_ITEMS, PROVENANCE
 from megadistill.evaluate.abilities.checks import CHECKS
 from megadistill.evaluate.answers.languages import language_of
 from megadistill.evaluate.benchmarks import get_benchmark, ifeval, read_items
@@ -311,7 +311,7 @@ def test_questions_share_a_document_that_has_their_answers_at_all_depths(num_tok
         assert 4 < len(document) / num_tokens < 5.1
         (match,) = re.finditer(rf"\b{item.reference['checks']['says'][0]}\b", document)
         quarters[4 * match.start() // len(document)] += 1
-    assert set(documents.values()) == {QUESTIONS_PER_DOCUMENT}
+    assert set(documents.values()) == {8}
     assert min(quarters[quarter] for quarter in range(4)) > MAX_ITEMS / 8
 
 

@@ -30,8 +30,8 @@ methods:
   raft: [tools/compare_methods/methods/raft.yaml, rollout.engines=2, rollout.placement=split]
   sft: [tools/compare_methods/methods/sft.yaml]
   replay: [tools/compare_methods/methods/replay.yaml, minutes=28]
-  recover: [tools/compare_methods/methods/recover.yaml, minutes=45]
-  specialize: [tools/compare_methods/methods/specialize.yaml, minutes=42]
+  recover: [tools/compare_methods/methods/recover.yaml, minutes=28]
+  specialize: [tools/compare_methods/methods/specialize.yaml, minutes=28]
 args:
   - minutes=30
   - precision=bf16
@@ -44,7 +44,7 @@ contexts: 1024
 replay_tokens: 512
 settings:
   labels: &rates
-    recover: {rates: [2.0e-6, 5.0e-6]}
+    recover: {rates: [5.0e-6, 1.5e-5], args: []}
     replay: {rates: [5.0e-6, 1.5e-5], args: []}
     camopd: {rates: [2.0e-6, 6.0e-6], args: []}
     mopd: {rates: [2.0e-6, 6.0e-6], args: []}

@@ -29,32 +29,32 @@ domains:
 factors:
   domain: {labels: [], facts: []}
 methods:
-  recover: [tools/compare_methods/methods/recover.yaml, minutes=45]
-  replay: [tools/compare_methods/methods/replay.yaml, minutes=19]    # Sampling its rows takes the rest.
+  recover: [tools/compare_methods/methods/recover.yaml, minutes=19]
+  replay: [tools/compare_methods/methods/replay.yaml, minutes=19]
   camopd: [tools/compare_methods/methods/camopd.yaml]
   mopd: [tools/compare_methods/methods/mopd.yaml]
-  specialize: [tools/compare_methods/methods/specialize.yaml, minutes=28]
+  specialize: [tools/compare_methods/methods/specialize.yaml, minutes=12]
   sft: [tools/compare_methods/methods/sft.yaml, minutes=19]
   raft: [tools/compare_methods/methods/raft.yaml, minutes=19]
-# A recovery has 28 minutes to make its model, and a specialization has 19. A pipeline gets more, because it also measures models.
+# A recovery has 28 minutes to make its model, and a specialization has 19. A method that samples its rows trains for less.
 args: [minutes=28]
 settings:
-  # A pipeline's first rate is its default.
+  # The recipes' default rate is 3e-4.
   labels:
-    recover: {rates: [2.1e-5, 5.0e-5]}
+    recover: {rates: [1.0e-4, 3.0e-4]}
     replay: {rates: [5.0e-5, 1.5e-4]}
     camopd: {rates: [3.0e-5, 1.0e-4]}
     mopd: {rates: [3.0e-5, 1.0e-4]}
-    specialize: {rates: [2.0e-4, 5.0e-4]}
+    specialize: {rates: [3.0e-4, 6.0e-4]}
     sft: {rates: [2.0e-4, 5.0e-4]}
     raft: {rates: [2.0e-4, 5.0e-4], args: [rollout.max_tokens=20]}    # A label cannot be rewritten.
   facts:
-    # A pipeline has fewer rows to measure here, so it trains longer, and so do its baselines.
-    recover: {rates: [2.1e-5, 5.0e-5]}
+    # A recovery has 35 minutes here.
+    recover: {rates: [1.0e-4, 3.0e-4], args: [minutes=28]}
     replay: {rates: [5.0e-5, 1.5e-4], args: [minutes=28]}
     camopd: {rates: [3.0e-5, 1.0e-4], args: [minutes=35]}
     mopd: {rates: [3.0e-5, 1.0e-4], args: [minutes=35]}
-    specialize: {rates: [2.0e-4, 6.0e-4]}
+    specialize: {rates: [3.0e-4, 6.0e-4]}
     sft: {rates: [2.0e-4, 6.0e-4]}
     raft:
       rates: [2.0e-4, 6.0e-4]

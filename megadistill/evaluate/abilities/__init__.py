@@ -10,7 +10,6 @@ MAX_ITEMS = 240
 """Number of items in each probe."""
 CONTEXT_TOKENS = 2048
 """Default length of a document of the long-context probe."""
-QUESTIONS_PER_DOCUMENT = 8
 GENEROUS_MAX_TOKENS = 1024
 """A length limit that suits every probe where generation is cheap."""
 

@@ -84,9 +84,9 @@ def test_every_method_is_a_valid_config_with_two_rates_and_equal_time(configured
         config = parse(kind, filled(first, first.rates[0], stage.root), source=stage.name)
         budgets[domain][method] = config.minutes
     for minutes in budgets.values():
-        # Replay also needs time to sample its rows, and a pipeline to measure models.
-        assert minutes["replay"] < minutes["camopd"] == minutes["mopd"] < minutes["recover"]
-        assert minutes["sft"] == minutes["raft"] < minutes["specialize"]
+        # Replay and the recipes also need time to sample their rows.
+        assert minutes["recover"] == minutes["replay"] < minutes["camopd"] == minutes["mopd"]
+        assert minutes["specialize"] < minutes["sft"] == minutes["raft"]
 
 
 @pytest.mark.parametrize(
