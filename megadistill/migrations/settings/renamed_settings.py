@@ -106,7 +106,7 @@ def respelled_override(word: str) -> str:
     for name in reversed(key.split(".")):
         tree = {name: tree}
     tree = respelled(tree)
-    names = []
+    names: list[str] = []
     for _ in key.split("."):
         if not tree:  # The setting is removed.
             return f"{'.'.join(names)}={{}}"
