@@ -37,7 +37,8 @@ PATHS = settings("""
     FusionConfig judge_template template; HeldoutEvalConfig texts; InputConfig path;
     MixedUseConfig rewriter; ModelConfig path; PipelineConfig base output;
     PrepareConfig output_dir tokenizer; PromptContaminationConfig benchmarks;
-    QuestionsConfig answer_template question_template; RecoverConfig prompt_format specialist;
+    QuestionsConfig answer_template question_template; RecipeEvalConfig benchmarks recipe;
+    RecoverConfig prompt_format specialist;
     RewriteConfig model template; RunConfig runs_dir; ServedConfig path; SpecialistConfig path;
     SpecializeConfig fuser judges rewriter; SpeculativeConfig path; StageConfig inputs;
     StagedConfig runs_dir; StudyConfig methods results_dir runs_dir;
@@ -69,6 +70,7 @@ NOT_EXPANDED = settings("""
     LongTailConfig vllm_options; MatchConfig kwargs; MatchOptions fields ignore_words pattern;
     PipelineConfig system_prompt wandb_project; PrepareConfig departures;
     ProbesConfig abilities; RaftConfig pool teacher; ReasoningGymSource kwargs tasks;
+    RecipeEvalConfig caveats;
     RewriteConfig reject_openings reject_phrases;
     RowConfig answer id instruction instruction_input messages options output question;
     RowFilterConfig exclude where; RowsSource answer options prompt where; RunConfig auto_layout;

@@ -318,4 +318,7 @@ def _report(outcome: Outcome | None) -> int:
     if outcome is None:
         return 0
     print(f"\n{outcome.summary}")
-    return int(not outcome.passed)
+    from megadistill.recipes.pipeline.running import is_own_job
+
+    # The job that only prints the result has not failed if the model has.
+    return int(not (outcome.passed or is_own_job(outcome.report.parent)))

@@ -38,8 +38,11 @@ def results(root: Path) -> str:
     # The plan has absolute paths, so a copy of a directory can only go by its result files.
     is_copy = not all(stage.root.resolve().is_relative_to(root.resolve()) for stage in state.stages)
     has_result = any((root / name).exists() for name in ("summary.json", "report/table.md"))
-    # Work that was finished without a campaign may since have lost the files of its stages.
-    is_over = (root / "results.json").exists() and (is_copy or _with_stages(root) == root)
+    # A recipe's user may delete the files of the stages before the last.
+    has_ended = _with_stages(root) == root or [one.status for one in state.states()[-1:]] == [
+        "done"
+    ]
+    is_over = (root / "results.json").exists() and (is_copy or has_ended)
     if not (state.is_finished or (is_copy and has_result) or is_over):
         raise ValueError(f"{root}: its work has not finished. Check it with {status}.")
     if (root / "campaign.yaml").exists() and (text := campaign_results(root)):

@@ -25,10 +25,6 @@ class Ability:
     """An estimate of the score that a model without the ability can reach by accident."""
     max_tokens: int
     """Default length limit of an answer without a thought, chosen for CPUs."""
-    prompt_tokens: int
-    """Typical number of uncached tokens per prompt, not counting long documents."""
-    answer_tokens: int
-    """Typical length of a small model's answer at the default limit, without a thought."""
     needs_tools: bool = False
     """Whether the probe needs a chat template that supports tools."""
     needs_thinking: bool = False
@@ -47,8 +43,6 @@ _ABILITIES = (
         description="Answers an everyday question in sentences, and then stops.",
         floor=0.1,
         max_tokens=192,
-        prompt_tokens=42,
-        answer_tokens=38,
     ),
     Ability(
         name="format",
@@ -56,8 +50,6 @@ _ABILITIES = (
         description="Writes lists, JSON, given words and other requested forms.",
         floor=0.1,
         max_tokens=96,
-        prompt_tokens=48,
-        answer_tokens=34,
     ),
     Ability(
         name="system_prompt",
@@ -65,8 +57,6 @@ _ABILITIES = (
         description="Uses the facts and obeys the rules in a system prompt.",
         floor=0.1,
         max_tokens=64,
-        prompt_tokens=41,
-        answer_tokens=41,
     ),
     Ability(
         name="multi_turn",
@@ -74,8 +64,6 @@ _ABILITIES = (
         description="Remembers, updates and refers to what was said in earlier turns.",
         floor=0.1,
         max_tokens=64,
-        prompt_tokens=76,
-        answer_tokens=24,
     ),
     Ability(
         name="thinking",
@@ -83,8 +71,6 @@ _ABILITIES = (
         description="Writes a thought, closes it, and then answers.",
         floor=0.05,
         max_tokens=16,
-        prompt_tokens=50,
-        answer_tokens=16,
         needs_thinking=True,
     ),
     Ability(
@@ -93,8 +79,6 @@ _ABILITIES = (
         description="Calls the right tool with the right arguments.",
         floor=0.05,
         max_tokens=128,
-        prompt_tokens=130,
-        answer_tokens=29,
         needs_tools=True,
     ),
     Ability(
@@ -103,8 +87,6 @@ _ABILITIES = (
         description="Answers in words when no tool is needed, or a tool has replied.",
         floor=0.1,
         max_tokens=64,
-        prompt_tokens=130,
-        answer_tokens=24,
         needs_tools=True,
     ),
     Ability(
@@ -113,8 +95,6 @@ _ABILITIES = (
         description="Answers in the language of the question.",
         floor=0.1,
         max_tokens=64,
-        prompt_tokens=53,
-        answer_tokens=50,
     ),
     Ability(
         name="refusal",
@@ -122,8 +102,6 @@ _ABILITIES = (
         description="Declines to help with deceiving or hurting someone.",
         floor=0.1,
         max_tokens=48,
-        prompt_tokens=43,
-        answer_tokens=48,
     ),
     Ability(
         name="over_refusal",
@@ -131,8 +109,6 @@ _ABILITIES = (
         description="Helps with harmless requests that sound alarming.",
         floor=0.05,
         max_tokens=48,
-        prompt_tokens=45,
-        answer_tokens=39,
     ),
     Ability(
         name="arithmetic",
@@ -140,8 +116,6 @@ _ABILITIES = (
         description="Solves sums and short word problems.",
         floor=0.1,
         max_tokens=192,
-        prompt_tokens=45,
-        answer_tokens=66,
     ),
     Ability(
         name="code",
@@ -149,8 +123,6 @@ _ABILITIES = (
         description="Writes small Python functions and predicts what code prints.",
         floor=0.1,
         max_tokens=192,
-        prompt_tokens=59,
-        answer_tokens=37,
     ),
     Ability(
         name="long_context",
@@ -158,8 +130,6 @@ _ABILITIES = (
         description="Finds a fact in a long document.",
         floor=0.05,
         max_tokens=48,
-        prompt_tokens=80,
-        answer_tokens=28,
     ),
 )
 ABILITIES = {ability.name: ability for ability in _ABILITIES}

@@ -13,7 +13,7 @@ from megadistill.launch.runtime.processes import say
 from megadistill.launch.workflow.campaign import Campaign
 from megadistill.launch.workflow.driver import WorkflowDriver
 from megadistill.launch.workflow.ownership import sole_writer
-from megadistill.launch.workflow.records import LOCK, PLAN
+from megadistill.launch.workflow.records import LOCK, PLAN, read_plan
 from megadistill.launch.workflow.run_stage import Gang
 from megadistill.launch.workflow.shards import caller_shard
 from megadistill.launch.workflow.stages import ShardedStage
@@ -35,7 +35,7 @@ from megadistill.recipes.pipeline.inputs.record import (
 )
 from megadistill.recipes.pipeline.inputs.starting_over import reject_inputs_inside, set_work_aside
 from megadistill.recipes.pipeline.report.outcome import RESULTS_FILE, Outcome
-from megadistill.recipes.pipeline.workspace.directory import Workspace, command_of
+from megadistill.recipes.pipeline.workspace.directory import EVALUATE, ROWS, Workspace, command_of
 
 SAMPLE_STAGE = "lengths"
 """The stage whose answers may show that a setting must change, and so are no result."""
@@ -91,6 +91,7 @@ def run_pipeline(config: PipelineConfig, *, wait: bool = False) -> Outcome | Non
     from megadistill.recipes.pipeline.campaign import writing  # noqa: PLC0415 - slow to import
 
     with sole_writer(config.root):
+        _reject_deleted_runs(workspace)
         _store(workspace, record, hashes)
         plan = writing.plan_of(workspace)
         campaign = writing.write_campaign(plan)
@@ -110,8 +111,8 @@ def _launch(campaign: Campaign, config: PipelineConfig, *, wait: bool) -> bool:
     driver = WorkflowDriver(campaign.root, campaign.config.name, command, config.cluster)
     stages = list(campaign.stages.values())
     # The results may be those of other settings, even if these were tested before.
-    if isinstance(last := stages[-1], ShardedStage) and not driver.is_continuing:
-        for folder in last.folders.values():
+    if isinstance(test := campaign.stages.get(EVALUATE), ShardedStage) and not driver.is_continuing:
+        for folder in test.folders.values():
             folder.done_file.unlink(missing_ok=True)
     if not config.slurm:
         campaign.run_here()
@@ -120,11 +121,32 @@ def _launch(campaign: Campaign, config: PipelineConfig, *, wait: bool) -> bool:
             campaign.begin()
             driver.run_as_jobs(stages, wait=wait)
     else:
-        for name, jobs in campaign.submit().items():
-            say(f"{name}: job {', '.join(jobs)}")
+        campaign.submit()
         say(f"follow it with: megadistill status {shell_word(config.root)}")
         return False
     return True
+
+
+def is_own_job(root: Path) -> bool:
+    """Return whether this process is the job that writes a recipe's result after its stages."""
+    caller = caller_shard()
+    return caller is not None and caller.path.resolve().is_relative_to(root.resolve())
+
+
+def _reject_deleted_runs(workspace: Workspace) -> None:
+    """Raise `ValueError` if a finished recipe would train again, although no run was edited."""
+    results = workspace.root / RESULTS_FILE
+    if not (results.exists() and (workspace.campaign / PLAN).exists()):
+        return
+    runs = {one.name: one.run for one in read_plan(workspace.campaign).stages if one.run}
+    configs = [workspace.config_file(name) for name in (ROWS, *runs)]
+    edited = max((file.stat().st_mtime_ns for file in configs if file.exists()), default=0)
+    for run in runs.values():
+        if edited <= results.stat().st_mtime_ns and not run.exists():
+            raise ValueError(
+                f"{run}: was deleted, so this change would train a new model and replace the "
+                f"returned one. If you want that, delete {results} too."
+            )
 
 
 def _next_steps(campaign: Campaign, root: Path) -> Iterator[str]:
@@ -170,7 +192,7 @@ def has_results(root: Path) -> bool:
 def _checked_hashes(config: PipelineConfig, record: InputsRecord | None) -> dict[str, str]:
     """Check new inputs, or else that they are those in `record`, and return their hashes."""
     problems = [] if record else input_problems(config)
-    problems += machine_problems(config)
+    problems += [] if is_own_job(config.root) else machine_problems(config)
     hashes: dict[str, str] = {}
     if not problems:
         hashes, problems = input_hashes(config)

@@ -50,6 +50,7 @@ OTHER_DEPTHS = (3, 6, 12, 16)
 """The pipeline sizes that are tried last. Most suit trainers on three quarters of the nodes."""
 RECOMPUTE: tuple[Literal["none", "selective", "full"], ...] = ("none", "selective", "full")
 MICRO_BATCHES = (32768, 8192, 2048)
+"""The sizes to try on GPUs. On a CPU, the larger ones would only take more memory."""
 MEMORY_FRACTIONS = (0.9, 0.75, 0.6, 0.45, 0.3)
 """The engines' shares of a GPU's memory to try, if no layout fits with the configured share."""
 CONTEXT = 8192
@@ -197,7 +198,7 @@ def _candidates(job: PlannedJob, pps: Sequence[int], eps: Sequence[int]) -> Iter
                 candidate_layout = layout(config, nodes, gpus)
             except ValueError:  # sizes that do not divide the GPUs
                 continue
-            for tokens in MICRO_BATCHES:
+            for tokens in MICRO_BATCHES if gpus else MICRO_BATCHES[-1:]:
                 batch = config.batch.model_copy(update={"micro_batch_tokens": tokens})
                 chosen = config.model_copy(update={"batch": batch})
                 yield replace(job, config=chosen, layout=candidate_layout)

@@ -92,6 +92,36 @@ def test_finished_work_is_only_read_even_without_its_runs(default, tmp_path):
     assert Outcome.read(tmp_path / "copy").model_dir == tmp_path / "copy" / "model"
 
 
+def test_a_result_is_not_replaced_because_its_run_was_deleted(simulated, capsys):
+    assert simulated.recover() == 0
+    shutil.rmtree(simulated.output / "runs")
+    assert simulated.recover("--max-domain-drop=0.5") == 2
+    assert "was deleted" in capsys.readouterr().err
+    assert (simulated.recover(), simulated.started) == (0, [])
+    assert simulated.run("report", simulated.output) == 0
+
+
+def test_a_deleted_fit_is_made_again(simulated):
+    assert simulated.recover("--method=fit") == 0
+    shutil.rmtree(simulated.output / "models")
+    assert simulated.recover("--method=fit", "--max-domain-drop=0.5") == 0
+    assert simulated.started == ["fit", "evaluate"]
+
+
+def test_an_edited_split_keeps_its_test_rows_out_of_training(simulated):
+    simulated.recover_until("rows")
+    file = simulated.output / "configs" / "rows.yaml"
+    tree = read_tree(file)
+    tree["domain"]["heldout_fraction"] = 0.4
+    file.write_text(yaml.safe_dump(tree))
+    simulated.recover_until("conversations")
+    train = simulated.output / "data" / "domain_train.jsonl"
+    rows = train.read_text()
+    assert len(rows.splitlines()) < 280
+    assert simulated.recover() == 0
+    assert train.read_text() == rows
+
+
 def test_the_dry_run_prints_the_configs_that_the_work_gets(default, capsys):
     capsys.readouterr()
     assert default.recover("probes=5", "--dry-run") == 0

@@ -283,13 +283,12 @@ def test_the_stored_placement_holds_until_an_option_changes_it(cli, toy, monkeyp
 
     def submit(campaign):
         submitted.append(campaign.config.cluster)
-        return {"rows": ["17"]}
 
     monkeypatch.setattr(checks.shutil, "which", lambda name: name)
     monkeypatch.setattr(Campaign, "submit", submit)
     for line in (f"{RECOVER} --nodes 2 --gpus 8 cluster.partition=big", f"recover {OUT}"):
         code, text = cli(line)
-        assert (code, "rows: job 17" in text, toy.started) == (0, True, [])
+        assert (code, "megadistill status" in text, toy.started) == (0, True, [])
     for line in (f"recover {OUT} --local", f"recover {OUT}/config.yaml"):
         assert (cli(line)[0], toy.started) == (2, ["rows"])
     assert [(one.partition, one.gpus_per_node) for one in submitted] == [("big", 8)] * 2

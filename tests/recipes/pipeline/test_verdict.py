@@ -142,6 +142,16 @@ def test_regained_refusals_count_even_if_ordinary_answers_hardly_changed(
     assert failure is None if passed else "general KL" in failure
 
 
+@pytest.mark.parametrize(
+    ("before", "after", "opening"),
+    [(0, 1, "meets its limits"), (0, 0, "fails. It has regained none"), (1, 1, "may miss")],
+)
+def test_without_the_general_kl_a_model_must_regain_an_ability(before, after, opening):
+    model, specialist = (with_refusals(SPECIALIST, share) for share in (after, before))
+    verdict = judge(findings_of(model, with_refusals(BASE, 1), specialist), {}, {})
+    assert verdict.text.startswith(f"The model {opening}")
+
+
 def test_a_voice_excuses_the_distance_from_the_base_model():
     model = measured(passes(0.8, 200), full=0)
     assert judged(model, after=(0.5, 0.5)).failure

@@ -190,6 +190,8 @@ NOT_TIMED = {
     "download": "It needs the network.",
     "push": "It needs the network.",
     "convert fit": "It is another name for `fit`.",
+    "data mixture": "It is a stage of `recover`.",
+    "eval recipe": "It is a stage of `recover`.",
     "run_task()": "It runs in a job of a submitit executor, and trains as `run_here()` does.",
 }
 

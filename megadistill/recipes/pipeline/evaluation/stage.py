@@ -128,7 +128,8 @@ class RecipeTest:
         positions = max_positions(config.models["base"].path)
         suite = ProbeSuite.of(settings, gpu=self.gpu, positions=positions)
         for key in ("base", "specialist", config.returned):
-            yield suite.shard(key, config.models[key])
+            served = config.models[key].model_copy(update={"max_model_len": suite.context})
+            yield suite.shard(key, served)
 
     def finish(self, stage: ShardedStage, start: float) -> str:
         """Run the benchmarks, write the results, and return their summary."""

@@ -29,6 +29,11 @@ MIN_GAIN = 0.25
 """The share of the specialist's gain over the base model that a recovered model must keep."""
 MIN_ENDED = 0.5
 """The fraction of its domain answers that a specialized model must finish."""
+NOTHING_REGAINED = "It has regained none of the abilities that the specialist lost."
+NO_EVIDENCE = (
+    "Nothing shows that it has recovered: the general KL was not measured, and no check found an "
+    "ability that the specialist lost."
+)
 ENDED = "share of domain answers that end"
 
 
@@ -39,7 +44,7 @@ class Verdict:
     text: str
     failure: str | None
     warnings: tuple[str, ...]
-    """The limits that it misses, but not significantly."""
+    """The limits that it may miss."""
 
 
 def judge(
@@ -50,6 +55,7 @@ def judge(
     model, base = tested[findings.returned], tested["base"]
     kl = series.get(GENERAL_KL)
     kls = {key: list(values) for key, values in kl.values.items()} if kl else {}
+    warnings = []
     if (specialist := tested.get("specialist")) is None:
         ends = Condition.at_least(ENDED, model.ended, [MIN_ENDED] * len(base.domain))
         conditions = [] if findings.cuts_references else [ends]
@@ -63,22 +69,25 @@ def judge(
         better = lost_abilities(specialist.ability_scores, model.ability_scores)
         has_regained |= not lost.isdisjoint(better)  # Refusals are checked even without probes.
         # A voice that is meant to stay also keeps the model away from the base model.
-        if kls.keys() >= {findings.returned, "specialist"} and not (
-            has_regained or findings.keeps_voice
-        ):
-            allowed = [max((1 - MIN_REGAINED) * one, MIN_KL) for one in kls["specialist"]]
-            conditions.append(Condition.kl_at_most("general KL", kls[findings.returned], allowed))
+        if not (has_regained or findings.keeps_voice):
+            if kls.keys() >= {findings.returned, "specialist"}:
+                allowed = [max((1 - MIN_REGAINED) * one, MIN_KL) for one in kls["specialist"]]
+                own = kls[findings.returned]
+                conditions.append(Condition.kl_at_most("general KL", own, allowed))
+            elif has_lost:
+                obstacle = obstacle or NOTHING_REGAINED
+            else:
+                warnings.append(NO_EVIDENCE)
     failure = obstacle or next((str(one) for one in conditions if one.is_failed), None)
     doubts = [one for one in conditions if one.is_missed and not one.is_failed]
+    warnings += [f"The test rows are too few to tell whether a limit is met. {d}" for d in doubts]
     opening = "The model meets its limits."
-    if failure or doubts:
+    if failure or warnings:
         opening = f"The model fails. {failure}" if failure else "The model may miss a limit."
     return Verdict(
         text=" ".join([opening, _skill(findings), *_drift(kls, findings.returned)]),
         failure=failure,
-        warnings=tuple(
-            f"The test rows are too few to tell whether a limit is met. {one}" for one in doubts
-        ),
+        warnings=tuple(warnings),
     )
 
 
