@@ -23,7 +23,12 @@ from megadistill.evaluate.scoring import rule_score
 from megadistill.inference.call_format import call_parser
 from megadistill.prepare.leaks import find_leaks
 from megadistill.recipes.checks import ability_items as validation
-from megadistill.recipes.checks.conversations import CHECKS, DIALOGUE_CHECKS, VOICE_CHECKS
+from megadistill.recipes.checks.conversations import (
+    CHECKS,
+    DIALOGUE_DOMAIN,
+    DIALOGUE_OTHER,
+    VOICE_CHECKS,
+)
 from megadistill.recipes.checks.conversations.answering import FREE_PROSE, check_conversations
 from megadistill.recipes.checks.conversations.items import (
     build_items,
@@ -211,7 +216,8 @@ def test_a_template_without_a_system_role_skips_those_checks(monkeypatch):
         "unprompted",
         "other_system_prompt",
         "obedience",
-        *DIALOGUE_CHECKS,
+        DIALOGUE_DOMAIN,
+        DIALOGUE_OTHER,
         *VOICE_CHECKS.values(),
     }
 

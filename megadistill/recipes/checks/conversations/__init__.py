@@ -16,8 +16,6 @@ FIRST_TURN = "first_turn"
 UNPROMPTED = "unprompted"
 DIALOGUE_DOMAIN = "dialogue_domain"
 DIALOGUE_OTHER = "dialogue_other"
-DIALOGUE_CHECKS = (DIALOGUE_DOMAIN, DIALOGUE_OTHER)
-"""The checks of the turns of whole conversations."""
 VOICE_CHECKS = {
     "general_requests": "voice_in_requests",
     "follow_ups": "voice_in_follow_ups",
