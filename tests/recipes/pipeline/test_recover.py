@@ -102,9 +102,9 @@ def test_a_result_is_not_replaced_because_its_run_was_deleted(simulated, capsys)
 
 
 def test_a_deleted_fit_is_made_again(simulated):
-    assert simulated.recover("--method=fit") == 0
+    assert simulated.recover("--method=fit", "steps=null") == 0
     shutil.rmtree(simulated.output / "models")
-    assert simulated.recover("--method=fit", "--max-domain-drop=0.5") == 0
+    assert simulated.recover("--method=fit", "steps=null", "--max-domain-drop=0.5") == 0
     assert simulated.started == ["fit", "evaluate"]
 
 
@@ -130,7 +130,7 @@ def test_the_dry_run_prints_the_configs_that_the_work_gets(default, capsys):
     assert sorted(printed) == sorted(map(str, (default.output / "configs").iterdir()))
     for file, config in printed.items():
         assert yaml.safe_load(config) == read_tree(file)
-    assert "per step" in plan
+    assert "2 trainer(s)" in plan
     assert "Metric: Exact match" in plan
 
 

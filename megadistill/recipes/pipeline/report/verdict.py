@@ -142,20 +142,21 @@ def _obstacle(specialist: Measurement, kls: list[float] | None) -> str | None:
 
 
 def _skill(findings: Findings) -> str:
-    """Say how the model scores in the domain, or why that is not known."""
+    """Say how the model scores in the domain, and whether that score is in doubt."""
     tested = {key: one.measurement for key, one in findings.tested.items()}
     model, base, specialist = tested[findings.returned], tested["base"], tested.get("specialist")
-    if findings.metric_doubt and specialist:
-        own, other = (fmean(one.text_agreements(specialist)) for one in (model, base))
-        return (
-            f"How much of the skill it keeps is not known. {findings.metric_doubt} Its text "
-            f"agreement with the specialist is {own:.0%}, and the base model's {other:.0%}."
-        )
     parent = f", the specialist {specialist.domain_score:.1%}" if specialist else ""
-    return (
+    text = (
         f"On {len(model.domain):,} domain rows, it scores {model.domain_score:.1%}{parent} and the "
         f"base model {base.domain_score:.1%}."
     )
+    if findings.metric_doubt and specialist:
+        own, other = (fmean(one.text_agreements(specialist)) for one in (model, base))
+        text += (
+            f" {findings.metric_doubt} The model's text agreement with the specialist is "
+            f"{own:.0%}, and the base model's {other:.0%}."
+        )
+    return text
 
 
 def _drift(kls: Mapping[str, list[float]], returned: str) -> Iterator[str]:
