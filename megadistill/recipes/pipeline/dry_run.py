@@ -75,6 +75,8 @@ def _print(plan: Plan) -> None:
     for name, job in jobs.items():
         say(f"The plan of the run `{name}`:")
         show_plan(job)
+        file = plan.workspace.config_file(name)
+        say(f"Its advice is for {file}, which you can edit or pass to `megadistill plan`.")
     say("")
     with suppress(ValueError):  # A dry run does not need the weights.
         say("\n".join(tokenizer_notes(plan.config)))
