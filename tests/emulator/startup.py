@@ -21,6 +21,7 @@ IN_ENGINE = "EMULATED_GPU_IN_ENGINE"
 VLLM_SHARDS = (
     "megadistill.recipes.diagnose.probing:",
     "megadistill.evaluate.generating:",
+    "megadistill.evaluate.heldout_metrics:write_texts",
     "megadistill.recipes.fit.answers:",
     "megadistill.recipes.pipeline.evaluation.measuring:",
     "megadistill.recipes.pipeline.mixture.stage:",
