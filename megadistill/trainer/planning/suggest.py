@@ -50,7 +50,7 @@ OTHER_DEPTHS = (3, 6, 12, 16)
 """The pipeline sizes that are tried last. Most suit trainers on three quarters of the nodes."""
 RECOMPUTE: tuple[Literal["none", "selective", "full"], ...] = ("none", "selective", "full")
 MICRO_BATCHES = (32768, 8192, 2048)
-"""The sizes to try on GPUs. On a CPU, the larger ones would only take more memory."""
+"""The sizes to try on GPUs. CPUs use only the smallest, to save memory."""
 MEMORY_FRACTIONS = (0.9, 0.75, 0.6, 0.45, 0.3)
 """The engines' shares of a GPU's memory to try, if no layout fits with the configured share."""
 CONTEXT = 8192

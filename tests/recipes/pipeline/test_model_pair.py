@@ -1,4 +1,4 @@
-"""What `recover` makes of specialists as other tools save them, before its first stage."""
+"""Tests how `recover` reads specialists that other tools have saved."""
 
 from dataclasses import replace
 from pathlib import Path

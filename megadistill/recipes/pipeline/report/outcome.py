@@ -149,7 +149,7 @@ class Outcome:
     passed: bool
     """False if the model clearly misses a limit. The command's exit code is then 1."""
     model_dir: Path | None
-    """The trained model in Hugging Face format. Only an earlier release's work may lack one."""
+    """The trained model in Hugging Face format. None if the stored result has no model."""
     report: Path
     """The page of results."""
     models: Mapping[str, str]
@@ -188,7 +188,7 @@ class Outcome:
     examples: tuple[Example, ...] = ()
     minutes: float = 0.0
     split: Literal["validation", "test"] = "test"
-    """The rows of the figures. Only an earlier release may have used validation rows."""
+    """The split on which the figures were measured."""
     failures: tuple[str, ...] = ()
     """The errors of the stages that failed without stopping the recipe, such as a benchmark."""
     adapter_dir: Annotated[Path | None, Field(exclude_if=lambda path: path is None)] = None
