@@ -112,10 +112,10 @@ def mixture_chats(output, name):
     return [json.loads(line)["messages"] for line in lines]
 
 
-def run_command(*arguments):
+def run_command(*arguments, code=0):
     command = [sys.executable, "-m", "megadistill", *arguments]
     finished = subprocess.run(command, capture_output=True, text=True, check=False)
-    assert finished.returncode == 0, finished.stdout + finished.stderr
+    assert finished.returncode == code, finished.stdout + finished.stderr
 
 
 def assert_like_the_specialist(outcome, returned, specialist, tokenizer):

@@ -44,6 +44,7 @@ def test_long_prompts_are_trained_on_and_scored(tmp_path):
         *("recover", tmp_path / "sft", "--base", tmp_path / "base", "--output", output),
         *("--domain", tmp_path / "train.jsonl", "--domain-test", tmp_path / "test.jsonl"),
         *("ifeval=0", "probes=0", "refusals=false", "steps=2"),
+        code=1,  # Two steps do not restore the general answers.
     )
 
     outcome = Outcome.read(output)
