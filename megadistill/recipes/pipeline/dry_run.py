@@ -76,7 +76,7 @@ def _print(plan: Plan) -> None:
         say(f"The plan of the run `{name}`:")
         show_plan(job)
         file = plan.workspace.config_file(name)
-        say(f"Its advice is for {file}, which you can edit or pass to `megadistill plan`.")
+        say(f"Any advice above applies to {file}, which the recipe writes when it starts.")
     say("")
     with suppress(ValueError):  # A dry run does not need the weights.
         say("\n".join(tokenizer_notes(plan.config)))
