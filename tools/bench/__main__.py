@@ -20,6 +20,7 @@ BENCHMARKS = {
     "scaling": "the modeled cost of the medical run on 8 to 128 GPUs",
     "step": "a training step, against TRL and a lower bound",
     "teachers": "served teachers, token alignment and rewards",
+    "trainer": "the scoring and training rates of the trainer alone, and a profile of its kernels",
     "trajectories": "how busy an engine is with slow tools, and what it prefills again",
 }
 
