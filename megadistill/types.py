@@ -395,6 +395,14 @@ class StepResult:
     """Whether the weights were updated. False for a skipped step."""
 
 
+Residency = Literal["all", "weights", "none"]
+"""What stays on a GPU between the phases of a step.
+
+With `weights`, only colocated engines' KV cache and the trainer's activations take turns. With
+`none`, so do the teachers, the gradients and those engines' weights.
+"""
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Switch:
     """One transfer of an offloaded model to the device."""

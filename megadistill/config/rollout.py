@@ -41,7 +41,8 @@ class RolloutConfig(LongTailConfig):
     """CPU threads per engine in CPU runs. 0 divides a node's cores among its engines."""
     placement: Literal["dedicated", "split", "colocated"] = "dedicated"
     """Engine placement: on their own nodes (`dedicated`), on their own GPUs of the trainers'
-    nodes (`split`), or on the trainers' GPUs using vLLM's sleep mode (`colocated`).
+    nodes (`split`), or on the trainers' GPUs (`colocated`), where they sleep during training
+    unless everything fits.
     """
     max_tokens: PositiveInt = 32768
     """Maximum length of a response, in tokens."""
@@ -64,8 +65,8 @@ class RolloutConfig(LongTailConfig):
 
     `broadcast` sends them over NCCL, or Gloo on CPUs. A colocated worker on the first trainer's GPU
     gets them through CUDA IPC. With `ipc`, all workers do, which requires a single node. `files`
-    writes them to the run directory. `auto` uses `broadcast`, or for colocated engines `files`,
-    which is slower but needs less GPU memory.
+    writes them to the run directory. That is slower, but needs less GPU memory. `auto` is
+    `broadcast`.
     """
     replay_routing: bool = False
     """Routing replay for MoE students (arXiv:2510.11370): score and train each token with the

@@ -540,9 +540,7 @@ class RunConfig(Config):
     def publishes_files(self) -> bool:
         """Whether weight sync goes through files."""
         assert self.rollout is not None
-        if self.rollout.weight_sync != "auto":
-            return self.rollout.weight_sync == "files"
-        return self.on_gpu and self.rollout.placement == "colocated"
+        return self.rollout.weight_sync == "files"
 
     def contradictions(self) -> Iterator[str]:
         yield from self._reference_problems()

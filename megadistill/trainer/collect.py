@@ -166,6 +166,8 @@ class OnPolicyCollector:
         self._start_sampling(step)
         sampled, fixed = self._draws.split(self._draws.advance(self.cursors, step), step)
         shard, measured = self._score_sampled(step, sampled, times) if sampled else ({}, {})
+        if not sampled and self._sampler is not None:
+            self._sampler.rest()  # The other ranks wait for this in the `gather` below.
         if fixed:
             with timed(times, "time/score"):
                 first = sum(self.replica.gather(len(shard)))

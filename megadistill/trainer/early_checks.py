@@ -25,7 +25,7 @@ from megadistill.trainer.export import write_student
 from megadistill.trainer.first_rank import from_first_rank
 from megadistill.trainer.fp8_check import bf16_scores
 from megadistill.trainer.pace import Pace
-from megadistill.trainer.parts import TrainerParts, make_room
+from megadistill.trainer.parts import TrainerParts, make_room, reclaim_room
 from megadistill.trainer.preflight import export_bytes, export_conflict_message
 from megadistill.trainer.startup import disagreement_advice, first_batch_limits
 from megadistill.trainer.state import RunState
@@ -92,6 +92,7 @@ def start_engines(parts: TrainerParts, state: RunState, pools: Mapping[str, Prom
     if is_idle or (state.step == 0 and config.rollout.off_policy_settings):
         with _explained("The engines failed in a trial at startup.", "See their logs."):
             _try_sampling(parts, pools)
+    reclaim_room(parts)
 
 
 def _try_sampling(parts: TrainerParts, pools: Mapping[str, PromptPool]) -> None:

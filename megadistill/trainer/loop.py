@@ -36,7 +36,7 @@ from megadistill.trainer.fp8_check import bf16_scores, check_first_scores, check
 from megadistill.trainer.gradients import compare_gradients
 from megadistill.trainer.guard import Guard
 from megadistill.trainer.pace import Pace, start_pace
-from megadistill.trainer.parts import TrainerParts, make_room
+from megadistill.trainer.parts import TrainerParts, make_room, reclaim_room
 from megadistill.trainer.pending import pending_share
 from megadistill.trainer.state import RunState, save
 from megadistill.trainer.teacher_setup import check_alignment
@@ -295,6 +295,7 @@ def evaluate(parts: TrainerParts, steps_taken: int) -> dict[str, float]:
     """
     if not parts.heldout.texts:
         return {}
+    reclaim_room(parts)
     metrics: dict[str, float] = {}
     with timed(metrics, "time/evaluate"), parts.clock.pause("evaluate"), bf16_scores(parts.trainer):
         file = parts.run.heldout_file(steps_taken) if parts.trainer.is_writer else None

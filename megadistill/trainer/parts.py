@@ -47,6 +47,8 @@ class TrainerParts:
     rewarder: Rewarder | None = None
     start_metrics: Mapping[str, float] = field(default_factory=dict)
     """The measurements of the startup, which a new run logs as part of step 0."""
+    engine_working_bytes: float = 0.0
+    """The GPU memory that a colocated engine needs beyond its weights and KV cache."""
     clock: Clock = field(default_factory=Clock)
 
     @property
@@ -78,4 +80,15 @@ def make_room(parts: TrainerParts) -> None:
     Must be called on all ranks.
     """
     if shares_gpus(parts.config):
-        parts.trainer.make_room()
+        parts.trainer.make_room(parts.engine_working_bytes)
+
+
+def reclaim_room(parts: TrainerParts) -> None:
+    """Put colocated engines back to sleep if they woke for a weight sync, but cannot sample yet.
+
+    Must be called on all ranks.
+    """
+    if shares_gpus(parts.config) and parts.trainer.residency == "none":
+        if parts.sampler is not None:
+            parts.sampler.rest()
+        parts.trainer.barrier()

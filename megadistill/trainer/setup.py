@@ -28,6 +28,7 @@ from megadistill.inference.rollout.pool.client import EnginePool, pool_config
 from megadistill.inference.rollout.pool.fetcher import Fetcher
 from megadistill.inference.rollout.sampler import Sampler
 from megadistill.launch.rundir import RunDir
+from megadistill.models.megatron.loading import spec_of
 from megadistill.models.megatron.timeouts import TEXTS_WAIT_S
 from megadistill.models.megatron.trainer import MegatronTrainer
 from megadistill.models.tokenizers import load_teacher_views
@@ -40,8 +41,10 @@ from megadistill.trainer.fp8_check import bf16_scores
 from megadistill.trainer.generated import GeneratedAnswers
 from megadistill.trainer.parts import TrainerParts, make_room, shares_gpus
 from megadistill.trainer.pending import restore_pending
+from megadistill.trainer.planning.estimate import engine_working_bytes
 from megadistill.trainer.planning.utilisation import Utilisation
 from megadistill.trainer.pools import open_pools, read_pools, share_pools, wait_for_pools
+from megadistill.trainer.residency import choose_residency
 from megadistill.trainer.rewards.rewarder import Rewarder
 from megadistill.trainer.rollout_log import open_rollout_log
 from megadistill.trainer.sample_tables import open_sample_tables
@@ -120,7 +123,9 @@ def _build(  # noqa: PLR0913 - everything that `assemble` has loaded
     if config.rollout is not None:
         fetcher = Fetcher.connect(run, config.rollout)
         if trainer.is_writer:
-            sampler = _sampler(engines or _connect(run, config), config, draws, trainer.size)
+            sampler = _sampler(
+                engines or EnginePool.connect(run, pool_config(config)), trainer, draws
+            )
 
     collector: Collector
     if isinstance(algorithm, Supervised):
@@ -166,6 +171,7 @@ def _build(  # noqa: PLR0913 - everything that `assemble` has loaded
         sample_tables=open_sample_tables(run, config, metrics),
         teachers=teachers,
         rewarder=rewarder,
+        engine_working_bytes=engine_working_bytes(spec_of(config, config.student), config),
     )
 
 
@@ -187,17 +193,19 @@ def _start(
     run: RunDir, config: RunConfig, tokenizer: PreTrainedTokenizerBase, views: TeacherViews
 ) -> tuple[dict[str, PromptPool], EnginePool | None, MegatronTrainer]:
     """Return the pools, rank 0's connection to any colocated engines, and the trainer."""
+    pools = None
+    engines = None
     if os.environ.get("RANK", "0") != "0":
         wait_for_pools(run)
-        trainer = MegatronTrainer(config)
-        return open_pools(run), None, trainer
-    pools = _load_pools(run, config, tokenizer, views)
-    engines = None
-    if shares_gpus(config):
-        # Wait for colocated engines before loading any model. vLLM sizes its KV cache from the
-        # free memory at startup, and would count a trainer's allocations as its own.
-        engines = _connect(run, config)
-    return pools, engines, MegatronTrainer(config)
+    else:
+        pools = _load_pools(run, config, tokenizer, views)
+        if shares_gpus(config):
+            # Wait for colocated engines before loading any model. vLLM may size its KV cache from
+            # the free memory at startup, and what it leaves decides what stays on the GPU.
+            engines = EnginePool.connect(run, pool_config(config))
+    choose = partial(choose_residency, run, config, engines)
+    trainer = MegatronTrainer(config, choose_residency=choose)
+    return pools or open_pools(run), engines, trainer
 
 
 def _check_trainer(
@@ -225,19 +233,9 @@ def _load_pools(
     return open_pools(run)
 
 
-def _connect(run: RunDir, config: RunConfig) -> EnginePool:
-    """Wait for the rollout engines, and put colocated ones to sleep."""
-    settings = pool_config(config)
-    engines = EnginePool.connect(run, settings)
-    if settings.placement == "colocated":
-        engines.sleep()
-    return engines
-
-
-def _sampler(
-    engines: EnginePool, config: RunConfig, draws: Draws | None, num_trainers: int
-) -> Sampler:
+def _sampler(engines: EnginePool, trainer: MegatronTrainer, draws: Draws | None) -> Sampler:
     """Build rank 0's sampler. Without `draws`, it only samples held-out texts."""
+    config = trainer.config
     assert config.rollout is not None
     return Sampler(
         engines,
@@ -245,7 +243,8 @@ def _sampler(
         draws.sampled_branches if draws else lambda _: (),
         seed=config.seed,
         num_steps=config.steps,
-        part_tokens=scoring_chunk_tokens(config, num_trainers),
+        part_tokens=scoring_chunk_tokens(config, trainer.size),
+        residency=trainer.residency if shares_gpus(config) else "all",
         group_sizes=dict.fromkeys(config.algorithm.rewarded_pools, config.batch.responses),
         environments=dict.fromkeys(config.algorithm.environments, config.batch.responses),
     )

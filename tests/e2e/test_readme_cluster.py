@@ -156,14 +156,17 @@ def test_the_run_follows_the_schedule_in_fp8_on_gpus(run):
     assert run.read_progress().done
 
 
-def test_each_node_has_one_engine_that_takes_turns_with_its_trainers(run, directory):
+def test_each_nodes_engine_stays_awake_until_memory_runs_out_and_then_wakes_once_per_step(
+    run, directory
+):
     config = run.load_config()
     assert (config.rollout.engines, config.rollout.tp, config.parallel.tp) == (2, 2, 2)
     assert not config.publishes_files
     events = (directory / "gpus" / EVENTS).read_text().split()
-    # Two engines sample and load weights in four steps.
-    assert min(events.count("wake"), events.count("wake-weights")) >= 2 * 4
-    assert events[-1] == "sleep"
+    logs = [run.log_file("trainer-0", attempt).read_text() for attempt in range(3)]
+    assert ["everything stays on the GPU" in log for log in logs] == [True, False, False]
+    # Four workers sample in two steps while they take turns, each in an attempt of its own.
+    assert events.count("wake-cache") == events.count("discard-weights") == 4 * 2
 
 
 def test_weights_and_biases_has_a_log_of_every_attempt(run):
@@ -173,7 +176,7 @@ def test_weights_and_biases_has_a_log_of_every_attempt(run):
     assert b"grad_norm" in files[-1].read_bytes()
 
 
-def test_a_kill_loses_the_steps_since_the_checkpoint_and_preemption_loses_none(run):
+def test_a_failure_loses_the_steps_since_the_checkpoint_and_preemption_loses_none(run):
     logs = [run.log_file("trainer-0", attempt).read_text() for attempt in range(run.num_attempts)]
     assert steps_by_attempt(run) == [[1, 2, 3], [3], [4]]
     assert [attempt.status for attempt in read_attempts(run)] == ["failed", "stopped", "done"]
@@ -221,7 +224,7 @@ def test_the_same_command_finishes_a_run_that_release_0_6_began(tmp_path):
         old = {"PYTHONPATH": path, "MEGADISTILL_PROJECT": str(release)}
         old[COLD] = "megadistill"  # A fork would have imported the current release.
         job = Cluster(cluster.environment | old).call(*command, cwd=tmp_path)
-        assert_ends(cluster, job, tmp_path, "FAILED")  # `tests.gpu.crash` kills a rank.
+        assert_ends(cluster, job, tmp_path, "FAILED")  # `tests.gpu.crash` fails a rank.
         assert run.load_config().rollout.placement == "dedicated"
         undisturbed = cluster.environment | emulated_environment(tmp_path / "gpus", 2)
         undisturbed["PATH"] = cluster.environment["PATH"]

@@ -72,6 +72,7 @@ def install():
         os.environ[IN_ENGINE] = "1"
     if IN_ENGINE in os.environ:
         after_import("vllm.engine.arg_utils", _part("vllm_cpu", "translate_arguments"))
+        after_import("vllm.platforms.cpu", _part("vllm_cpu", "report_gpu_size"))
         after_import("vllm.v1.worker.cpu_worker", _part("vllm_cpu", "account_for_memory"))
         after_import("vllm.v1.worker.gpu_model_runner", _part("vllm_cpu", "skip_rewinding"))
         after_import(

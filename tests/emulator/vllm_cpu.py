@@ -2,10 +2,12 @@
 
 The model runs on the CPU. The worker only accounts for the GPU memory that it would hold, and it
 refuses to touch its weights while they would be offloaded, or to sample beside a waiting NCCL rank.
+A sleep that discards the weights fills them with NaN.
 """
 
 import base64
 import copy
+import fnmatch
 import functools
 import json
 import os
@@ -19,6 +21,8 @@ from tests.emulator.environment import STATE
 from tests.emulator.waiting import check_no_rank_waits
 
 KV_CACHE_BYTES = 256 << 20
+WEIGHTS_SHARE = 0.1
+"""The part of an engine's memory that it keeps without its KV cache."""
 FRACTION = "EMULATED_GPU_MEMORY_FRACTION"
 SLEEP_MODE = "EMULATED_GPU_SLEEP_MODE"
 """These two pass an engine's settings to its workers, which may be other processes."""
@@ -71,6 +75,11 @@ def translate_arguments(arg_utils):
     arg_utils.EngineArgs.create_engine_config = check_and_create_config
 
 
+def report_gpu_size(platform):
+    if devices.visible():
+        platform.CpuPlatform.get_device_total_memory = lambda *_: devices.TOTAL_BYTES
+
+
 def account_for_memory(cpu_worker):
     """Make each worker hold its share of one emulated GPU, except while it sleeps."""
     worker_class = cpu_worker.CPUWorker
@@ -94,6 +103,7 @@ def account_for_memory(cpu_worker):
     worker_class.execute_model = check_and_execute
     worker_class.init_device = init_device_and_reserve
     worker_class.sleep = _sleep
+    worker_class.discard = _discard
     worker_class.wake_up = _wake_up
     worker_class.execute_model = _only_undisturbed(worker_class.execute_model)
     for name in ("execute_model", "start_weight_update", "update_weights", "add_lora"):
@@ -151,8 +161,8 @@ def wait_without_spinning(queues):
     queues.sched_yield = functools.partial(time.sleep, 0.005)
 
 
-def _reserve(worker):
-    nbytes = int(float(os.environ[FRACTION]) * devices.TOTAL_BYTES)
+def _reserve(worker, share=1.0):
+    nbytes = int(share * float(os.environ[FRACTION]) * devices.TOTAL_BYTES)
     if not worker.reservation.resize(nbytes):
         raise MemoryError(f"CUDA out of memory: vLLM needs {nbytes} bytes of the GPU.")
 
@@ -161,13 +171,27 @@ def _sleep(worker, level=1):
     if os.environ[SLEEP_MODE] == "1":  # otherwise its memory is not in the pool that sleep frees
         worker.reservation.resize(0)
         worker.lacks_kv_cache = True
-        _record("sleep")
+        preserved = worker.model_config.sleep_preserve_parameter_names
+        for name, parameter in worker.get_model().named_parameters() if level == 2 else ():
+            if not any(fnmatch.fnmatch(name, pattern) for pattern in preserved):
+                parameter.data.fill_(float("nan"))
+        _record("discard-weights" if level == 2 else "offload-weights")
+
+
+def _discard(worker, tags):
+    assert tags == ("kv_cache",)
+    _reserve(worker, WEIGHTS_SHARE)
+    worker.lacks_kv_cache = True
+    _record("discard-cache")
 
 
 def _wake_up(worker, tags=None):
-    _reserve(worker)
+    if not worker.reservation.nbytes:
+        _record("wake-weights")
     worker.lacks_kv_cache = tags is not None and "kv_cache" not in tags
-    _record("wake-weights" if worker.lacks_kv_cache else "wake")
+    _reserve(worker, WEIGHTS_SHARE if worker.lacks_kv_cache else 1.0)
+    if not worker.lacks_kv_cache:
+        _record("wake-cache")
 
 
 def _record(event):

@@ -1,11 +1,11 @@
-"""An emulator plugin that kills the last trainer rank once, at a fixed point of a run.
+"""An emulator plugin with which the last trainer rank runs out of memory once, at a fixed point.
 
-The rank dies as it begins the second step after the first checkpoint, so that one logged step is lost.
+That happens as it begins the second step after the first checkpoint, so that one logged step is lost.
 The second attempt waits in its first step until it is asked to stop, so that a test can preempt it.
 """
 
 import os
-import signal
+import sys
 import time
 
 from tests.emulator.startup import after_import
@@ -25,7 +25,7 @@ def _die_once(train):
         if is_last_rank and (attempt, state.step) == (0, saved + 1):
             while not train.is_whole(parts.run.checkpoint(saved)):
                 time.sleep(0.05)
-            os.kill(os.getpid(), signal.SIGKILL)
+            raise sys.modules["torch"].OutOfMemoryError("CUDA out of memory.")
         return take_step(parts, samples, rate, accepts, state)
 
     train.take_step = take_step_or_die

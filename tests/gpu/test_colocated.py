@@ -17,7 +17,7 @@ from megadistill.commands.verify.small_run import (
 from megadistill.common.metrics import read_metrics
 from megadistill.config import RunConfig, load
 from megadistill.launch.rundir import RunDir
-from tests.emulator.vllm_cpu import LIMITS
+from tests.emulator.vllm_cpu import EVENTS, LIMITS
 from tests.gpu.conftest import SMALL_ENGINE, emulated_gpus
 
 pytestmark = [
@@ -49,7 +49,7 @@ def test_the_weights_reach_one_worker_through_ipc_and_the_other_over_nccl(tmp_pa
         "placement": "colocated",
         "weight_sync": "broadcast",
         "tp": 2,
-        "memory_fraction": 0.3,
+        "memory_fraction": 0.95,
     }
     rollout |= {"max_num_seqs": 4, "max_model_len": 96, "vllm_options": SMALL_ENGINE}
     file = write_run(
@@ -69,7 +69,7 @@ def test_the_weights_reach_one_worker_through_ipc_and_the_other_over_nccl(tmp_pa
         evaluate={"every": 0},
         checks=LOOSE,
     )
-    with emulated_gpus(tmp_path / "gpus", 2, ["tests.gpu.thresholds"]):
+    with emulated_gpus(tmp_path / "gpus", 2, ["tests.gpu.thresholds", "tests.gpu.large_cache"]):
         finish(start(train_command(file)))
     run = RunDir.of(load(RunConfig, file))
     rows = [row for row in read_metrics(run.metrics_file) if row["step"]]
@@ -110,3 +110,40 @@ def test_colocated_engines_generate_both_teachers_answers_and_then_sleep(tmp_pat
     assert [row["general/fixed/response_tokens"] > 0 for row in rows] == [True, True]
     assert all(row["loss"] > 0 and "publish/gb" not in row for row in rows)
     assert run.num_attempts == 1
+
+
+@pytest.mark.parametrize(
+    ("fraction", "at_start", "per_step"),
+    [
+        (0.5, [], []),
+        (0.9, ["discard-cache"], ["wake-cache", "discard-cache"]),
+        (
+            0.95,
+            ["offload-weights", "wake-weights"],
+            ["wake-cache", "discard-weights", "wake-weights"],
+        ),
+    ],
+)
+def test_only_what_does_not_fit_moves_between_phases(tmp_path, fraction, at_start, per_step):
+    make_models(tmp_path, lambda: make_model(num_hidden_layers=1))
+    file = write_run(
+        tmp_path,
+        "resident",
+        steps=3,
+        checkpoint={"every": 100, "export": False},
+        device="cuda",
+        precision="bf16",
+        head="torch",
+        cluster={"gpus_per_node": 1},
+        rollout={"placement": "colocated", "memory_fraction": fraction, "max_tokens": 8},
+        evaluate={"every": 0},
+        checks=LOOSE,
+    )
+    with emulated_gpus(tmp_path / "gpus", 1, ["tests.gpu.large_cache"]):
+        (tmp_path / "gpus" / EVENTS).touch()
+        finish(start(train_command(file)))
+    assert (tmp_path / "gpus" / EVENTS).read_text().split() == at_start + 3 * per_step
+    rows = read_metrics(RunDir.of(load(RunConfig, file)).metrics_file)[1:]
+    assert [any(key.startswith("switch/") for key in row) for row in rows] == [fraction > 0.9] * 3
+    # The engine samples with the weights that the sync restored.
+    assert all(row[f"{row['branch']}/log_ratio_absolute"] < 0.05 for row in rows)

@@ -121,7 +121,7 @@ class FakeRolloutEngine(EnginePool):
         self.publish(version, (), found)
         return Sent(num_bytes=8, checksum=found)
 
-    def sleep(self) -> None:
+    def sleep(self, weights="offload") -> None:
         assert not self.asleep
         self.asleep = True
         self.naps += 1

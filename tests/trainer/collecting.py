@@ -11,8 +11,6 @@ def connected(draws: Draws, trainer, replica, engines, config, cursors):
     """Return the collector, the sampler and the fetcher of one rank, by their names in the parts."""
     sampler = None
     if trainer.is_writer:
-        if config.rollout.placement == "colocated":
-            engines.sleep()
         settings = {"seed": config.seed, "num_steps": config.steps}
         sampler = Sampler(engines, config.rollout, draws.sampled_branches, **settings)
     views = TeacherViews()

@@ -46,11 +46,19 @@ def make_sampler(
     engines: FakeRolloutEngine, *, seed: int = 0, part_tokens: float = math.inf, **settings: Any
 ) -> Sampler:
     config = RolloutConfig(**settings)
+    residency = "all"
     if config.placement == "colocated":
         engines.sleep()
+        residency = "none"
     branches_at = Draws(decisions(), POOLS).sampled_branches
     return Sampler(
-        engines, config, branches_at, seed=seed, num_steps=NUM_STEPS, part_tokens=part_tokens
+        engines,
+        config,
+        branches_at,
+        seed=seed,
+        num_steps=NUM_STEPS,
+        part_tokens=part_tokens,
+        residency=residency,
     )
 
 

@@ -7,11 +7,11 @@ import argparse
 from dataclasses import dataclass
 
 from megadistill.config import RunConfig, parse
+from megadistill.inference.backend.gpu_cache import ENGINE_BYTES
 from megadistill.launch.layout import layout
 from megadistill.models.architectures.families import parse_spec
 from megadistill.models.architectures.model_spec import ModelSpec
 from megadistill.trainer.planning.estimate import (
-    ENGINE_BYTES,
     PlannedJob,
     step_seconds,
     training_passes,

@@ -12,11 +12,13 @@ from vllm.config import WeightTransferConfig
 from vllm.config.lora import MaxLoRARanks
 from vllm.lora.request import LoRARequest
 from vllm.outputs import RequestOutput
+from vllm.platforms import current_platform
 from vllm.sampling_params import RepetitionDetectionParams, RequestOutputKind
 
 from megadistill.common.utils.gloo import GlooOfOneDevice
 from megadistill.common.utils.model_files import ADAPTER_WEIGHTS
 from megadistill.config import RunConfig
+from megadistill.inference.backend.gpu_cache import cache_arguments
 from megadistill.inference.backend.long_tail import loop_detection, with_long_tail
 from megadistill.inference.backend.model_files import student_stop_ids
 from megadistill.inference.backend.vllm_arguments import (
@@ -64,8 +66,9 @@ class VllmEngine:
         self._adapter: LoRARequest | None = None
         self._num_syncs = 0
         """Salts the prefix cache. Unlike the version, it never returns to an earlier value."""
-        self._gpu = gpu
-        self._colocated = config.rollout.placement == "colocated"
+        self._can_sleep = gpu and config.rollout.placement == "colocated"
+        self._weights: wire.SleepingWeights = "keep"
+        """Where the weights are now."""
         settings = engine_settings(config, gpu=gpu)
         self._stop_ids = student_stop_ids(config)
         # Their workers import the user's code while vLLM starts.
@@ -77,6 +80,9 @@ class VllmEngine:
         # The patch is never undone, because this process runs nothing but the engine.
         distributed_c10d.ProcessGroupGloo = GlooOfOneDevice  # type: ignore[misc]
         self._engine = start_vllm(arguments)
+        self._takes_adapters = bool(arguments.get("enable_lora"))
+        if self._can_sleep:
+            self._engine.collective_rpc("preserve_unsynced_weights")
         self._inputs = EngineInputs(self._engine, settings)
         self._reads_images = settings.max_image_tokens is not None
         self._student = settings.model
@@ -157,7 +163,7 @@ class VllmEngine:
 
         Unfinished sequences keep their KV cache, unless the engine switches between having an
         adapter and having none: vLLM fixes that for each request, so they are prefilled again.
-        A sleeping engine wakes only its weights, and then goes back to sleep.
+        A sleeping engine wakes only its weights, which leaves the sync the KV cache's memory.
 
         Raises `RequestError` if a file is missing.
         """
@@ -166,9 +172,9 @@ class VllmEngine:
         if missing := [file for file in files if not Path(file).is_file()]:
             raise RequestError(f"version {body.version}: no such file: {', '.join(missing)}")
         self.batches.before_new_weights()
-        was_asleep = self._engine.is_sleeping()
-        if was_asleep:
+        if self._weights != "keep":
             self._engine.wake_up(["weights"])
+            self._weights = "keep"
         had_adapter = self._adapter is not None
         self._drop_adapter()
         if files and Path(files[0]).name == ADAPTER_WEIGHTS:
@@ -194,8 +200,6 @@ class VllmEngine:
         self.version = body.version
         self.checksum = checksum
         self.batches.after_new_weights(keep_cache=had_adapter == (self._adapter is not None))
-        if was_asleep:
-            self.sleep()
         log.info("version %d: weights loaded in %.2f s", body.version, time.monotonic() - start)
         return wire.Loaded(version=self.version, checksum=checksum)
 
@@ -218,14 +222,30 @@ class VllmEngine:
             self._engine.remove_lora(self._adapter.lora_int_id)
             self._adapter = None
 
-    def sleep(self) -> None:
-        """Offload a colocated engine's weights and free its KV cache. Does nothing on a CPU."""
-        if self._gpu and self._colocated:
-            self._engine.sleep(level=1)
+    def sleep(self, weights: wire.SleepingWeights = "offload") -> None:
+        """Free a colocated engine's KV cache, and perhaps its weights. Does nothing on a CPU."""
+        if not self._can_sleep:
+            return
+        core = self._engine.engine_core.engine_core
+        # Asynchronous scheduling is a step ahead, and finished requests leave in the next step.
+        while core.batch_queue or core.scheduler.has_requests():
+            self._engine.step()
+        if weights == "discard" and self._takes_adapters:
+            weights = "offload"  # The next sync brings only an adapter.
+        if weights == "keep":
+            self._engine.sleep(level=0)
+            self._engine.release_kv_cache_memory()
+        else:
+            self._engine.sleep(level=2 if weights == "discard" else 1)
+        self._weights = weights
 
     def wake(self) -> None:
-        if self._gpu and self._colocated:
+        """Reclaim the GPU memory. Raises `RequestError` if the weights have been discarded."""
+        if self._weights == "discard":
+            raise RequestError("the engine has discarded its weights. Sync new ones before /wake.")
+        if self._can_sleep:
             self._engine.wake_up()
+            self._weights = "keep"
 
     def close(self) -> None:
         """Stop vLLM's workers."""
@@ -263,6 +283,11 @@ def _decoded(output: RequestOutput) -> Decoded:
     )
 
 
+def _gpu_bytes() -> int:
+    """Ask NVML for the size of a GPU, since vLLM cannot fork its workers once CUDA has started."""
+    return int(current_platform.get_device_total_memory())
+
+
 def engine_settings(config: RunConfig, *, gpu: bool) -> EngineSettings:
     """Build the settings of the student's engine from a run's config."""
     rollout = config.rollout
@@ -298,6 +323,7 @@ def engine_arguments(config: RunConfig, settings: EngineSettings) -> dict[str, A
         }
     arguments = {
         **vllm_arguments(settings),
+        **(cache_arguments(config, settings, _gpu_bytes()) if sleeps else {}),
         **adapters,
         **IN_PROCESS,
         **image_arguments(settings),

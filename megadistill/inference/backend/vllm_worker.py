@@ -126,6 +126,11 @@ class PublishedTransfer(WeightTransferEngine[PublishedInit, PublishedUpdate]):  
         self.model.load_weights(pair for pair in read_tensors(files) if is_encoder(pair[0]))
         finalize_layerwise_reload(tower, self.model_config)
 
+    def unsynced_names(self) -> list[str]:
+        """List the parameters that no weight sync replaces, such as a vision tower's."""
+        synced = set(self._text_model.parameters())
+        return [name for name, weight in self.model.named_parameters() if weight not in synced]
+
     def shutdown(self) -> None:
         pass
 
@@ -161,6 +166,14 @@ class WorkerExtension:
     def load_tower(self, files: list[str]) -> None:
         """Load the vision tower in a model's files."""
         self.weight_transfer_engine.load_tower(files)
+
+    def preserve_unsynced_weights(self) -> None:
+        """Keep those parameters, and any draft model's, when a sleep discards the others."""
+        transfer = self.weight_transfer_engine
+        names = transfer.unsynced_names()
+        if self.get_draft_model() is not None:  # type: ignore[attr-defined]
+            names.append("draft.*")
+        transfer.model_config.sleep_preserve_parameter_names = names
 
     def attend_within_images(self) -> None:
         """Make a CPU engine attend in both directions within each image."""

@@ -38,7 +38,7 @@ from megadistill.inference.rollout.scheduler import BranchesAt, Job, Scheduler
 from megadistill.inference.rollout.seeds import seed_for
 from megadistill.inference.weight_sync.broadcast import Sent
 from megadistill.inference.weight_sync.files import Published
-from megadistill.types import Prompt, Rollout
+from megadistill.types import Prompt, Residency, Rollout
 
 log = logging.getLogger(__name__)
 
@@ -60,7 +60,7 @@ class Pending:
 class Sampler:
     """Rank 0's interface to the engines, which sample in the background."""
 
-    def __init__(  # noqa: PLR0913 - the last three describe optional features
+    def __init__(  # noqa: PLR0913 - the last four describe optional features
         self,
         engines: EnginePool,
         config: RolloutConfig,
@@ -71,8 +71,9 @@ class Sampler:
         part_tokens: float = math.inf,
         group_sizes: Mapping[str, int] | None = None,
         environments: Mapping[str, int] | None = None,
+        residency: Residency = "all",
     ) -> None:
-        """Create a sampler. Colocated engines must be asleep, and wake only while they sample.
+        """Create a sampler. Engines that take turns must be asleep, as far as `residency` says.
 
         `take_tickets` returns at least `part_tokens` tokens at a time, or a whole step by default.
         In the pools of `group_sizes`, that many consecutive responses always join the same step.
@@ -90,6 +91,9 @@ class Sampler:
         self._environments = environments or {}
         self._num_steps = num_steps
         self._part_tokens = part_tokens
+        self._residency = residency
+        self._woke_for_sync = False
+        """Whether the engines' weights are on the GPU although they take turns with the trainer."""
         self._thread = ThreadPoolExecutor(max_workers=1, thread_name_prefix="sampler")
         self._stream: PoolBatch[Job] | None = None
         """The batch that stays open, if sampling is continuous and dispatched from a queue."""
@@ -215,13 +219,19 @@ class Sampler:
     def publish(self, version: int, published: Published) -> None:
         """Sync weights from files to every engine. The engines confirm the version and checksum."""
         self._engines.publish(version, published.files, published.checksum)
-        self.version = version
+        self._note_sync(version)
 
     def stream(self, version: int, tensors: Iterable[tuple[str, torch.Tensor]]) -> Sent:
         """Sync weights from this process's memory to every engine."""
         sent = self._engines.stream(version, tensors)
-        self.version = version
+        self._note_sync(version)
         return sent
+
+    def rest(self) -> None:
+        """Put engines that woke for a weight sync back to sleep, because nothing is sampled yet."""
+        if self._woke_for_sync:
+            self._woke_for_sync = False
+            self._engines.sleep("offload")
 
     def wait_for_round(self) -> None:
         """Wait until the engines can take new weights, and raise any error of theirs.
@@ -276,6 +286,10 @@ class Sampler:
         """Stop the engines' work on a batch that stays open, without waiting for them."""
         if self._stream is not None:
             self._stream.cut()
+
+    def _note_sync(self, version: int) -> None:
+        self.version = version
+        self._woke_for_sync = self._residency == "none"
 
     def _wait_for(self, step: int) -> None:
         """Wait until `step` is over, a part of it is ready, or sampling fails."""
@@ -429,7 +443,7 @@ class Sampler:
 
         try:
             self._since = time.perf_counter()
-            with self._awake():
+            with self._awake("discard"):  # Colocated engines get new weights after every round.
                 tickets = self._engines.sample(
                     list(orders.values()), version, finished, step_size=step_size, quota=quota
                 )
@@ -492,16 +506,22 @@ class Sampler:
         self._waited_s = 0.0
 
     @contextmanager
-    def _awake(self) -> Iterator[None]:
-        """Wake colocated engines for the block, and put them back to sleep even after an error."""
-        if self._config.placement != "colocated":
+    def _awake(self, weights: wire.SleepingWeights = "offload") -> Iterator[None]:
+        """Wake engines that take turns for the block, and put them to sleep even after an error.
+
+        `weights` says what happens to their weights then, if those cannot stay on the GPU.
+        """
+        if self._residency == "all":
             yield
             return
+        if self._residency == "weights":
+            weights = "keep"
+        self._woke_for_sync = False
         self._engines.wake()
         try:
             yield
         except BaseException:
             with suppress(EngineError):  # A failed engine cannot sleep, which would hide the cause.
-                self._engines.sleep()
+                self._engines.sleep(weights)
             raise
-        self._engines.sleep()
+        self._engines.sleep(weights)

@@ -232,6 +232,16 @@ class Empty(Message):
     """The body of a request without parameters."""
 
 
+SleepingWeights = Literal["keep", "offload", "discard"]
+"""Where a sleeping engine's weights are: on the GPU, in host memory, or lost until a sync."""
+
+
+class Sleep(Message):
+    """A request to release the GPU memory of the KV cache, and perhaps that of the weights."""
+
+    weights: SleepingWeights = "offload"
+
+
 class Opened(Message):
     """Confirmation that the batch is open and accepts `Add`."""
 
@@ -435,4 +445,4 @@ Line = Annotated[
     Field(discriminator="kind"),
 ]
 LINE: TypeAdapter[Line] = TypeAdapter(Line)
-Body = Open | Add | Keys | Hold | Weights | Meeting | Stream | Empty | ScoreBatch
+Body = Open | Add | Keys | Hold | Weights | Meeting | Stream | Sleep | Empty | ScoreBatch

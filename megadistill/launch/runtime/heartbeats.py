@@ -54,6 +54,8 @@ class AttemptFailure:
     """The last log lines of the process that failed."""
     is_final: bool = False
     """Whether another attempt would fail in the same way."""
+    is_crowding: bool = False
+    """Whether a GPU ran out of memory that the next attempt will free; see `crowding.py`."""
 
     def outcome(self) -> AttemptOutcome:
         """Return the outcome of an attempt that ends with this failure."""

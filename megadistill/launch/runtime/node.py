@@ -24,6 +24,7 @@ from megadistill.launch.job_shape import load_stored
 from megadistill.launch.layout import Layout, NodePlan, describe, layout
 from megadistill.launch.rundir import RunDir
 from megadistill.launch.runtime.attempt_log import close_attempts, note_failure
+from megadistill.launch.runtime.crowding import is_crowding, note_crowding
 from megadistill.launch.runtime.final_errors import is_final
 from megadistill.launch.runtime.heartbeats import (
     AttemptFailure,
@@ -111,25 +112,32 @@ def run_node(
             stack.enter_context(sole_owner(run, timeouts.lock_s))
             if run.has_done(config):  # The previous owner finished while we waited for the lock.
                 return report_already_done(run, context)
-            address = node_address(context)
-            run.create(config)
-            launch = begin_launch(run, context, plan, address.ip)
-        else:
-            configured_address()  # If this fails on node 0 too, fail now instead of waiting for it.
-            joined = join_launch(run, context, timeouts.start_s, lambda: is_done(run, config))
-            if joined is None:
-                return DONE
-            launch = joined
-        node = Node(
-            run=run,
-            config=config,
-            plan=plan,
-            context=context,
-            launch=launch,
-            timeouts=timeouts,
-            stop=stop,
-        )
-        return node.work(command)
+        while launch := open_launch(run, config, context, plan, timeouts):
+            node = Node(
+                run=run,
+                config=config,
+                plan=plan,
+                context=context,
+                launch=launch,
+                timeouts=timeouts,
+                stop=stop,
+            )
+            if (code := node.work(command)) is not None:
+                return code
+            context = replace(context, launch_id=f"{context.launch_id}+")
+        return DONE
+
+
+def open_launch(
+    run: RunDir, config: RunConfig, context: NodeContext, plan: Layout, timeouts: Timeouts
+) -> Launch | None:
+    """Begin an attempt on node 0, or join it on another. Returns None if the run is done."""
+    if context.node == 0:
+        address = node_address(context)
+        run.create(config)
+        return begin_launch(run, context, plan, address.ip)
+    configured_address()  # If this fails on node 0 too, fail now instead of waiting for it.
+    return join_launch(run, context, timeouts.start_s, lambda: is_done(run, config))
 
 
 def is_done(run: RunDir, config: RunConfig) -> bool:
@@ -254,15 +262,18 @@ class Node:
     def own(self) -> NodePlan:
         return self.plan.nodes[self.context.node]
 
-    def work(self, command: RoleCommand) -> int:
+    def work(self, command: RoleCommand) -> int | None:
         """Start the roles, supervise them until the attempt ends, and return the exit code.
 
-        No child process is left running, even after an exception.
+        None asks for another attempt in this job. No child process is left running, even after an
+        exception.
         """
+        is_retried = False
         try:
             self.heartbeats.post(self.heartbeats.heartbeat, every_s=0)
             self.start_roles(command)
             end = self.watch(self.supervisor())
+            is_retried = end.failure is not None and end.failure.is_crowding
         except BaseException as error:
             if isinstance(error, OSError) and not self.run.config_file.exists():
                 raise ValueError(
@@ -274,8 +285,15 @@ class Node:
             self.processes.end(self.timeouts.grace_s)
             self.processes.close()
             self.follow()
-            clear_scratch()
-        return self.conclude(end)
+            if not is_retried:
+                clear_scratch()
+        if not is_retried:
+            return self.conclude(end)
+        if self.context.node == 0:
+            self.say("a GPU ran out of memory, so the run resumes with its models taking turns")
+            note_crowding(self.run)
+            self.heartbeats.declare_outcome(end)
+        return None
 
     def start_roles(self, command: RoleCommand) -> None:
         if self.context.node == 0:
@@ -348,7 +366,12 @@ class Node:
             )
         if not os.statvfs(self.run.path).f_bavail:  # The role could not even log a full disk.
             summary += f"; {self.run.path}: {os.strerror(errno.ENOSPC)}"
-        failure = AttemptFailure(node=self.context.node, what=summary, detail=exited.tail())
+        failure = AttemptFailure(
+            node=self.context.node,
+            what=summary,
+            detail=exited.tail(),
+            is_crowding=is_crowding(self.run, exited.log),
+        )
         self.say(f"{summary}; the last lines of {exited.log}:\n{failure.detail}")
         return failure
 

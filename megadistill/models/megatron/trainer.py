@@ -5,7 +5,8 @@ arguments. Scoring and optimizer steps belong to its `replica`, which works on i
 batch, or to `whole_batch` where every rank has all of it.
 """
 
-from collections.abc import Iterator, Mapping, Sequence
+import math
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -39,9 +40,16 @@ from megadistill.models.megatron.timeouts import group_timeout, join_delay
 from megadistill.models.megatron.training import Student
 from megadistill.models.megatron.transport import ReplicaPeers
 from megadistill.models.megatron.whole_batch import WholeBatch
-from megadistill.models.megatron.world import connect, disconnect, most_memory_gib, pick_device
+from megadistill.models.megatron.world import (
+    World,
+    connect,
+    disconnect,
+    most_memory_gib,
+    pick_device,
+)
 from megadistill.types import (
     Peers,
+    Residency,
     Switch,
 )
 
@@ -49,11 +57,18 @@ from megadistill.types import (
 class MegatronTrainer:
     """The models of a run. It loads, offloads, exports and saves them."""
 
-    def __init__(self, config: RunConfig, *, trains: bool = True) -> None:
+    def __init__(
+        self,
+        config: RunConfig,
+        *,
+        trains: bool = True,
+        choose_residency: Callable[[World], Residency] = lambda _: "none",
+    ) -> None:
         """Connect to the other ranks, build all models, and load their Hugging Face weights.
 
         With `trains=False` there is no optimizer, so nothing can step or save. An unsupported
         layout, precision or model raises `ValueError` before any large allocation.
+        `choose_residency` is called once the ranks are connected, before any model is loaded.
         """
         self.config = config
         device = pick_device(config.device, config.cluster.gpus_per_node)
@@ -69,11 +84,14 @@ class MegatronTrainer:
             timeout=group_timeout(config),
             join_delay=join_delay(config),
         )
+        self.residency = choose_residency(self.world)
         student, self._spec = load_student(config, vocab_size, self.world)
         self._student = Student(student.model, config.optimizer, self.world, trains=trains)
         if trains and config.optimizer.rounding == "stochastic":
             dither_master_weights(self._student, config.seed)
-        self._offloader = TeacherOffloader(self.world.device)
+        self._offloader = TeacherOffloader(
+            self.world.device, moves=device.type == "cuda" and self.residency == "none"
+        )
         if config.student.offload:
             self._offloader.park(STUDENT, student.model, self._student.drop_gradients)
         teachers = load_teachers(config, student, self._offloader)
@@ -139,16 +157,18 @@ class MegatronTrainer:
             self._offloader.prefetch(self._scorable(model).model)
 
     @notes_rank_on_error
-    def make_room(self) -> None:
-        """Free the GPU memory of teachers and gradients for colocated engines.
+    def make_room(self, working_bytes: float = 0.0) -> None:
+        """Free the GPU memory that does not stay resident, for colocated engines.
 
-        Teachers return when they next score, and the next step reallocates the gradients.
+        Teachers return when they next score, and the next step reallocates the gradients. Engines
+        that never sleep need only `working_bytes`, which PyTorch's cache may have grown into.
 
         Must be called on all ranks.
         """
-        self._offloader.leave()
-        self._student.drop_gradients()
-        self.world.release_memory()
+        if self.residency == "none":
+            self._offloader.leave()
+            self._student.drop_gradients()
+        self.world.release_memory(working_bytes if self.residency == "all" else math.inf)
 
     def switches(self) -> list[Switch]:
         """Return the copies of models to this rank's device since the last call, in order."""

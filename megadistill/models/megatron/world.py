@@ -1,6 +1,7 @@
 """The distributed setup of a trainer process: its rank, process groups and device."""
 
 import itertools
+import math
 import os
 import resource
 from collections.abc import Iterator
@@ -69,14 +70,25 @@ class World:
         # Rank 0 can be several meetings ahead, because the root of an NCCL broadcast does not wait.
         await_first(f"meeting/{next(self.meetings)}")
 
-    def release_memory(self) -> None:
-        """Release PyTorch's cached GPU memory on all ranks.
+    def release_memory(self, needed_bytes: float = math.inf) -> None:
+        """Release PyTorch's cached memory on every GPU that has less than `needed_bytes` free.
 
         Must be called on all ranks.
         """
         if self.device.type == "cuda":
-            torch.cuda.empty_cache()
+            if self.free_bytes() < needed_bytes:
+                torch.cuda.empty_cache()
             dist.barrier()
+
+    def free_bytes(self) -> int:
+        """Measure the memory of this rank's GPU that no process holds."""
+        return torch.cuda.mem_get_info(self.device)[0]
+
+    def least(self, value: int) -> int:
+        """Return the minimum of all ranks' values. Must be called on all ranks."""
+        result = torch.tensor(value, device=self.device)
+        dist.all_reduce(result, dist.ReduceOp.MIN)
+        return int(result)
 
     @property
     def is_first_stage(self) -> bool:

@@ -8,10 +8,10 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 
 from megadistill.config.fit import FitConfig
+from megadistill.inference.backend.gpu_cache import ENGINE_BYTES
 from megadistill.models.architectures.model_spec import ModelSpec
 from megadistill.models.architectures.shapes import projections
 from megadistill.trainer.planning.estimate import (
-    ENGINE_BYTES,
     GIB,
     cpu_engine_values,
     forward_flops,

@@ -18,6 +18,8 @@ from megadistill.config.schema import (
     scores_student,
     scoring_chunk_tokens,
 )
+from megadistill.inference.backend.gpu_cache import ENGINE_BYTES, cached_sequences
+from megadistill.inference.weight_sync.memory import sync_bytes
 from megadistill.launch.layout import Layout
 from megadistill.launch.run_inputs import trainer_model_paths
 from megadistill.models.architectures.model_spec import RECURRENT, ModelSpec
@@ -36,12 +38,11 @@ from megadistill.trainer.planning.sampling import (
 )
 from megadistill.trainer.planning.towers import TowerSize
 from megadistill.trainer.preflight import num_trained
+from megadistill.types import Residency
 
 GIB = 2**30
 HEAD_BYTES = 1.3e9
 """Bytes for one chunk of logits on a GPU (see `algorithms/losses/head/vocabulary.py`)."""
-ENGINE_BYTES = 4e9
-"""GPU memory that vLLM uses besides the weights and the KV cache, in bytes."""
 LONE_PROCESS_BYTES = 3e9
 LONE_PROCESS_SHARE = 1 / 8
 """The assumed overhead of a job's only GPU process: its minimum, and its share of the memory.
@@ -254,7 +255,7 @@ def teacher_copies(job: PlannedJob) -> float:
     `_swapped_bytes` covers `student.offload`.
     """
     config = job.config
-    if job.hardware.cores or job.offloads_student:
+    if job.hardware.cores or job.offloads_student or planned_residency(job) != "none":
         return 0.0
     branches = config.algorithm.all_branches()
     schedule = getattr(config.algorithm, "schedule", None)
@@ -633,6 +634,49 @@ def trainer_memory(job: PlannedJob) -> dict[str, float]:
         "head": HEAD_BYTES if not job.hardware.cores else HEAD_BYTES / 12,
         "other": _process_bytes(job),
     }
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ResidentNeeds:
+    """The bytes that a trainer's GPU must have free, so that none of its models has to leave."""
+
+    held: float
+    """While colocated engines sample, including their working memory."""
+    peak: float
+    """During a training step."""
+
+    def residency(self, free: float, free_without_cache: float) -> Residency:
+        """Return what can stay, given the free bytes with and without the engines' KV cache."""
+        if self.peak <= free:
+            return "all"
+        return "weights" if self.held <= free and self.peak <= free_without_cache else "none"
+
+
+def resident_needs(job: PlannedJob) -> ResidentNeeds:
+    """Estimate the memory of a trainer that keeps all its teachers and gradients on the GPU."""
+    parts = trainer_memory(job) | {"teacher": job.weight_bytes * sum(teacher_parameters(job))}
+    peak = sum(parts.values()) + engine_working_bytes(job.student, job.config)
+    return ResidentNeeds(held=peak - parts["activations"] - parts["head"], peak=peak)
+
+
+def engine_working_bytes(student: ModelSpec, config: RunConfig) -> float:
+    """Estimate what a colocated engine allocates after it has started, to sample or to sync."""
+    if config.rollout is None or config.rollout.placement != "colocated":
+        return 0.0
+    return ENGINE_BYTES / 2 + sync_bytes(student, config)
+
+
+def planned_residency(job: PlannedJob) -> Residency:
+    """Predict what a run will keep on its GPUs. The run itself measures their free memory."""
+    rollout = job.config.rollout
+    free = without_cache = job.hardware.memory
+    if rollout is not None and rollout.placement == "colocated":
+        context = job.lengths.longest_row * cached_sequences(job.config)
+        cache = min(cache_tokens(job), context) * cache_bytes(job)
+        weights = (job.student.num_parameters + job.tower.parameters) * job.engine_value_bytes
+        without_cache -= ENGINE_BYTES + weights / rollout.tp
+        free = without_cache - cache / rollout.tp
+    return "none" if job.offloads_student else resident_needs(job).residency(free, without_cache)
 
 
 def _process_bytes(job: PlannedJob) -> float:

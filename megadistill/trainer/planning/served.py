@@ -3,8 +3,8 @@
 from collections.abc import Iterator
 
 from megadistill.config.teachers import TeacherServerConfig
+from megadistill.inference.backend.gpu_cache import ENGINE_BYTES
 from megadistill.trainer.planning.estimate import (
-    ENGINE_BYTES,
     GIB,
     PlannedJob,
     cpu_engine_values,

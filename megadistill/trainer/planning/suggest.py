@@ -11,12 +11,12 @@ from megadistill.config import RunConfig
 from megadistill.config.auto_layout import COLOCATED_FRACTION, DERIVED
 from megadistill.config.rollout import RolloutConfig
 from megadistill.config.schema import ParallelConfig
+from megadistill.inference.backend.gpu_cache import ENGINE_BYTES
 from megadistill.inference.weight_sync.memory import sync_problems
 from megadistill.launch.layout import layout
 from megadistill.launch.rundir import leaves
 from megadistill.models.architectures.parallel_checks import parallel_problems, precision_problems
 from megadistill.trainer.planning.estimate import (
-    ENGINE_BYTES,
     GIB,
     PlannedJob,
     cache_tokens,

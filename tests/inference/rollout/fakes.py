@@ -89,7 +89,7 @@ class EchoEngine:
         self.batches.after_new_weights(keep_cache=self.keep_cache)
         return wire.Loaded(version=body.version, checksum=self.checksum)
 
-    def sleep(self) -> None:
+    def sleep(self, weights) -> None:
         self.calls.append("sleep")
 
     def wake(self) -> None:

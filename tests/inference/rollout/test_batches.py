@@ -232,7 +232,7 @@ def test_wrong_versions_reused_names_and_sleeping_while_busy_are_rejected(link):
     with pytest.raises(EngineError, match="'batch' is already open"):
         OpenBatch(link, [])
     with pytest.raises(EngineError, match="1 unfinished"):
-        ask(link, "/sleep", wire.Empty())
+        ask(link, "/sleep", wire.Sleep())
     batch.add(last=True)
     assert len(batch.headers(wire.End)) == 1
 

@@ -179,7 +179,7 @@ def test_an_engine_whose_tool_waits_sends_heartbeats_and_does_not_sleep(engine, 
         headers = threads.submit(batch.headers, wire.End)
         time.sleep(3.5)
         with pytest.raises(EngineError, match="1 unfinished"):
-            ask(batch.link, "/sleep", wire.Empty())
+            ask(batch.link, "/sleep", wire.Sleep())
         (tmp_path / "gate").touch()
     assert [header.finish_reason for header in headers.result()] == ["stop"]
 
@@ -252,7 +252,13 @@ def test_length_limits_end_a_trajectory_with_its_own_token(engine):
 def test_a_group_shares_its_reset_and_other_branches_take_one_turn(engine):
     pool = connect(engine, placement="colocated")
     sampler = Sampler(
-        pool, pool.config, lambda _: (), seed=0, num_steps=1, environments={"general": 2}
+        pool,
+        pool.config,
+        lambda _: (),
+        seed=0,
+        num_steps=1,
+        environments={"general": 2},
+        residency="none",
     )
     sampler.prefetch({0: [drawn("a")] * 4 + [drawn("a", "domain")] * 2})
     tickets, _ = sampler.take_tickets(0)

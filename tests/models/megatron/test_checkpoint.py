@@ -1,5 +1,7 @@
 """Training resumes exactly from a checkpoint. `test_layout_checkpoints` covers several processes."""
 
+import gc
+import os
 from contextlib import closing
 from pathlib import Path
 
@@ -98,3 +100,22 @@ def test_a_killed_writer_is_reported_with_its_signal(tmp_path):
     saving._process.kill()
     with pytest.raises(OSError, match=r"checkpoint .* SIGKILL.* host memory"):
         saving.is_done(wait=True)
+
+
+def test_the_writer_never_frees_the_trainers_unreachable_objects(tmp_path):
+    class Cycle:
+        def __del__(self):
+            (tmp_path / f"freed-by-{os.getpid()}").touch()
+
+    def allocate(_):
+        return [[] for _ in range(100 * gc.get_threshold()[0])]  # This would start collections.
+
+    gc.collect()
+    garbage = Cycle()
+    garbage.cycle = garbage
+    del garbage
+    plan = RankSavePlan(directory=tmp_path, rank=0, num_ranks=1, items=[], data={})
+    assert Saving(plan, allocate).is_done(wait=True)
+    assert gc.isenabled()
+    gc.collect()
+    assert [file.name for file in tmp_path.glob("freed-by-*")] == [f"freed-by-{os.getpid()}"]

@@ -232,9 +232,9 @@ class EnginePool:
                     f"{line.checksum}, expected {version} with {checksum}"
                 )
 
-    def sleep(self) -> None:
+    def sleep(self, weights: wire.SleepingWeights = "offload") -> None:
         """Make every engine release its GPU memory for the trainer."""
-        self._post_to_all("/sleep", wire.Empty()).wait()
+        self._post_to_all("/sleep", wire.Sleep(weights=weights)).wait()
 
     def wake(self) -> None:
         """Make every engine reclaim its GPU memory."""

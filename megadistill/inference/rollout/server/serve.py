@@ -46,7 +46,7 @@ class HostedEngine(Protocol):
 
     def meet(self, body: wire.Meeting) -> None: ...
     def load_weights(self, body: wire.Weights | wire.Stream) -> wire.Loaded: ...
-    def sleep(self) -> None: ...
+    def sleep(self, weights: wire.SleepingWeights) -> None: ...
     def wake(self) -> None: ...
     def close(self) -> None: ...
 
@@ -82,7 +82,7 @@ BODIES: dict[str, type[wire.Body]] = {
     "/weights": wire.Weights,
     "/meet": wire.Meeting,
     "/stream": wire.Stream,
-    "/sleep": wire.Empty,
+    "/sleep": wire.Sleep,
     "/wake": wire.Empty,
 }
 SCHEMAS = {path: TypeAdapter(body) for path, body in BODIES.items()}
@@ -230,12 +230,12 @@ class EngineServer:
     def _run_command(self, job: QueuedRequest) -> None:
         if isinstance(job.body, wire.Meeting):
             self.engine.meet(job.body)
-        elif job.path == "/sleep":
+        elif isinstance(job.body, wire.Sleep):
             if count := self._batches.num_unfinished:
                 raise RequestError(
                     f"cannot sleep with {count} unfinished sequences. Cut their batch first."
                 )
-            self.engine.sleep()
+            self.engine.sleep(job.body.weights)
         elif job.path == "/wake":
             self.engine.wake()
 

@@ -8,14 +8,15 @@ checkpoint is written at a time.
 """
 
 import ctypes
+import gc
 import os
 import pickle
 import platform
 import signal
 import time
 import warnings
-from collections.abc import Callable, Mapping
-from contextlib import suppress
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from multiprocessing import connection, get_context
 from pathlib import Path
@@ -60,7 +61,7 @@ class Saving:
         context = get_context("fork")
         self._report, report = context.Pipe(duplex=False)
         self._process = context.Process(target=_write, args=(plan, complete, report))
-        with warnings.catch_warnings():
+        with warnings.catch_warnings(), _without_collector():
             # Python warns about forking with threads, but the writer never waits for any of them.
             warnings.simplefilter("ignore", DeprecationWarning)
             self._process.start()
@@ -89,6 +90,21 @@ class Saving:
         if exit_code == -signal.SIGKILL:
             reason += " The job may be out of host memory; `megadistill plan` shows what it needs."
         return reason
+
+
+@contextmanager
+def _without_collector() -> Iterator[None]:
+    """Turn the garbage collector off in this block, and for good in any process forked within it.
+
+    It would free the trainer's unreachable objects, and CUDA aborts if a fork frees its tensors.
+    """
+    was_enabled = gc.isenabled()
+    gc.disable()
+    try:
+        yield
+    finally:
+        if was_enabled:
+            gc.enable()
 
 
 def _write(plan: RankSavePlan, complete: Complete, report: connection.Connection) -> None:
