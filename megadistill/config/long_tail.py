@@ -39,7 +39,7 @@ class SpeculativeConfig(Config):
         if self.method == "mtp":
             yield (
                 "method: found mtp, but megadistill neither trains multi-token prediction layers "
-                "nor sends them to the engines. Use eagle3, draft_model or ngram."
+                "nor sends them to the engines. Use eagle3 or draft_model."
             )
         elif self.method == "ngram" and self.path is not None:
             yield f"path: found {self.path!r}, but method ngram uses no model. Remove it."
