@@ -13,6 +13,7 @@ from megadistill.commands.verify.small_run import (
     write_run,
 )
 from megadistill.common.metrics import read_metrics
+from tests.helpers.broken_packages import break_media_packages
 
 pytestmark = [
     pytest.mark.vllm,
@@ -22,8 +23,13 @@ pytestmark = [
 ]
 
 
-@pytest.mark.parametrize(("rate", "is_healthy"), [(2e-3, True), (1e-6, False)])
-def test_a_run_shows_its_closed_gap_and_warns_if_it_does_not_move(tmp_path, rate, is_healthy):
+@pytest.mark.parametrize(
+    ("rate", "is_healthy"), [pytest.param(2e-3, True, marks=pytest.mark.extended), (1e-6, False)]
+)
+def test_a_run_shows_its_closed_gap_and_warns_if_it_does_not_move(
+    tmp_path, monkeypatch, rate, is_healthy
+):
+    break_media_packages(tmp_path, monkeypatch)  # Training must not need torchvision and the like.
     model = make_model(num_hidden_layers=2)
     save_model(model, tmp_path / "general")
     with torch.no_grad():

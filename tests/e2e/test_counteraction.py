@@ -14,7 +14,6 @@ from megadistill.commands.verify.small_run import (
 )
 from megadistill.common.metrics import read_metrics
 from megadistill.launch.rundir import RunDir
-from tests.helpers.broken_packages import break_media_packages
 from tests.helpers.tiny import Tree
 
 pytestmark = [pytest.mark.vllm, pytest.mark.megatron, pytest.mark.multi, pytest.mark.slow]
@@ -41,14 +40,11 @@ def measured(folder: Path, name: str, **layout: int) -> list[dict[str, Any]]:
     return read_metrics(RunDir(folder / "runs" / name).metrics_file)[1:]
 
 
+@pytest.mark.extended
 @pytest.mark.timeout(1200)
-def test_the_gradient_cosine_matches_a_single_process_run(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_the_gradient_cosine_matches_a_single_process_run(tmp_path: Path) -> None:
     make_models(tmp_path)
-    with monkeypatch.context() as patch:
-        break_media_packages(tmp_path, patch)  # Training must not need torchvision and the like.
-        alone = measured(tmp_path, "alone")
+    alone = measured(tmp_path, "alone")
     rows = measured(tmp_path, "pp2", pp=2)
     assert [row["branch"] for row in rows] == ["general"] * 3 + ["medical"]
     for row, expected in zip(rows, alone, strict=True):

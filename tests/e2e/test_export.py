@@ -17,6 +17,7 @@ from tests.inference.rollout.tiny_models import oracle_logprobs, qwen2, save
 from tests.models.megatron.ranks import run_config
 
 pytestmark = [
+    pytest.mark.extended,  # In CI, test_families.py checks exports and engines.
     pytest.mark.vllm,
     pytest.mark.megatron,
     pytest.mark.slow,

@@ -11,6 +11,7 @@ from tests.recipes.fit.chat_models import SINGLE_PROMPTS, divergence, questions,
 pytestmark = [pytest.mark.vllm, pytest.mark.slurm, pytest.mark.slow, pytest.mark.timeout(900)]
 
 
+@pytest.mark.extended  # In CI, gpu/test_fit.py and recipes/fit/test_ranks.py fit on two ranks.
 def test_two_nodes_fit_one_model_together(tmp_path):
     chat = write_chat_models(tmp_path)
     target = tmp_path / "out/fit"

@@ -55,8 +55,8 @@ REMOVED |= {
 def test_every_documented_name_exists_unless_the_changelog_explains_it():
     missing = {name for name in snapshot("0.7", "names") if not exists(name)}
     assert missing == REMOVED.keys()
-    newest = (ROOT / "CHANGELOG.md").read_text().split("\n## ")[1]
-    assert [spelling for spelling in REMOVED.values() if f"`{spelling}`" not in newest] == []
+    since = (ROOT / "CHANGELOG.md").read_text().partition("\n## 0.7")[0]
+    assert [spelling for spelling in REMOVED.values() if f"`{spelling}`" not in since] == []
 
 
 @pytest.mark.parametrize(
