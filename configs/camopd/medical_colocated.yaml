@@ -7,6 +7,7 @@ name: camopd_medical_colocated
 rollout:
   # One engine per node. The weights reach them through the run directory, which should be on a fast file system.
   placement: colocated
+  weight_sync: files
   engines: 4
   tp: 8
   # The rest holds a trainer's weights and optimizer state while the engines sample.

@@ -28,17 +28,15 @@ def sync_bytes(student: ModelSpec, config: RunConfig) -> float:
     return received + layer_bytes / config.rollout.tp
 
 
-def sync_problems(
-    student: ModelSpec, config: RunConfig, gpu_bytes: float, trainer_bytes: float = 0.0
-) -> list[str]:
-    """Check that a weight sync fits beside an engine and what a colocated trainer keeps there."""
+def sync_problems(student: ModelSpec, config: RunConfig, gpu_bytes: float) -> list[str]:
+    """Check that a weight sync fits beside an engine. A colocated one can free its cache for it."""
     assert config.rollout is not None
     fraction = config.rollout.memory_fraction
     needed = sync_bytes(student, config)
-    free = (1 - fraction) * gpu_bytes - trainer_bytes
-    if needed <= free:
+    free = (1 - fraction) * gpu_bytes
+    if needed <= free or config.rollout.placement == "colocated":
         return []
-    limit = math.floor(100 * (gpu_bytes - trainer_bytes - needed) / gpu_bytes) / 100
+    limit = math.floor(100 * (gpu_bytes - needed) / gpu_bytes) / 100
     advice = f"Lower it to {limit:g}" if limit > 0 else "Raise rollout.tp"
     if not config.publishes_files:
         advice += ", or set rollout.weight_sync: files, which needs less"

@@ -87,8 +87,6 @@ def problems(job: PlannedJob) -> list[str]:
                     f"A trainer keeps {held / GIB:.1f} GiB while the engines sample, but they "
                     f"leave only {remaining / GIB:.1f} GiB free. Lower rollout.memory_fraction."
                 )
-            else:
-                messages += sync_problems(job.student, job.config, hardware.memory, held)
         else:
             messages += sync_problems(job.student, job.config, hardware.memory)
     if hardware.cores:

@@ -34,7 +34,7 @@ def on_gpu(student=None, **rollout):
         ({}, 2),
         ({"tp": 4}, 1.25),
         ({"tp": 4, "weight_sync": "files"}, 0.25),
-        ({"placement": "colocated"}, 1),
+        ({"placement": "colocated"}, 2),
         ({"student": {"lora": {"rank": 8, "alpha": 8, "weight_sync": "adapter"}}}, 0),
     ],
 )
