@@ -7,7 +7,7 @@ import json
 import math
 import shutil
 import tempfile
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from itertools import batched
@@ -15,9 +15,7 @@ from pathlib import Path
 
 import numpy as np
 import numpy.typing as npt
-from transformers import GenerationConfig, Qwen3Config
 
-from megadistill.commands.verify.small_run import SPECIAL_TOKENS, make_tokenizer
 from megadistill.config.core_yaml import write_yaml
 from megadistill.models.architectures.families import read_spec
 from megadistill.models.architectures.shapes import tensor_shapes
@@ -25,6 +23,11 @@ from megadistill.models.weights.weight_files import INDEX_FILE
 
 DEFAULT_FOLDER = Path(tempfile.gettempdir()) / "megadistill-bench"
 LORA = ("student.lora.rank=32", "student.lora.alpha=64")
+PROMPTS_FILE = "prompts.jsonl"
+"""The file beside the config that a run reads. A benchmark that needs prompts writes it."""
+END, USER, ASSISTANT = 1, 3, 4
+NUM_SPECIAL_TOKENS = 5
+"""The IDs and the number of the special tokens that `make_tokenizer` adds."""
 POOL_SIZE = 2**22 + 1
 """The number of random values that the matrices repeat. It is odd, so that no two rows are equal."""
 WEIGHT_STD = 0.01
@@ -58,9 +61,14 @@ SHAPES = {
 }  # fmt: skip
 
 
-def words(shape: str) -> list[str]:
-    """List the ordinary words of a shape's vocabulary, each of which is one token."""
-    return [f"w{index:06}" for index in range(SHAPES[shape].vocab_size - len(SPECIAL_TOKENS))]
+def word(token_id: int) -> str:
+    """Return the word that has this token ID."""
+    return f"w{token_id:06}"
+
+
+def with_template(token_ids: Sequence[int]) -> list[int]:
+    """Return the prompt that the chat template makes of a user's words."""
+    return [USER, *token_ids, END, ASSISTANT]
 
 
 def write_run(folder: Path, shape: str, *, gpu: bool) -> Path:
@@ -71,7 +79,7 @@ def write_run(folder: Path, shape: str, *, gpu: bool) -> Path:
         shutil.rmtree(unfinished, ignore_errors=True)
         _write_models(unfinished, shape)
         unfinished.rename(models)
-    prompts = {"kind": "file", "path": str(models / "prompts.jsonl")}
+    prompts = {"kind": "file", "path": str(models / PROMPTS_FILE)}
     tree = {
         "name": f"qwen3-{shape}",
         "steps": 100,
@@ -134,8 +142,12 @@ def _write_models(folder: Path, name: str) -> None:
 
 
 def _write_settings(model: Path, name: str) -> None:
+    from transformers import GenerationConfig, Qwen3Config  # noqa: PLC0415 - slow to import
+
+    from megadistill.commands.verify.small_run import make_tokenizer  # noqa: PLC0415
+
     shape = SHAPES[name]
-    tokenizer = make_tokenizer(words(name))
+    tokenizer = make_tokenizer(map(word, range(NUM_SPECIAL_TOKENS, shape.vocab_size)))
     tokenizer.pad_token = tokenizer.unk_token
     tokenizer.save_pretrained(model)
     config = Qwen3Config(

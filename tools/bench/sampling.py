@@ -35,7 +35,7 @@ def tokens_per_second(environment: Path, batch: int, precision: str) -> float:
         "lengths": [RESPONSE_TOKENS] * batch,
     }
     output = subprocess.check_output(
-        [environment / "bin" / "python", "-m", "tools.bench.step_peers", "vllm"],
+        [environment / "bin" / "python", "-m", "tools.bench.step.cpu_peers", "vllm"],
         input=json.dumps(task) + "\ngo\n",
         env=os.environ | vllm_environment(1, gpu=False),
         text=True,

@@ -45,7 +45,7 @@ from megadistill.models.resolve import resolve_model
 from megadistill.trainer.planning.estimate import forward_flops
 from megadistill.trainer.planning.hardware import measured_cpu, product_rate
 
-ROOT = Path(__file__).resolve().parents[2]
+ROOT = Path(__file__).resolve().parents[3]
 SWITCHES = {
     "trainers keep their memory from step to step": "parallel.keep_heap=false",
     "weights go from memory to memory": "rollout.weight_sync=files",
@@ -466,9 +466,9 @@ def trl_step(
 
 
 def peer(side: str, environment: Mapping[str, str]) -> subprocess.Popen[str]:
-    """Start one of the baselines in `step_peers.py`."""
+    """Start one of the baselines in `cpu_peers.py`."""
     return subprocess.Popen(
-        [sys.executable, "-m", "tools.bench.step_peers", side],
+        [sys.executable, "-m", "tools.bench.step.cpu_peers", side],
         env={**os.environ, "PYTHONWARNINGS": "ignore", **environment},
         stdin=subprocess.PIPE,
         stdout=subprocess.PIPE,
