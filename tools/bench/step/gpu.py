@@ -138,6 +138,8 @@ class Benchmark:
             paths.append(self._options.trl)
             # TRL sorts its micro-batches by length, which would fragment ordinary segments.
             environment |= {"PYTORCH_ALLOC_CONF": "expandable_segments:True"}
+            # transformers would download kernels for the layers that Liger replaces.
+            environment |= {"USE_HUB_KERNELS": "0"}
         environment["PYTHONPATH"] = os.pathsep.join(str(path) for path in paths if path)
         return Process(module, self.task.file(side, "log"), environment, self._options.timeout)
 
@@ -154,7 +156,9 @@ def make_task(options: argparse.Namespace) -> Task:
         overrides.append(f"checkpoint.every={steps + 1}")
     changes = (text.partition("=") for text in options.trl_set)
     trl_settings = {key: yaml.safe_load(value) for key, _, value in changes}
-    memory = {key: trl_settings.pop(key) for key in ("micro_batch", "recompute") if key in trl_settings}
+    memory = {
+        key: trl_settings.pop(key) for key in ("micro_batch", "recompute") if key in trl_settings
+    }
     task = Task(
         name=options.gpu,
         steps=steps,
@@ -177,10 +181,27 @@ def main() -> None:
     parser.add_argument("--gpu", choices=CASES, required=True, help="the case")
     parser.add_argument("--sides", default="ours,trl,vllm,matmuls", help="default: %(default)s")
     parser.add_argument("--steps", type=int, help="timed steps (default: 2 for 1.7b, else 1)")
-    parser.add_argument("--trl", type=Path, help="folder with TRL, PEFT, Accelerate and Liger, instead of downloading the newest")
-    parser.add_argument("--trl-set", action="append", default=[], metavar="KEY=VALUE", help="micro_batch, recompute, or a field of TRL's DistillationConfig")
-    parser.add_argument("--folder", type=Path, default=DEFAULT_FOLDER, help="keeps the models, our run and the logs")
-    parser.add_argument("--timeout", type=float, default=300, help="seconds that a side may take to load, or to be timed")
+    parser.add_argument(
+        "--trl",
+        type=Path,
+        help="folder with TRL, PEFT, Accelerate and Liger, instead of downloading the newest",
+    )
+    parser.add_argument(
+        "--trl-set",
+        action="append",
+        default=[],
+        metavar="KEY=VALUE",
+        help="micro_batch, recompute, or a field of TRL's DistillationConfig",
+    )
+    parser.add_argument(
+        "--folder", type=Path, default=DEFAULT_FOLDER, help="keeps the models, our run and the logs"
+    )
+    parser.add_argument(
+        "--timeout",
+        type=float,
+        default=300,
+        help="seconds that a side may take to load, or to be timed",
+    )
     parser.add_argument("--output", type=Path, default=ROOT / "results/measurements/step_gpu.json")
     options = parser.parse_intermixed_args()
     sides = [side for side in options.sides.split(",") if side]

@@ -49,7 +49,9 @@ def prepare(task: Task) -> Callable[[], Result]:
 
     def measure() -> Result:
         torch.set_default_device("cuda")
-        times = [linear_s(size, tokens, LAYER_TOKENS, shape.layers) for size in sizes] * shape.layers
+        times = [
+            linear_s(size, tokens, LAYER_TOKENS, shape.layers) for size in sizes
+        ] * shape.layers
         times.append(linear_s((shape.width, shape.vocab_size), rows, HEAD_TOKENS, HEAD_REPEATS))
         forward_s, inputs_s, weights_s = map(sum, zip(*times, strict=True))
         training_s = forward_s + inputs_s + (0 if task.config.student.lora else weights_s)

@@ -46,7 +46,7 @@ def train(task: Task, start: Start) -> Result:
         "peak_gib": memory_gib,
         "trainer_peak_gib": max(row["memory/trainer_gib"] for row in rows),
         "training_share_of_peak": fmean(row.get("train/mfu_peak", 0) for row in rows) or None,
-        "attempts": run.num_attempts(),
+        "attempts": run.num_attempts,
         "overrides": task.overrides,
         "run": str(run.path),
     }

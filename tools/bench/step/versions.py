@@ -16,7 +16,11 @@ PACKAGES = ("torch", "vllm", "transformer_engine", "transformers", "trl", "peft"
 
 def prepare(_: Task) -> Callable[[], Result]:
     """Read the versions. Those of cuBLAS and cuDNN come from the loaded libraries themselves."""
-    name, driver = subprocess.check_output(query_gpu("name,driver_version"), text=True).split("\n")[0].split(", ")
+    name, driver = (
+        subprocess.check_output(query_gpu("name,driver_version"), text=True)
+        .split("\n")[0]
+        .split(", ")
+    )
     versions = {"gpu": name, "driver": driver, "cudnn": torch.backends.cudnn.version()}  # type: ignore[no-untyped-call]
     with suppress(OSError):
         major = str(torch.version.cuda).partition(".")[0]
