@@ -15,6 +15,7 @@ from tests.emulator.environment import PLUGINS
 ENGINE_MODULES = {
     "megadistill.inference.rollout.vllm_server",
     "megadistill.inference.rollout.teacher_server",
+    "tools.bench.step.vllm_side",
 }
 IN_ENGINE = "EMULATED_GPU_IN_ENGINE"
 """Set in a process that runs vLLM, from which its workers inherit it."""

@@ -3,7 +3,8 @@
 `python -m tools.bench head` uses a GPU if there is one, and writes JSON, a table and a plot to
 results/measurements/. The implementations are interleaved in every round, so that load affects them
 equally. CPU ratios use the minimum CPU time over the rounds, and GPU ratios use wall time. Set
-OMP_WAIT_POLICY=passive if other processes share the cores.
+OMP_WAIT_POLICY=passive if other processes share the cores. `head_sweep` is quicker, and compares
+chunk and block sizes.
 """
 
 import argparse

@@ -29,7 +29,6 @@ def tokens_per_second(environment: Path, batch: int, precision: str) -> float:
         "model": str(resolve_model(SMALL_MODEL)),
         "precision": precision,
         "context": PROMPT_TOKENS + RESPONSE_TOKENS,
-        "gpu": False,
         "together": batch,
         "prompts": [generator.choices(range(100, 40000), k=PROMPT_TOKENS) for _ in range(batch)],
         "lengths": [RESPONSE_TOKENS] * batch,

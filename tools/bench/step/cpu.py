@@ -1,8 +1,8 @@
-"""Benchmark a training step against TRL's trainer and a lower bound, and ablate optimizations.
+"""Benchmark a step on CPUs against TRL's trainer and a lower bound, and ablate optimizations.
 
     megadistill download && megadistill train configs/embedded/sft_medical.yaml
-    python -m tools.bench step             # on an idle machine
-    python -m tools.bench step --gpus 2    # fills the GPU column (not yet run)
+    python -m tools.bench step                     # on an idle machine
+    python -m tools.bench step --gpu 1.7b --help   # the benchmark for a GPU
 
 The workload is vanilla MOPD with one teacher, and all sides use the same prompts. Results update
 results/measurements/step.json, .md and .png. TRL is downloaded into a separate folder instead of
@@ -19,15 +19,12 @@ import sys
 import tempfile
 import threading
 import time
-import zipfile
 from collections.abc import Mapping, Sequence
 from contextlib import ExitStack
 from dataclasses import dataclass, field
-from itertools import product
 from pathlib import Path
 from typing import Any
 
-import torch
 import yaml
 
 from megadistill.commands.cli.hub import SMALL_MODEL
@@ -43,7 +40,8 @@ from megadistill.launch.runtime.trial import trial
 from megadistill.models.architectures.families import read_spec
 from megadistill.models.resolve import resolve_model
 from megadistill.trainer.planning.estimate import forward_flops
-from megadistill.trainer.planning.hardware import measured_cpu, product_rate
+from megadistill.trainer.planning.hardware import measured_cpu
+from tools.bench.step.trl_packages import download_trl
 
 ROOT = Path(__file__).resolve().parents[3]
 SWITCHES = {
@@ -62,7 +60,7 @@ LEAST_PASSES = 4
 """In forward-pass equivalents: one for the teacher, and one plus two (backward) for the student."""
 GOALS = (("3.5 x", "4 x"), ("1.9 x", "3.5 x"))
 """Target speedups over TRL with fp32 and with bf16 weights, for short and for long steps."""
-KINDS = {"cpu": "CPU with bf16 products", "cpu_fp32": "CPU without", "gpu": "GPU"}
+KINDS = {"cpu": "CPU with bf16 products", "cpu_fp32": "CPU without"}
 """The kinds of machine, each of which is a column of the table."""
 GIB = 2**30
 
@@ -72,16 +70,15 @@ class Bench:
     """Settings that all measurements share."""
 
     folder: Path
-    gpus: int
     overrides: Sequence[str]
 
     def file(self, prompts: int, tokens: int) -> Path:
         """Write the configuration of a run with steps of this size, and return its path."""
-        engines = 2 if not self.gpus else max(1, self.gpus // 2)
+        engines = 2
         tree = {
             "include": str(ROOT / "configs/embedded/_models.yaml"),
             "name": f"step-{prompts}-{tokens}",
-            "device": "cuda" if self.gpus else "cpu",
+            "device": "cpu",
             "steps": 4,
             "student": {"path": "cache:smollm2-135m-medical"},
             "teachers": {"general": {"path": SMALL_MODEL}},
@@ -92,16 +89,16 @@ class Bench:
             # A rank's share of the batch is one micro-batch. TRL is also tried with that size.
             "batch": {"size": prompts, "micro_batch_tokens": 2560, "share_prefixes": True},
             "optimizer": {"lr": 1e-4},
-            "parallel": {} if self.gpus else {"dp": 2},
+            "parallel": {"dp": 2},
             "rollout": {
                 "max_tokens": tokens,
                 "max_num_seqs": -(-prompts // engines),
                 "engines": engines,
-                "placement": "colocated" if self.gpus == 1 else "split",
+                "placement": "split",
             },
             "evaluate": {"every": 0},
             "checkpoint": {"every": 2, "export": False},
-            "cluster": {"gpus_per_node": self.gpus},
+            "cluster": {"gpus_per_node": 0},
         }
         file = self.folder / f"{tree['name']}.yaml"
         file.write_text(yaml.safe_dump(tree), encoding="utf-8")
@@ -158,7 +155,6 @@ def main() -> None:
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
     parser.add_argument("overrides", nargs="*", metavar="KEY=VALUE", help="for megadistill's runs")
-    parser.add_argument("--gpus", type=int, default=0)
     parser.add_argument(
         "--shapes", nargs="+", default=["24x48", "16x256"], metavar="PROMPTSxTOKENS"
     )
@@ -172,10 +168,10 @@ def main() -> None:
     options = parser.parse_args()
     if importlib.util.find_spec("accelerate") is None:
         parser.error("found no accelerate, which TRL needs; run tools/setup_env.sh --dev")
-    kind = "gpu" if options.gpus else "cpu" if multiplies_bf16() else "cpu_fp32"
+    kind = "cpu" if multiplies_bf16() else "cpu_fp32"
     found, begun = Findings(), time.time()
     with tempfile.TemporaryDirectory(prefix="megadistill-", ignore_cleanup_errors=True) as name:
-        bench = Bench(folder=Path(name), gpus=options.gpus, overrides=options.overrides)
+        bench = Bench(folder=Path(name), overrides=options.overrides)
         trl = options.trl or download_trl(bench.folder / "trl")
         files: list[Path] = []
         for shape in options.shapes:
@@ -196,15 +192,6 @@ def main() -> None:
             write(options.output, kind, found)
     found.note("all of these measurements", f"{(time.time() - begun) / 60:.0f} min")
     write(options.output, kind, found)
-
-
-def download_trl(folder: Path) -> Path:
-    """Download the newest compatible TRL with pip, and unpack it."""
-    pip = [sys.executable, "-m", "pip", "download", "--quiet", "--no-deps", "--dest", str(folder)]
-    subprocess.run([*pip, "trl"], check=True)
-    with zipfile.ZipFile(next(folder.glob("*.whl"))) as wheel:
-        wheel.extractall(folder)
-    return folder
 
 
 # --- megadistill's runs ---
@@ -236,7 +223,7 @@ def whole_run(bench: Bench, file: Path, found: Findings) -> tuple[RunDir, Rows, 
     found.note("from the start after a kill to the next step's end", f"{resume_s:.1f} s")
     found.note("a checkpoint: waited for", f"{freed - begun:.2f} s")
     found.note("a checkpoint: written meanwhile", f"{ended - freed:.1f} s")
-    trainers = bench.gpus or config.parallel.dp or 1
+    trainers = config.parallel.dp or 1
     found.note(
         "a checkpoint: on top of a step's memory", f"{max(added, 0) / trainers:.2f} GiB a trainer"
     )
@@ -304,9 +291,9 @@ def compare(
     found.note(f"{shape}: a step", f"{seconds:.1f} s, {speed:.0f} tokens/s, {most_gib:.1f} GiB")
     spent = [step[f"time/{name}"] for name in PHASES]
     columns = {"megadistill": [*spent, seconds - sum(spent), 0.0]}
-    sampling_s, reading_s, products_s, copy_s = least(bench, run, config, step["publish/gb"] * 1e9)
+    sampling_s, reading_s, products_s, copy_s = least(run, config, step["publish/gb"] * 1e9)
     columns["the least"] = [sampling_s, 0.0, products_s, 0.0, 0.0, 0.0]
-    passes_s = torch_passes(bench, run, config)
+    passes_s = torch_passes(run, config)
     columns["vLLM and torch"] = [sampling_s, *passes_s, 0.0, 0.0, 0.0]
     parts = f"{sampling_s:.1f} s of vLLM alone, {products_s:.1f} s of products"
     found.note(f"{shape}: a step / the least", f"{seconds / (sampling_s + products_s):.2f}", "1.15")
@@ -320,15 +307,14 @@ def compare(
     )
     told = f"{publishing_s / reading_s:.2f}"
     found.note(f"{shape}: publishing / vLLM alone reading its weights again", told)
-    if not bench.gpus:
-        told = f"{bare_broadcast(config, step['publish/gb'] * 1e9) / copy_s:.1f}"
-        found.note(f"{shape}: gloo's broadcast alone / copying the bytes once", told)
+    told = f"{bare_broadcast(config, step['publish/gb'] * 1e9) / copy_s:.1f}"
+    found.note(f"{shape}: gloo's broadcast alone / copying the bytes once", told)
     messages = [
         rollout.prompt.messages
         for number in (1, 2)
         for rollout in read_rollouts(run.rollout_file(number))
     ]
-    for mode in modes(bench):
+    for mode in modes():
         best = max(trl_step(bench, trl, config, messages, mode), key=lambda one: one[1])
         goal = GOALS[mode == "bf16"][bool(found.columns)]
         told = f"{best[0]:.1f} s, {best[1]:.0f} tokens/s, {best[2]:.1f} GiB, {best[3]}"
@@ -338,13 +324,13 @@ def compare(
     found.columns[shape] = columns
 
 
-def modes(bench: Bench) -> tuple[str, ...]:
+def modes() -> tuple[str, ...]:
     """Choose TRL's precisions. bf16 is skipped on a CPU without bf16 instructions."""
-    return ("bf16", "autocast") if bench.gpus or multiplies_bf16() else ("fp32",)
+    return ("bf16", "autocast") if multiplies_bf16() else ("fp32",)
 
 
 def least(
-    bench: Bench, run: RunDir, config: RunConfig, num_bytes: float
+    run: RunDir, config: RunConfig, num_bytes: float
 ) -> tuple[float, float, float, float]:
     """Time the parts of the lower bound: vLLM's sampling and reload, matmuls, and a weight copy."""
     assert config.rollout is not None
@@ -355,7 +341,6 @@ def least(
         "model": str(model),
         "precision": config.precision,
         "context": config.context,
-        "gpu": bool(bench.gpus),
         "together": config.rollout.max_num_seqs,
     }
     tasks = []
@@ -363,17 +348,14 @@ def least(
         own = sampled[index::count]
         prompts, lengths = [ids for ids, _ in own], [length for _, length in own]
         tasks.append(task | {"prompts": prompts, "lengths": lengths})
-    environment = vllm_environment(config.rollout.threads, gpu=bool(bench.gpus))
-    found = at_once("vllm", tasks, environment, first_gpu=bench.gpus - count)
+    environment = vllm_environment(config.rollout.threads, gpu=False)
+    found = at_once("vllm", tasks, environment)
     sampling_s, reading_s = map(max, zip(*found, strict=True))
     spec = read_spec(model)
     flops = sum(forward_flops(spec, len(ids) + length - 1, length) for ids, length in sampled)
     if config.batch.share_prefixes:  # The lower bound excludes work that can be shared.
         prefixes = [tuple(ids[:end]) for ids, _ in sampled for end in range(1, len(ids))]
         flops -= (len(prefixes) - len(set(prefixes))) * forward_flops(spec, 1, 0)
-    if bench.gpus:
-        rate = product_rate(spec, config.precision, 16384, gpu=True) * (bench.gpus - count or 1)
-        return sampling_s, reading_s, LEAST_PASSES * flops / rate, num_bytes / 450e9
     machine = measured_cpu(spec, config.precision, config.batch.micro_batch_tokens)
     products_s = LEAST_PASSES * flops / (machine.flops * machine.cores)
     return sampling_s, reading_s, products_s, 2 * num_bytes / machine.bandwidth
@@ -384,22 +366,21 @@ def bare_broadcast(config: RunConfig, num_bytes: float) -> float:
     assert config.rollout is not None
     size = config.rollout.engines + 1
     with tempfile.TemporaryDirectory() as folder:
-        task = {"store": f"file://{folder}/store", "size": size, "bytes": num_bytes, "gpu": False}
+        task = {"store": f"file://{folder}/store", "size": size, "bytes": num_bytes}
         tasks = [task | {"rank": rank} for rank in range(size)]
         found: list[float] = at_once("gloo", tasks, {"GLOO_SOCKET_IFNAME": "lo"})
     return max(found)
 
 
-def torch_passes(bench: Bench, run: RunDir, config: RunConfig) -> tuple[float, float]:
+def torch_passes(run: RunDir, config: RunConfig) -> tuple[float, float]:
     """Time the teacher's and the student's passes of the second step in plain PyTorch."""
     rollouts = read_rollouts(run.rollout_file(2))
-    count = config.parallel.dp or max(1, bench.gpus - 1)
+    count = config.parallel.dp or 1
     task = {
         "model": str(resolve_model(config.student.path)),
         "teacher": str(resolve_model(config.teachers["general"].path)),
         "tokens": config.batch.micro_batch_tokens,
-        "dtype": "bfloat16" if bench.gpus or multiplies_bf16() else "float32",
-        "gpu": bool(bench.gpus),
+        "dtype": "bfloat16" if multiplies_bf16() else "float32",
     }
     tasks = []
     for index in range(count):
@@ -415,14 +396,12 @@ def at_once(
     side: str,
     tasks: Sequence[Mapping[str, Any]],
     environment: Mapping[str, str],
-    first_gpu: int = 0,
 ) -> list[Any]:
-    """Run the tasks concurrently, each in its own process and, if it needs one, on its own GPU."""
+    """Run the tasks concurrently, each in its own process."""
     with ExitStack() as stack:
         sides = []
-        for index, task in enumerate(tasks):
-            device = {"CUDA_VISIBLE_DEVICES": str(first_gpu + index)} if task["gpu"] else {}
-            sides.append(stack.enter_context(peer(side, {**environment, **device})))
+        for task in tasks:
+            sides.append(stack.enter_context(peer(side, environment)))
             tell(sides[-1], task)
         assert [hear(one) for one in sides] == ["ready"] * len(tasks)
         for one in sides:
@@ -437,9 +416,8 @@ def trl_step(
     assert config.rollout is not None
     found = []
     size, steps = config.batch.size, 2 if config.rollout.max_tokens < 128 else 1
-    batches = dict.fromkeys((8, size)) if steps > 1 or bench.gpus else (8,)
-    # TRL cannot update the weights of vLLM's CPU build, which repacks them.
-    for batch, vllm in product(batches, (False, True) if bench.gpus else (False,)):
+    batches = dict.fromkeys((8, size)) if steps > 1 else (8,)
+    for batch in batches:
         task = {
             "trl": str(trl),
             "folder": str(bench.folder / "trl-out"),
@@ -450,16 +428,13 @@ def trl_step(
             "tokens": config.rollout.max_tokens,
             "batch": batch,
             "mode": mode,
-            "vllm": vllm,
-            "context": config.context,
-            "gpu": bool(bench.gpus),
         }
         threads = {"OMP_NUM_THREADS": str(len(os.sched_getaffinity(0)))}
         with Memory() as memory, peer("trl", threads) as side:
             tell(side, task)
             seconds, tokens = [hear(side) for _ in range(steps)][-1]
             side.communicate()  # it still prints its log
-        way = f"{batch} at a time{', by vLLM' if vllm else ''}"
+        way = f"{batch} at a time"
         found.append((seconds, tokens / seconds, memory.most(), way))
         print(f"TRL, {mode}, {way}: {seconds:.1f} s, {tokens} tokens", flush=True)
     return found
@@ -503,7 +478,7 @@ def write(output: Path, kind: str, found: Findings) -> None:
     kinds = json.loads(file.read_text(encoding="utf-8")) if file.exists() else {}
     known = kinds.get(kind, {"rows": {}, "columns": {}})
     rows, columns = known["rows"] | found.rows, known["columns"] | found.columns
-    kinds[kind] = {"machine": machine(kind), "rows": rows, "columns": columns}
+    kinds[kind] = {"machine": machine(), "rows": rows, "columns": columns}
     file.write_text(json.dumps(kinds, indent=1, ensure_ascii=False) + "\n", encoding="utf-8")
     names = dict.fromkeys(what for one in (kinds[kind], *kinds.values()) for what in one["rows"])
     about = list(dict.fromkeys(what.partition(": ")[0] for what in names))
@@ -517,7 +492,7 @@ def write(output: Path, kind: str, found: Findings) -> None:
     machines = [f"{KINDS[one]}: {kinds[one]['machine']}.  " for one in KINDS if one in kinds]
     head = ["# A step against TRL's, and against the least it could take", "", *machines, ""]
     commands = [
-        "`python -m tools.bench step` fills the column of the CPU it runs on, with `--gpus 2` that of GPUs."
+        "`python -m tools.bench step` fills the column of the CPU it runs on."
     ]
     picture = ["", f"![seconds of a step by side]({output.name}.png)", ""]
     body = "\n".join([*head, *commands, *picture, *lines]) + "\n"
@@ -530,17 +505,9 @@ def write(output: Path, kind: str, found: Findings) -> None:
     save_png(output.with_suffix(".png"), panels, "seconds of a step")
 
 
-def machine(kind: str) -> str:
-    """Describe the CPU or GPU, and the date."""
-    if kind == "gpu":
-        names = [torch.cuda.get_device_name(number) for number in range(torch.cuda.device_count())]
-        model = ", ".join(names)
-    else:
-        info = Path("/proc/cpuinfo").read_text(encoding="utf-8").splitlines()
-        found = (line.partition(": ")[2] for line in info if line.startswith("model name"))
-        model = f"{len(os.sched_getaffinity(0))} cores of {next(found, '?')}"
+def machine() -> str:
+    """Describe the CPU and the date."""
+    info = Path("/proc/cpuinfo").read_text(encoding="utf-8").splitlines()
+    found = (line.partition(": ")[2] for line in info if line.startswith("model name"))
+    model = f"{len(os.sched_getaffinity(0))} cores of {next(found, '?')}"
     return f"{model}, {time.strftime('%Y-%m-%d')}"
-
-
-if __name__ == "__main__":
-    main()

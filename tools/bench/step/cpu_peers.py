@@ -1,4 +1,4 @@
-"""The baselines of step.py: TRL's trainer, and vLLM, PyTorch and Gloo on their own.
+"""The baselines of cpu.py: TRL's trainer, and vLLM, PyTorch and Gloo on their own.
 
 Each runs in its own process, which reads its task as a line of JSON and prints results as JSON
 lines.
@@ -40,7 +40,7 @@ def sample(task: dict[str, Any]) -> None:
         model=Path(task["model"]),
         precision=task["precision"],
         max_model_len=task["context"],
-        gpu=task["gpu"],
+        gpu=False,
         limits=EngineConfig(max_num_seqs=task["together"]),
     )
     import vllm  # noqa: PLC0415
@@ -69,10 +69,9 @@ def passes(task: dict[str, Any]) -> None:
     from torch.nn.utils.rnn import pad_sequence  # noqa: PLC0415
     from transformers import AutoModelForCausalLM  # noqa: PLC0415
 
-    device = "cuda" if task["gpu"] else "cpu"
     load: Any = AutoModelForCausalLM.from_pretrained
     teacher, student = (
-        load(task[one], dtype=task["dtype"]).to(device) for one in ("teacher", "model")
+        load(task[one], dtype=task["dtype"]) for one in ("teacher", "model")
     )
     sequences = sorted(
         zip(task["sequences"], task["lengths"], strict=True), key=lambda one: len(one[0])
@@ -82,7 +81,7 @@ def passes(task: dict[str, Any]) -> None:
 
     def logprobs(model: Any, rows: list[tuple[list[int], int]]) -> torch.Tensor:
         """Compute the log-probabilities of the sampled tokens only."""
-        ids_BT = pad_sequence([torch.tensor(ids) for ids, _ in rows], batch_first=True).to(device)
+        ids_BT = pad_sequence([torch.tensor(ids) for ids, _ in rows], batch_first=True)
         hidden_BTD = model.model(ids_BT, use_cache=False).last_hidden_state
         pairs = [
             (hidden_TD[len(ids) - length - 1 : len(ids) - 1], ids_T[len(ids) - length : len(ids)])
@@ -95,12 +94,10 @@ def passes(task: dict[str, Any]) -> None:
     def step(rows: list[tuple[list[int], int]]) -> tuple[float, float]:
         begun = time.perf_counter()
         with torch.no_grad():
-            taught_N = logprobs(teacher, rows).cpu()
+            taught_N = logprobs(teacher, rows)
         scored = time.perf_counter()
         own_N = logprobs(student, rows)
-        (own_N * (own_N.detach() - taught_N.to(device))).sum().backward()  # type: ignore[no-untyped-call]
-        if task["gpu"]:
-            torch.cuda.synchronize()
+        (own_N * (own_N.detach() - taught_N)).sum().backward()  # type: ignore[no-untyped-call]
         return scored - begun, time.perf_counter() - scored
 
     step(sequences[-together:])
@@ -159,11 +156,9 @@ def train(task: dict[str, Any]) -> None:
         max_steps=task["steps"],
         max_completion_length=task["tokens"],
         learning_rate=1e-4,
-        use_cpu=not task["gpu"],
+        use_cpu=True,
         bf16=autocast,
-        use_vllm=task["vllm"],
-        vllm_mode="colocate",
-        vllm_max_model_length=task["context"],
+        use_vllm=False,  # TRL cannot update the weights of vLLM's CPU build, which repacks them.
         gradient_checkpointing=False,
         shuffle_dataset=False,
         logging_steps=1,
