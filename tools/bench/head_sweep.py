@@ -51,8 +51,17 @@ def main() -> None:
     parser.add_argument("--widths", type=int, nargs="+", default=[2048, 4096])
     parser.add_argument("--tokens", type=int, default=16384)
     parser.add_argument("--vocabulary", type=int, default=151936)
-    parser.add_argument("--chunks", type=int, nargs="*", default=[1024, 4096, 8192], metavar="ROWS", help="a divergence takes half as many")
-    parser.add_argument("--blocks", nargs="*", default=["2048x4", "8192x8", "8192x16"], metavar="COLUMNSxWARPS")
+    parser.add_argument(
+        "--chunks",
+        type=int,
+        nargs="*",
+        default=[1024, 4096, 8192],
+        metavar="ROWS",
+        help="a divergence takes half as many",
+    )
+    parser.add_argument(
+        "--blocks", nargs="*", default=["2048x4", "8192x8", "8192x16"], metavar="COLUMNSxWARPS"
+    )
     parser.add_argument("--rounds", type=int, default=2)
     options = parser.parse_args()
     torch.set_default_device("cuda" if torch.cuda.is_available() else "cpu")
@@ -61,11 +70,16 @@ def main() -> None:
         bare_ms = best_ms(problem, problem.products(), options.rounds)
         print(f"width {width}:", ", ".join(f"{name} {ms:.1f} ms" for name, ms in bare_ms.items()))
         print(" " * 28 + "".join(f"{name:>18}" for name in MATMULS))
-        functions = {name: run for name, run in problem.implementations().items() if name in MATMULS}
+        functions = {
+            name: run for name, run in problem.implementations().items() if name in MATMULS
+        }
         for title, setting in settings(options.chunks, options.blocks, options.vocabulary):
             with setting:
                 own_ms = best_ms(problem, functions, options.rounds)
-            cells = (f"{own_ms[name] / sum(bare_ms[part] for part in parts):.3f} ({own_ms[name]:.1f} ms)" for name, parts in MATMULS.items())
+            cells = (
+                f"{own_ms[name] / sum(bare_ms[part] for part in parts):.3f} ({own_ms[name]:.1f} ms)"
+                for name, parts in MATMULS.items()
+            )
             print(f"{title:<28}" + "".join(f"{cell:>18}" for cell in cells), flush=True)
 
 

@@ -329,9 +329,7 @@ def modes() -> tuple[str, ...]:
     return ("bf16", "autocast") if multiplies_bf16() else ("fp32",)
 
 
-def least(
-    run: RunDir, config: RunConfig, num_bytes: float
-) -> tuple[float, float, float, float]:
+def least(run: RunDir, config: RunConfig, num_bytes: float) -> tuple[float, float, float, float]:
     """Time the parts of the lower bound: vLLM's sampling and reload, matmuls, and a weight copy."""
     assert config.rollout is not None
     rollouts = read_rollouts(run.rollout_file(2))
@@ -491,9 +489,7 @@ def write(output: Path, kind: str, found: Findings) -> None:
     notes = text.read_text(encoding="utf-8").partition("\n## ")[2] if text.exists() else ""
     machines = [f"{KINDS[one]}: {kinds[one]['machine']}.  " for one in KINDS if one in kinds]
     head = ["# A step against TRL's, and against the least it could take", "", *machines, ""]
-    commands = [
-        "`python -m tools.bench step` fills the column of the CPU it runs on."
-    ]
+    commands = ["`python -m tools.bench step` fills the column of the CPU it runs on."]
     picture = ["", f"![seconds of a step by side]({output.name}.png)", ""]
     body = "\n".join([*head, *commands, *picture, *lines]) + "\n"
     text.write_text(body + (f"\n## {notes}" if notes else ""), encoding="utf-8")

@@ -70,9 +70,7 @@ def passes(task: dict[str, Any]) -> None:
     from transformers import AutoModelForCausalLM  # noqa: PLC0415
 
     load: Any = AutoModelForCausalLM.from_pretrained
-    teacher, student = (
-        load(task[one], dtype=task["dtype"]) for one in ("teacher", "model")
-    )
+    teacher, student = (load(task[one], dtype=task["dtype"]) for one in ("teacher", "model"))
     sequences = sorted(
         zip(task["sequences"], task["lengths"], strict=True), key=lambda one: len(one[0])
     )
