@@ -15,6 +15,9 @@ def check_engine(arguments, context):
     layers = config.get("text_config", config).get("layer_types") or ()
     if "linear_attention" in layers and arguments.dtype == "float32":
         raise RuntimeError("The GPU kernels of Gated DeltaNet do not support float32.")
+    can_compile = os.environ.get("CUDA_HOME") != os.devnull
+    if "linear_attention" in layers and (can_compile or arguments.gdn_prefill_backend != "triton"):
+        raise RuntimeError("FlashInfer would compile the kernels of Gated DeltaNet or its norms.")
     is_block_fp8 = "weight_block_size" in (config.get("quantization_config") or {})
     if is_block_fp8 and os.environ.get("VLLM_USE_DEEP_GEMM") != "0":
         raise RuntimeError("DeepGEMM found no nvcc to compile its kernels with.")

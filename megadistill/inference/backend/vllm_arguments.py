@@ -50,6 +50,7 @@ IMPLIED_SETTINGS: dict[str, dict[str, Any]] = {
 FLASHINFER_ALL_REDUCE = "VLLM_ALLREDUCE_USE_FLASHINFER"
 FLASHINFER_SAMPLER = "VLLM_USE_FLASHINFER_SAMPLER"
 FLASHINFER_FP8 = "VLLM_BLOCKSCALE_FP8_GEMM_FLASHINFER"
+FLASHINFER_SWITCHES = (FLASHINFER_ALL_REDUCE, FLASHINFER_SAMPLER, FLASHINFER_FP8)
 DEEP_GEMM = "VLLM_USE_DEEP_GEMM"
 
 
@@ -116,6 +117,9 @@ def vllm_arguments(settings: EngineSettings) -> dict[str, Any]:
         if _has_unquantized_experts(settings.model) and not has_flashinfer_kernels():
             # On an H100, vLLM 0.36 would otherwise compile FlashInfer's kernels for them.
             arguments["moe_backend"] = "triton"
+        if has_delta_net(settings.model) and not has_flashinfer_kernels():
+            # On Hopper, vLLM chooses FlashInfer's kernel even if FlashInfer cannot compile it.
+            arguments["gdn_prefill_backend"] = "triton"
         return arguments
     if "kv_lora_rank" in text_config(read_settings(settings.model / "config.json")):
         # The CPU kernel ignores the stride between the heads of latent attention's rotated part.
@@ -200,6 +204,9 @@ def vllm_environment(threads: int, *, gpu: bool) -> dict[str, str]:
         environment |= flashinfer_switches()
         # For FP8 models, vLLM prefers DeepGEMM without checking for the nvcc that it needs.
         environment[DEEP_GEMM] = os.environ.get(DEEP_GEMM, "0")
+        if all(environment.get(name) == "0" for name in (*FLASHINFER_SWITCHES, DEEP_GEMM)):
+            # Other layers, such as Qwen3.5's norms, use FlashInfer whenever vLLM finds nvcc.
+            environment["CUDA_HOME"] = os.devnull
     else:
         environment |= {
             "OMP_NUM_THREADS": str(threads),
@@ -223,9 +230,8 @@ def flashinfer_switches() -> dict[str, str]:
     against the startup timeout. vLLM then uses its own sampler, all-reduce and FP8 matmuls instead.
     A value that the user has set is kept.
     """
-    names = (FLASHINFER_ALL_REDUCE, FLASHINFER_SAMPLER, FLASHINFER_FP8)
-    defaults = {} if has_flashinfer_kernels() else dict.fromkeys(names, "0")
-    return defaults | {name: os.environ[name] for name in names if name in os.environ}
+    defaults = {} if has_flashinfer_kernels() else dict.fromkeys(FLASHINFER_SWITCHES, "0")
+    return defaults | {name: os.environ[name] for name in FLASHINFER_SWITCHES if name in os.environ}
 
 
 def unused_by_vllm(*, gpu: bool, model: Path | None = None) -> list[str]:
