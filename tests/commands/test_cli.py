@@ -111,10 +111,10 @@ def test_the_help_of_recover_names_the_settings_that_size_its_checks(capsys):
 
 
 def test_help_names_the_stages_of_verify(capsys):
-    from megadistill.commands.verify.stages import chosen_stages
+    from megadistill.commands.verify.stages import STAGES
 
     assert run_cli("verify", "--help") == 0
-    assert ", ".join(chosen_stages(None)) in " ".join(capsys.readouterr().out.split())
+    assert ", ".join(STAGES) in " ".join(capsys.readouterr().out.split())
 
 
 @pytest.mark.parametrize(

@@ -1,10 +1,15 @@
 """An emulator plugin that shrinks the parts of `verify --device cuda` that are sized for an H100.
 
 python -m tests.emulator --gpus 4 --plugin tests.gpu.small_verify megadistill verify --quick
+python -m tests.emulator --gpus 1 --plugin tests.gpu.small_verify python -m tools.accept --features
 """
 
+import os
 import sys
+import tempfile
+from pathlib import Path
 
+from tests.emulator.environment import STATE
 from tests.emulator.startup import after_import
 
 
@@ -19,8 +24,8 @@ def _prefer_torch_head(backend):
     backend.find_spec = lambda name: None
 
 
-def _shrink_matmuls(environment):
-    environment.SIDES["cuda"] = 256
+def _shrink_matmuls(hardware_speed):
+    hardware_speed.SIDES["cuda"] = 256
 
 
 def _pack_fp8_samples(fp8):
@@ -30,9 +35,44 @@ def _pack_fp8_samples(fp8):
 
 def _shrink_head(head):
     head.LARGE_AGREEMENT = (24, 64, 4100)
-    head.LARGE_HIDDEN = 64
-    head.LARGE_VOCABULARY = 1000
-    head.LENGTHS = (16,)
+
+
+def _shrink_timed_head(head_speed):
+    head_speed.LARGE_HIDDEN = 64
+    head_speed.LARGE_VOCABULARY = 1000
+    head_speed.LENGTHS = (16,)
+
+
+def _shrink_timed_models(speed):
+    speed.MAX_TOKENS = 32
+    speed.NUM_SAMPLES = 1
+    speed.QWEN3_8B_LAYERS = {"num_hidden_layers": 1, "hidden_size": 128, "intermediate_size": 256}
+    speed.QWEN3_0_6B = {"num_hidden_layers": 1}
+
+
+def _shrink_smollm(smollm):
+    """Keep only the first layer of SmolLM2, and take few and small steps."""
+    whole = smollm.base_model
+
+    def first_layer():
+        from transformers import AutoModelForCausalLM, AutoTokenizer
+
+        directory = tempfile.mkdtemp(dir=os.environ[STATE])
+        model = AutoModelForCausalLM.from_pretrained(whole(), num_hidden_layers=1)
+        model.save_pretrained(directory)
+        AutoTokenizer.from_pretrained(whole()).save_pretrained(directory)
+        return Path(directory)
+
+    smollm.base_model = first_layer
+    small = {"steps": 4, "batch": {"size": 2}}
+    smollm.SPECIALIST |= small
+    smollm.CAMOPD |= small | {
+        "rollout": {"max_tokens": 8},
+        "evaluate": {"every": 4, "heldout": {"general": {"prompts": 2, "max_tokens": 8}}},
+    }
+    smollm.NUM_PROMPTS = 3
+    smollm.MAX_TOKENS = 8
+    smollm.TUNING_STEPS = smollm.TUNING_BATCH = 2
 
 
 def _shrink_delta_rule(delta_rule):
@@ -42,7 +82,10 @@ def _shrink_delta_rule(delta_rule):
 
 after_import("megadistill.models.megatron.layers.model", _unfuse_permutation)
 after_import("megadistill.algorithms.losses.head.backend", _prefer_torch_head)
-after_import("megadistill.commands.verify.environment", _shrink_matmuls)
+after_import("megadistill.commands.verify.hardware_speed", _shrink_matmuls)
 after_import("megadistill.commands.verify.fp8", _pack_fp8_samples)
 after_import("megadistill.commands.verify.head", _shrink_head)
 after_import("megadistill.commands.verify.delta_rule", _shrink_delta_rule)
+after_import("megadistill.commands.verify.head_speed", _shrink_timed_head)
+after_import("megadistill.commands.verify.speed", _shrink_timed_models)
+after_import("tools.accept.smollm", _shrink_smollm)

@@ -7,12 +7,10 @@ from importlib import metadata
 
 import pytest
 
-from megadistill.commands.verify.results import MODEL_RATES
-from megadistill.commands.verify.stages import LIMITS_S
+from megadistill.commands.verify.stages import STAGES
 from megadistill.config.cluster import ClusterConfig
 from megadistill.trainer.planning.measured import measured_gpu
 from tests.commands.verify.conftest import with_warm_vllm_cache
-from tests.emulator.vllm_cpu import EVENTS
 from tests.gpu.conftest import emulated_gpus
 
 pytestmark = [
@@ -26,16 +24,16 @@ pytestmark = [
 ]
 
 NEED_AN_H100 = {
-    ("environment", "bf16 matmul"),
-    ("environment", "fp8 matmul"),
-    ("head", "0K tokens: time relative to bare matmuls"),
+    ("speed", "bf16 matmul"),
+    ("speed", "fp8 matmul"),
+    ("speed", "0K tokens: time relative to bare matmuls"),
 }
 
 
 @pytest.fixture(scope="module")
 def directory(tmp_path_factory):
     directory = tmp_path_factory.mktemp("verify")
-    stages = ",".join(stage for stage in LIMITS_S if stage != "slurm")
+    stages = ",".join(stage for stage in STAGES if stage != "slurm")
     command = [sys.executable, "-m", "megadistill", "verify", "--device", "cuda", "--quick"]
     with emulated_gpus(directory, 1, ["tests.gpu.small_verify"]):
         subprocess.run(
@@ -69,8 +67,10 @@ def test_everything_passes_but_speed_and_the_cuda_build_of_vllm(findings):
         ("fp8", "fp8_blockwise: cosine of gradients"),
         ("engines", "colocated: log-probs after weight sync via files"),
         ("engines", "colocated: log-probs after weight sync via CUDA IPC"),
-        ("engines", "colocated: memory freed by sleep"),
-        ("engines", "colocated: log-probs after waking"),
+        ("engines", "colocated: sleep (keep): memory freed"),
+        ("engines", "colocated: sleep (offload): log-probs after waking"),
+        ("engines", "colocated: sleep (discard): log-probs after waking"),
+        ("speed", "0K tokens: extra memory"),
         ("engines", "served teacher: top-K log-probs against transformers"),
         ("fit", "general: gain relative to the CPU's"),
         ("layers", "read-only home directory"),
@@ -84,14 +84,6 @@ def test_a_check_that_needs_a_gpu_has_run_and_passed(check, findings):
     assert findings[check]["verdict"] == "pass"
 
 
-def test_speeds_are_measured_but_the_planner_rejects_them_as_emulated(directory, findings):
-    values = {check: finding["value"] for (_, check), finding in findings.items()}
-    assert all(values[check] > 0 for check in MODEL_RATES)
+def test_the_planner_rejects_emulated_speeds(directory):
     with pytest.raises(ValueError, match="measured on emulated GPUs"):
         measured_gpu(directory, ClusterConfig())
-
-
-def test_the_colocated_engine_wakes_for_every_step_and_ends_asleep(directory):
-    events = (directory / EVENTS).read_text().split()
-    assert min(events.count("wake"), events.count("wake-weights")) >= 4  # in each of four steps
-    assert events[-1] == "sleep"

@@ -27,7 +27,7 @@ from megadistill.commands.verify import engines, stages
 
 placements = engines.placements
 engines.placements = lambda context: placements(context)[-1:]
-run_alone(lambda: stages.main("engines", sys.argv[1], "cuda", "quick"))
+run_alone(lambda: stages.main(stages.STAGES["engines"].function, sys.argv[1], "cuda", "quick"))
 """
 
 
@@ -36,7 +36,10 @@ def test_an_engine_on_all_gpus_gets_its_weights_and_frees_its_memory(tmp_path):
         subprocess.run([sys.executable, "-c", LAST_PLACEMENT, tmp_path], check=True)
     verdicts = {finding.check: finding.verdict for finding in read_findings(tmp_path)}
     assert "fail" not in verdicts.values(), verdicts
-    for check in ("log-probs after weight sync via CUDA IPC and NCCL", "memory freed by sleep"):
+    for check in (
+        "log-probs after weight sync via CUDA IPC and NCCL",
+        "sleep (discard): memory freed",
+    ):
         assert verdicts[f"colocated, tp 2: {check}"] == "pass"
 
 

@@ -1,6 +1,7 @@
 """Commands that test a cluster and an installation before the first run."""
 
 import os
+from contextlib import closing
 from pathlib import Path
 from typing import Annotated, Literal
 
@@ -56,9 +57,12 @@ def verify(
         Option(
             metavar="STAGE,...",
             help="Run only these stages: environment, layers, head, fp8, fit, engines, loop, "
-            "slurm.",
+            "slurm, speed.",
         ),
     ] = None,
+    serial: Annotated[
+        bool, Option("--serial", help="Run one stage at a time, even on a GPU.")
+    ] = False,
     out: Annotated[
         str,
         Option(metavar="DIR", help="Where to write verify.md, verify.json and bug-report.json."),
@@ -70,12 +74,21 @@ def verify(
     model. The command exits with code 1 if a stage fails. It writes bug-report.json, which holds
     no user data, and measures the GPU rates that `plan --rates` reads.
 
-    The first stage repeats the version and node checks of `megadistill doctor`. Only `doctor`
-    checks a config's Slurm settings against the site's limits, so run it first.
+    On a GPU, the stages run side by side as far as cores and memory allow, except that `speed` runs
+    last and alone.
+
+    The `environment` stage repeats the version and node checks of `megadistill doctor`. Only
+    `doctor` checks a config's Slurm settings against the site's limits, so run it first.
     """
     from megadistill.commands.verify.bug_report import BUG_REPORT
     from megadistill.commands.verify.results import table, write_results
-    from megadistill.commands.verify.stages import StageResult, chosen_stages, run_stage
+    from megadistill.commands.verify.scheduling import (
+        Capacity,
+        machine_capacity,
+        run_stages,
+        start_order,
+    )
+    from megadistill.commands.verify.stages import Runner, StageResult, chosen_stages
     from megadistill.common.utils.terminal import plain_console
     from megadistill.launch.node_checks import gpu_lines
     from megadistill.launch.runtime.compile_caches import compile_caches
@@ -85,10 +98,16 @@ def verify(
     stages = chosen_stages(only)
     outcomes: list[StageResult] = []
     device = device or ("cuda" if gpu_lines() else "cpu")
-    for name in stages:
-        with console.status(f"{name} ({len(outcomes) + 1} of {len(stages)})"):
-            outcomes.append(run_stage(name, device, Path(out).absolute(), quick=quick))
-            write_results(Path(out), device, outcomes, quick=quick)
+    runner = Runner(device=device, quick=quick, out=Path(out).absolute())
+    capacity = Capacity() if serial else machine_capacity(device)
+    reports = run_stages(start_order(stages, device), runner, capacity)
+    with console.status("") as status, closing(reports):
+        for progress in reports:
+            finished = progress.finished
+            status.update(f"{', '.join(progress.running)} ({len(finished)} of {len(stages)} done)")
+            if len(finished) > len(outcomes):
+                outcomes = [finished[stage.name] for stage in stages if stage.name in finished]
+                write_results(Path(out), device, outcomes, quick=quick)
     console.print(table(outcomes))
     attachment = Path(out, BUG_REPORT)
     console.print(f"To report a bug, attach {attachment}. It holds no user data.", soft_wrap=True)

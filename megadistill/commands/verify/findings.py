@@ -1,5 +1,7 @@
 """The context of a verification stage, and helpers for reporting its findings."""
 
+import traceback
+from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Literal
@@ -7,6 +9,9 @@ from typing import Literal
 from megadistill.launch.findings import Finding, judge
 
 Device = Literal["cpu", "cuda"]
+GPU_HEAD_DIM = 64
+"""The smallest head size of published models, for which the GPU kernels are built."""
+MAX_MESSAGE = 500
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -27,6 +32,28 @@ class StageContext:
     def full_size(self) -> bool:
         """Whether the stage uses models of a realistic size."""
         return self.gpu and not self.quick
+
+    @property
+    def small_shape(self) -> dict[str, int]:
+        """The changes to a small test model's config that suit the device's kernels."""
+        return {"head_dim": GPU_HEAD_DIM} if self.gpu else {}
+
+
+def guarded(check: str, findings: Iterable[Finding]) -> Iterator[Finding]:
+    """Yield a generator's findings. An exception fails `check`, so that the next one still runs."""
+    try:
+        yield from findings
+    except Exception as error:  # noqa: BLE001 - logged and reported as a failure
+        traceback.print_exc()
+        first, *rest = str(error).strip().splitlines() or [""]
+        message = " ... ".join(line[:MAX_MESSAGE] for line in (first, *rest[-1:]))
+        found = f"{type(error).__name__}: {message}"
+        yield Finding(check=check, verdict="fail", found=found, advice="see the stage's log")
+
+
+def prefixed(prefix: str, findings: Iterable[Finding]) -> Iterator[Finding]:
+    """Put a prefix before the name of each check."""
+    return (replace(finding, check=prefix + finding.check) for finding in findings)
 
 
 def at_most(check: str, value: float, limit: float, advice: str, unit: str = "") -> Finding:

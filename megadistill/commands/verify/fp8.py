@@ -3,11 +3,11 @@
 On a GPU, Transformer Engine runs the FP8 matmuls. On a CPU, the same rounding is emulated.
 """
 
-import time
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import closing
 from dataclasses import dataclass, replace
 from functools import partial
+from typing import Any
 
 import numpy as np
 import torch
@@ -18,12 +18,12 @@ from megadistill.commands.verify.findings import (
     StageContext,
     at_least,
     at_most,
-    figure,
+    guarded,
     needs_gpu,
+    prefixed,
 )
 from megadistill.commands.verify.parity import nll, random_samples, run_config
 from megadistill.commands.verify.small_run import QWEN3_0_6B, make_model, make_models
-from megadistill.config import RunConfig
 from megadistill.config.schema import ChecksConfig, ModelConfig, Precision
 from megadistill.launch.findings import Finding
 from megadistill.models.megatron.replica import STUDENT
@@ -55,12 +55,13 @@ UNEQUAL = (
 class Passes:
     """Results in one precision for a student, a copy of it, and a different teacher."""
 
+    logprobs: Sequence[FloatArray]
+    """The student's log-probs of each response."""
     gaps: Sequence[FloatArray]
     """Per-token log p(teacher) - log p(student) of each response."""
     equal: float
     """Largest log-prob difference between the student and its copy."""
     gradient: Mapping[str, FloatArray]
-    seconds: float
 
 
 def findings(context: StageContext) -> Iterator[Finding]:
@@ -73,26 +74,19 @@ def findings(context: StageContext) -> Iterator[Finding]:
             precisions.append(precision)
     if not precisions:
         return
-    shape = QWEN3_0_6B if context.full_size else WHOLE_BLOCKS
+    shape = QWEN3_0_6B if context.full_size else WHOLE_BLOCKS | context.small_shape
     make_models(context.folder, partial(make_model, "qwen3", **shape))
     samples = random_samples([LENGTH] * NUM_SAMPLES, NUM_IDS)
+    exact = run_passes(context, "bf16", samples)
 
-    def measured(precision: Precision) -> Passes:
-        teachers = {
-            "same": ModelConfig(path=str(context.folder / "domain")),
-            "general": ModelConfig(path=str(context.folder / "general")),
-        }
-        settings = {"device": context.device, "precision": precision, "teachers": teachers}
-        checks = ChecksConfig(fp8_scores=True)
-        config = run_config(context.folder / "domain", {}, checks=checks, **settings)
-        return run_passes(config, samples)
+    def compare(precision: Precision) -> Iterator[Finding]:
+        passes = run_passes(context, precision, samples)
+        yield from prefixed(f"{precision}: ", judged(passes, exact, ChecksConfig()))
 
-    exact = measured("bf16")
     for precision in precisions:
-        for finding in judged(measured(precision), exact, ChecksConfig()):
-            yield replace(finding, check=f"{precision}: {finding.check}")
+        yield from guarded(precision, compare(precision))
     if not context.gpu:
-        yield needs_gpu("Transformer Engine's FP8 matmuls and their speed")
+        yield needs_gpu("Transformer Engine's FP8 matmuls")
 
 
 def gpu_supports(precision: Precision) -> bool:
@@ -100,26 +94,33 @@ def gpu_supports(precision: Precision) -> bool:
     return torch.cuda.get_device_capability() >= MIN_CAPABILITY[precision]
 
 
-def run_passes(config: RunConfig, samples: Sequence[Sample]) -> Passes:
-    """Compute scores and gradients in one precision, without updating the weights."""
+def run_passes(
+    context: StageContext, precision: Precision, samples: Sequence[Sample], **changes: Any
+) -> Passes:
+    """Compute scores and gradients in one precision, without updating the weights.
+
+    The student is the model `domain` in the stage's folder, and the other teacher is `general`.
+    """
+    teachers = {
+        "same": ModelConfig(path=str(context.folder / "domain")),
+        "general": ModelConfig(path=str(context.folder / "general")),
+    }
+    settings = {"device": context.device, "precision": precision, "teachers": teachers, **changes}
+    checks = ChecksConfig(fp8_scores=True)
+    config = run_config(context.folder / "domain", {}, checks=checks, **settings)
     spans = [sample.span for sample in samples]
     with closing(MegatronTrainer(config)) as trainer:
-        trainer.whole_batch.score(
-            STUDENT, spans
-        )  # Warm up, so that compilation and autotuning are not timed.
-        start = time.monotonic()
         student, same, general = (
             trainer.whole_batch.score(name, spans) for name in (STUDENT, "same", "general")
         )
-        seconds = time.monotonic() - start
         gradient = {
             n: t.float().cpu().numpy() for n, t in trainer.whole_batch.gradients(samples, nll)
         }
     return Passes(
+        logprobs=student,
         gaps=[teacher_R - student_R for teacher_R, student_R in zip(general, student, strict=True)],
         equal=float(max(np.abs(a - b).max() for a, b in zip(student, same, strict=True))),
         gradient=gradient,
-        seconds=seconds,
     )
 
 
@@ -138,4 +139,3 @@ def judged(fp8: Passes, exact: Passes, limits: ChecksConfig) -> Iterator[Finding
     expected = np.concatenate([gradient.ravel() for gradient in exact.gradient.values()])
     cosine = float(actual @ expected / (np.linalg.norm(actual) * np.linalg.norm(expected)))
     yield at_least("cosine of gradients", cosine, MIN_COSINE, ADVICE)
-    yield figure("time relative to bf16", fp8.seconds / exact.seconds)

@@ -1,8 +1,7 @@
-"""The head stage: the LM head's Triton kernels against torch, and its time and memory."""
+"""The head stage: the LM head's Triton kernels against torch."""
 
 from collections.abc import Callable, Iterator
 from dataclasses import replace
-from functools import partial
 from importlib.util import find_spec
 from typing import Literal
 
@@ -17,25 +16,17 @@ from megadistill.algorithms.losses.head import (
     weighted_nll,
 )
 from megadistill.algorithms.losses.head.divergence import FORWARD_KL, JSD, REVERSE_KL
-from megadistill.commands.verify.findings import StageContext, at_most, figure, needs_gpu
-from megadistill.commands.verify.head_rows import PRODUCTS, Problem, liger_scaled_ce, naive
-from megadistill.commands.verify.timing import best_seconds, peak_extra_mb
+from megadistill.commands.verify.findings import StageContext, at_most, guarded, needs_gpu
+from megadistill.commands.verify.head_rows import Problem
 from megadistill.launch.findings import Finding
 
 SMALL = (24, 32, 203)
-LARGE_HIDDEN = 4096
 LARGE_VOCABULARY = 151936
 LARGE_AGREEMENT = (700, 1024, LARGE_VOCABULARY)
 """Tokens, hidden size and vocabulary size at which a GPU compares the backends in bf16."""
-LENGTHS = (4096, 8192, 16384, 32768)
-MAX_RATIO = 1.2
-"""Maximum time relative to the three bare matmuls, at the longest of `LENGTHS`."""
-MAX_GB = 1.6
-"""Maximum memory besides the gradient, at the longest of `LENGTHS`."""
 AGREEMENT = {torch.float32: 1e-4, torch.bfloat16: 1e-2}
 """Tolerance for the relative error in norm. GPU matmuls may be tiled differently even in fp32."""
 WRONG = "set `head: torch` in runs, and report a bug with your GPU model and Triton version"
-SLOW = "the GPU may be shared or throttled; `python -m tools.bench head` times every function"
 
 
 def findings(context: StageContext) -> Iterator[Finding]:
@@ -47,14 +38,11 @@ def findings(context: StageContext) -> Iterator[Finding]:
             found = "Triton is not installed"
             yield Finding(check="Triton against torch", verdict="skip", found=found)
         else:
-            yield from agreement(exact)
+            yield from guarded("Triton against torch, float32", agreement(exact))
             if context.gpu:
                 yield from agreement(Problem(*LARGE_AGREEMENT, torch.bfloat16))
-        if not context.gpu:
-            yield needs_gpu("time and memory at 32K tokens")
-            return
-        for num_tokens in LENGTHS[-1:] if context.quick else LENGTHS:
-            yield from costs(num_tokens)
+    if not context.gpu:
+        yield needs_gpu("Triton's compiled kernels in bf16")
 
 
 def agreement(problem: Problem) -> Iterator[Finding]:
@@ -101,31 +89,3 @@ def outputs(problem: Problem, backend: Literal["torch", "triton"]) -> dict[str, 
             *(gradient for gradient in gradients if gradient is not None),
         ]
     return results
-
-
-def costs(num_tokens: int) -> Iterator[Finding]:
-    """Measure a policy gradient's forward and backward pass against its three bare matmuls."""
-    problem = Problem(num_tokens, LARGE_HIDDEN, LARGE_VOCABULARY, torch.bfloat16)
-    problem.one_pass()  # Warm up, since kernels are compiled on their first call.
-    problem.clear()
-    extra_gb = peak_extra_mb(problem.one_pass) * 2**20 / 1e9
-    seconds = best_seconds(problem.one_pass)
-    problem.clear()
-    matmuls = problem.products()
-    floor = sum(best_seconds(matmuls[name]) for name in PRODUCTS)
-    del matmuls
-    size = f"{num_tokens // 1024}K tokens"
-    if num_tokens == LENGTHS[-1]:
-        yield at_most(f"{size}: time relative to bare matmuls", seconds / floor, MAX_RATIO, SLOW)
-        yield at_most(f"{size}: extra memory", extra_gb, MAX_GB, SLOW, " GB")
-    else:
-        yield figure(f"{size}: time relative to bare matmuls", seconds / floor)
-        yield figure(f"{size}: extra memory", extra_gb, " GB")
-    for name, baseline in {"naive": naive, "Liger": liger_scaled_ce}.items():
-        problem.clear()
-        check = f"{size}: speedup over {name}"
-        try:
-            yield figure(check, best_seconds(partial(baseline, problem)) / seconds)
-        except (ImportError, RuntimeError) as error:  # Not installed, or OOM.
-            reason = f"{type(error).__name__}: {error}".splitlines()[0][:80]
-            yield Finding(check=check, verdict="skip", found=reason)

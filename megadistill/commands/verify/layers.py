@@ -4,16 +4,18 @@ In fp32, they must agree up to rounding. In bf16, our error against the fp32 res
 that of transformers in bf16, because the order of summation differs.
 """
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
+from functools import cache, partial
 from pathlib import Path
 from typing import Any, Literal, get_args
 
 import numpy as np
 import torch
 
+from megadistill.commands.verify.delta_rule import CHECK as DELTA_RULE
 from megadistill.commands.verify.delta_rule import delta_rule_findings
-from megadistill.commands.verify.findings import StageContext, at_most, needs_gpu
+from megadistill.commands.verify.findings import StageContext, at_most, guarded, needs_gpu
 from megadistill.commands.verify.hugging_face import measure_oracle
 from megadistill.commands.verify.parity import (
     Layout,
@@ -25,7 +27,6 @@ from megadistill.commands.verify.parity import (
 )
 from megadistill.commands.verify.ranks import run_ranks
 from megadistill.commands.verify.small_run import QWEN3_0_6B, Family, make_model, save_model
-from megadistill.commands.verify.speed import training_speed
 from megadistill.launch.findings import Finding
 from megadistill.launch.runtime.node_context import free_port
 from megadistill.types import Sample
@@ -75,39 +76,45 @@ class Case:
 def findings(context: StageContext) -> Iterator[Finding]:
     """Check each model family on one device, then activation checkpointing and parallel layouts."""
     precision: Literal["fp32", "bf16"] = "bf16" if context.gpu else "fp32"
-    cases = {family: make_case(context, family, precision) for family in get_args(Family)}
-    for case in cases.values():
-        yield from case.judged(measure_trainer(case.config({}), case.samples))
-    yield from delta_rule_findings(context)
-    main_case = cases["qwen3"]
+    case_of = cache(partial(make_case, context))
+
+    def check(name: str, layout: Layout, *model: Any, **shape: Any) -> Iterator[Finding]:
+        def compare() -> Iterator[Finding]:
+            case = case_of(*model, **shape)
+            yield from case.judged(measure_trainer(case.config(layout), case.samples), name)
+
+        return guarded(f"{' '.join(model)}, {name}", compare())
+
+    for family in get_args(Family):
+        yield from check("alone", {}, family, precision)
     if not context.gpu:
-        main_case = make_case(context, "qwen3", "bf16")
-        yield from main_case.judged(measure_trainer(main_case.config({}), main_case.samples))
+        yield from check("alone", {}, "qwen3", "bf16")
         yield needs_gpu("layers of Transformer Engine")
     elif not context.quick:
-        large = make_case(context, "qwen3", precision, **QWEN3_0_6B)
-        yield from large.judged(measure_trainer(large.config({}), large.samples), "0.6B alone")
+        yield from check("0.6B alone", {}, "qwen3", precision, **QWEN3_0_6B)
     for name, layout in {} if context.quick else RECOMPUTED.items():
-        yield from main_case.judged(
-            measure_trainer(main_case.config(layout), main_case.samples), name
-        )
-    if context.gpu:
-        yield training_speed(context)
+        yield from check(name, layout, "qwen3", "bf16")
+    yield from guarded(DELTA_RULE, delta_rule_findings(context))
     if context.gpu and torch.cuda.device_count() < 2:
         yield Finding(check=", ".join(TWO_RANKS), verdict="skip", found="needs two GPUs")
         return
+    yield from two_ranks(context, lambda family: case_of(family, precision))
+
+
+def two_ranks(context: StageContext, case_of: Callable[[Family], Case]) -> Iterator[Finding]:
+    """Check the parallel layouts, all in one pair of processes."""
     layouts = dict(list(TWO_RANKS.items())[: NUM_QUICK if context.quick else None])
-    configs = [(cases[family].config(layout), free_port()) for family, layout in layouts.values()]
-    measured = run_ranks(measure_all, 2, configs, main_case.samples)
+    configs = [(case_of(family).config(layout), free_port()) for family, layout in layouts.values()]
+    measured = run_ranks(measure_all, 2, configs, case_of("qwen3").samples)
     for (name, (family, _)), result in zip(layouts.items(), measured, strict=True):
-        yield from cases[family].judged(result, name)
+        yield from case_of(family).judged(result, name)
 
 
 def make_case(
     context: StageContext, family: Family, precision: Literal["fp32", "bf16"], **shape: Any
 ) -> Case:
     """Save a random model and compute its reference results with transformers."""
-    model = make_model(family, **shape)
+    model = make_model(family, **context.small_shape | shape)
     name = f"{family} {precision}"
     directory = save_model(model, context.folder / f"{name} {len(shape)}")
     samples = random_samples(LENGTHS, model.config.vocab_size)

@@ -1,15 +1,24 @@
 """The loop stage: train tiny models with CaMOPD, kill the run, resume it and check the export."""
 
 from collections.abc import Iterator, Sequence
-from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
 import torch
 
-from megadistill.commands.verify.findings import StageContext, at_most, figure, needs_gpu
+from megadistill.commands.verify.findings import (
+    GPU_HEAD_DIM,
+    StageContext,
+    at_most,
+    guarded,
+    needs_gpu,
+    prefixed,
+)
 from megadistill.commands.verify.fp8 import WHOLE_BLOCKS, gpu_supports
 from megadistill.commands.verify.small_run import (
+    FIXED_CACHE,
+    MEMORY_FRACTION,
+    ON_ONE_GPU,
     finish,
     kill_when,
     losses,
@@ -19,10 +28,9 @@ from megadistill.commands.verify.small_run import (
     train_command,
     write_run,
 )
-from megadistill.common.metrics import ACTIVITIES, Row, read_metrics
+from megadistill.common.metrics import Row, read_metrics
 from megadistill.config import RunConfig, load
 from megadistill.config.schema import Precision
-from megadistill.evaluate.report.ledger import cost_ledger
 from megadistill.launch.findings import Finding, judge
 from megadistill.launch.rundir import RunDir, is_whole
 
@@ -32,7 +40,12 @@ LOOSE = {"max_mean_log_ratio": 0.2, "max_masked_fraction": 0.2}
 """Relaxed checks, because a few tokens can dominate these statistics for tiny models in bf16."""
 HELDOUT = "heldout/general/reverse_kl"
 FP8: Precision = "fp8_blockwise"
-DIVISIBLE: dict[str, Any] = {**WHOLE_BLOCKS, "num_attention_heads": 8, "num_key_value_heads": 8}
+DIVISIBLE: dict[str, Any] = {
+    **WHOLE_BLOCKS,
+    "num_attention_heads": 8,
+    "num_key_value_heads": 8,
+    "head_dim": GPU_HEAD_DIM,
+}
 """A shape that an engine of eight GPUs can split, and two trainers into whole FP8 blocks."""
 FINE_TUNING_STEPS = 10
 FAVORED_WORDS = 8
@@ -51,7 +64,7 @@ def findings(context: StageContext) -> Iterator[Finding]:
         file = write_run(
             context.folder, name, steps=steps, checkpoint={"every": steps // 2}, **sections
         )
-        yield from run_once(file, name)
+        yield from guarded(name, run_once(file, name))
     if not context.gpu:
         yield needs_gpu("engines on separate GPUs, and colocated with the trainer")
 
@@ -78,18 +91,16 @@ def gpu_runs(count: int, *, fp8: bool) -> dict[str, Sections]:
 
     The colocated runs have the layout of a node of `configs/camopd/medical.yaml`.
     """
-    common = {
-        "device": "cuda",
-        "precision": "bf16",
-        "cluster": {"gpus_per_node": count},
-        "checks": LOOSE,
-    }
+    common = ON_ONE_GPU | {"cluster": {"gpus_per_node": count}, "checks": LOOSE}
     rollout = {"max_tokens": 8, "max_num_seqs": 8}
     runs: dict[str, Sections] = {}
     if count > 1:
-        runs["split"] = common | {
-            "rollout": rollout | {"placement": "split", "memory_fraction": 0.3}
+        own = {
+            "placement": "split",
+            "memory_fraction": MEMORY_FRACTION,
+            "vllm_options": FIXED_CACHE,
         }
+        runs["split"] = common | {"rollout": rollout | own}
     runs["colocated"] = common | {
         "auto_layout": True,
         "rollout": rollout | {"dispatch": "queue"},
@@ -113,16 +124,13 @@ def run_once(file: Path, name: str) -> Iterator[Finding]:
     finish(start(train_command(file)))
     after = read_metrics(run.metrics_file)
     advice = f"the run did not resume from where it stopped; see {run.path}"
-    for finding in check_resume(before, after, config.steps, advice, exact=config.device == "cpu"):
-        yield replace(finding, check=f"{name}: {finding.check}")
+    resumed = check_resume(before, after, config.steps, advice, exact=config.device == "cpu")
+    yield from prefixed(f"{name}: ", resumed)
     measured = [row[HELDOUT] for row in after if HELDOUT in row]
     advice = "training did not move the student toward its teacher; see `--only layers`"
     yield at_most(f"{name}: final / initial held-out KL", measured[-1] / measured[0], 1.0, advice)
     exported = sum(path.stat().st_size for path in run.export.glob("*.safetensors"))
     yield judge(f"{name}: exported", exported > 0, f"{exported / 1e6:.2f} MB", f"see {run.path}")
-    total = cost_ledger(run, config).loc["all"]
-    for activity in ACTIVITIES:
-        yield figure(f"{name}: {activity}", float(total[f"{activity} s"]), " s")
 
 
 def check_resume(

@@ -5,6 +5,7 @@ This is separate from `hugging_face` so that worker ranks do not have to import 
 
 import os
 from collections.abc import Mapping, Sequence
+from contextlib import closing
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -103,11 +104,11 @@ def nll(
 
 def measure_trainer(config: RunConfig, samples: Sequence[Sample]) -> ParityValues:
     """Measure a run's student. This is a collective operation; rank 0 gets the gradients."""
-    trainer = MegatronTrainer(config)
-    logprobs = trainer.whole_batch.score(STUDENT, [sample.span for sample in samples])
-    loss = trainer.whole_batch.measure(samples, nll)["loss"]
-    gradients = {n: t.float().cpu().numpy() for n, t in trainer.whole_batch.gradients(samples, nll)}
-    trainer.close()
+    with closing(MegatronTrainer(config)) as trainer:
+        batch = trainer.whole_batch
+        logprobs = batch.score(STUDENT, [sample.span for sample in samples])
+        loss = batch.measure(samples, nll)["loss"]
+        gradients = {n: t.float().cpu().numpy() for n, t in batch.gradients(samples, nll)}
     return ParityValues(logprobs=np.concatenate(logprobs), loss=loss, gradients=gradients)
 
 

@@ -13,9 +13,10 @@ from pathlib import Path
 from typing import Any, Literal
 
 import torch
-from tokenizers import Tokenizer
-from tokenizers.models import WordLevel
-from tokenizers.pre_tokenizers import WhitespaceSplit
+from tokenizers import Tokenizer, decoders
+from tokenizers.models import BPE, WordLevel
+from tokenizers.pre_tokenizers import ByteLevel, WhitespaceSplit
+from tokenizers.trainers import BpeTrainer
 from transformers import AutoConfig, AutoModelForCausalLM, PreTrainedModel, PreTrainedTokenizerFast
 
 from megadistill.common.metrics import read_metrics
@@ -23,6 +24,20 @@ from megadistill.config.core_yaml import write_yaml
 from megadistill.launch.rundir import RunDir
 
 RUN_TIMEOUT_S = 1100.0
+ON_ONE_GPU: dict[str, Any] = {
+    "device": "cuda",
+    "precision": "bf16",
+    "cluster": {"gpus_per_node": 1},
+}
+"""The settings that move a run to one GPU."""
+MEMORY_FRACTION = 0.1
+"""The fraction of a GPU's memory that must be free for a small model's engine. It takes less."""
+CACHE_GIB = 4
+FIXED_CACHE: dict[str, Any] = {"kv_cache_memory_bytes": CACHE_GIB << 30}
+"""vLLM options for sharing a GPU with other stages, which would confuse its memory profiling.
+
+The cache is larger than needed, so that freeing it shows in the whole GPU's free memory.
+"""
 
 Family = Literal["qwen3", "llama", "qwen3_moe"]
 FAMILIES: dict[Family, dict[str, Any]] = {
@@ -70,6 +85,21 @@ def make_tokenizer(texts: Iterable[str]) -> PreTrainedTokenizerFast:
         eos_token="<|end|>",
         chat_template=CHAT_TEMPLATE,
     )
+
+
+def make_bpe_tokenizer(controls: Sequence[str], **settings: Any) -> PreTrainedTokenizerFast:
+    """Build a byte-level tokenizer with a few merges, whose control tokens are added tokens."""
+    backend = Tokenizer(BPE())
+    backend.pre_tokenizer = ByteLevel(add_prefix_space=False)
+    backend.decoder = decoders.ByteLevel()
+    alphabet = ByteLevel.alphabet()
+    trainer = BpeTrainer(vocab_size=300, initial_alphabet=alphabet, show_progress=False)
+    backend.train_from_iterator(["the end of the turn and the start im_end im_start"], trainer)
+    tokenizer = PreTrainedTokenizerFast(  # type: ignore[no-untyped-call]
+        tokenizer_object=backend, **settings
+    )
+    tokenizer.add_special_tokens({"additional_special_tokens": list(controls)})
+    return tokenizer
 
 
 def word_settings() -> dict[str, Any]:

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from megadistill.commands.verify.stages import LIMITS_S
+from megadistill.commands.verify.stages import STAGES
 from tests.commands.verify.conftest import with_warm_vllm_cache
 
 pytestmark = [pytest.mark.vllm, pytest.mark.megatron, pytest.mark.multi, pytest.mark.slow]
@@ -27,7 +27,7 @@ def test_every_stage_passes_or_says_what_it_needs(tmp_path: Path) -> None:
     assert done.returncode == 0, done.stdout + done.stderr
     report = json.loads((tmp_path / "verify.json").read_text())
     verdicts = {stage["stage"]: stage["verdict"] for stage in report["stages"]}
-    assert verdicts.keys() == LIMITS_S.keys()
+    assert verdicts.keys() == STAGES.keys()
     assert verdicts.pop("slurm") in ("pass", "skip")
     assert set(verdicts.values()) == {"pass"}
     assert "torch" in report["versions"]
@@ -37,12 +37,12 @@ def test_every_stage_passes_or_says_what_it_needs(tmp_path: Path) -> None:
         for finding in stage["findings"]
         if finding["found"] == "needs a GPU"
     }
-    assert for_gpus >= {"environment", "layers", "head", "fp8", "fit", "engines", "loop"}
+    assert for_gpus >= STAGES.keys() - {"slurm"}
     assert "| skipped | needs a GPU |" in (tmp_path / "verify.md").read_text()
     assert report["rates"] == {}
     attachment = tmp_path / "bug-report.json"
     assert str(attachment) in done.stdout.splitlines()[-1]
     text = attachment.read_text()
     assert "served teacher: log-probs" in text
-    assert text.count("read-only home directory") == len(LIMITS_S) - 2
+    assert text.count("read-only home directory") == len(STAGES) - 2
     assert [word for word in (str(tmp_path), sys.prefix, "127.0.0.1") if word in text] == []

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from megadistill.commands.verify.home import read_only_home
-from megadistill.commands.verify.stages import run_stage
+from megadistill.commands.verify.stages import STAGES, Runner
 from megadistill.launch.container import COMPILER_CACHES
 
 
@@ -45,6 +45,8 @@ def test_only_a_cache_that_is_not_redirected_gives_a_warning(cache, verdict, tmp
     stage.write_text(f"#!{sys.executable} -S\nimport os\nos.makedirs({cache})\n")
     stage.chmod(0o700)
     monkeypatch.setattr(sys, "executable", str(stage))
-    (finding,) = run_stage("layers", "cpu", tmp_path / "out", quick=True).findings
+    (finding,) = (
+        Runner(device="cpu", quick=True, out=tmp_path / "out").run(STAGES["layers"]).findings
+    )
     assert (finding.check, finding.verdict) == ("read-only home directory", verdict)
     assert ("/.new" in finding.found) == (verdict == "warn")

@@ -1,11 +1,9 @@
 """Every stage made to fail once, and what it says then."""
 
-import signal
-import subprocess
+import re
 import sys
 from dataclasses import replace
 from pathlib import Path
-from threading import Timer
 
 import numpy as np
 import pytest
@@ -16,6 +14,7 @@ from megadistill.commands.verify import (
     environment,
     fit,
     fp8,
+    hardware_speed,
     head,
     layers,
     loop,
@@ -23,21 +22,20 @@ from megadistill.commands.verify import (
     speed,
 )
 from megadistill.commands.verify.doctor import supported_ranges
-from megadistill.commands.verify.findings import StageContext
+from megadistill.commands.verify.findings import StageContext, figure, guarded
 from megadistill.commands.verify.head_rows import Problem
 from megadistill.commands.verify.parity import measure_trainer, random_spans
 from megadistill.commands.verify.served_teacher import TOP_K, score_errors
 from megadistill.commands.verify.small_run import QWEN3_0_6B, make_model, save_model, write_run
 from megadistill.commands.verify.stages import (
     HOME_CHECK,
+    STAGES,
+    Runner,
     StageResult,
     chosen_stages,
-    end_within,
-    run_stage,
 )
 from megadistill.config import RunConfig, load
 from megadistill.config.schema import ChecksConfig
-from megadistill.inference.rollout.pool.connection import EngineTimeoutError
 from megadistill.launch.findings import judge
 from megadistill.models.architectures.families import parse_spec
 from megadistill.recipes.fit import least_squares
@@ -48,6 +46,7 @@ from tests.e2e.local_slurm import local_cluster
 from tools.bench.scale.idle_jobs import QWEN3_8B, medical_job
 
 HANG = (sys.executable, "-S", "-c", "import time; time.sleep(600)")
+CRASH = (sys.executable, "-S", "-c", "raise SystemExit(7)")
 
 
 @pytest.fixture
@@ -100,7 +99,7 @@ def test_a_kernel_that_is_one_percent_off_is_reported(
 def test_fp8_scores_over_budget_are_reported_with_the_suggested_setting() -> None:
     rng = np.random.default_rng(0)
     exact = [rng.normal(size=20).astype(np.float32) for _ in range(8)]
-    passes = fp8.Passes(gaps=exact, equal=0.0, gradient={"w": exact[0]}, seconds=1.0)
+    passes = fp8.Passes(logprobs=exact, gaps=exact, equal=0.0, gradient={"w": exact[0]})
     assert {one.verdict for one in fp8.judged(passes, passes, ChecksConfig())} == {"pass"}
     moved = replace(passes, gaps=[gap - 0.05 for gap in exact], equal=1e-3)
     bad = [one for one in fp8.judged(moved, passes, ChecksConfig()) if one.verdict != "pass"]
@@ -159,16 +158,32 @@ def test_the_decoding_speed_is_the_bandwidth_at_which_the_planner_takes_as_long(
 
 
 @pytest.mark.megatron
-def test_a_hung_engine_times_out_with_its_log(
-    context: StageContext, monkeypatch: pytest.MonkeyPatch
+@pytest.mark.parametrize(
+    ("command", "limit_s", "said"),
+    [(HANG, 1, r" 1 s\b.*engine 0.*engine-0\.0\.log"), (CRASH, 600, "exit code 7")],
+)
+def test_a_hung_or_dead_engine_is_reported_and_the_teacher_is_still_checked(
+    command, limit_s, said, context: StageContext, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     for name in ("RANK", "LOCAL_RANK", "WORLD_SIZE", "MASTER_ADDR", "MASTER_PORT"):
         monkeypatch.setenv(name, "")  # what the stage sets is gone after the test
-    monkeypatch.setattr(engines, "ENGINE", HANG)
-    monkeypatch.setattr(engines, "START_TIMEOUT_S", {"cpu": 1})
-    said = r" 1 s\b.*engine 0.*engine-0\.0\.log"
-    with pytest.raises(EngineTimeoutError, match=said):
-        list(engines.findings(context))
+    monkeypatch.setattr(engines, "ENGINE", command)
+    monkeypatch.setattr(engines, "TEACHER_SERVER", CRASH)
+    monkeypatch.setattr(engines, "START_TIMEOUT_S", {"cpu": limit_s})
+    engine, teacher, _ = engines.findings(context)
+    assert (engine.verdict, teacher.verdict) == ("fail", "fail")
+    assert re.search(said, engine.found)
+
+
+def test_a_check_that_raises_keeps_its_findings_and_logs_its_traceback(capsys) -> None:
+    def checks():
+        yield figure("first", 1.0)
+        raise MemoryError("CUDA out of memory.\nMore details.\nThe last line.")
+
+    first, failed = guarded("second", checks())
+    assert (first.verdict, failed.check, failed.verdict) == ("pass", "second", "fail")
+    assert failed.found == "MemoryError: CUDA out of memory. ... The last line."
+    assert "in checks" in capsys.readouterr().err
 
 
 def test_a_node_of_eight_gpus_is_checked_in_the_layout_of_the_medical_job(
@@ -199,8 +214,8 @@ def test_a_crashed_run_shows_its_log_tail(
 ) -> None:
     broken = [sys.executable, "-S", "-c", "raise SystemExit('CUDA error: out of memory')"]
     monkeypatch.setattr(loop, "train_command", lambda _: broken)
-    with pytest.raises(RuntimeError, match="could be killed:\nCUDA error: out of memory"):
-        list(loop.findings(context))
+    failed, _ = loop.findings(context)
+    assert failed.found.endswith("could be killed: ... CUDA error: out of memory")
 
 
 @pytest.mark.parametrize(
@@ -234,29 +249,21 @@ def test_a_rejected_requeue_is_reported_with_the_slurm_message(tmp_path: Path) -
 
 @pytest.mark.integration
 def test_a_stage_that_times_out_or_crashes_fails_and_keeps_its_log(tmp_path: Path) -> None:
-    slow = run_stage("environment", "cpu", tmp_path, quick=True, limit_s=0.1)
-    broken = run_stage("weather", "cpu", tmp_path, quick=True, limit_s=100)
+    runner = Runner(device="cpu", quick=True, out=tmp_path)
+    slow = runner.run(replace(STAGES["environment"], limits_s={"cpu": 0}))
+    broken = runner.run(replace(STAGES["fit"], name="weather", function="weather:findings"))
     assert (slow.verdict, broken.verdict) == ("fail", "fail")
-    assert slow.findings[-1].found == "timed out after 0.1 s: no output"
+    assert slow.findings[-1].found.startswith("timed out after ")
     assert broken.findings[-1].found.startswith("exit code 1: ")
-    assert "No module named 'megadistill.commands.verify.weather'" in broken.findings[-1].found
+    assert "No module named 'weather'" in broken.findings[-1].found
     assert broken.tracebacks[-1].symptoms == ("no module named",)
-    (log,) = tmp_path.glob("weather-*/stage.log")
+    (log,) = tmp_path.glob("weather.*/stage.log")
     assert str(log) in broken.findings[-1].advice
-    assert "megadistill verify --only weather" in broken.findings[-1].advice
-
-
-@pytest.mark.integration
-def test_an_interrupted_stage_is_killed() -> None:
-    process = subprocess.Popen(HANG, start_new_session=True)
-    Timer(0.2, signal.raise_signal, [signal.SIGINT]).start()
-    with pytest.raises(KeyboardInterrupt):
-        end_within(process, 100)
-    assert process.returncode == -signal.SIGKILL
+    assert "--only weather" in broken.findings[-1].advice
 
 
 def test_an_unknown_stage_is_rejected() -> None:
-    assert chosen_stages("head, loop") == ["head", "loop"]
+    assert chosen_stages("head, loop") == [STAGES["head"], STAGES["loop"]]
     with pytest.raises(ValueError, match="--only: found 'lop', expected some of environment, lay"):
         chosen_stages("head,lop")
     with pytest.raises(ValueError, match="--only: found '', expected some of"):
@@ -268,7 +275,7 @@ def test_a_job_is_requeued_by_a_real_slurm(tmp_path: Path, monkeypatch: pytest.M
     with local_cluster() as cluster:
         for name, value in cluster.environment.items():
             monkeypatch.setenv(name, value)
-        outcome = run_stage("slurm", "cpu", tmp_path, quick=True)
+        outcome = Runner(device="cpu", quick=True, out=tmp_path).run(STAGES["slurm"])
     assert "started again" in outcome.findings[-1].found
 
 
@@ -276,5 +283,5 @@ def test_a_job_is_requeued_by_a_real_slurm(tmp_path: Path, monkeypatch: pytest.M
 def test_gpus_without_nvlink_only_get_a_warning(monkeypatch, gb_per_s, verdict):
     monkeypatch.setattr("torch.cuda.device_count", lambda: 2)
     monkeypatch.setattr("torch.cuda.can_device_access_peer", lambda *_: True)
-    monkeypatch.setattr(environment, "run_ranks", lambda *_: {"gb_per_s": gb_per_s})
-    assert [finding.verdict for finding in environment.links()] == ["pass", verdict]
+    monkeypatch.setattr(hardware_speed, "run_ranks", lambda *_: {"gb_per_s": gb_per_s})
+    assert [finding.verdict for finding in hardware_speed.links()] == ["pass", verdict]
