@@ -5,26 +5,29 @@
 # result. If it is interrupted, run it again to resume.
 #
 #   MEGADISTILL_NO_SLURM=1 tools/quickstart.sh    train with `megadistill train` instead of Slurm
+#   tools/quickstart.sh --gpu                     run the same job on one GPU, without Slurm
 #   tools/quickstart.sh --recover                 demonstrate the `recover` recipe instead
 set -euo pipefail
 
 root=$(cd "$(dirname "${BASH_SOURCE[0]}")/.." && pwd)
 cd "$root"
+gpu=
 case "$*" in
 "") ;;
+--gpu) gpu=_gpu MEGADISTILL_NO_SLURM=1 ;;
 --recover) exec tools/quickstart_recover.sh ;;
 -h | --help) exec sed -n '2,/^set /s/^# \?//p' tools/quickstart.sh ;;
 *)
-  echo "Found the arguments '$*', expected none, --recover or --help." >&2
+  echo "Found the arguments '$*', expected none, --gpu, --recover or --help." >&2
   exit 2
   ;;
 esac
 
 base=HuggingFaceTB/SmolLM2-135M-Instruct@12fd25f77366fa6b3b4b768ec3050bf629380bac
-specialist=runs/quickstart_medical/export
-config=configs/quickstart/camopd.yaml
-run=runs/quickstart_job
-result=runs/quickstart_model
+specialist=runs/quickstart${gpu}_medical/export
+config=configs/quickstart/camopd$gpu.yaml
+run=runs/quickstart${gpu}_job
+result=runs/quickstart${gpu}_model
 begun=$SECONDS
 
 say() { printf '\n== %s  [%d:%02d]\n' "$*" $(((SECONDS - begun) / 60)) $(((SECONDS - begun) % 60)); }
@@ -49,8 +52,13 @@ recover_with_slurm() {
 }
 
 say "1/5 Installing Python packages"
-tools/setup_env.sh
-PATH=$root/.venv/bin:$PATH
+has_gpu='import sys, torch; sys.exit(not torch.cuda.is_available())'
+if [[ $gpu ]] && command -v megadistill >/dev/null && python -c "$has_gpu" 2>/dev/null; then
+  echo "Using the active environment, $(command -v megadistill)."
+else
+  tools/setup_env.sh ${gpu:+--gpu}
+  PATH=$root/.venv/bin:$PATH
+fi
 
 say "2/5 Fine-tuning SmolLM2-135M-Instruct on 24 health answers"
 # Install Slurm in the background. Step 3 reports any failure.
@@ -61,7 +69,7 @@ export HF_HUB_OFFLINE=1
 if [[ -f $specialist/config.json ]]; then
   echo "The specialist is already in $specialist."
 else
-  show megadistill train configs/quickstart/specialist.yaml
+  show megadistill train "configs/quickstart/specialist$gpu.yaml"
 fi
 
 say "3/5 Recovering its general ability with CaMOPD"

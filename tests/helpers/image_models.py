@@ -4,7 +4,6 @@ import json
 from importlib.util import find_spec
 from pathlib import Path
 
-import numpy as np
 import torch
 import transformers
 from PIL import Image
@@ -12,6 +11,9 @@ from PIL import Image
 from megadistill.commands.verify.small_run import word_settings
 from tests.helpers.family_models import DELTA_NET, WINDOWS
 from tests.helpers.tiny import make_bpe_tokenizer
+from tools.accept.qwen3_5 import image_token_ids, qwen_processor
+from tools.accept.qwen3_5 import picture as picture
+from tools.accept.reference import reference_logprobs as reference_logprobs
 
 FAMILIES = ("gemma3", "idefics3", "qwen3_5")
 MAX_TOKENS = 32
@@ -26,12 +28,6 @@ OPTIONS = {
 """What `MAX_TOKENS` means to each processor."""
 _TOWER = {"hidden_size": 32, "intermediate_size": 32, "patch_size": 4, "initializer_range": 0.2}
 _SIGLIP = {**_TOWER, "num_attention_heads": 2, "num_hidden_layers": 1, "image_size": 16}
-_QWEN_TOKENS = {
-    "image_token": "<|image_pad|>",
-    "video_token": "<|video_pad|>",
-    "vision_start_token": "<|vision_start|>",
-    "vision_end_token": "<|vision_end|>",
-}
 _GEMMA_TOKENS = {
     "boi_token": "<start_of_image>",
     "eoi_token": "<end_of_image>",
@@ -39,15 +35,13 @@ _GEMMA_TOKENS = {
 }
 
 
-def picture(width, height, seed=0):
-    pixels = np.random.default_rng(seed).integers(0, 256, (height, width, 3), dtype=np.uint8)
-    return Image.fromarray(pixels)
+def _template(name):
+    return (Path(find_spec("trl").origin).with_name("chat_templates") / f"{name}.jinja").read_text()
 
 
 def _tokenizer(template, controls, **settings):
-    file = Path(find_spec("trl").origin).with_name("chat_templates") / f"{template}.jinja"
     return make_bpe_tokenizer(
-        controls, chat_template=file.read_text(), eos_token=controls[0], **settings
+        controls, chat_template=_template(template), eos_token=controls[0], **settings
     )
 
 
@@ -87,15 +81,9 @@ def _idefics3():
 
 
 def _qwen3_5():
-    controls = ("<|im_end|>", "<|im_start|>", "<|endoftext|>")
-    tokenizer = _tokenizer("qwen3_5_nothink", controls, model_specific_special_tokens=_QWEN_TOKENS)
-    images = transformers.Qwen2VLImageProcessor(
-        patch_size=4, size={"shortest_edge": 256, "longest_edge": 65536}
-    )
-    videos = transformers.Qwen3VLVideoProcessor(patch_size=4)
-    processor = transformers.Qwen3VLProcessor(images, tokenizer, videos)
+    processor = qwen_processor(_template("qwen3_5_nothink"), patch_size=4)
     tower = {"depth": 1, "num_heads": 2, "out_hidden_size": 64, "num_position_embeddings": 16}
-    settings = {f"{name}_id": getattr(tokenizer, f"{name}_id") for name in _QWEN_TOKENS}
+    settings = image_token_ids(processor)
     text = {"model_type": "qwen3_5_text", **DELTA_NET, "linear_num_key_heads": 2}
     return processor, text, settings | {"vision_config": _TOWER | tower}
 
@@ -162,14 +150,3 @@ def reference_inputs(model, family, chat, **flags):
     images = [Image.open(part["image"]) for part in parts if part["type"] == "image"]
     options = {"images": [images], **OPTIONS[family]} if images else {}
     return processor(text=text, return_tensors="pt", add_special_tokens=False, **options)
-
-
-def reference_logprobs(model, inputs, response):
-    """Return the log-probs that a transformers model gives a response after these inputs."""
-    response = torch.tensor(np.array([response])).long()
-    inputs = {name: value for name, value in inputs.items() if name != "attention_mask"}
-    inputs["input_ids"] = torch.cat([inputs["input_ids"], response], 1)
-    for name in {"token_type_ids", "mm_token_type_ids"} & inputs.keys():
-        inputs[name] = torch.cat([inputs[name], torch.zeros_like(response)], 1)
-    logits = model(**inputs).logits[0, -response.size(1) - 1 : -1]
-    return logits.log_softmax(-1).gather(1, response.T)[:, 0]

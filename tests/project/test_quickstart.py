@@ -125,6 +125,14 @@ def test_the_script_resumes_and_repeats_no_finished_step(quickstart):
 
 
 @pytest.mark.integration
+def test_the_gpu_job_has_its_own_runs_and_installs_the_gpu_packages_if_needed(quickstart):
+    quickstart()
+    steps = ["download", "train", "train", "convert", "quickstart_compare"]
+    assert quickstart("--gpu", PATH="/usr/bin:/bin") == ["--gpu", *steps]
+    assert Path("runs/quickstart_gpu_model/config.json").exists()
+
+
+@pytest.mark.integration
 def test_a_flag_selects_the_demonstration_of_recover(quickstart):
     steps = ["quickstart_rows", "quickstart_rows", "recover", "quickstart_chat"]
     assert quickstart("--recover") == ["download", "train", *steps]
