@@ -135,6 +135,7 @@ def memory_settings(task: Task, memory: TrlMemory) -> dict[str, Any]:
 def fits(trainer: Any, settings: dict[str, Any]) -> bool:
     """Train from the first step with these settings, and return whether the memory sufficed."""
     vars(trainer.args).update(settings)
+    trainer._train_batch_size = trainer.args.train_batch_size
     # These would continue the step in which an earlier attempt ran out of memory.
     trainer._step = 0
     trainer._last_loaded_step = -1
