@@ -3,7 +3,6 @@
 import json
 from collections.abc import Iterator
 from functools import partial
-from importlib.util import find_spec
 from pathlib import Path
 from typing import Any
 
@@ -58,6 +57,7 @@ ROLLOUT = {
     "timeout_s": 600,
 }
 EMA_RATE = 0.5
+QWEN_OPTIMIZER = {"lr": 1e-3}
 
 
 def write_models(folder: Path, family: Family = "qwen3", **changes: Any) -> None:
@@ -197,24 +197,17 @@ def moving_teacher(context: StageContext) -> Iterator[Finding]:
     yield check_teacher(run, "moving", average, LIMIT, token_inputs)
 
 
-def write_qwen_config(folder: Path) -> Path:
-    """Write the config of a run of Qwen3.5."""
-    options: dict[str, Any] = {}
-    if find_spec("cutlass") is None:  # On Hopper, vLLM prefers a kernel that needs CuTe DSL.
-        options["additional_config"] = {"gdn_prefill_backend": "triton"}
-    return write_config(folder, rollout={"vllm_options": options}, optimizer={"lr": 1e-3})
-
-
 def qwen3_5(context: StageContext) -> Iterator[Finding]:
     """Train Qwen3.5 on text."""
     qwen.write_models(context.folder)
-    yield from check(train(write_qwen_config(context.folder), "data.max_prompt_tokens=96"))
+    file = write_config(context.folder, optimizer=QWEN_OPTIMIZER)
+    yield from check(train(file, "data.max_prompt_tokens=96"))
 
 
 def images(context: StageContext) -> Iterator[Finding]:
     """Train Qwen3.5 on prompts with images. Its general teacher has another vision tower."""
     processor = qwen.write_models(context.folder)
-    file = write_qwen_config(context.folder)
+    file = write_config(context.folder, optimizer=QWEN_OPTIMIZER)
     chats: dict[str, list[dict[str, Any]]] = {}
     for pool in ("general", "medical"):
         chats |= qwen.write_image_prompts(context.folder / f"{pool}.jsonl")

@@ -19,6 +19,8 @@ HOST_GIB_PER_CORE = 6
 """An upper bound of the host memory that a stage needs for each of its cores."""
 ENGINE_RESERVE = 0.1
 """The fraction of a GPU that no stage is promised."""
+QUICK_GPU_GIB = 8.0
+"""The most GPU memory that a stage needs with the small models of `--quick`."""
 REPORT_S = 5.0
 
 
@@ -77,6 +79,8 @@ def run_stages(stages: Sequence[Stage], runner: Runner, capacity: Capacity) -> G
     This yields whenever a stage finishes, and at least every `REPORT_S`. Closing it, or setting
     `runner.stop`, ends the running stages and starts no more.
     """
+    if runner.quick:
+        stages = [replace(one, gpu_gib=min(one.gpu_gib, QUICK_GPU_GIB)) for one in stages]
     waiting = sorted(stages, key=lambda stage: stage.is_alone)
     running: dict[Future[StageResult], Stage] = {}
     finished: dict[str, StageResult] = {}

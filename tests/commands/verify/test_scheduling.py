@@ -12,6 +12,7 @@ from megadistill.commands.verify.stages import STAGES, StageResult
 
 class WaitingRunner:
     def __init__(self):
+        self.quick = False
         self.stop = Event()
         self.released = {name: Event() for name in STAGES}
 
