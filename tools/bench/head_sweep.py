@@ -25,8 +25,9 @@ def settings(
     """Yield the name of each setting, and a context in which it applies."""
     yield "defaults", nullcontext()
     for rows in chunks:
-        elements = dict.fromkeys(("CHUNK_ELEMENTS_GPU", "CHUNK_ELEMENTS_CPU"), rows * vocab_size)
-        yield f"chunks of {rows} rows", patch.multiple(vocabulary, **elements)
+        size = rows * vocab_size
+        changes = patch.multiple(vocabulary, CHUNK_ELEMENTS_GPU=size, CHUNK_ELEMENTS_CPU=size)
+        yield f"chunks of {rows} rows", changes
     for block in blocks:
         columns, warps = map(int, block.split("x"))
         changes = patch.multiple(triton_rows, MAX_COLUMNS=columns, NUM_WARPS=warps)
