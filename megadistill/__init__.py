@@ -9,6 +9,7 @@
 The names in `__all__` are the Python API. Each is imported on first use, and without torch.
 """
 
+import os
 from importlib import import_module
 from typing import TYPE_CHECKING
 
@@ -81,5 +82,7 @@ else:  # hidden from type checkers, which would otherwise accept any misspelled 
         return sorted({*globals(), *__all__})
 
 
+# On a GPU, transformers 5.27 would download kernels and run them, which fails on an offline node.
+os.environ.setdefault("USE_HUB_KERNELS", "0")
 limit_spinning()
 guard_against_broken_packages()

@@ -114,10 +114,16 @@ def divergence_loss(loss: TopKLoss | FullVocabularyLoss | JsdLoss) -> Loss:
     )
 
 
+def reporting_loss(loss: TopKLoss | FullVocabularyLoss | JsdLoss) -> Loss:
+    """Return the function of such a loss that also reports the student's log-probs."""
+    options = {} if isinstance(loss, TopKLoss) else {"reports": True}
+    return partial(losses.with_logprobs, divergence=partial(divergence_loss(loss), **options))
+
+
 def fixed_loss(loss: FixedLoss) -> Loss:
     """Return the function of a loss on fixed answers, which also reports their log-probs."""
     if not isinstance(loss, CrossEntropyLoss):
-        return partial(losses.with_logprobs, divergence=divergence_loss(loss))
+        return reporting_loss(loss)
     return partial(
         losses.cross_entropy,
         by_probability=loss.weighting == "probability",

@@ -320,7 +320,7 @@ class Mopd:
             return partial(losses.policy_gradient_and, divergence=divergence)
         if self.scores_student:
             return divergence
-        return partial(losses.with_logprobs, divergence=divergence)
+        return fixed.reporting_loss(loss)
 
     def observe(self, result: StepResult) -> dict[str, float]:
         """Update the schedule from the step, and return the loss's token means.

@@ -37,9 +37,9 @@ def cross_entropy(
     weights_W = weigh if by_probability else batch.weights_W
     loss, statistics = weighted_nll(head, hidden_WD, batch.targets_W, weights_W)
     if anchor is None:
-        return loss, _reported(statistics, batch)
+        return loss, reported(statistics, batch)
     divergence, sums = anchor(head, hidden_WD, batch)
-    return loss + divergence, {**sums, **_reported(statistics, batch)}
+    return loss + divergence, {**sums, **reported(statistics, batch)}
 
 
 def with_logprobs(
@@ -47,10 +47,12 @@ def with_logprobs(
 ) -> tuple[Tensor, dict[str, Tensor]]:
     """Compute `divergence`, and report the student's log-probs and entropy with its metrics."""
     loss, sums = divergence(head, hidden_WD, batch)
+    if LOGPROBS in sums:
+        return loss, dict(sums)
     scores = score(head, hidden_WD, batch.targets_W[:, None], with_entropy=True)
     assert scores.entropy_T is not None
     statistics = NllStatistics(logprobs_T=scores.logprobs_TK[:, 0], entropy_T=scores.entropy_T)
-    return loss, {**sums, **_reported(statistics, batch)}
+    return loss, {**sums, **reported(statistics, batch)}
 
 
 def by_branch(
@@ -88,5 +90,6 @@ def by_branch(
     return torch.stack(totals).sum(), metrics
 
 
-def _reported(statistics: NllStatistics, batch: MicroBatch) -> dict[str, Tensor]:
+def reported(statistics: NllStatistics, batch: MicroBatch) -> dict[str, Tensor]:
+    """Return the metrics of the student's log-probs and entropy at all rows."""
     return sums_of(token_statistics(statistics), batch) | {LOGPROBS: statistics.logprobs_T}

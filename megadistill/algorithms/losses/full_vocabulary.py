@@ -9,7 +9,9 @@ import torch
 from torch import Tensor
 
 from megadistill.algorithms.losses.divergence_rows import LOSS, NATS, ROWS, nothing, sums_of
+from megadistill.algorithms.losses.fixed import reported
 from megadistill.algorithms.losses.head import Divergence, VocabularyHead, weighted_divergence
+from megadistill.algorithms.losses.head.nll import observed_statistics
 from megadistill.types import MicroBatch
 
 Kind = Literal["forward_kl", "reverse_kl", "jsd"]
@@ -24,6 +26,7 @@ def full_vocabulary(  # noqa: PLR0913 - the keywords are the settings of the los
     beta: float = 0.5,
     temperature: float = 1.0,
     sharpness: float = 1.0,
+    reports: bool = False,
 ) -> tuple[Tensor, dict[str, Tensor]]:
     """Compute `sum_t c_t T^2 D(q_t, p_t)` for the teacher q and the student p at temperature T.
 
@@ -36,11 +39,18 @@ def full_vocabulary(  # noqa: PLR0913 - the keywords are the settings of the los
 
     c_t holds the normalizer and, optionally, an importance weight. The factor T^2 keeps the
     gradient's scale independent of the temperature. `sharpness` multiplies the teacher's logits.
+
+    With `reports`, the metrics include those of `with_logprobs` if this sweep computes all the
+    logits that they need.
     """
     if not batch.teachers:
         total = nothing(head, hidden_WD, batch)
         return total, dict.fromkeys((LOSS, NATS, ROWS), total.detach())
     assert batch.divergence_weights_W is not None
+    statistics = observe = None
+    sizes = [len(teacher.rows_S) for teacher in batch.teachers.values()]
+    if reports and temperature == 1 and sizes == [len(hidden_WD)]:
+        statistics, observe = observed_statistics(head, hidden_WD, batch.targets_W)
     losses = []
     values = []
     for teacher in batch.teachers.values():
@@ -55,6 +65,7 @@ def full_vocabulary(  # noqa: PLR0913 - the keywords are the settings of the los
             temperature**2 * batch.divergence_weights_W[teacher.rows_S],
             _kind(divergence, beta),
             temperature=temperature,
+            observe=observe,
         )
         losses.append(loss)
         values.append(values_S)
@@ -62,6 +73,8 @@ def full_vocabulary(  # noqa: PLR0913 - the keywords are the settings of the los
     nats_S = torch.cat(values)
     rows_S = torch.cat([teacher.rows_S for teacher in batch.teachers.values()])
     sums = sums_of({NATS: nats_S, ROWS: torch.ones_like(nats_S)}, batch, rows_S)
+    if statistics is not None:
+        sums |= reported(statistics, batch)
     return total, {LOSS: total.detach(), **sums}
 
 

@@ -668,6 +668,13 @@ def engine_working_bytes(student: ModelSpec, config: RunConfig) -> float:
 
 def planned_residency(job: PlannedJob) -> Residency:
     """Predict what a run will keep on its GPUs. The run itself measures their free memory."""
+    if job.offloads_student:
+        return "none"
+    return resident_needs(job).residency(*free_beside_engine(job))
+
+
+def free_beside_engine(job: PlannedJob) -> tuple[float, float]:
+    """Estimate the bytes that a colocated engine leaves, with its KV cache and without it."""
     rollout = job.config.rollout
     free = without_cache = job.hardware.memory
     if rollout is not None and rollout.placement == "colocated":
@@ -676,7 +683,7 @@ def planned_residency(job: PlannedJob) -> Residency:
         weights = (job.student.num_parameters + job.tower.parameters) * job.engine_value_bytes
         without_cache -= ENGINE_BYTES + weights / rollout.tp
         free = without_cache - cache / rollout.tp
-    return "none" if job.offloads_student else resident_needs(job).residency(free, without_cache)
+    return free, without_cache
 
 
 def _process_bytes(job: PlannedJob) -> float:

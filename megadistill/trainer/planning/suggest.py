@@ -20,6 +20,7 @@ from megadistill.trainer.planning.estimate import (
     GIB,
     PlannedJob,
     cache_tokens,
+    free_beside_engine,
     step_seconds,
     trainer_memory,
 )
@@ -82,7 +83,7 @@ def problems(job: PlannedJob) -> list[str]:
         elif rollout.placement == "colocated":  # trainers and engines take turns on each GPU
             available -= ENGINE_BYTES
             held = sum(parts[name] for name in ("weights", "optimizer", "other"))
-            if held > (remaining := (1 - rollout.memory_fraction) * hardware.memory):
+            if held > (remaining := free_beside_engine(job)[0]):
                 messages.append(
                     f"A trainer keeps {held / GIB:.1f} GiB while the engines sample, but they "
                     f"leave only {remaining / GIB:.1f} GiB free. Lower rollout.memory_fraction."

@@ -4,22 +4,26 @@ from collections.abc import Callable
 from dataclasses import replace
 from functools import partial
 from typing import Any
+from unittest.mock import patch
 
 import pytest
 import torch
 import torch.distributed as dist
 from torch import Tensor
 
+from megadistill.algorithms.fixed import reporting_loss
 from megadistill.algorithms.losses import (
+    fixed,
     full_vocabulary,
     policy_gradient,
     policy_gradient_and,
     top_k,
 )
 from megadistill.algorithms.losses.head import VocabularyHead
-from megadistill.types import MicroBatch
+from megadistill.config.distillation import JsdLoss
+from megadistill.types import MicroBatch, TeacherRows
 from tests.algorithms.losses import rows
-from tests.algorithms.losses.head.dense import Case, assert_near, dense_logprobs
+from tests.algorithms.losses.head.dense import Case, assert_near, dense_entropy, dense_logprobs
 from tests.algorithms.losses.rows import OWNER, SILENT, STUDENT, TOP_K, WEIGHTS_T
 from tests.models.megatron.worlds import run_world
 
@@ -246,3 +250,23 @@ def compare_two_ranks_with_dense() -> None:
 @pytest.mark.integration
 def test_two_tensor_parallel_ranks_equal_the_dense_definition() -> None:
     run_world(compare_two_ranks_with_dense, 2)
+
+
+@pytest.mark.parametrize(("temperature", "num_sweeps"), [(1.0, 0), (1.5, 1)])
+def test_the_logprobs_come_from_the_divergences_own_logits_if_they_can(temperature, num_sweeps):
+    teacher = next(iter(rows.TEACHERS.values()))
+    all_rows = TeacherRows(
+        rows_S=torch.arange(len(WEIGHTS_T)),
+        hidden_SD=teacher.hidden_TD.detach(),
+        weight_VD=teacher.weight_VD.detach(),
+    )
+    batch = rows.bare_rows(STUDENT, teachers={"one": all_rows}, divergence_weights_W=WEIGHTS_T)
+    loss = reporting_loss(JsdLoss(temperature=temperature))
+    with patch.object(fixed, "score", wraps=fixed.score) as score:
+        _, sums = loss(STUDENT.head(chunk_tokens=4), STUDENT.hidden_TD, batch)
+    logprobs_TV = dense_logprobs(STUDENT).detach()
+    assert_near(
+        sums["logprobs"], logprobs_TV.gather(1, STUDENT.targets_T[:, None])[:, 0], TOLERANCE
+    )
+    assert_near(sums["train/entropy_sum"], dense_entropy(logprobs_TV).sum(), TOLERANCE)
+    assert score.call_count == num_sweeps

@@ -138,8 +138,6 @@ class Benchmark:
             paths.append(self._options.trl)
             # TRL sorts its micro-batches by length, which would fragment ordinary segments.
             environment |= {"PYTORCH_ALLOC_CONF": "expandable_segments:True"}
-            # transformers would download kernels for the layers that Liger replaces.
-            environment |= {"USE_HUB_KERNELS": "0"}
         environment["PYTHONPATH"] = os.pathsep.join(str(path) for path in paths if path)
         return Process(module, self.task.file(side, "log"), environment, self._options.timeout)
 

@@ -12,7 +12,8 @@ logits is S (g - sum S g), where
 and M = b T + (1-b) S. A row's gradient depends only on that row, so the same sweep computes it.
 """
 
-from dataclasses import dataclass
+from collections.abc import Callable
+from dataclasses import dataclass, replace
 from typing import Any
 
 import torch
@@ -31,6 +32,9 @@ FORWARD_KL = Divergence(name="forward_kl")
 REVERSE_KL = Divergence(name="reverse_kl")
 JSD = Divergence(name="jsd")
 OVERLAP = Divergence(name="overlap")
+
+ObserveLogits = Callable[[slice, Tensor], None]
+"""`(rows, the student's logits of those rows)`, called before their gradient replaces them."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -84,11 +88,13 @@ def weighted_divergence(  # noqa: PLR0913 - two heads, their inputs, and the com
     kind: Divergence,
     *,
     temperature: float = 1.0,
+    observe: ObserveLogits | None = None,
 ) -> tuple[Tensor, Tensor]:
     """Return `sum_t weights_t D_t`, differentiable for the student, and the per-row values D_t."""
     pair = _Pair.checked(
         student_head, student_hidden_TD, teacher_head, teacher_hidden_TD, temperature
     )
+    pair = replace(pair, observe=observe)
     check_weights(student_hidden_TD, weights_T)
     loss, values_T = _WeightedDivergence.apply(  # type: ignore[no-untyped-call]
         student_hidden_TD, student_head.weight_VD, pair, weights_T, kind, torch.is_grad_enabled()
@@ -105,6 +111,7 @@ class _Pair:
     teacher: VocabularyHead
     teacher_hidden_TD: Tensor
     temperature: float
+    observe: ObserveLogits | None = None
 
     @classmethod
     def checked(
@@ -186,6 +193,8 @@ def _sweep(pair: _Pair, weights_T: Tensor, kind: Divergence, sums: GradientSums)
     cap_slopes = slopes_buffer(head, buffers[0]) if sums.wanted else None
     for rows in pair.rows():
         logits = pair.project(rows, buffers, cap_slopes)
+        if pair.observe is not None:
+            pair.observe(rows, logits[0])
         tile_CV = None if tiles is None else tiles[: rows.stop - rows.start]
         values_T[rows] = backend.divergence(kind, logits, tile_CV, head)
         if tile_CV is not None:

@@ -19,7 +19,7 @@ from megadistill.algorithms.losses.head.checks import check_hidden, check_target
 from megadistill.algorithms.losses.head.gradients import GradientSums
 from megadistill.algorithms.losses.head.logits import compute_logits, slopes_buffer, through_cap
 from megadistill.algorithms.losses.head.projection import logits_buffer, tile_dtype
-from megadistill.algorithms.losses.head.rows import pick, place, sum_ranks
+from megadistill.algorithms.losses.head.rows import combine, pick, place, sum_ranks
 from megadistill.algorithms.losses.head.score import sweep_statistics
 from megadistill.algorithms.losses.head.vocabulary import VocabularyHead
 
@@ -35,6 +35,22 @@ class NllStatistics:
     """Log-probability of each row's target."""
     entropy_T: Tensor
     """Entropy of each row's distribution, in nats."""
+
+
+def observed_statistics(
+    head: VocabularyHead, hidden_TD: Tensor, targets_T: Tensor
+) -> tuple[NllStatistics, Callable[[slice, Tensor], None]]:
+    """Return empty statistics, and a function that fills in rows from another sweep's logits."""
+    check_targets(head, hidden_TD, targets_T)
+    logprobs_T, entropy_T = hidden_TD.new_empty(2, len(targets_T), dtype=head.compute_dtype)
+
+    def observe(rows: slice, z_CV: Tensor) -> None:
+        picked_C1 = sum_ranks(pick(head, z_CV, targets_T[rows, None]), head.group)
+        total = combine(backend_of(head).statistics(z_CV, with_entropy=True), head.group)
+        logprobs_T[rows] = total.logprobs(picked_C1).squeeze(1)
+        entropy_T[rows] = total.entropy
+
+    return NllStatistics(logprobs_T=logprobs_T, entropy_T=entropy_T), observe
 
 
 def weighted_nll(
