@@ -44,7 +44,7 @@ def _shrink_timed_head(head_speed):
 
 
 def _shrink_timed_models(speed):
-    speed.MAX_TOKENS = 32
+    speed.MAX_TOKENS = 64
     speed.NUM_SAMPLES = 1
     speed.QWEN3_8B_LAYERS = {"num_hidden_layers": 1, "hidden_size": 128, "intermediate_size": 256}
     speed.QWEN3_0_6B = {"num_hidden_layers": 1}
