@@ -21,8 +21,9 @@ pytest_plugins = ["tests.tiers", "tests.helpers.file_times", "tests.forking.plug
 
 SLURM_DAEMONS = ("munged", "slurmctld", "slurmd")
 SITE = str(Path(__file__).with_name("site"))
-LONGEST_FILE = Path(__file__).parent / "megatron" / "test_layouts.py"
+LONGEST_FILE = Path(__file__).parent / "models" / "megatron" / "test_layouts.py"
 """It starts first, since it would otherwise keep one worker busy after the others have finished."""
+assert LONGEST_FILE.exists()
 
 
 # Before any other module of the tests, a folder's conftest.py included, imports torch, transformers or wandb.

@@ -184,17 +184,6 @@ CASES = (
     ),
 )
 
-NOT_TIMED = {
-    "doctor": "It needs a Slurm queue.",
-    "verify": "It is a fixed set of tests, and has no input.",
-    "download": "It needs the network.",
-    "push": "It needs the network.",
-    "convert fit": "It is another name for `fit`.",
-    "data mixture": "It is a stage of `recover`.",
-    "eval recipe": "It is a stage of `recover`.",
-    "run_task()": "It runs in a job of a submitit executor, and trains as `run_here()` does.",
-}
-
 KEPT_OUTPUTS = {
     "convert megatron": "checkpoint",
     "eval run": "runs/eval",
