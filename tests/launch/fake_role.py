@@ -7,6 +7,7 @@ python fake_role.py RUN_DIR ROLE; the part is in RUN_DIR/parts/ROLE, one word an
     crash SECONDS   print a traceback-like line and end with 3
     die SECONDS     kill itself with SIGKILL
     blame SECONDS   name a mistake of the user's, as trainers do, and end with 2
+    crowd STEPS     keep too much on the GPU and run out of memory, unless that has happened; then work
     stubborn        ignore SIGINT, with a child that does too
 
 Names of other roles after the first argument: play once those run.
@@ -52,7 +53,11 @@ def main() -> int:
     others = [run / "logs" / f"seen-{role}.{attempt}.json" for role in arguments[1:]]
     while not all(file.exists() for file in others):
         time.sleep(0.02)
-    if verb == "work":
+    if verb == "crowd" and not (run / "state" / "crowded").exists():
+        (run / "control" / "resident").touch()
+        print("torch.OutOfMemoryError: CUDA out of memory.", flush=True)
+        return 1
+    if verb in ("work", "crowd"):
         return work(run, name, int(arguments[0]))
     if verb == "stubborn":
         signal.signal(signal.SIGINT, signal.SIG_IGN)

@@ -87,6 +87,18 @@ def failure(node: int, what: str, when: float) -> AttemptFailure:
     return AttemptFailure(node=node, what=what, when=when)
 
 
+@pytest.mark.parametrize("is_stopping", [False, True])
+def test_a_lack_of_memory_on_any_node_is_retried_unless_the_job_must_stop(
+    attempt, run, is_stopping
+):
+    if is_stopping:
+        run.request_stop("SIGUSR1")
+    attempt.referee.timeouts = Timeouts(settle_s=0)
+    crowding = AttemptFailure(node=1, what="out of memory", when=2.0, is_crowding=True)
+    end = attempt.referee.failed([failure(0, "lost its peer", 1.0), crowding])
+    assert (end.message, end.failure.is_crowding) == ("lost its peer", not is_stopping)
+
+
 @pytest.mark.integration
 def test_the_node_context_comes_from_slurm_variables(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch

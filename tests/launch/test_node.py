@@ -232,6 +232,14 @@ def test_a_crash_reports_the_failed_role_and_stops_the_others(job: Job) -> None:
     assert not any(is_alive(job.pid(role)) for role in ("trainer-0", "trainer-1", "engine-0"))
 
 
+def test_all_nodes_try_again_if_a_trainer_kept_too_much_on_its_gpu(job: Job) -> None:
+    job.configure(parallel={"dp": 2})
+    job.play("trainer-0", "crowd 2")
+    job.start(2)
+    assert [job.finish(node)[0] for node in range(2)] == [0, 0]
+    assert job.run.num_attempts == 2
+
+
 def test_a_user_error_is_reported_with_only_its_message(job: Job) -> None:
     job.configure()
     job.play("trainer-0", "blame 0")

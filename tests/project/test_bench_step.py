@@ -55,14 +55,15 @@ def test_a_case_reaches_its_limit_and_needs_no_padding_in_trl(case):
     assert not any(case.responses % memory.micro_batch for memory in case.trl)
 
 
-def test_results_of_separate_invocations_are_merged_and_survive_a_later_failure(tmp_path):
+def test_results_of_separate_invocations_are_merged_and_a_failure_removes_its_side(tmp_path):
     file = tmp_path / "step.json"
     ours = dict(zip(report.PHASES, (4.0, 1.0, 2.0, 0.3, 0.1, 0.6), strict=True))
     report.record(file, "case", "ours", {"phases_s": ours, "training_share_of_peak": None})
-    report.record(file, "case", "trl", {"phases_s": {"sampling": 4.0, "rest": 16.0}})
+    entry = report.record(file, "case", "trl", {"phases_s": {"sampling": 4.0, "rest": 16.0}})
+    assert list(entry["ratios"].values()) == pytest.approx([0.4, 0.25, 0.05])
     entry = report.record(file, "case", "trl", {"error": "out of memory"})
     assert json.loads(file.read_text()) == {"case": entry}
-    assert list(entry["ratios"].values()) == pytest.approx([0.4, 0.25, 0.05])
+    assert list(entry["ratios"].values()) == pytest.approx([0.05])
     assert "trl: failed" in report.table(entry)
 
 

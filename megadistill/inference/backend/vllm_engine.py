@@ -18,7 +18,7 @@ from vllm.sampling_params import RepetitionDetectionParams, RequestOutputKind
 from megadistill.common.utils.gloo import GlooOfOneDevice
 from megadistill.common.utils.model_files import ADAPTER_WEIGHTS
 from megadistill.config import RunConfig
-from megadistill.inference.backend.gpu_cache import cache_arguments
+from megadistill.inference.backend.gpu_cache import engine_share
 from megadistill.inference.backend.long_tail import loop_detection, with_long_tail
 from megadistill.inference.backend.model_files import student_stop_ids
 from megadistill.inference.backend.vllm_arguments import (
@@ -36,6 +36,7 @@ from megadistill.inference.rollout.server.batches import Batches, Decode, Decode
 from megadistill.inference.rollout.server.episodes import Environments
 from megadistill.inference.rollout.wire import RequestError
 from megadistill.inference.weight_sync.checksum import file_checksum
+from megadistill.models.architectures.families import read_spec
 from megadistill.models.embedding_rows import num_shared_ids
 from megadistill.models.resolve import resolve_model
 from megadistill.models.weights.dequantize import dequantized
@@ -283,9 +284,14 @@ def _decoded(output: RequestOutput) -> Decoded:
     )
 
 
-def _gpu_bytes() -> int:
-    """Ask NVML for the size of a GPU, since vLLM cannot fork its workers once CUDA has started."""
-    return int(current_platform.get_device_total_memory())
+def _memory_arguments(config: RunConfig, settings: EngineSettings) -> dict[str, Any]:
+    """Return the arguments that size a colocated engine."""
+    spec = read_spec(settings.model)
+    stored = sum(Path(file).stat().st_size for file in weight_paths(settings.model))
+    weights = max(stored, spec.num_parameters * (4 if settings.precision == "fp32" else 2))
+    # This asks NVML. vLLM could not fork its workers once CUDA had started.
+    share = engine_share(spec, config, weights, current_platform.get_device_total_memory())
+    return {"gpu_memory_utilization": share.fraction, "kv_cache_memory_bytes": share.cache_bytes}
 
 
 def engine_settings(config: RunConfig, *, gpu: bool) -> EngineSettings:
@@ -323,7 +329,7 @@ def engine_arguments(config: RunConfig, settings: EngineSettings) -> dict[str, A
         }
     arguments = {
         **vllm_arguments(settings),
-        **(cache_arguments(config, settings, _gpu_bytes()) if sleeps else {}),
+        **(_memory_arguments(config, settings) if sleeps else {}),
         **adapters,
         **IN_PROCESS,
         **image_arguments(settings),

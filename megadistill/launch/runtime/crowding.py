@@ -5,6 +5,7 @@ start another attempt within the same job, and the models take turns for the res
 """
 
 import re
+from collections.abc import Iterable
 from pathlib import Path
 
 from megadistill.launch.rundir import RunDir
@@ -23,24 +24,26 @@ def note_residency(run: RunDir, residency: Residency) -> None:
         _resident_file(run).touch()
 
 
-def is_crowding(run: RunDir, log: Path) -> bool:
-    """Return whether the role that wrote `log` lacked memory that taking turns would free."""
-    if not _resident_file(run).exists():
+def note_crowding(run: RunDir, logs: Iterable[Path]) -> bool:
+    """Make later attempts take turns if one of these roles lacked memory that this would free.
+
+    Returns whether one did.
+    """
+    if not _resident_file(run).exists() or not any(map(_ran_out_of_memory, logs)):
         return False
-    with log.open("rb") as stream:
-        stream.seek(max(0, log.stat().st_size - 4 * TAIL_BYTES))
-        return OUT_OF_MEMORY.search(stream.read()) is not None
-
-
-def note_crowding(run: RunDir) -> None:
-    """Make the models take turns in all later attempts."""
     _crowded_file(run).touch()
-    note_residency(run, "none")
+    return True
 
 
 def was_crowded(run: RunDir) -> bool:
     """Return whether an earlier attempt kept too much on a GPU."""
     return _crowded_file(run).exists()
+
+
+def _ran_out_of_memory(log: Path) -> bool:
+    with log.open("rb") as stream:
+        stream.seek(max(0, log.stat().st_size - 4 * TAIL_BYTES))
+        return OUT_OF_MEMORY.search(stream.read()) is not None
 
 
 def _resident_file(run: RunDir) -> Path:

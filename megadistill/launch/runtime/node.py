@@ -24,7 +24,7 @@ from megadistill.launch.job_shape import load_stored
 from megadistill.launch.layout import Layout, NodePlan, describe, layout
 from megadistill.launch.rundir import RunDir
 from megadistill.launch.runtime.attempt_log import close_attempts, note_failure
-from megadistill.launch.runtime.crowding import is_crowding, note_crowding
+from megadistill.launch.runtime.crowding import note_crowding, note_residency
 from megadistill.launch.runtime.final_errors import is_final
 from megadistill.launch.runtime.heartbeats import (
     AttemptFailure,
@@ -155,6 +155,7 @@ def begin_launch(
     """Start an attempt on node 0 and write the launch file for the other nodes."""
     attempt = run.begin_attempt()
     close_attempts(run, attempt)
+    note_residency(run, "none")  # Until the trainer has chosen.
     attempt_directory(run, attempt).mkdir()
     launch = Launch(
         launch_id=context.launch_id,
@@ -291,7 +292,6 @@ class Node:
             return self.conclude(end)
         if self.context.node == 0:
             self.say("a GPU ran out of memory, so the run resumes with its models taking turns")
-            note_crowding(self.run)
             self.heartbeats.declare_outcome(end)
         return None
 
@@ -325,7 +325,10 @@ class Node:
     def supervisor(self) -> Supervisor:
         if self.context.node:
             return Follower(
-                context=self.context, heartbeats=self.heartbeats, timeouts=self.timeouts
+                context=self.context,
+                heartbeats=self.heartbeats,
+                timeouts=self.timeouts,
+                may_retry=self.config.on_gpu,
             )
         return Leader(
             run=self.run,
@@ -370,10 +373,17 @@ class Node:
             node=self.context.node,
             what=summary,
             detail=exited.tail(),
-            is_crowding=is_crowding(self.run, exited.log),
+            is_crowding=note_crowding(self.run, self.logs_beside_trainers()),
         )
         self.say(f"{summary}; the last lines of {exited.log}:\n{failure.detail}")
         return failure
+
+    def logs_beside_trainers(self) -> list[Path]:
+        """Return the logs of this node's trainers and of the engines on their GPUs."""
+        rollout = self.config.rollout
+        engines = self.own.engines if rollout and rollout.placement == "colocated" else ()
+        roles = (*self.own.trainers, *engines)
+        return [self.run.log_file(role.name, self.launch.attempt) for role in roles]
 
     def give_up(self, error: BaseException) -> None:
         """Tell the other nodes that the node process itself has failed."""

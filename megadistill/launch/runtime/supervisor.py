@@ -2,7 +2,7 @@
 
 import time
 from collections.abc import Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 
 from megadistill.launch.layout import Layout
 from megadistill.launch.rundir import RunDir
@@ -93,7 +93,10 @@ class Leader:
         self._failed_at = self._failed_at or time.monotonic()
         if time.monotonic() - self._failed_at < self.timeouts.settle_s:
             return None
-        return min(failures, key=lambda failure: failure.when).outcome()
+        earliest = min(failures, key=lambda failure: failure.when)
+        # A job that was asked to stop has no time for another attempt.
+        retries = any(one.is_crowding for one in failures) and not self.run.stop_file.exists()
+        return replace(earliest, is_crowding=retries).outcome()
 
     def finished(self, beats: Mapping[int, Heartbeat]) -> AttemptOutcome | None:
         """Return the outcome once all trainers have exited successfully, or else None."""
@@ -150,6 +153,8 @@ class Follower:
     context: NodeContext
     heartbeats: Heartbeats
     timeouts: Timeouts
+    may_retry: bool = False
+    """Whether node 0 may answer a failure with another attempt, for which this node must stay."""
     _started_at: float = field(default_factory=time.monotonic)
     _failed_at: float | None = None
 
@@ -159,8 +164,9 @@ class Follower:
             return end
         if own.failure is not None:
             self._failed_at = self._failed_at or now
-            if now - self._failed_at > self.timeouts.settle_s + self.timeouts.grace_s + 5:
-                return own.failure.outcome()
+            patience_s = self.timeouts.silence_s if self.may_retry else 5
+            if now - self._failed_at > self.timeouts.settle_s + self.timeouts.grace_s + patience_s:
+                return replace(own.failure, is_crowding=False).outcome()
         self.heartbeats.read(0)
         silent = self.heartbeats.silent_s(0)
         silent = now - self._started_at if silent is None else silent

@@ -18,7 +18,7 @@ from megadistill.config.schema import (
     scores_student,
     scoring_chunk_tokens,
 )
-from megadistill.inference.backend.gpu_cache import ENGINE_BYTES, cached_sequences
+from megadistill.inference.backend.gpu_cache import ENGINE_BYTES, engine_share
 from megadistill.inference.weight_sync.memory import sync_bytes
 from megadistill.launch.layout import Layout
 from megadistill.launch.run_inputs import trainer_model_paths
@@ -678,11 +678,9 @@ def free_beside_engine(job: PlannedJob) -> tuple[float, float]:
     rollout = job.config.rollout
     free = without_cache = job.hardware.memory
     if rollout is not None and rollout.placement == "colocated":
-        context = job.lengths.longest_row * cached_sequences(job.config)
-        cache = min(cache_tokens(job), context) * cache_bytes(job)
         weights = (job.student.num_parameters + job.tower.parameters) * job.engine_value_bytes
         without_cache -= ENGINE_BYTES + weights / rollout.tp
-        free = without_cache - cache / rollout.tp
+        free *= 1 - engine_share(job.student, job.config, weights, free).fraction
     return free, without_cache
 
 

@@ -64,6 +64,8 @@ class Benchmark:
         self.entry: Result = {"sides": {}, "errors": {}, "ratios": {}}
         self.failed: list[str] = []
         self._options = options
+        self._key = " ".join([task.name, *options.overrides, *options.trl_set])
+        """The name of its results, so that those of other settings are kept apart."""
         self._started = time.time()
         self._task_file = task.file("task", "json")
         self._task_file.write_text(task.model_dump_json(), encoding="utf-8")
@@ -114,7 +116,7 @@ class Benchmark:
         """Yield a function that records the side's result, and record any failure of the block."""
 
         def record(result: Result) -> None:
-            self.entry = report.record(self._options.output, self.task.name, side, result)
+            self.entry = report.record(self._options.output, self._key, side, result)
             text = result.get("error") or report.summary(result)
             print(f"[{time.time() - self._started:.0f} s] {side}: {text}", flush=True)
 

@@ -18,12 +18,13 @@ ROWS = {
 def record(file: Path, case: str, side: str, result: Result) -> Result:
     """Merge a side's result into the file, and return the case's entry.
 
-    A failure, which has the key `error`, does not replace the side's earlier result.
+    A failure, which has the key `error`, removes the side's earlier result.
     """
     cases = json.loads(file.read_text(encoding="utf-8")) if file.exists() else {}
     entry: Result = cases.setdefault(case, {"sides": {}, "errors": {}})
     if "error" in result:
         entry["errors"][side] = result["error"]
+        entry["sides"].pop(side, None)
     else:
         entry["errors"].pop(side, None)
         entry["sides"][side] = result
