@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 from rich.console import Console
 
-from megadistill.evaluate.report.compare import comparison_picture, write_comparison
+from megadistill.evaluate.report.compare import comparison_picture, outcomes, write_comparison
 from megadistill.evaluate.report.groups import grouped
 from megadistill.evaluate.report.tradeoff import (
     cost_at,
@@ -121,3 +121,16 @@ def test_runs_with_the_same_seed_are_counted_separately(tmp_path: Path) -> None:
     assert found.gain.mean == pytest.approx(1.5)
     assert found.cost_at_level is not None
     assert found.cost_at_level.mean == pytest.approx((0.4 + 0.5) / 2)
+
+
+def test_an_unfinished_run_is_not_averaged_with_finished_ones(tmp_path: Path) -> None:
+    way = [(3.0, 0.0), (2.5, 0.1), (2.0, 0.2), (1.5, 0.3), (1.0, 0.4)]
+    last_steps = {"whole": 4, "stopped_early": 3, "half": 2}
+    runs = [
+        make(tmp_path / name, seed, way[: step + 1])
+        for seed, (name, step) in enumerate(last_steps.items())
+    ]
+    runs[1].progress_file.write_text('{"step": 3, "steps": 4, "done": true}')
+    expected = {"whole, stopped_early": 2, "half (unfinished, at step 2)": 1}
+    assert {one.group: one.num_runs for one in forgetting_curves(runs)} == expected
+    assert {row.runs: int(row.n) for row in outcomes(runs).itertuples()} == expected
