@@ -3,8 +3,10 @@
 import base64
 import io
 import json
+import struct
 import zlib
 from dataclasses import replace
+from unittest import mock
 
 import datasets
 import numpy as np
@@ -51,6 +53,8 @@ BASE64 = base64.b64encode(PNG).decode()
 PAGES = encoded(picture(4, 4), "TIFF", save_all=True, append_images=[picture(4, 4, seed=1)])
 DEEP_RGB = PNG[:24] + b"\x10" + PNG[25:29]  # Its header declares 16 bits.
 DEEP_RGB += zlib.crc32(DEEP_RGB[12:]).to_bytes(4) + PNG[33:]
+FRAMES = encoded(picture(4, 4), "GIF", save_all=True, append_images=[picture(4, 4, 1)], duration=9)
+CUT_FRAMES = FRAMES[: FRAMES.rindex(b"!\xf9") + 1]  # It ends inside the second frame's header.
 QUESTION = {"type": "text", "text": "What?"}
 ROLES = ("user", "assistant") * 2
 HINT = {"hint": {"messages": [{"role": "user", "content": "It is red: <image>"}], "tools": []}}
@@ -190,6 +194,8 @@ def test_text_that_only_resembles_an_image_stays_text(row, tmp_path):
         (user({"type": "image"}, QUESTION), None, "1 place.*0 image"),
         ({"prompt": "What?", "image": "b.png"}, b"%!PS-Adobe-3.0", "format is none of"),
         ({"prompt": "What?", "image": "b.png"}, PNG[:-60], "damaged"),
+        ({"prompt": "What?", "image": "b.png"}, CUT_FRAMES, "damaged"),
+        ({"prompt": "What?", "image": "~$scan.png"}, None, "no such file"),
         ({"prompt": "What?", "image": "b.png"}, encoded(Image.new("I;16", (4, 4))), "8 bits"),
         ({"prompt": "What?", "image": "b.png"}, encoded(Image.new("1", (9000, 9000))), "pixels"),
         ({"prompt": "<video>", "videos": ["a.mp4"]}, None, "video are not supported"),
@@ -225,6 +231,34 @@ def test_a_file_that_changes_after_it_was_read_is_noticed(tmp_path):
     picture(5, 5, seed=92).save(file)
     with pytest.raises(ValueError, match=r"a\.png: this image was changed"):
         load_image(digest)
+
+
+def test_a_photo_whose_other_tags_have_the_wrong_type_is_turned_upright():
+    orientation = struct.pack(">HHIHH", 0x0112, 3, 1, 8, 0)
+    resolution_as_text = struct.pack(">HHI4s", 0x011B, 2, 4, b"300")
+    exif = b"Exif\0\0MM" + struct.pack(">HIH", 42, 8, 2) + orientation + resolution_as_text
+    assert store_image(encoded(picture(12, 8), "JPEG", exif=exif + bytes(4))).endswith(" 8x12>")
+
+
+@pytest.mark.parametrize("intact", range(3))
+def test_an_image_is_loaded_while_any_file_that_was_read_is_intact(intact, tmp_path):
+    files = [tmp_path / f"{name}.png" for name in "abc"]
+    for file in files:
+        picture(5, 5, seed=70 + intact).save(file)
+        digest = MARKER.fullmatch(store_image(file))[1]
+    deleted, changed = (file for file in files if file != files[intact])
+    deleted.unlink()
+    changed.write_bytes(PNG)
+    np.testing.assert_array_equal(load_image(digest), picture(5, 5, seed=70 + intact))
+
+
+def test_a_file_is_decoded_and_linked_once_however_many_rows_name_it(tmp_path, monkeypatch):
+    monkeypatch.setenv("MEGADISTILL_CACHE", str(tmp_path / "cache"))
+    picture(5, 5, seed=80).save(tmp_path / "b.png")
+    rows = [{"prompt": f"What is part {number}?", "image": "b.png"} for number in range(5)]
+    with mock.patch.object(Image, "open", wraps=Image.open) as opened:
+        assert len(questions(write_rows(tmp_path, *rows))) == 5
+    assert opened.call_count == len(list(tmp_path.glob("cache/images/*/*"))) == 1
 
 
 def test_an_endpoint_gets_the_pixels_in_their_place():

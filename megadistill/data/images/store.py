@@ -1,14 +1,19 @@
 """Keeps images under the hash of their bytes, in `MEGADISTILL_CACHE/images`.
 
-An entry is a link to the user's file, or a copy if the row holds the bytes. Reading a row restores
-its entries, so the directory can be deleted between jobs.
+An entry is a link to the user's file, or a copy if the row holds the bytes. Each file with those
+bytes gets its own link, which is never redirected, because a running job may depend on it. Reading
+a row restores its entries, so the directory can be deleted between jobs.
 """
 
 import base64
 import hashlib
 import io
+import os
 import re
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from contextlib import suppress
+from functools import lru_cache
+from itertools import count, takewhile
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -28,6 +33,11 @@ PLACEHOLDER = "<image>"
 FORMATS = ("PNG", "JPEG", "WEBP", "GIF", "BMP", "TIFF")
 MAX_BYTES = 64 << 20
 MAX_PIXELS = 80_000_000
+MAX_NAMED = 3
+"""The number of an image's files that an error names."""
+
+_checked: dict[str, tuple[int, int] | str] = {}
+"""The size of each image that this process has decoded, or why it was refused, by hash."""
 
 
 def store_image(image: Path | bytes) -> str:
@@ -35,32 +45,42 @@ def store_image(image: Path | bytes) -> str:
     content = image if isinstance(image, bytes) else _read(image)
     if len(content) > MAX_BYTES:
         raise ValueError(f"it is larger than the limit of {MAX_BYTES >> 20} MiB")
-    width, height = _decode(content).size
     digest = _digest(content)
-    entry = _entry(digest)
-    is_linked = isinstance(image, Path) and entry.resolve() == image.resolve()
-    if not is_linked and (entry.is_symlink() or not entry.exists()):  # A copy outlasts any link.
+    if digest not in _checked:
+        try:
+            _checked[digest] = _decode(content).size
+        except ValueError as error:
+            _checked[digest] = str(error)
+    if isinstance(result := _checked[digest], str):
+        raise ValueError(result)
+    width, height = result
+    entry = next(_entries(digest))
+    if entry.is_symlink() or not entry.exists():  # A copy outlasts any link.
         entry.parent.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
         entry.parent.mkdir(exist_ok=True)
-        with atomic_file(entry, sync=False) as temporary:
-            if isinstance(image, bytes):
+        if isinstance(image, bytes):
+            with atomic_file(entry, sync=False) as temporary:
                 temporary.write_bytes(image)
-            else:
-                temporary.symlink_to(image.resolve())
+        else:
+            _add_link(digest, image.resolve())
     return f"<image {digest} {width}x{height}>"
 
 
 def load_image(digest: str) -> Image:
     """Return a stored image upright and in RGB. Raises `ValueError` if it is gone or changed."""
-    entry = _entry(digest)
-    if not entry.is_file() or _digest(content := _read(entry)) != digest:
-        raise ValueError(
-            f"{entry.resolve()}: this image was changed or deleted after its row was read, or this "
-            "node does not share MEGADISTILL_CACHE with the others. Restore it, and start again."
-        )
-    return _decode(content)
+    entries = list(takewhile(os.path.lexists, _entries(digest))) or [next(_entries(digest))]
+    for entry in entries:
+        with suppress(ValueError):
+            if entry.is_file() and _digest(content := _read(entry)) == digest:
+                return _decode(content)
+    files = " and ".join(str(entry.resolve()) for entry in entries[-MAX_NAMED:])
+    raise ValueError(
+        f"{files}: this image was changed or deleted after its row was read, or this node does "
+        "not share MEGADISTILL_CACHE with the others. Restore it, and start again."
+    )
 
 
+@lru_cache(maxsize=4)  # Consecutive requests often ask about the same image.
 def data_url(digest: str) -> str:
     """Return a stored image as a `data:` URL, with the pixels that a local model would get."""
     stream = io.BytesIO()
@@ -84,8 +104,18 @@ def split_at_images(text: str) -> list[str | re.Match[str]]:
     return list(filter(None, [*parts, text[start:]]))
 
 
-def _entry(digest: str) -> Path:
-    return cache_dir() / "images" / digest[:2] / digest
+def _entries(digest: str) -> Iterator[Path]:
+    """Yield the endless paths of an image's entries, which are created in this order."""
+    folder = cache_dir() / "images" / digest[:2]
+    return (folder / (f"{digest}.{number}" if number else digest) for number in count())
+
+
+def _add_link(digest: str, file: Path) -> None:
+    for entry in _entries(digest):
+        with suppress(FileExistsError):  # Of two concurrent readers, only one gets the entry.
+            entry.symlink_to(file)
+        if not entry.is_symlink() or entry.readlink() == file:
+            return
 
 
 def _digest(content: bytes) -> str:
@@ -113,14 +143,21 @@ def _decode(content: bytes) -> Image:
             raise ValueError("it has more than 8 bits per channel. Choose a window, and save that")
         if getattr(image, "is_animated", False) and image.format != "MPO":  # A photo's preview.
             raise ValueError("it has several frames. Save each as an image of its own")
+        image.load()
+        image.getexif()  # This caches the orientation.
+        # Turning the image would write its tags again, which fails if one has the wrong type.
+        for key in ("exif", "Raw profile type exif"):
+            image.info.pop(key, None)
         upright = ImageOps.exif_transpose(image)
+        if not upright.has_transparency_data:
+            return upright.convert("RGB")
+        white = Image.new("RGBA", upright.size, "white")
+        return Image.alpha_composite(white, upright.convert("RGBA")).convert("RGB")
     except Image.DecompressionBombError:
         raise ValueError(too_large) from None
     except UnidentifiedImageError:
         raise ValueError(f"its format is none of {', '.join(FORMATS)}") from None
-    except (OSError, SyntaxError) as error:
-        raise ValueError(f"it is damaged ({error})") from None
-    if not upright.has_transparency_data:
-        return upright.convert("RGB")
-    white = Image.new("RGBA", upright.size, "white")
-    return Image.alpha_composite(white, upright.convert("RGBA")).convert("RGB")
+    except ValueError, MemoryError:
+        raise
+    except Exception as error:  # Pillow's parsers raise almost any type for a malformed file.
+        raise ValueError(f"it is damaged ({error})") from error

@@ -137,7 +137,7 @@ def _content(image: Any, folder: Path) -> Path | bytes:
         return base64.b64decode(text.rpartition(",")[2])
     if _URL.match(text):
         raise ValueError("URLs are never fetched. Download it, and give its path")
-    path = Path(text.removeprefix("file://")).expanduser()
+    path = Path(os.path.expanduser(text.removeprefix("file://")))  # noqa: PTH111 - `~a.png` is a name
     # LLaMA-Factory's paths start at the data file, and those of ms-swift at the working directory.
     for file in (folder / path, path):
         if os.path.isfile(file):  # noqa: PTH113 - unlike `Path`, it accepts any text
