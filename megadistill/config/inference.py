@@ -77,7 +77,9 @@ class ServedConfig(Config):
     max_model_len: PositiveInt = 8192
     """Context length in tokens."""
     max_image_tokens: Annotated[int, Field(ge=16)] = added_setting(1024)
-    """Maximum tokens per image, if a benchmark has images. Use the value that trained the model."""
+    """Maximum tokens per image, if a benchmark has images. Unless you change it, the export of a
+    run with images uses the limit that it was trained with.
+    """
     engine: EngineConfig = Field(default_factory=EngineConfig)
     concurrency: PositiveInt = 64
     """Maximum number of concurrent requests per shard."""

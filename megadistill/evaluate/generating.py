@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING
 from megadistill.config.evaluate import BenchmarkKind
 from megadistill.config.fields import added_setting
 from megadistill.config.inference import ServedConfig
+from megadistill.data.images.processing import served_image_limit
 from megadistill.data.images.store import images_in
 from megadistill.data.tokens.controls import UnreadableTextError
 from megadistill.data.tokens.thoughts import (
@@ -187,7 +188,7 @@ def write_all(
     parse = call_parser(tokenizer) if get_benchmark(arguments.kind).score_calls else None
     settings = EngineSettings.of(model, gpu=arguments.gpu)
     if any(images_in(draw.item.messages) for draw in draws):
-        settings = replace(settings, max_image_tokens=model.max_image_tokens)
+        settings = replace(settings, max_image_tokens=served_image_limit(model, settings.model))
 
     def requests() -> Iterator[BatchRequest]:
         for position in blocks.missing():

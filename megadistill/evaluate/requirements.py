@@ -11,7 +11,7 @@ from megadistill.common.utils.hashing import content_hash, fingerprint
 from megadistill.config import ConfigError, EvaluateConfig, resolve_path
 from megadistill.config.evaluate import BenchmarkConfig
 from megadistill.config.inference import ServedConfig
-from megadistill.data.images.processing import image_processor
+from megadistill.data.images.processing import image_processor, served_image_limit
 from megadistill.data.images.store import images_in
 from megadistill.data.readers.files import read_all
 from megadistill.evaluate import external, inputs, sandbox
@@ -171,7 +171,8 @@ def check_sight(config: EvaluateConfig, key: str, max_tokens: int | None = None)
             continue
         try:
             directory = resolve_model(model.path, download=False)
-            image_processor(directory, max_tokens or model.max_image_tokens).expansion(256, 256)
+            limit = max_tokens or served_image_limit(model, directory)
+            image_processor(directory, limit).expansion(256, 256)
         except ValueError as error:
             problems.append(f"systems.{system}: {key} has images, but {error}.")
     if problems:

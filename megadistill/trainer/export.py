@@ -10,7 +10,12 @@ from megadistill.evaluate.report.model_card import origin_of
 from megadistill.inference.backend.model_files import imitated_models
 from megadistill.models.convert.adapter_tokenizer import pin_tokenizer_class
 from megadistill.models.convert.base_record import BaseRecord
-from megadistill.models.convert.hf_files import copy_auxiliary_files, stop_like, writing_model
+from megadistill.models.convert.hf_files import (
+    copy_auxiliary_files,
+    limit_images,
+    stop_like,
+    writing_model,
+)
 from megadistill.models.convert.model_card import CARD_FILE, model_card
 from megadistill.models.convert.peft_files import write_adapter
 from megadistill.models.convert.text_model import TextModelReader, write_text_model
@@ -109,6 +114,7 @@ def write_student(
             base = resolve_model(student.path)
             BaseRecord.of(base, with_weights=True).write(directory)
             copy_auxiliary_files(base, directory)
+            limit_images(directory, base, parts.config.data.max_image_tokens)
             pin_tokenizer_class(directory, base)
             stop_like(directory, imitated_models(parts.config), base)
             card = model_card(origin_of(parts.run, parts.config))
@@ -118,6 +124,7 @@ def write_student(
         with writing_model(target) as writer:
             write_text_model(writer, tensors, source.naming, source.untrained())
             writer.copy_metadata(source.directory)
+            writer.limit_images(source.directory, parts.config.data.max_image_tokens)
             writer.stop_like(imitated_models(parts.config))
             writer.write_card(origin_of(parts.run, parts.config))
     return True

@@ -3,6 +3,7 @@
 import base64
 import io
 import json
+import shutil
 import struct
 import zlib
 from dataclasses import replace
@@ -14,12 +15,14 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 from PIL import Image
+from transformers import AutoProcessor
 
 from megadistill.config import parse
 from megadistill.config.data import DataConfig, FileSource, PoolConfig
+from megadistill.config.inference import ServedConfig
 from megadistill.config.teacher_context import ColumnContext, LastTurnContext
 from megadistill.data.images import store
-from megadistill.data.images.processing import image_processor
+from megadistill.data.images.processing import image_processor, served_image_limit
 from megadistill.data.images.store import MARKER, load_image, store_image
 from megadistill.data.images.token_ids import find_images, image_ids
 from megadistill.data.pools import make_pools
@@ -31,6 +34,7 @@ from megadistill.evaluate.benchmarks import read_items
 from megadistill.inference.openai_format import openai_messages
 from megadistill.migrations.files.stored_reading import source_as_begun
 from megadistill.migrations.settings.kept_defaults import KEPT_DEFAULTS
+from megadistill.models.convert.hf_files import copy_auxiliary_files, limit_images
 from tests.helpers.image_models import (
     FAMILIES,
     MAX_TOKENS,
@@ -304,6 +308,35 @@ def test_the_counted_tokens_are_the_processors_and_within_the_limit(model, width
     count = own._processor.replace_image_token(layout, 0).count(token)
     inputs = own._processor(text=own.placeholder, images=[[picture(width, height)]], **options)
     assert count == list(inputs["input_ids"][0]).count(own.token_id) <= limit
+
+
+@pytest.mark.parametrize("has_older_files", [False, True])
+def test_an_export_is_served_as_it_was_trained(family, model, has_older_files, tmp_path):
+    source = shutil.copytree(model, tmp_path / "source")
+    if has_older_files:
+        settings = json.loads((source / "processor_config.json").read_text())
+        images = settings.pop("image_processor")
+        if family == "qwen3_5":
+            size = images.pop("size")
+            images |= {"min_pixels": size["shortest_edge"], "max_pixels": size["longest_edge"]}
+        (source / "processor_config.json").write_text(json.dumps(settings))
+        (source / "preprocessor_config.json").write_text(json.dumps(images))
+    export, merged = (shutil.copytree(source, tmp_path / name) for name in ("export", "merged"))
+    limit_images(export, source, 16)
+    copy_auxiliary_files(source, merged, tokenizer=export)  # As for an adapter.
+    trained = image_processor(source, 16)
+    for directory in (export, merged):
+        processor = AutoProcessor.from_pretrained(directory)
+        (ids,) = processor(text=trained.placeholder, images=[[picture(90, 70)]])["input_ids"]
+        assert list(ids).count(trained.token_id) == trained.expansion(70, 90)[1]
+        assert served_image_limit(ServedConfig(path="m"), directory) == 16
+    assert served_image_limit(ServedConfig(path="m"), source) == 1024
+    assert served_image_limit(ServedConfig(path="m", max_image_tokens=99), export) == 99
+    raised, expected = (image_processor(one, 99) for one in (export, source))
+    assert raised.expansion(70, 90) == expected.expansion(70, 90)
+    # vLLM loads the export's own processor, and passes it these options.
+    inputs = processor(text=raised.placeholder, images=[[picture(90, 70)]], **raised.options)
+    assert list(inputs["input_ids"][0]).count(raised.token_id) == expected.expansion(70, 90)[1]
 
 
 def test_one_question_about_many_images_is_split_by_image(tmp_path):

@@ -28,6 +28,10 @@ VOCABULARY_FILES = (
 TEMPLATE_FILES = ("chat_template.json", "*.jinja", "additional_chat_templates/*.jinja")
 PROCESSOR_FILES = ("*processor_config.json",)
 """The patterns of the files that `save_pretrained` writes for a tokenizer and a processor."""
+IMAGE_LIMIT_FILE = "megadistill_processor_config.json"
+"""An export's `max_image_tokens`, and the processor's options that this limit has replaced. The
+name matches `PROCESSOR_FILES`, so that the file is copied with them.
+"""
 _MARKER = re.compile(r"<\|.+\|>|<end_of_turn>")
 """The turn markers that count even if a tokenizer does not flag them as special."""
 

@@ -122,6 +122,7 @@ def _convert(
         writer.copy_metadata(metadata)
         if plan.student is not None:
             writer.stop_like(plan.imitated)
+            writer.limit_images(metadata, plan.student.max_image_tokens)
         export = plan.source.export
         if model is None and export and is_model(export) and (export / CARD_FILE).is_file():
             writer.copy_card(export)

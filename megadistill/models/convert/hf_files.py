@@ -18,8 +18,10 @@ from megadistill.common.utils.text_config import (
     is_wrapper,
     with_text_settings,
 )
+from megadistill.data.images.processing import image_processor
 from megadistill.data.tokens.tokenizer_files import (
     GENERATION_FILE,
+    IMAGE_LIMIT_FILE,
     PROCESSOR_FILES,
     TEMPLATE_FILES,
     VOCABULARY_FILES,
@@ -185,6 +187,10 @@ class SafetensorsWriter:
         """Apply the function `add_stop_ids` to this model. Call it after `copy_metadata`."""
         add_stop_ids(self._directory, token_ids)
 
+    def limit_images(self, source: Path, max_tokens: int | None) -> None:
+        """Apply the function `limit_images` to this model. Call it after `copy_metadata`."""
+        limit_images(self._directory, source, max_tokens)
+
     def write_card(self, origin: Origin) -> None:
         """Write the model card."""
         (self._directory / CARD_FILE).write_text(model_card(origin), encoding="utf-8")
@@ -284,7 +290,8 @@ def set_dtype(config: dict[str, object], dtype: torch.dtype) -> None:
 def copy_auxiliary_files(source: Path, target: Path, tokenizer: Path | None = None) -> None:
     """Copy the generation config, license files, processor, tokenizer and chat template.
 
-    The tokenizer and the chat template each come from the directory `tokenizer` if it has one.
+    The tokenizer and the chat template each come from the directory `tokenizer` if it has one. So
+    does the processor, if it has the options of a training with images.
     """
     tokenizer_dir = source
     if tokenizer and (tokenizer / "tokenizer_config.json").is_file():
@@ -294,6 +301,8 @@ def copy_auxiliary_files(source: Path, target: Path, tokenizer: Path | None = No
         VOCABULARY_FILES, tokenizer_dir
     )
     directories |= dict.fromkeys(TEMPLATE_FILES, template_dir)
+    if tokenizer and (tokenizer / IMAGE_LIMIT_FILE).is_file():
+        directories |= dict.fromkeys(PROCESSOR_FILES, tokenizer)
     for pattern, directory in directories.items():
         for file in filter(Path.is_file, directory.glob(pattern)):
             copy = target / file.relative_to(directory)
@@ -302,6 +311,12 @@ def copy_auxiliary_files(source: Path, target: Path, tokenizer: Path | None = No
     add_vocabulary_files(target, [source])
     keep_one_template(target, chat_templates(template_dir))
     settle_remote_code(target, source)
+
+
+def limit_images(directory: Path, source: Path, max_tokens: int | None) -> None:
+    """Make a newly written model's processor, copied from `source`, scale images as in training."""
+    if max_tokens:
+        image_processor(source, max_tokens).save_options(directory)
 
 
 def stop_like(directory: Path, models: Iterable[Path], base: Path | None = None) -> None:

@@ -33,6 +33,7 @@ class StudentRecord:
     """The teachers whose stop tokens the student may have learned."""
     working_directory: Path
     """The directory that relative paths start from."""
+    max_image_tokens: int | None = None
 
     @classmethod
     def of(cls, config: RunConfig, working_directory: Path) -> Self:
@@ -42,6 +43,7 @@ class StudentRecord:
             teachers={name: teacher.path for name, teacher in config.teachers.items()},
             imitated=tuple(teacher.path for teacher in imitated_teachers(config)),
             working_directory=working_directory,
+            max_image_tokens=config.data.max_image_tokens,
         )
 
     def write(self, checkpoint: Path) -> None:
