@@ -89,8 +89,9 @@ def diagnose(  # noqa: PLR0913 - each is an option
     and writes DIR/results.json and DIR/report.html. It runs on this machine unless you pass --nodes
     or --cluster. If it is interrupted, run it again to resume.
 
-    The exit code is 1 if an ability or a conversation check is significantly worse, 2 on any error,
-    and otherwise 0. Under Slurm, add --wait to get it, since submitting the jobs exits with 0.
+    The exit code is 1 if an ability or a conversation check is significantly worse, 2 on any error
+    or if nothing could be tested, and otherwise 0. Under Slurm, add --wait to get it, since
+    submitting the jobs exits with 0.
     """
     with _errors_as_value_errors():
         from megadistill.commands.api.diagnosis import (
@@ -117,9 +118,14 @@ def diagnose(  # noqa: PLR0913 - each is an option
             echo(f"get the result with: megadistill diagnose {shell_word(config.root)} --wait")
             return 0
         print_report(config, diagnosis)
-    # The job that only writes the report has not failed if it finds a loss.
-    has_loss = bool(diagnosis.lost or diagnosis.warnings)
-    return int(has_loss and not work_of(config).driver.continuation.is_this_process)
+    if work_of(config).driver.continuation.is_this_process:
+        return 0  # The job that only writes the report has not failed, whatever that says.
+    if not diagnosis.is_tested:
+        raise ValueError(
+            f"--base: nothing was tested, because {config.base} shows none of the probed "
+            "abilities. Use a chat model that has them, or add --domain or --probe."
+        )
+    return int(bool(diagnosis.lost or diagnosis.warnings))
 
 
 @contextmanager

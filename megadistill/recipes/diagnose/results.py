@@ -126,6 +126,11 @@ class Diagnosis:
         """The names of the abilities that the base model has."""
         return [name for name, one in self.abilities.items() if one.verdict != "not_applicable"]
 
+    @property
+    def is_tested(self) -> bool:
+        """Whether the models were compared on any ability or in conversations."""
+        return bool(self.applicable or self.conversations)
+
     def with_verdict(self, verdict: Verdict) -> list[str]:
         """Return the names of the abilities with this verdict."""
         return [name for name, one in self.abilities.items() if one.verdict == verdict]

@@ -54,7 +54,7 @@ def notes(diagnosis: Diagnosis) -> list[str]:
 
 def headline(diagnosis: Diagnosis) -> str:
     """Say in one sentence what was lost."""
-    if diagnosis.conversations and not diagnosis.abilities:
+    if diagnosis.conversations and not diagnosis.applicable:
         return (
             f"Significant loss in {len(diagnosis.warnings) or 'none'} of the conversation checks."
         )

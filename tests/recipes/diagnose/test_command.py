@@ -230,6 +230,17 @@ def test_what_only_the_fine_tunes_files_rule_out_is_lost_and_otherwise_not_appli
     assert world.num_prompts == [6]
 
 
+def test_a_diagnosis_that_tests_nothing_exits_with_2(world, capsys):
+    without_tools_and_system(Path("base"))
+    words = ["tuned", "--base=base", "--output=out", "--abilities=system_prompt", *WORDS]
+    assert exit_code("diagnose", *words) == 2
+    printed, errors = capsys.readouterr()
+    assert "system prompts" in printed
+    assert "--base: " in errors
+    assert exit_code("diagnose", "out") == 2
+    assert not megadistill.diagnose("out").is_tested
+
+
 def test_a_thought_gets_more_tokens_and_a_truncated_one_is_explained(world):
     world.damage = lambda _, text: "<think>\n" + "and so on " * 100
     result = world.diagnose(["thinking"], max_tokens=8, thought_tokens=200).abilities["thinking"]

@@ -1,7 +1,7 @@
 """What is timed: a case for each command and public function, or the reason why it has none."""
 
 import shlex
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 BOTH = (1, 10)
 USUAL = (1,)
@@ -22,6 +22,7 @@ class Case:
     """A function of `baselines`, with its arguments."""
     needs: str = ""
     """The case whose output this one reads."""
+    exit_codes: tuple[int, ...] = (0,)
 
 
 def command(
@@ -135,8 +136,13 @@ CASES = (
     command("profile", "tiny.yaml name=profiled --steps 1", TINY),
     command("study run", "study.yaml --local", "1 tiny run"),
     command("study report", "runs/study", "1 tiny run", needs="study run"),
-    command(
-        "diagnose", f"{PAIR} --abilities tool_calls --items {{items}} --output out", "5 questions"
+    replace(
+        command(
+            "diagnose",
+            f"{PAIR} --abilities tool_calls --items {{items}} --output out",
+            "5 questions",
+        ),
+        exit_codes=(0, 2),  # A random base model has no ability to compare with.
     ),
     function("load()", f"m.load(m.RunConfig, '{MEDICAL}')", PAPER, USUAL),
     function("submit(), dry run", f"m.submit('{MEDICAL}', dry_run=True)", PAPER, USUAL),

@@ -24,7 +24,7 @@ class Cost:
     peak_mib: int
 
 
-def measure(words: list[str], directory: Path) -> Cost:
+def measure(words: list[str], directory: Path, exit_codes: tuple[int, ...] = (0,)) -> Cost:
     """Run Python with these arguments on one thread. Raises `RuntimeError` if it fails."""
     # Adopt the processes that outlive their parents, or their time would be counted nowhere.
     ctypes.CDLL(None).prctl(PR_SET_CHILD_SUBREAPER, 1, 0, 0, 0)
@@ -46,7 +46,7 @@ def measure(words: list[str], directory: Path) -> Cost:
             usages.append(usage)
             if pid == process.pid:
                 process.returncode = os.waitstatus_to_exitcode(status)
-    if process.returncode:
+    if process.returncode not in exit_codes:
         output = log.read_text(errors="replace")[-1500:]
         raise RuntimeError(f"exit code {process.returncode}:\n{output}")
     return Cost(
@@ -89,7 +89,7 @@ class Workspace:
         self._marker(case.name).unlink(missing_ok=True)
         if case.name in KEPT_OUTPUTS:
             shutil.rmtree(self._directory / KEPT_OUTPUTS[case.name], ignore_errors=True)
-        cost = self._measure(*case.words)
+        cost = self._measure(*case.words, exit_codes=case.exit_codes)
         self._marker(case.name).touch()
         return cost
 
@@ -103,9 +103,9 @@ class Workspace:
     def _marker(self, name: str) -> Path:
         return self._directory / f"{name}.done"
 
-    def _measure(self, *words: str) -> Cost:
+    def _measure(self, *words: str, exit_codes: tuple[int, ...] = (0,)) -> Cost:
         try:
-            return measure([self.fill(word) for word in words], self._directory)
+            return measure([self.fill(word) for word in words], self._directory, exit_codes)
         finally:
             output = self._directory / "out"
             if output.is_dir():
