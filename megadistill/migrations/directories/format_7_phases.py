@@ -31,8 +31,7 @@ from megadistill.recipes.pipeline.campaign.method import METHOD, Method, choose_
 from megadistill.recipes.pipeline.inputs.domain import Domain
 from megadistill.recipes.pipeline.inputs.prompting import PROMPTING, Prompting
 from megadistill.recipes.pipeline.mixture.split import StoredSplit
-from megadistill.recipes.pipeline.report.model_directory import MANIFEST
-from megadistill.recipes.pipeline.report.outcome import MODEL_DIR, RESULTS_FILE, Outcome
+from megadistill.recipes.pipeline.report.outcome import MANIFEST, MODEL_DIR, RESULTS_FILE, Outcome
 from megadistill.recipes.pipeline.workspace.config_edits import generated
 from megadistill.recipes.pipeline.workspace.directory import BENCHMARKS, Workspace
 

@@ -19,7 +19,7 @@ from megadistill.launch.workflow.shards import caller_shard
 from megadistill.launch.workflow.stages import ShardedStage
 from megadistill.launch.workflow.status import WorkflowState
 from megadistill.migrations.files.migration import migrate
-from megadistill.migrations.settings.formats import check_format
+from megadistill.migrations.settings.formats import CURRENT_FORMAT, check_format, read_format
 from megadistill.recipes.pipeline.inputs.checks import (
     adapter_problems,
     input_problems,
@@ -62,9 +62,9 @@ def checked_record(config: PipelineConfig) -> InputsRecord | None:
 
 
 def stored_outcome(config: PipelineConfig, record: InputsRecord) -> Outcome | None:
-    """Return the outcome if no work is left, without writing to the directory.
+    """Return the outcome if no work is left. This writes nothing but a model that was deleted.
 
-    Raises `ValueError` if it is the outcome of other inputs.
+    Raises `ValueError` if it is the outcome of other inputs, or its model cannot be restored.
     """
     config = _with_date(config)
     if not _is_up_to_date(config, record):
@@ -72,7 +72,20 @@ def stored_outcome(config: PipelineConfig, record: InputsRecord) -> Outcome | No
     # Its inputs may be gone by now, and the directory may have been moved.
     in_place = config.model_copy(update={"output": record.settings["output"]})
     reject_changes(config.root, record.differences(in_place, input_hashes(config)[0]))
-    return Outcome.read(config.root)
+    outcome = Outcome.read(config.root)
+    is_resumable = in_place.output == config.output and read_format(config.root) == CURRENT_FORMAT
+    if outcome.missing_dirs and is_resumable:
+        from megadistill.recipes.pipeline.report.delivery import restore  # noqa: PLC0415 - slow to import
+
+        with sole_writer(config.root):
+            restore(Workspace(config), outcome)
+    if missing := outcome.missing_dirs:
+        raise ValueError(
+            f"{missing[0]}: is missing or incomplete, and cannot be restored. Put it back, or "
+            f"choose another --output to train again. `megadistill report "
+            f"{shell_word(config.root)}` still prints the results."
+        )
+    return outcome
 
 
 def run_pipeline(config: PipelineConfig, *, wait: bool = False) -> Outcome | None:

@@ -74,6 +74,22 @@ def test_a_finished_pipeline_prints_its_result_again_without_running(cli, toy):
     assert toy.started == []
 
 
+def test_a_deleted_model_is_restored_or_reported_as_missing(cli, toy):
+    toy.failing = ()
+    assert cli(f"{RECOVER} --adapter-rank 2")[0] == 0
+    model, adapter = OUT / "model", OUT / "adapter"
+    before = {file: file.read_bytes() for file in (*model.iterdir(), *adapter.iterdir())}
+    shutil.rmtree(model)
+    next(adapter.glob("*.safetensors")).unlink()
+    assert f"{model} is missing" in cli(f"report {OUT}")[1]
+    assert (cli(f"recover {OUT}")[0], toy.started) == (0, [])
+    assert {file: file.read_bytes() for file in before} == before
+    shutil.rmtree(model)
+    shutil.rmtree(OUT / "models")
+    code, text = cli(f"recover {OUT}")
+    assert (code, f"{model}: " in text, toy.started) == (2, True, [])
+
+
 def test_the_work_resumes_from_another_directory_on_another_day(cli, toy, monkeypatch):
     toy.failing = ("fit",)
     set_today(monkeypatch, "2025-01-02")

@@ -22,8 +22,9 @@ from megadistill.recipes.pipeline.report.conversations import (
     conversation_table,
     conversation_warnings,
 )
-from megadistill.recipes.pipeline.report.model_directory import MANIFEST, place_model, remove_model
+from megadistill.recipes.pipeline.report.model_directory import place_model, remove_model
 from megadistill.recipes.pipeline.report.outcome import (
+    MANIFEST,
     MODEL_DIR,
     REPORT_FILE,
     RESULTS_FILE,
@@ -56,7 +57,8 @@ def deliver(workspace: Workspace, findings: Findings) -> Outcome:
     Calling it again refreshes them. Raises `ValueError` if that would delete the user's files.
     """
     root = workspace.root
-    _place_adapter(workspace, findings)
+    adapter = findings.tested.get(ADAPTER)
+    _place_adapter(workspace, adapter.path if adapter else None)
     outcome = _outcome_of(workspace, findings)
     page = results_page(workspace.config, outcome)
     root.mkdir(mode=0o700, parents=True, exist_ok=True)
@@ -76,16 +78,30 @@ def place_untested(workspace: Workspace, path: str) -> None:
         _place_model(workspace, path, UNTESTED)
 
 
+def restore(workspace: Workspace, outcome: Outcome) -> None:
+    """Write a finished recipe's missing `model/` and `adapter/` again, if their sources exist."""
+    paths = {one.name: one.path for one in outcome.candidates}
+    for target in outcome.missing_dirs:
+        is_adapter = target == outcome.adapter_dir
+        path = paths.get(ADAPTER if is_adapter else outcome.returned or "")
+        if not (path and any(Path(path).glob("*.safetensors"))):
+            continue
+        if is_adapter:
+            _place_adapter(workspace, path)
+        else:
+            _place_model(workspace, path, results_card(workspace.config, outcome))
+
+
 def _place_model(workspace: Workspace, path: str, card: str) -> None:
     source = stopping_at_turn_end(resolve_model(path), workspace.models)
     _place(workspace, source, workspace.root / MODEL_DIR, card)
 
 
-def _place_adapter(workspace: Workspace, findings: Findings) -> None:
+def _place_adapter(workspace: Workspace, path: str | None) -> None:
     """Write `adapter/`, or remove an outdated one."""
     target = workspace.root / ADAPTER_DIR
-    if adapter := findings.tested.get(ADAPTER):
-        source = Path(adapter.path)
+    if path:
+        source = Path(path)
         _place(workspace, source, target, (source / CARD_FILE).read_text(encoding="utf-8"))
     elif (target / MANIFEST).exists():
         remove_model(target)

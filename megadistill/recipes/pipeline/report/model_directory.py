@@ -19,11 +19,10 @@ from megadistill.data.tokens.tokenizer_files import VOCABULARY_FILES
 from megadistill.models.convert.model_card import CARD_FILE
 from megadistill.models.convert.tokenizer_export import template_edits
 from megadistill.recipes.pipeline.inputs.trainer_files import PATTERN_FILE, SYSTEM_FILE
+from megadistill.recipes.pipeline.report.outcome import MANIFEST
 
 log = logging.getLogger(__name__)
 
-MANIFEST = ".megadistill.json"
-"""The fingerprint of each file that was written, by its name."""
 PATTERNS = (
     "*.safetensors",
     "*.json",

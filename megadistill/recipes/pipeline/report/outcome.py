@@ -24,6 +24,8 @@ from megadistill.recipes.pipeline.scores.measurement import Answer
 RESULTS_FILE = "results.json"
 REPORT_FILE = "report.html"
 MODEL_DIR = "model"
+MANIFEST = ".megadistill.json"
+"""The fingerprint of each file that was written to a model's directory, by its name."""
 WIDTH = 100
 """Number of columns of the summary's sentences."""
 ABILITY_HEADS = ("Ability", "Base", "Specialist", "Returned", "Regained", "Before", "After")
@@ -199,6 +201,11 @@ class Outcome:
         """Whether a rerun of the command has nothing to retry or to test."""
         return self.split == "test" and not self.failures
 
+    @property
+    def missing_dirs(self) -> list[Path]:
+        """Those of `model_dir` and `adapter_dir` whose weights or settings are gone."""
+        return [path for path in (self.model_dir, self.adapter_dir) if path and not _is_whole(path)]
+
     @classmethod
     def read(cls, output: str | Path) -> Outcome:
         """Read the outcome in a pipeline's output directory. Raises `ValueError` if it has none."""
@@ -278,6 +285,14 @@ class Outcome:
         if self.adapter_dir is not None:
             yield f"Adapter: {self.adapter_dir}"
         yield f"Report: {self.report}"
+        for path in self.missing_dirs:
+            yield f"Warning: {path} is missing or incomplete."
+
+
+def _is_whole(model: Path) -> bool:
+    written = read_json(model / MANIFEST) or {}
+    needed = (model / name for name in written if name.endswith((".safetensors", ".json")))
+    return any(model.glob("*.safetensors")) and all(map(Path.is_file, needed))
 
 
 def aligned(rows: Sequence[Sequence[str]]) -> list[str]:
