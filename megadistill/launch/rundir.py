@@ -496,6 +496,11 @@ class RunDir:
         return self.path / "report"
 
     @property
+    def is_read_only(self) -> bool:
+        """Whether this user cannot write to `report`, as in an archive or a colleague's run."""
+        return not os.access(self.report if self.report.exists() else self.path, os.W_OK)
+
+    @property
     def profile(self) -> Path:
         """The profile summary. The trace is in the same directory."""
         return self.path / "profile" / "summary.txt"

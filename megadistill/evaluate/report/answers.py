@@ -52,7 +52,9 @@ def answers_file(run: RunDir) -> Path:
 
 
 def write_answers(run: RunDir, answers: SideBySide) -> None:
-    """Store the answers, in place of any earlier ones."""
+    """Store the answers, in place of any earlier ones, unless the run is read-only."""
+    if run.is_read_only:
+        return
     run.report.mkdir(mode=0o700, exist_ok=True)
     write_atomic(answers_file(run), json.dumps(asdict(answers), indent=1))
 

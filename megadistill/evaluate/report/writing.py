@@ -46,23 +46,29 @@ def write_report(runs: Sequence[RunDir], picture: str | None, page: str | None) 
                 f"{run.path}: the run has no metrics yet; check it with `megadistill status`"
             )
     console = _console()
-    folder = runs[0].report
-    # A comparison with a `page` writes nothing to the runs, which may be a colleague's.
-    if not (page and (picture or len(runs) > 1)):
-        folder.mkdir(mode=0o700, exist_ok=True)
-    drawn = None
-    if len(runs) > 1:
+    is_comparison = len(runs) > 1
+    if is_comparison:
         _print_comparison(console, runs)
-        if picture or (not page and comparison_panels(runs)):
-            drawn = comparison_picture(runs, Path(picture or folder / "comparison.png"))
-        written = write_comparison(runs, Path(page or folder / "comparison.html"))
     else:
         _print_run(console, runs[0])
-        drawn = effect_picture(runs[0], Path(picture or folder / "effect.png"))
-        written = write_page(runs[0], Path(page or folder / "report.html"))
-    if drawn:
+    # A comparison with a `page` writes nothing to the runs, which may be a colleague's.
+    if not (runs[0].is_read_only or (page and (picture or is_comparison))):
+        folder = runs[0].report
+        folder.mkdir(mode=0o700, exist_ok=True)
+        page = page or str(folder / ("comparison.html" if is_comparison else "report.html"))
+        if not picture and (not is_comparison or comparison_panels(runs)):
+            picture = str(folder / ("comparison.png" if is_comparison else "effect.png"))
+    if picture:
+        file = Path(picture)
+        drawn = comparison_picture(runs, file) if is_comparison else effect_picture(runs[0], file)
         console.print(f"plot: {drawn}", soft_wrap=True, highlight=False)
-    console.print(f"page: {written}", soft_wrap=True, highlight=False)
+    if page:
+        file = Path(page)
+        written = write_comparison(runs, file) if is_comparison else write_page(runs[0], file)
+        console.print(f"page: {written}", soft_wrap=True, highlight=False)
+    else:
+        note = f"{runs[0].path} is read-only. Use --page and --plot to write those files elsewhere."
+        console.print(plain_text(note), soft_wrap=True)
 
 
 def _print_run(console: Console, run: RunDir) -> None:

@@ -9,6 +9,7 @@ RUNS/NAME/report/          the HTML page, tables and plots
 RUNS/NAME/stages...        as in any campaign, so `status` and `cancel` work on a study
 """
 
+import os
 import time
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import nullcontext
@@ -258,6 +259,9 @@ def write_report(
         raise ValueError(
             f"{source}: found no study, expected a config file or a directory that contains {FILE}"
         )
+    table = root / "report" / "table.md"
+    if not overrides and table.exists() and not os.access(table.parent, os.W_OK):
+        return f"{root} is read-only, so this is its last report.\n\n{table.read_text('utf-8')}"
     original = load(StudyConfig, root / FILE, ())
     config = load(StudyConfig, root / FILE, overrides)
     trained = {cell_name(cell): _run_arguments(original, cell) for cell in original.cells()}

@@ -1,5 +1,8 @@
 """Comparing runs: the settings that differ, in the table, the plot and the page."""
 
+import os
+import re
+
 import pytest
 import yaml
 
@@ -83,6 +86,23 @@ def test_a_comparison_names_the_evaluated_steps_and_leaves_the_runs_alone(runs_o
     write_report(runs, None, str(tmp_path / "a.html"))
     row = "<td>evaluated at steps</td><td>0 and 4</td><td>0 and 2</td>"
     assert row in (tmp_path / "a.html").read_text()
+    assert sorted(runs[0].path.rglob("*")) == before
+
+
+@pytest.mark.parametrize("count", [1, 2])
+def test_a_read_only_run_is_reported_without_writing_to_it(
+    count, runs_of, tmp_path, monkeypatch, capsys
+):
+    runs = runs_of(with_lr(0.1), with_lr(0.2))[:count]
+    before = sorted(runs[0].path.rglob("*"))
+    access = os.access  # Permissions would not stop root.
+    monkeypatch.setattr(
+        os, "access", lambda path, *rest: str(runs[0].path) not in str(path) and access(path, *rest)
+    )
+    write_report(runs, None, None)
+    assert re.search(r"(?s)0\.3000.*--page", capsys.readouterr().out)
+    write_report(runs, None, str(tmp_path / "a.html"))
+    assert (tmp_path / "a.html").exists()
     assert sorted(runs[0].path.rglob("*")) == before
 
 

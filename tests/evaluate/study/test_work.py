@@ -4,6 +4,7 @@ import json
 import re
 import shutil
 from pathlib import Path
+from unittest import mock
 
 import pytest
 import yaml
@@ -65,6 +66,8 @@ def test_a_study_resumes_only_unfinished_runs(tmp_path: Path, trained: list[str]
     assert len(trained) == len(names) + 1
     assert (root / "report/table.md").read_text() == table
     assert table in write_report(root)
+    with mock.patch("os.access", return_value=False):
+        assert re.search(f"(?s)read-only.*{re.escape(table)}$", write_report(root))
     # Wherever it has its runs, and whatever it is called.
     elsewhere = {"runs_dir": str(tmp_path / "scratch"), "name": "again"}
     assert study_of(
