@@ -21,6 +21,8 @@ CHARACTER_WORDS = 0.5
 MAX_TOKENS = round(MAX_WORDS / CHARACTER_WORDS)
 MIN_TYPO_LETTERS = 5
 """Below this length, changing a letter usually gives another word, as in `Iran` and `Iraq`."""
+EDGE_TOKENS = 32
+"""The tokens at each end of a long difference, within which the places of a small edit lie."""
 
 _NUMBER = r"(?:(?<![a-z\d.])-?\.?)?\d+(?:[.,:]\d+)*"
 _WORD = re.compile(
@@ -92,6 +94,10 @@ def small_edit(first: Sequence[str], second: Sequence[str]) -> Edit | None:
     first, second = _differing_parts(first, second)
     if abs(len(first) - len(second)) > MAX_TOKENS:
         return None
+    if len(first) > 4 * EDGE_TOKENS:  # A diff takes quadratic time if the words recur.
+        if (edges := _without_middle(first, second)) is None:
+            return None
+        first, second = edges
     steps = SequenceMatcher(None, first, second, autojunk=False).get_opcodes()
     places = [(first[a:b], second[c:d]) for step, a, b, c, d in steps if step != "equal"]
     if len(places) > MAX_PLACES:
@@ -121,6 +127,26 @@ def _differing_parts(
         first = first[length:][::-1]
         second = second[length:][::-1]
     return first, second
+
+
+def _without_middle(
+    first: Sequence[str], second: Sequence[str]
+) -> tuple[Sequence[str], Sequence[str]] | None:
+    """Remove most of the common middle of two sequences, or return None if their middles differ.
+
+    Both differ at each end, which uses up the two places that a small edit may change.
+    """
+    middle = first[EDGE_TOKENS:-EDGE_TOKENS]
+    for shift in sorted(range(-EDGE_TOKENS // 2, EDGE_TOKENS // 2 + 1), key=abs):
+        start = EDGE_TOKENS + shift
+        if second[start : start + len(middle)] == middle:
+            end = start + len(middle)
+            kept = 2 * EDGE_TOKENS
+            return (
+                [*first[:kept], *first[-EDGE_TOKENS:]],
+                [*second[: start + EDGE_TOKENS], *second[end:]],
+            )
+    return None
 
 
 def _is_typo(old: Sequence[str], new: Sequence[str]) -> bool:

@@ -2,13 +2,14 @@
 
 import random
 import tracemalloc
+from difflib import SequenceMatcher
 from unittest.mock import Mock
 
 import pytest
 
 from megadistill.prepare.overlap import BenchmarkItems, NearDuplicates
 from megadistill.prepare.refine.answer_measures import words_of
-from megadistill.prepare.wording import wording_of
+from megadistill.prepare.wording import small_edit, wording_of
 
 WORDS = [f"word{number}" for number in range(5000)]
 
@@ -203,3 +204,25 @@ def test_a_text_is_split_into_words_numbers_and_minus_signs() -> None:
     wording = wording_of("Is  (3) - 4 = -1.5, or x-ray - **no** 中文?")
     assert " ".join(wording.tokens) == "is ( 3 ) - 4 = -1.5 or x ray no 中 文"
     assert wording.numbers == ("3", "-", "4", "=", "-1.5")
+
+
+@pytest.mark.parametrize(
+    ("pattern", "words"),
+    [
+        ("first {0} {0} end", 1),
+        ("first {0} {0} last", 2),
+        ("start now {0} {0}", 2),
+        ("st art {0} {0} last", 1),
+        ("first {0} extra {0} last", None),
+        ("one two {0} {0} last", None),
+    ],
+)
+def test_a_long_log_is_compared_without_a_long_diff(
+    pattern: str, words: int | None, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    matcher = Mock(wraps=SequenceMatcher)
+    monkeypatch.setattr("megadistill.prepare.wording.SequenceMatcher", matcher)
+    log = " ".join(random.Random(0).choices(["get", "put", "hit", "miss"], k=1000))
+    edit = small_edit(f"start {log} {log} end".split(), pattern.format(log).split())
+    assert (edit and edit.words) == words
+    assert all(len(call.args[1]) < 200 for call in matcher.call_args_list)
