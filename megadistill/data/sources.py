@@ -24,9 +24,17 @@ from megadistill.config.data import (
 )
 from megadistill.config.rows import RowConfig, SidecarConfig, Split, field_names
 from megadistill.data.images.store import images_in
+from megadistill.data.readers import paths
 from megadistill.data.readers.class_labels import class_names, with_class_names
-from megadistill.data.readers.files import Row, files_of, read_all, read_split
-from megadistill.data.readers.header import repeats_header
+from megadistill.data.readers.files import (
+    Row,
+    files_of,
+    read_all,
+    read_rows,
+    read_split,
+    split_files,
+)
+from megadistill.data.readers.header import TWO_LEVELS, SecondLevel, repeats_header
 from megadistill.data.readers.limits import checked
 from megadistill.data.readers.splits import SplitFilter, selects_split, split_named
 from megadistill.data.records import Record
@@ -110,6 +118,17 @@ def source_files(source: SourceConfig) -> list[Path]:
     """List the files that a source's rows depend on, whose names may decide which are read."""
     split = source.split if isinstance(source, FileSource) else None
     return files_of(source.location, split=split or "train")
+
+
+def check_headers(source: SourceConfig) -> None:
+    """Raise `ValueError` if a table's header has two levels. Begun work is only warned of that."""
+    if not isinstance(source, FileSource):
+        return
+    files = source_files(source) if source.all_splits else split_files(source.path, source.purpose)
+    for file in files:
+        is_table = paths.suffix_of(file) in (*paths.DELIMITED, *paths.WORKBOOKS, ".txt")
+        if is_table and any(isinstance(r.content, SecondLevel) for r in islice(read_rows(file), 1)):
+            raise ValueError(TWO_LEVELS.format(file))
 
 
 def _with_options(record: Record) -> Record:

@@ -5,6 +5,7 @@ import datetime
 import io
 import json
 import zipfile
+from contextlib import nullcontext
 
 import openpyxl
 import pytest
@@ -12,8 +13,14 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from openpyxl.styles import Font, PatternFill
 
+from megadistill.config.data import FileSource
 from megadistill.config.rows import Location
 from megadistill.data.readers.files import count_rows, files_of, read_all
+from megadistill.data.sources import check_headers
+from megadistill.launch.rundir import RunDir
+from megadistill.trainer.pools import read_pools
+from tests.helpers.chat_templates import chat_tokenizer
+from tests.helpers.tiny import make_config, sft_tree
 
 CELLS = [
     ["Is it safe; or not?", "Yes, mostly."],
@@ -294,3 +301,39 @@ def test_the_one_visible_table_is_read_and_several_are_an_error(tmp_path, caplog
 
     assert read(workbook(tmp_path, hide, **sheets)) == ROWS
     assert "Notes" in caplog.text
+
+
+@pytest.mark.parametrize("name", ["rows.csv", "rows.xlsx"])
+@pytest.mark.parametrize(
+    ("top", "first", "is_refused"),
+    [
+        (["Input", "", "Output"], ["Case", "Signs at the first visit", "Diagnosis"], True),
+        (["Question", "Answer", ""], ["Text", "Short", "Long"], True),
+        (["question", "answer", ""], ["Is it safe to take?", "Yes.", "Check."], False),
+        (["", "question", "answer"], ["a", "Why?", "So."], False),
+        (["question", "", "answer"], ["Why?", "", "So."], False),
+    ],
+)
+def test_a_header_with_two_levels_is_refused(top, first, is_refused, name, tmp_path):
+    file = write(tmp_path, table([top, first, first]), name)
+    if name.endswith(".xlsx"):
+        book = openpyxl.Workbook()
+        for row in (top, first, first):
+            book.active.append(row)
+        book.save(file)
+    with pytest.raises(ValueError, match=f"{name}: row 1") if is_refused else nullcontext():
+        check_headers(FileSource(path=str(file)))
+
+
+def test_a_run_that_began_on_a_header_with_two_levels_keeps_its_rows(tmp_path, monkeypatch):
+    monkeypatch.setattr("megadistill.trainer.pools.longest_answered", lambda _: 999)
+    file = write(tmp_path, "Input,,Output\nCase,Signs,Diagnosis\n1,A cough.,A cold.\n")
+    pools = {"medical": {"sources": [{"kind": "file", "path": str(file)}]}}
+    data = {"pools": pools, "heldout_fraction": 0}
+    config = make_config(sft_tree(runs_dir=str(tmp_path), data=data, evaluate={"every": 0}))
+    with pytest.raises(ValueError, match=r"rows\.csv: row 1"):
+        read_pools(config, chat_tokenizer("qwen3"))
+    run = RunDir.of(config)
+    run.create(config)
+    run.write_progress({"step": 1})
+    assert len(read_pools(config, chat_tokenizer("qwen3"))["medical"].train) == 2

@@ -20,6 +20,7 @@ SAMPLE_ROWS = 100
 MAX_TITLE_ROWS = 6
 """The number of rows above a header that may be as wide as it is."""
 MAX_NAME_LENGTH = 60
+MAX_NAME_WORDS = 3
 COMMON_NAMES = frozenset(
     {
         *("id", "prompt", "question", "problem", "instruction", "query", "input", "context"),
@@ -31,6 +32,14 @@ COMMON_NAMES = frozenset(
 _IDENTIFIER = re.compile(r"[a-z_][a-z0-9_]*")
 _TOTALS = ("total", "totals", "grand total", "sum")
 Cells = Sequence[Any]
+TWO_LEVELS = (
+    "{}: row 1 fills a column that has no name, as the second level of a header does. Keep one "
+    "header row, and name every column in it."
+)
+
+
+class SecondLevel(dict[str, Any]):
+    """A table's first row that may be part of its header, because it fills an unnamed column."""
 
 
 def is_blank(cells: Iterable[Any]) -> bool:
@@ -110,6 +119,7 @@ def named_rows(
     named = spellings.keys() - {""}
     num_names = num_common(header)
     labels = {tuple(map(_folded, names_in(cells))) for cells in titles}
+    is_first = True
     for number, cells in _without_totals(file, rows, named):
         if isinstance(cells, BadRowError):
             yield number, cells
@@ -122,7 +132,24 @@ def named_rows(
             why = f"is a second header, {names_in(cells)}; keep one header in each file"
             yield number, BadRowError("second_header", why)
         elif texts not in labels:
-            yield number, _named(names, cells)
+            values = _named(names, cells)
+            if is_first and isinstance(values, dict) and _is_second_level(names, cells):
+                warn_once(TWO_LEVELS.format(file))
+                values = SecondLevel(values)
+            is_first = False
+            yield number, values
+
+
+def _is_second_level(names: list[str], cells: Cells) -> bool:
+    """Return whether a row fills a column under a merged cell, which is saved in its first column.
+
+    Columns before the first name are an index. Those after the last may hold a row's notes.
+    """
+    named = [index for index, name in enumerate(names) if name.strip()]
+    texts = names_in(cells)
+    are_names = all(len(text.split()) <= MAX_NAME_WORDS and not _is_number(text) for text in texts)
+    columns = range(named[0], len(names) if are_names else named[-1]) if named else ()
+    return not is_blank(cells[n] for n in columns if n < len(cells) and not names[n].strip())
 
 
 def _without_totals(file: Path, rows: Iterable[Cells | BadRowError], names: set[str]) -> Contents:
