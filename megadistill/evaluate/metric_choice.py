@@ -35,7 +35,7 @@ MIN_CALLS = 0.01
 MIN_BARE_NUMBERS = 0.25
 """The same for calls, which are unmistakable, and for numbers, which short answers often are."""
 MAX_SHORT_TOKENS = 4
-"""Length up to which an answer is expected verbatim."""
+"""Length up to which an answer is expected verbatim, unless it is a sentence."""
 _ELEMENT = re.compile(r"<(\w+)\b[^<>]*>[^<>]*</\1>")
 DECIMAL = re.compile(r"-?\d+\.\d+")
 
@@ -136,6 +136,8 @@ def _common_rule(rows: Sequence[Row]) -> RuleKind | None:
     are_numbers = nearly_all(FORMS["numeric"])
     is_closed_set = len(set(map(normalize, texts))) * MIN_ROWS_PER_LABEL <= len(texts)
     are_labels = is_closed_set and not label_sets.are_sentences(texts)
+    # A sentence that does not recur can be reworded, however short it is.
+    are_verbatim = is_closed_set or not label_sets.are_sentences(texts, min_words=2)
     max_tokens = label_sets.MAX_LABEL_TOKENS if are_labels else MAX_SHORT_TOKENS
     tests: list[tuple[RuleKind, Callable[[], object]]] = [
         ("multiple_choice", lambda: nearly_all(is_bare_choice)),
@@ -152,10 +154,10 @@ def _common_rule(rows: Sequence[Row]) -> RuleKind | None:
         ("code", lambda: nearly_all(lambda text, _: _is_only_code(text))),
         ("label_set", lambda: label_sets.are_separated_labels(texts)),
         ("edits", lambda: edits.are_edits(texts, prompts) and not are_restatements(texts, prompts)),
-        ("exact_match", lambda: nearly_all(partial(_is_label, MAX_SHORT_TOKENS))),
+        ("exact_match", lambda: are_verbatim and nearly_all(partial(_is_label, MAX_SHORT_TOKENS))),
         ("chrf", lambda: nearly_all(FORMS["chrf"])),
         ("verdict", lambda: verdicts.are_explained_labels(texts, MIN_SHARE)),
-        ("exact_match", lambda: nearly_all(partial(_is_label, max_tokens))),
+        ("exact_match", lambda: are_verbatim and nearly_all(partial(_is_label, max_tokens))),
         ("chrf", lambda: translations.are_translations(texts, prompts)),
     ]
     return next((rule for rule, suits in tests if rows and suits()), None)

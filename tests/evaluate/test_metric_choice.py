@@ -76,3 +76,20 @@ def test_a_tolerance_is_suggested_only_for_continuous_scores():
 def test_recurring_sentences_are_labels_only_if_they_are_few_or_alike(form, count, expected):
     references = [form.format(text) for text in ADVICE[:count]]
     assert choose_metric(references * 4).kind == expected
+
+
+@pytest.mark.parametrize(
+    ("pattern", "repeats", "kind"),
+    [
+        ("{0} it {1}.", 1, "token_f1"),
+        ("{0} it after {1}!", 1, "token_f1"),
+        ("{0} it {1}.", 20, "exact_match"),
+        ("{0} {1}.", 1, "exact_match"),
+        ("It is {0}{1}.", 1, "exact_match"),
+    ],
+)
+def test_short_sentences_are_matched_exactly_only_if_they_recur(pattern, repeats, kind):
+    verbs = ("Wash", "Cook", "Peel", "Dry")
+    times = ("today", "tomorrow", "twice", "slowly")
+    references = [pattern.format(verb, time) for verb in verbs for time in times] * repeats
+    assert choose_metric(references, ["What should I do?"] * len(references)).kind == kind

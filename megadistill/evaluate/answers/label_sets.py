@@ -17,6 +17,8 @@ MIN_COMBINED = 0.05
 """Share of the references that must have several labels."""
 MIN_SENTENCES = 8
 """Number of different sentences from which they are prose, and not a few fixed replies."""
+MIN_SENTENCE_TOKENS = 3
+"""Length below which a text with a final period is a name, as `Marie Curie.` is."""
 _SENTENCE_END = re.compile(rf"[.!?\uff01\uff1f\u061f{FULL_STOPS}]\W*\Z")
 _SEPARATOR = r"[,;|\n\u3001\u060c\u061b]"
 _BULLET = re.compile(r"^[^\S\n]*(?:[-*\u2022]|\d+[.)])\s+", re.MULTILINE)
@@ -108,17 +110,18 @@ def _is_flat(member: Any) -> bool:
     return is_flat and any(isinstance(value, str) for value in values)
 
 
-def are_sentences(texts: Iterable[str]) -> bool:
+def are_sentences(texts: Iterable[str], min_words: int = MAX_SEPARATED_TOKENS + 1) -> bool:
     """Return whether texts are prose, even if they recur under several wordings of a prompt.
 
-    Words that most of them share do not count, so `The intent is lost card.` stays a label.
+    A sentence has `min_words` words. Those that most texts share do not count, so `The intent is
+    lost card.` stays a label.
     """
     words = {text: tokenize(text) for text in set(texts)}
     counts = Counter(word for one in words.values() for word in set(one))
     sentences = sum(
-        sum(2 * counts[word] <= len(words) for word in one) > MAX_SEPARATED_TOKENS
+        sum(2 * counts[word] <= len(words) for word in one) >= min_words
         for text, one in words.items()
-        if _SENTENCE_END.search(text)
+        if len(one) >= MIN_SENTENCE_TOKENS and _SENTENCE_END.search(text)
     )
     return len(words) >= MIN_SENTENCES and 2 * sentences > len(words)
 
