@@ -4,7 +4,7 @@ import math
 from collections.abc import Iterator, Mapping
 from typing import Annotated, Literal
 
-from pydantic import Field, model_validator
+from pydantic import Field, ValidationInfo, field_validator, model_validator
 
 from megadistill.config.algorithm import AlgorithmConfig, DistillationConfig
 from megadistill.config.auto_layout import with_auto_layout
@@ -28,6 +28,7 @@ from megadistill.config.fields import (
     added_setting,
 )
 from megadistill.config.lora import LoraConfig
+from megadistill.config.notices import warn_once
 from megadistill.config.rollout import RolloutConfig
 from megadistill.config.teacher_context import TeacherContext
 from megadistill.config.teachers import TeacherEndpointConfig, TeacherServerConfig
@@ -208,7 +209,7 @@ class OptimizerConfig(Config):
     clip_grad: Annotated[float, Field(ge=0)] = 1.0
     """Maximum global gradient norm. 0 disables clipping."""
     warmup_steps: NaturalInt = 0
-    """Number of steps of linear warmup from 0 to `lr`."""
+    """Number of steps of linear warmup from 0 to `lr`. It is shortened to at most `steps - 1`."""
     decay: Literal["constant", "cosine", "linear"] = "constant"
     """Schedule after warmup. A decaying learning rate reaches 0 one step after the last. With
     `minutes`, even a `constant` one falls to 0 over the last fifth of the run.
@@ -494,6 +495,20 @@ class RunConfig(Config):
     def _complete_layout(cls, tree: object) -> object:
         return with_auto_layout(tree) if isinstance(tree, dict) else tree
 
+    @field_validator("optimizer")
+    @classmethod
+    def _shorten_warmup(cls, optimizer: OptimizerConfig, info: ValidationInfo) -> OptimizerConfig:
+        """Make the warmup fit a short trial. A stored run keeps the schedule that it began with."""
+        is_kept = "optimizer.warmup_steps:" in (info.context or {}).get("tolerated", ())
+        steps = info.data.get("steps")
+        if is_kept or steps is None or optimizer.warmup_steps < steps:
+            return optimizer
+        warn_once(
+            f"optimizer.warmup_steps: shortened from {optimizer.warmup_steps} to {steps - 1}, "
+            f"because the run has only {steps} steps."
+        )
+        return optimizer.model_copy(update={"warmup_steps": steps - 1})
+
     @property
     def context(self) -> int:
         """The engines' context length in tokens, or the longest sequence if there are none."""
@@ -563,11 +578,6 @@ class RunConfig(Config):
         yield from environment_problems(self)
         if self.evaluate.gradients.every and not isinstance(algorithm, DistillationConfig):
             yield f"evaluate.gradients: {algorithm.kind} has no branches; set `every` to 0"
-        if self.optimizer.warmup_steps >= self.steps:
-            yield (
-                f"optimizer.warmup_steps: found {self.optimizer.warmup_steps}, expected less than "
-                f"steps = {self.steps}"
-            )
         if self.checkpoint.export_every > self.steps:
             yield (
                 f"checkpoint.export_every: found {self.checkpoint.export_every}, expected at most "

@@ -139,7 +139,6 @@ def test_overrides_of_string_fields_are_not_parsed_as_booleans_or_numbers(tmp_pa
             {"cluster": {"time_minutes": 5, "signal_seconds": 300}},
             "cluster.signal_seconds: found 300, expected less than",
         ),
-        ({"optimizer": {"warmup_steps": 4}}, "optimizer.warmup_steps: found 4, expected less than"),
         ({"optimizer": {"lr": math.inf}}, "optimizer.lr: found Infinity"),
         ({"optimizer": {"lr": 0}}, "optimizer.lr: found 0"),
         ({"checkpoint": {"every": 5, "export_every": 5}}, "checkpoint.export_every: found 5"),
@@ -155,3 +154,10 @@ def test_conflicting_settings_and_unsafe_names_are_rejected(
     with pytest.raises(ConfigError) as caught:
         make_config(camopd_tree(steps=4) | change)
     assert problem in str(caught.value)
+
+
+@pytest.mark.parametrize(("steps", "expected"), [(1, 0), (2, 1), (5, 4), (6, 5)])
+def test_a_warmup_is_shortened_to_fit_a_new_run(steps: int, expected: int) -> None:
+    tree = camopd_tree(steps=steps, optimizer={"warmup_steps": 5})
+    assert parse(RunConfig, tree).optimizer.warmup_steps == expected
+    assert parse(RunConfig, tree, stored=True).optimizer.warmup_steps == 5

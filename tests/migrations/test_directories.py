@@ -324,5 +324,9 @@ def test_a_run_opens_with_settings_that_only_0_1_accepted(work, override):
     assert run_cli(f"train {run.path}") == 0
 
     Path("config.yaml").write_text(text)
+    if "warmup_steps" in override:
+        assert run.look_at_config().optimizer.warmup_steps == 100
+        assert load(RunConfig, "config.yaml").optimizer.warmup_steps < 100
+        return
     with pytest.raises(ConfigError, match=override.partition("=")[0].partition(".")[0]):
         load(RunConfig, "config.yaml")
