@@ -383,6 +383,8 @@ def _suggestion(keys: Sequence[str | int], tree: Any, root: type[Config]) -> str
     names = {name for fields in chosen or options for name in fields}
     found = str(keys[-1])
     names.discard(found)
+    if "ema_rate" in names and re.search("decay|momentum|^ema(_|$)", found):
+        return "; did you mean ema_rate? It is 1 - decay, so a decay of 0.99 is a rate of 0.01"
     abbreviations = [name for name in names if _initials(found) == name or _initials(name) == found]
     similar = sorted(abbreviations) or get_close_matches(found, names, 1)
     return f"; did you mean {similar[0]}?" if similar else ""

@@ -92,7 +92,8 @@ class TeacherConfig(ModelConfig):
     ema_rate: Annotated[float, Field(gt=0, le=1)] | None = added_setting(None)
     """Make this teacher an exponential moving average of the student, whose `path` it must have.
     After each optimizer step, it moves this fraction of the way to the student, so 0.01 is a decay
-    of 0.99. By default, the teacher is frozen.
+    of 0.99. A value from 0.9 to just below 1 is refused, because it looks like a decay. By default,
+    the teacher is frozen.
     """
 
     @property

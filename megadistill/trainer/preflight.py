@@ -45,6 +45,7 @@ from megadistill.inference.rollout.teachers.limits import model_context, teacher
 from megadistill.inference.weight_sync.memory import sync_problems
 from megadistill.launch.run_inputs import trainer_model_paths
 from megadistill.launch.rundir import RunDir
+from megadistill.migrations.settings.changed_defaults import has_trained
 from megadistill.models.architectures.config_checks import check_vllm_config
 from megadistill.models.architectures.families import read_spec
 from megadistill.models.architectures.model_spec import ModelSpec
@@ -66,6 +67,8 @@ log = logging.getLogger(__name__)
 CHECKPOINT_BYTES = 14
 """Checkpoint bytes per parameter: the fp32 master weight, two fp32 moments and the bf16 weight."""
 
+MIN_DECAY = 0.9
+"""An `ema_rate` from here to just below 1 averages almost nothing, and was meant as a decay."""
 CPU_LATENT_SIZES = (512, 64)
 CPU_DELTA_NET_SIZES = {64, 128}
 MAX_UNSHARED_TOKENS = 1024
@@ -268,6 +271,14 @@ def _architecture_problems(specs: Mapping[str, ModelSpec], config: RunConfig) ->
 def setting_problems(config: RunConfig) -> list[str]:
     """Return the conflicts between config sections that do not depend on the models."""
     problems = _overlap_problems(config) + option_problems(config)
+    for name, teacher in config.teachers.items():
+        rate = teacher.ema_rate or 0
+        if MIN_DECAY <= rate < 1 and not has_trained(RunDir.of(config).path):
+            problems.append(
+                f"teachers.{name}.ema_rate: found {rate}, which looks like a decay. The rate is "
+                f"the student's share of each update, so write {1 - rate:.6g} for that decay, or 1 "
+                "for the current student."
+            )
     if config.rollout is not None:
         needed = config.data.max_prompt_tokens + config.rollout.max_tokens
         if config.context < needed:

@@ -10,9 +10,11 @@ import torch
 
 from megadistill.config import ConfigError
 from megadistill.config.schema import TeacherConfig
+from megadistill.launch.rundir import RunDir
 from megadistill.models.convert.conversion import megatron_to_hf
 from megadistill.models.megatron.trainer import MegatronTrainer
 from megadistill.models.run_pairs import unchanged_model_problems
+from megadistill.trainer.preflight import setting_problems
 from tests.helpers.tiny import make_config
 from tests.models.megatron.ranks import nll, run_config
 from tests.models.megatron.reference import random_samples
@@ -125,6 +127,7 @@ def test_moves_of_less_than_half_a_bf16_ulp_add_up(model, rounding):
     [
         ({"ema_rate": 0}, r"teachers\.big\.ema_rate"),
         ({"ema_rate": 1.5}, r"teachers\.big\.ema_rate.*1\.5"),
+        ({"ema_decay": 0.99}, r"teachers\.big\.ema_decay.*ema_rate"),
         ({"serve": {}}, r"teachers\.big\.ema_rate.*0\.4"),
         ({"endpoint": {"base_url": "http://127.0.0.1:1/v1", "model": "m"}}, r"big\.ema_rate.*0\.4"),
         ({"tokenizer": "own"}, r"teachers\.big\.ema_rate.*0\.4"),
@@ -136,6 +139,19 @@ def test_a_moving_teacher_must_start_as_the_student_in_the_trainer(tree, teacher
     tree["teachers"]["big"] |= teacher
     with pytest.raises(ConfigError, match=match):
         make_config(tree)
+
+
+@pytest.mark.parametrize(("rate", "meant"), [(0.999, "0.001"), (0.9, "0.1"), (0.5, ""), (1, "")])
+def test_a_rate_that_looks_like_a_decay_stops_only_a_new_run(tree, rate, meant):
+    tree["teachers"]["big"]["ema_rate"] = rate
+    config = make_config(tree)
+    problems = setting_problems(config)
+    assert len(problems) == bool(meant)
+    assert all(f"big.ema_rate: found {rate}" in one and f" {meant} " in one for one in problems)
+    run = RunDir.of(config)
+    run.create(config)
+    run.write_progress({"step": 1})
+    assert not setting_problems(config)
 
 
 @pytest.mark.parametrize("section", ["heldout", "answers"])
