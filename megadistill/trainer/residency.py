@@ -50,7 +50,7 @@ def choose_residency(
         engines.sleep()
     world.await_first()
     if world.rank == 0:
-        note_residency(run, residency)
+        note_residency(run, keeps_more=residency != "none")
         log.info(
             "GPU memory: %s (a trainer may need %.1f GiB for all its models and activations, "
             "and can use %.1f GiB)",

@@ -10,18 +10,17 @@ from pathlib import Path
 
 from megadistill.launch.rundir import RunDir
 from megadistill.launch.runtime.processes import TAIL_BYTES
-from megadistill.types import Residency
 
 OUT_OF_MEMORY = re.compile(rb"(?i)\bcuda\b.*out.of.memory|_ALLOC_FAILED")
 """Matches the errors of PyTorch, vLLM's allocator, NCCL, cuBLAS and cuDNN."""
 
 
-def note_residency(run: RunDir, residency: Residency) -> None:
+def note_residency(run: RunDir, *, keeps_more: bool) -> None:
     """Record whether this attempt keeps more on the GPUs than it has to."""
-    if residency == "none":
-        _resident_file(run).unlink(missing_ok=True)
-    else:
+    if keeps_more:
         _resident_file(run).touch()
+    else:
+        _resident_file(run).unlink(missing_ok=True)
 
 
 def note_crowding(run: RunDir, logs: Iterable[Path]) -> bool:

@@ -155,7 +155,7 @@ def begin_launch(
     """Start an attempt on node 0 and write the launch file for the other nodes."""
     attempt = run.begin_attempt()
     close_attempts(run, attempt)
-    note_residency(run, "none")  # Until the trainer has chosen.
+    note_residency(run, keeps_more=False)  # Until the trainer has chosen.
     attempt_directory(run, attempt).mkdir()
     launch = Launch(
         launch_id=context.launch_id,
