@@ -6,7 +6,7 @@ from megadistill.config import RunConfig
 from megadistill.inference.rollout.pool.client import EnginePool
 from megadistill.launch.layout import Layout
 from megadistill.launch.rundir import RunDir
-from megadistill.launch.runtime.crowding import note_residency, was_crowded
+from megadistill.launch.runtime.crowding import crowded_file, note_residency
 from megadistill.models.architectures.families import read_spec
 from megadistill.models.megatron.world import World
 from megadistill.models.resolve import resolve_model
@@ -37,7 +37,7 @@ def choose_residency(
         return "all"
     needs = resident_needs(_worst_case(config, world.size))
     free = world.free_bytes()
-    if config.student.offload or (world.rank == 0 and was_crowded(run)):
+    if config.student.offload or (world.rank == 0 and crowded_file(run).exists()):
         free = 0
     free = without_cache = world.least(free)
     if shares_gpus(config) and needs.held <= free < needs.peak:

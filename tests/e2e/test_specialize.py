@@ -189,6 +189,7 @@ def test_a_slurm_job_specializes_in_fp8_on_an_emulated_gpu(folder):
     assert label_loss(outcome.model_dir, tokenizer, domain) < before / 2
 
 
+@pytest.mark.extended  # In CI, the presets run with scripted engines, in recipes/pipeline.
 def test_sft_forgets_what_its_fit_and_the_default_method_keep(folder, fitted, default):
     assert fitted.returned == "fit", fitted.summary
     assert list(fitted.models) == ["base", "sft", "fit"]
@@ -200,6 +201,7 @@ def test_sft_forgets_what_its_fit_and_the_default_method_keep(folder, fitted, de
     assert general_kl(default, "specialized") < 0.1 * general_kl(fitted, "sft")
 
 
+@pytest.mark.extended
 def test_raft_makes_the_labels_more_likely_and_forgets_less_than_sft(folder, fitted):
     """This teacher ignores the reference in its prompt, so the labels need not rank first."""
     output = folder / "raft"

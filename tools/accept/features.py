@@ -30,7 +30,7 @@ from megadistill.config import RunConfig, load
 from megadistill.config.schema import Precision
 from megadistill.launch.findings import Finding, judge
 from megadistill.launch.rundir import RunDir
-from megadistill.launch.runtime.crowding import note_crowding
+from megadistill.launch.runtime.crowding import crowded_file
 from tools.accept import qwen3_5 as qwen
 from tools.accept.reference import (
     ADVICE,
@@ -138,7 +138,7 @@ def turns(context: StageContext) -> Iterator[Finding]:
     config = load(RunConfig, file)
     run = RunDir.of(config)
     run.create(config)
-    note_crowding(run)
+    crowded_file(run).touch()
     yield from check(train(file))
     copied_gib = sum(row.get("switch/general/gib", 0) for row in read_metrics(run.metrics_file))
     yield judge("teacher offloaded", copied_gib > 0, f"{copied_gib:.3g} GiB copied", ADVICE)

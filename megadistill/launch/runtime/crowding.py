@@ -30,13 +30,13 @@ def note_crowding(run: RunDir, logs: Iterable[Path]) -> bool:
     """
     if not _resident_file(run).exists() or not any(map(_ran_out_of_memory, logs)):
         return False
-    _crowded_file(run).touch()
+    crowded_file(run).touch()
     return True
 
 
-def was_crowded(run: RunDir) -> bool:
-    """Return whether an earlier attempt kept too much on a GPU."""
-    return _crowded_file(run).exists()
+def crowded_file(run: RunDir) -> Path:
+    """Return the file that exists once an attempt has kept too much on a GPU."""
+    return run.path / "state" / "crowded"
 
 
 def _ran_out_of_memory(log: Path) -> bool:
@@ -47,7 +47,3 @@ def _ran_out_of_memory(log: Path) -> bool:
 
 def _resident_file(run: RunDir) -> Path:
     return run.path / "control" / "resident"
-
-
-def _crowded_file(run: RunDir) -> Path:
-    return run.path / "state" / "crowded"

@@ -17,6 +17,7 @@ from megadistill.common.metrics import MetricWriter
 from megadistill.data.pools import PromptPool
 from megadistill.data.prompt_table import PromptTable
 from megadistill.data.tokens.teacher_view import TeacherViews
+from megadistill.inference.rollout.pool.client import EnginePool
 from megadistill.inference.rollout.pool.fetcher import Fetcher
 from megadistill.launch.rundir import RunDir
 from megadistill.models.megatron import batches, schedule
@@ -117,7 +118,7 @@ def _parts(case: Case, run: RunDir, trainer: MegatronTrainer, wanted: Semaphore)
     sampler = None
     if trainer.is_writer:
         metrics = MetricWriter(run.metrics_file, config.log, config.name, 0)
-        sampler = setup._sampler(setup._connect(run, config), config, draws, trainer.size)
+        sampler = setup._sampler(EnginePool.connect(run, config.rollout), trainer, draws)
         take_tickets = sampler.take_tickets
 
         def take_next_chunk(step: int) -> Any:
