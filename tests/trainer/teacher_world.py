@@ -192,7 +192,9 @@ def train_here(monkeypatch, student, tree):
     build = setup.MegatronTrainer
     with monkeypatch.context() as patch, _served(config, run):
         patch.setattr(
-            setup, "MegatronTrainer", lambda config: trainers.append(build(config)) or trainers[0]
+            setup,
+            "MegatronTrainer",
+            lambda config, **kw: trainers.append(build(config, **kw)) or trainers[0],
         )
         try:
             parts, state = setup.assemble(run)

@@ -36,8 +36,8 @@ def close_trainers(monkeypatch):
     """Disconnect the trainer of a setup that has failed."""
     trainers = []
 
-    def build(config):
-        trainers.append(MegatronTrainer(config))
+    def build(config, **options):
+        trainers.append(MegatronTrainer(config, **options))
         return trainers[-1]
 
     monkeypatch.setattr(setup, "MegatronTrainer", build)
@@ -208,7 +208,7 @@ def test_colocated_teachers_are_copied_as_often_as_planned(files, start, tmp_pat
 
     monkeypatch.setattr(parts.replica, "read", recorded_read)
     monkeypatch.setattr(parts.trainer, "prefetch", lambda model: calls.append(("prefetch", model)))
-    monkeypatch.setattr(parts.trainer, "make_room", lambda: calls.append(("evict", None)))
+    monkeypatch.setattr(parts.trainer, "make_room", lambda _: calls.append(("evict", None)))
     for module in (parts_module, weight_sync):
         monkeypatch.setattr(module, "shares_gpus", lambda _: True)
     with closing(parts):
@@ -220,4 +220,6 @@ def test_colocated_teachers_are_copied_as_often_as_planned(files, start, tmp_pat
     assert waits == ["expert"] * 2 + ["base", "expert", "base"] * 2
     gpus = {"device": "cuda", "cluster": {"gpus_per_node": 2}}
     job = make_job(config_of(files, tmp_path, algorithm, **settings, **gpus))
+    assert teacher_copies(job) == 0  # These tiny teachers would stay on the GPU.
+    monkeypatch.setattr("megadistill.trainer.planning.estimate.planned_residency", lambda _: "none")
     assert teacher_copies(job) == len(waits) / 4
