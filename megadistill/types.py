@@ -396,7 +396,7 @@ class StepResult:
 
 
 Residency = Literal["all", "weights", "none"]
-"""What stays on a GPU between the phases of a step.
+"""The tensors that stay in GPU memory between the phases of a step.
 
 With `weights`, only colocated engines' KV cache and the trainer's activations take turns. With
 `none`, so do the teachers, the gradients and those engines' weights.

@@ -20,7 +20,7 @@ UNFINISHED = ("not started", "running")
 
 @dataclass(slots=True, kw_only=True)
 class JobState:
-    """What is known of a job so far."""
+    """The current status of a job."""
 
     status: str = "not started"
     started_s: float | None = None

@@ -17,7 +17,7 @@ MIN_CACHE_BYTES = 1 << 30
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class EngineShare:
-    """What a colocated engine takes of each of its GPUs."""
+    """The memory fraction and the KV cache size of a colocated engine, per GPU."""
 
     fraction: float
     cache_bytes: int | None = None

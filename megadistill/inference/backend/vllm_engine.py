@@ -69,7 +69,7 @@ class VllmEngine:
         """Salts the prefix cache. Unlike the version, it never returns to an earlier value."""
         self._can_sleep = gpu and config.rollout.placement == "colocated"
         self._weights: wire.SleepingWeights = "keep"
-        """Where the weights are now."""
+        """The current location of the weights. `keep` means that they are on the GPU."""
         settings = engine_settings(config, gpu=gpu)
         self._stop_ids = student_stop_ids(config)
         # Their workers import the user's code while vLLM starts.

@@ -233,7 +233,7 @@ class Empty(Message):
 
 
 SleepingWeights = Literal["keep", "offload", "discard"]
-"""Where a sleeping engine's weights are: on the GPU, in host memory, or lost until a sync."""
+"""The location of a sleeping engine's weights: the GPU, host memory, or none until a sync."""
 
 
 class Sleep(Message):

@@ -1,4 +1,4 @@
-"""What a side of the GPU benchmark is asked to do, and how its process takes its turn.
+"""The task of one side of the GPU benchmark, and the protocol that schedules its process.
 
 The process imports its libraries at once. It then waits for a line on its input before it first
 uses the GPU, and for another before it times anything.
