@@ -9,7 +9,7 @@ from pydantic import Field
 from megadistill.config.custom import CustomConfig, Kwargs
 from megadistill.config.field_values import FieldValues
 from megadistill.config.fields import Config, NaturalInt, PositiveInt, added_setting
-from megadistill.config.rows import FieldNames, Location, RowConfig, SidecarConfig, Split
+from megadistill.config.rows import FieldNames, Location, RowConfig, RowRules, SidecarConfig, Split
 
 
 class SourceConfig(Config):
@@ -168,7 +168,7 @@ class PoolConfig(Config):
     """Hold out the whole pool, as for a validation file, instead of `data.heldout_fraction`."""
 
 
-class DataConfig(Config):
+class DataConfig(RowRules):
     """The prompt pools, and the settings that apply to all of them."""
 
     pools: dict[str, PoolConfig]
@@ -191,10 +191,11 @@ class DataConfig(Config):
     """Passed to chat templates that support a thinking mode. If unset, the template's default
     applies.
     """
-    keep_thinking: bool = added_setting(False)
+    keep_thinking: bool | None = added_setting(None)
     """Train on answers that have no thought with thinking off, so that they do not teach the model
     to skip its thought. If the chat template forces a thought, the empty one is masked instead.
-    Responses are still sampled as `enable_thinking` says.
+    Responses are still sampled as `enable_thinking` says. If unset, it is true, except in work that
+    began without it.
     """
     date: datetime.date | None = None
     """The date that chat templates see as today, as YYYY-MM-DD. If unset, it is the day on which
@@ -209,6 +210,11 @@ class DataConfig(Config):
     unusable if the chat template rejects it, if part of its text can only be tokenized as a control
     token, or if it lacks an answer that training needs.
     """
+
+    @property
+    def keeps_thinking(self) -> bool:
+        """`keep_thinking`, with its default applied."""
+        return not self.is_lenient if self.keep_thinking is None else self.keep_thinking
 
     @property
     def needs_torch(self) -> bool:

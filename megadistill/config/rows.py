@@ -1,7 +1,7 @@
 """The settings for reading a row of a user's data, shared by runs, `prepare` and `refine`."""
 
 from collections.abc import Mapping
-from typing import Any, Literal, NamedTuple
+from typing import Any, Literal, NamedTuple, Self
 
 from pydantic import field_validator
 
@@ -54,7 +54,24 @@ class Location(NamedTuple):
     revision: str | None = None
 
 
-class SidecarConfig(Config):
+class RowRules(Config):
+    """Base class of the sections that decide how rows are read and checked."""
+
+    _is_lenient: bool = False
+
+    @property
+    def is_lenient(self) -> bool:
+        """Whether the work began without today's checks, and must go on with the same rows."""
+        return self._is_lenient
+
+    def as_lenient(self) -> Self:
+        """Return the section as such work reads it. This changes no stored config and no hash."""
+        section = self.model_copy()
+        section._is_lenient = True
+        return section
+
+
+class SidecarConfig(RowRules):
     """The settings for the fields that accompany a row's prompt and answer."""
 
     context: FieldNames | None = added_setting(None)

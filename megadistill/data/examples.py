@@ -312,7 +312,7 @@ class _Conversation:
         limit = self._settings.max_answered
         if prompt is None or limit is None or index == len(chat.turns):
             return _Rendering(prompt=prompt, num_chars=len(text))
-        keep_thinking = self._settings.data.keep_thinking and not prefill
+        keep_thinking = self._settings.data.keeps_thinking and not prefill
         direct = chat.answered_directly(history, index, text) if keep_thinking else None
         context, whole = direct or chat.answered(history, index, text, prefill)
         has_thought = whole.startswith("<think>", len(context))
