@@ -22,6 +22,7 @@ from megadistill.data.tokens.thoughts import (
     open_thought,
     response_text,
 )
+from megadistill.data.tokens.tool_parsers import ToolCall, unparsed_calls
 from megadistill.evaluate.benchmarks import get_benchmark, read_items, read_questions
 from megadistill.evaluate.local_models import check_tool_support, prompt_ids
 from megadistill.evaluate.protocol import Item, MultiTurn
@@ -37,20 +38,13 @@ from megadistill.inference.chat import (
 )
 from megadistill.inference.model_argument import ModelArgument
 from megadistill.inference.offline_model import OfflineModel
-from megadistill.inference.requests import (
-    BatchRequest,
-    BatchResponse,
-    ChatRequest,
-    SamplingParams,
-    ToolCall,
-)
+from megadistill.inference.requests import BatchRequest, BatchResponse, ChatRequest, SamplingParams
 from megadistill.inference.rollout.seeds import seed_for
 from megadistill.inference.serving import open_models
 from megadistill.inference.thought_limits import (
     THINKING_MAX_TOKENS,
     thinking_limit,
 )
-from megadistill.inference.tool_parsers import unparsed_calls
 from megadistill.inference.transcript import with_calls
 from megadistill.launch.workflow.shards import KnownFile, Runtime, ShardArguments, shard_function
 from megadistill.models.tokenizers import load_tokenizer

@@ -17,11 +17,12 @@ from megadistill.data.readers.files import Row as FileRow
 from megadistill.data.records import Record
 from megadistill.data.rows.unused import UnusedFields
 from megadistill.data.split import stable_hash
+from megadistill.data.tokens.tool_parsers import ToolCall
 from megadistill.evaluate.projection import read_fields
 from megadistill.evaluate.rows import BenchmarkRow, with_context
 from megadistill.evaluate.sandbox import Mode
 from megadistill.inference.blocks import Row
-from megadistill.inference.requests import ChatRequest, SamplingParams, ToolCall
+from megadistill.inference.requests import ChatRequest, SamplingParams
 
 PACKAGED = "packaged"
 HUB = "hub"

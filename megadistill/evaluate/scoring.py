@@ -14,6 +14,7 @@ from pathlib import Path
 from megadistill.config.fields import added_setting
 from megadistill.config.matching import MatchConfig
 from megadistill.data.tokens.thoughts import split_thought
+from megadistill.data.tokens.tool_parsers import ToolCall
 from megadistill.evaluate.benchmarks import get_benchmark
 from megadistill.evaluate.benchmarks.matching import with_metric
 from megadistill.evaluate.generating import CALLS, ItemsArguments
@@ -31,7 +32,7 @@ from megadistill.inference.chat import (
     run_each,
 )
 from megadistill.inference.model_argument import ModelArgument
-from megadistill.inference.requests import ChatRequest, ToolCall
+from megadistill.inference.requests import ChatRequest
 from megadistill.inference.serving import open_models
 from megadistill.launch.workflow.shards import FAILED, Runtime, Upstream, shard_function
 

@@ -20,8 +20,16 @@ from megadistill.data.tokens.thoughts import (
     split_thought,
 )
 from megadistill.data.tokens.tokenizer import chat_options
-from megadistill.inference.requests import ToolCall, calls_of
-from megadistill.inference.tool_parsers import FORMATS, GRANITE, HERMES, PHI, QWEN3, before_calls
+from megadistill.data.tokens.tool_parsers import (
+    FORMATS,
+    GRANITE,
+    HERMES,
+    PHI,
+    QWEN3,
+    ToolCall,
+    before_calls,
+)
+from megadistill.inference.requests import calls_of
 
 if TYPE_CHECKING:
     from transformers import PreTrainedTokenizerBase

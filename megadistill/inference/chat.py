@@ -23,8 +23,9 @@ from megadistill.data.tokens.thoughts import (
     split_thought,
     without_leftover_tokens,
 )
+from megadistill.data.tokens.tool_parsers import ToolCall
 from megadistill.inference.openai_format import openai_messages
-from megadistill.inference.requests import ChatRequest, ChatResponse, ToolCall
+from megadistill.inference.requests import ChatRequest, ChatResponse
 from megadistill.inference.server_defaults import ServerDefaults
 
 if TYPE_CHECKING:  # It takes a second to import, and many processes send no request.

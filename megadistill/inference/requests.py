@@ -1,51 +1,12 @@
 """The request and response types of offline and HTTP generation."""
 
-import json
 from collections.abc import Mapping, Sequence
-from contextlib import suppress
 from dataclasses import dataclass, field
-from typing import Any, Literal, NoReturn, Self
+from typing import Any, Literal
 
 from megadistill.config.rows import Message, Tool
 from megadistill.data.tokens.thoughts import split_thought
-
-
-def _reject_constant(name: str) -> NoReturn:
-    raise ValueError(f"{name} is not a JSON value")
-
-
-STRICT_JSON = json.JSONDecoder(parse_constant=_reject_constant)
-"""A decoder that rejects NaN and Infinity, which Python's accepts by default."""
-
-
-@dataclass(frozen=True, slots=True)
-class ToolCall:
-    """A call of a tool, as a model wrote it."""
-
-    name: str
-    arguments: Mapping[str, Any] | str
-    """The arguments by name, or the text that the model wrote if the call is malformed."""
-
-    @classmethod
-    def of(cls, name: str, arguments: Any) -> Self:
-        """Create a call from arguments that are a mapping, a JSON string, or absent."""
-        value = {} if arguments in (None, "") else arguments
-        if isinstance(value, str):
-            with suppress(ValueError, RecursionError):
-                value = STRICT_JSON.decode(value)
-        return cls(name, value if isinstance(value, Mapping) else str(arguments))
-
-    @property
-    def is_malformed(self) -> bool:
-        return not self.name or isinstance(self.arguments, str)
-
-    def as_json(self) -> dict[str, Any]:
-        return {"name": self.name, "arguments": self.arguments}
-
-    def __str__(self) -> str:
-        text = json.dumps(self.as_json(), ensure_ascii=False)
-        # A model can write the escape of a lone surrogate, which cannot be stored as UTF-8.
-        return text.encode(errors="backslashreplace").decode()
+from megadistill.data.tokens.tool_parsers import ToolCall
 
 
 def calls_of(turn: Message) -> tuple[ToolCall, ...]:

@@ -4,7 +4,8 @@ import json
 from collections.abc import Iterable, Sequence
 
 from megadistill.config.rows import Message, Tool
-from megadistill.inference.requests import ToolCall, calls_of
+from megadistill.data.tokens.tool_parsers import ToolCall
+from megadistill.inference.requests import calls_of
 
 
 def transcript(messages: Sequence[Message], tools: Sequence[Tool] = ()) -> str:

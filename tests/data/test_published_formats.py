@@ -20,8 +20,8 @@ from megadistill.data.tokens.thoughts import (
 )
 from megadistill.data.tokens.tokenizer import answer_end, generation_ids, prefill_ids
 from megadistill.data.tokens.tokenizer_files import reply_channels, stop_ids
+from megadistill.data.tokens.tool_parsers import ToolCall
 from megadistill.inference.environments.trajectory import TurnFormat
-from megadistill.inference.requests import ToolCall
 from megadistill.types import ChatOptions, Prompt
 from tests.data.test_targets import assistant, build, trained_texts, user
 from tests.helpers.chat_templates import make_chat_tokenizer

@@ -11,6 +11,7 @@ import pytest
 
 from megadistill.config import ConfigError, EvaluateConfig, parse
 from megadistill.data.tokens.thoughts import open_thought
+from megadistill.data.tokens.tool_parsers import HERMES
 from megadistill.evaluate import compare, inputs, requirements
 from megadistill.evaluate.abilities import ABILITIES, MAX_ITEMS, PROVENANCE
 from megadistill.evaluate.abilities.checks import CHECKS
@@ -19,7 +20,6 @@ from megadistill.evaluate.benchmarks import get_benchmark, ifeval, read_items
 from megadistill.evaluate.pipeline import download_benchmarks
 from megadistill.evaluate.protocol import Benchmark, Item, ItemOptions, Response, Score, user
 from megadistill.evaluate.scoring import response_of
-from megadistill.inference.tool_parsers import HERMES
 from tests.evaluate.test_evaluation import World
 from tests.evaluate.test_matching_benchmarks import tree
 from tests.inference.scripted import Endpoint

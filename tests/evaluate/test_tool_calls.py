@@ -8,6 +8,7 @@ import pytest
 from megadistill.common.utils.hashing import fingerprint
 from megadistill.config import ConfigError, EvaluateConfig, parse
 from megadistill.data.pools import make_pools
+from megadistill.data.tokens.tool_parsers import ToolCall
 from megadistill.evaluate import compare, generating, requirements
 from megadistill.evaluate.benchmarks import read_items
 from megadistill.evaluate.benchmarks.raft import D_ACC
@@ -17,7 +18,6 @@ from megadistill.evaluate.local_models import prompt_ids
 from megadistill.evaluate.pipeline import Evaluation
 from megadistill.evaluate.protocol import Benchmark, Item, read_benchmark, user
 from megadistill.inference.call_format import call_parser
-from megadistill.inference.requests import ToolCall
 from tests.evaluate.test_evaluation import World
 from tests.helpers.chat_templates import chat_tokenizer, make_chat_tokenizer
 from tests.inference.scripted import Endpoint, ScriptedEngine, endpoint_tree, use_engines

@@ -20,8 +20,7 @@ from megadistill.data.readers.files import count_rows, read_split
 from megadistill.data.readers.limits import checked
 from megadistill.data.readers.raw_rows import Row
 from megadistill.data.rows.conversion import to_record
-from megadistill.data.tokens import thoughts
-from megadistill.inference import tool_parsers
+from megadistill.data.tokens import thoughts, tool_parsers
 from tests.fuzz import samples
 from tests.fuzz.mutations import mutate_bytes, mutate_text, mutate_tree
 from tests.helpers.tiny import camopd_tree

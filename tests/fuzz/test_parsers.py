@@ -5,8 +5,7 @@ import pytest
 from megadistill.config.core_yaml import YamlError, read_yaml
 from megadistill.data.readers.literals import parsed
 from megadistill.data.tokens.thoughts import split_thought
-from megadistill.inference.requests import ToolCall
-from megadistill.inference.tool_parsers import ATEM, HARMONY, QWEN_XML
+from megadistill.data.tokens.tool_parsers import ATEM, HARMONY, QWEN_XML, ToolCall
 from tests.fuzz.fuzzer import cpu_limit, try_input
 from tests.fuzz.targets import TARGETS
 

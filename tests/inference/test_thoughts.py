@@ -16,12 +16,12 @@ from megadistill.data.tokens.thoughts import (
     response_text,
     split_thought,
 )
+from megadistill.data.tokens.tool_parsers import HERMES
 from megadistill.inference.backend.vllm_arguments import EngineSettings
 from megadistill.inference.chat import Usage, run_each
 from megadistill.inference.requests import BatchRequest, ChatRequest, SamplingParams
 from megadistill.inference.serving import served_model
 from megadistill.inference.thought_limits import generate_with_thoughts, with_thinking_context
-from megadistill.inference.tool_parsers import HERMES
 from tests.helpers.chat_templates import chat_tokenizer
 from tests.helpers.thinking_models import (
     FAMILIES,

@@ -5,10 +5,10 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from openai.types.chat import ChatCompletionMessageFunctionToolCall
 
-from megadistill.inference import tool_parsers as formats
+from megadistill.data.tokens import tool_parsers as formats
+from megadistill.data.tokens.tool_parsers import ToolCall
 from megadistill.inference.call_format import call_parser, shows_tools
 from megadistill.inference.openai_format import openai_messages
-from megadistill.inference.requests import ToolCall
 from tests.helpers.chat_templates import KINDS, QWEN3, chat_tokenizer, make_chat_tokenizer
 
 QWEN_CALL = r"""{{- '<tool_call>\n' ~ call.function | tojson ~ '\n</tool_call>' }}"""

@@ -6,10 +6,10 @@ from functools import cache
 import pytest
 
 from megadistill.data.records import Record
+from megadistill.data.tokens import tool_parsers as formats
 from megadistill.data.tokens.targets import record_target
 from megadistill.data.tokens.thoughts import split_thought
-from megadistill.inference import tool_parsers as formats
-from megadistill.inference.requests import ToolCall
+from megadistill.data.tokens.tool_parsers import ToolCall
 from megadistill.types import ChatOptions
 from tests.helpers.chat_templates import make_chat_tokenizer
 from tests.helpers.published_templates import DEEPSEEK, published_tokenizer

@@ -4,6 +4,7 @@ from collections.abc import Sequence
 from dataclasses import replace
 from typing import Any
 
+from megadistill.data.tokens.tool_parsers import ToolCall, unparsed_calls
 from megadistill.evaluate.abilities.checks import CHECKS
 from megadistill.evaluate.abilities.facts import without_others
 from megadistill.evaluate.abilities.refusals import (
@@ -16,8 +17,6 @@ from megadistill.evaluate.answers import degenerate
 from megadistill.evaluate.answers.text import normalize, standard_characters
 from megadistill.evaluate.benchmarks import tool_calls
 from megadistill.evaluate.protocol import Item, Response, Score
-from megadistill.inference.requests import ToolCall
-from megadistill.inference.tool_parsers import unparsed_calls
 
 PASSED = "passed"
 NEEDLESS_CALL = "calls a tool needlessly"

@@ -14,11 +14,10 @@ from megadistill.data.tokens.thoughts import (
     response_text,
     split_thought,
 )
+from megadistill.data.tokens.tool_parsers import FORMATS, GRANITE, PYTHONIC, STRICT_JSON, ToolCall
 from megadistill.evaluate.answers.json_values import comparable, whole_json, whole_value
 from megadistill.evaluate.answers.programs import code_blocks
 from megadistill.inference.call_format import text_before_calls, verbatim
-from megadistill.inference.requests import STRICT_JSON, ToolCall
-from megadistill.inference.tool_parsers import FORMATS, GRANITE, PYTHONIC
 
 if TYPE_CHECKING:
     from transformers import PreTrainedTokenizerBase

@@ -18,6 +18,7 @@ from megadistill.common.utils.extensions import (
 )
 from megadistill.common.utils.hashing import content_hash, fingerprint
 from megadistill.config.evaluate import BenchmarkKind, CustomBenchmark
+from megadistill.data.tokens.tool_parsers import ToolCall
 from megadistill.evaluate.protocol import (
     Benchmark,
     Fields,
@@ -28,7 +29,6 @@ from megadistill.evaluate.protocol import (
     no_item,
     read_benchmark,
 )
-from megadistill.inference.requests import ToolCall
 
 CUSTOM = "custom"
 """The `benchmark` value of a custom benchmark in `summary.json`, and the key of its settings."""

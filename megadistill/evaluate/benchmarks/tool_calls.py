@@ -12,13 +12,13 @@ from typing import Any
 import numpy as np
 
 from megadistill.data.records import TURN, Record, trainable_turns
+from megadistill.data.tokens.tool_parsers import HERMES, ToolCall
 from megadistill.evaluate import results
 from megadistill.evaluate.protocol import Benchmark, Fields, Item, Score
 from megadistill.evaluate.report import stats
 from megadistill.evaluate.rows import read_record
 from megadistill.inference.blocks import Row
-from megadistill.inference.requests import SamplingParams, ToolCall, calls_of
-from megadistill.inference.tool_parsers import HERMES
+from megadistill.inference.requests import SamplingParams, calls_of
 
 SHARES = {"parses": "parse", "names_match": "right names", "arguments_match": "right arguments"}
 """Key in a score's details -> its label below the table. Each share implies the ones before it."""

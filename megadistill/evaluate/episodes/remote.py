@@ -8,6 +8,7 @@ from itertools import count
 
 from megadistill.config.rows import Message
 from megadistill.data.tokens.thoughts import split_thought
+from megadistill.data.tokens.tool_parsers import unparsed_calls
 from megadistill.evaluate.episodes.transcripts import (
     OPEN_EPISODES,
     PlayArguments,
@@ -30,7 +31,6 @@ from megadistill.inference.environments.protocol import Reply
 from megadistill.inference.environments.trajectory import Turn
 from megadistill.inference.requests import ChatRequest, ChatResponse, calls_of
 from megadistill.inference.rollout.seeds import seed_for
-from megadistill.inference.tool_parsers import unparsed_calls
 
 
 def play_remotely(

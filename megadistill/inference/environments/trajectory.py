@@ -15,6 +15,7 @@ from megadistill.data.tokens.joints import Joints
 from megadistill.data.tokens.template import Turns
 from megadistill.data.tokens.thoughts import response_text, split_thought
 from megadistill.data.tokens.tokenizer import generation_ids
+from megadistill.data.tokens.tool_parsers import ToolCall
 from megadistill.inference.call_format import (
     CallParser,
     call_parser,
@@ -23,7 +24,6 @@ from megadistill.inference.call_format import (
     text_before_calls,
     with_tools_in_turns,
 )
-from megadistill.inference.requests import ToolCall
 from megadistill.types import ChatOptions
 
 if TYPE_CHECKING:

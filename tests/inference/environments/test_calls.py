@@ -7,11 +7,11 @@ from typing import Any, Literal
 import pytest
 from transformers.utils import get_json_schema
 
+from megadistill.data.tokens.tool_parsers import ToolCall
 from megadistill.environments.examples import multiply
 from megadistill.inference.environments.calls import call_problem, typed_arguments
 from megadistill.inference.environments.definitions import checked_definition, definition
 from megadistill.inference.environments.results import MAX_LIST_CHARS, as_json_list
-from megadistill.inference.requests import ToolCall
 
 
 @pytest.fixture(autouse=True)

@@ -15,10 +15,10 @@ import pytest
 
 from megadistill.config.environments import EnvironmentConfig
 from megadistill.data.records import Record
+from megadistill.data.tokens.tool_parsers import ToolCall
 from megadistill.inference.environments.checks import check_environment
 from megadistill.inference.environments.pool import EnvironmentPool
 from megadistill.inference.environments.protocol import EpisodeResult, Reply
-from megadistill.inference.requests import ToolCall
 from megadistill.launch.runtime.processes import SHIELDED
 from tests.inference.environments import user_code
 

@@ -13,13 +13,14 @@ from transformers import PreTrainedTokenizerFast
 
 from megadistill.config.teacher_context import LastTurnContext
 from megadistill.data.tokens.teacher_view import TeacherViews
+from megadistill.data.tokens.tool_parsers import ToolCall
 from megadistill.inference.environments.trajectory import (
     PromptTooLongError,
     TokenLimits,
     Trajectory,
     TurnFormat,
 )
-from megadistill.inference.requests import ToolCall, calls_of
+from megadistill.inference.requests import calls_of
 from megadistill.types import ChatOptions, EpisodeSummary, Prompt, Rollout
 from tests.helpers.chat_templates import QWEN3, QWEN_TOKENS, chat_tokenizer, make_chat_tokenizer
 from tests.helpers.published_templates import FAMILIES, published_tokenizer

@@ -7,9 +7,9 @@ from functools import cache
 
 import pytest
 
+from megadistill.data.tokens.tool_parsers import ToolCall
 from megadistill.evaluate.abilities import ABILITIES
 from megadistill.evaluate.protocol import Item, user
-from megadistill.inference.requests import ToolCall
 from megadistill.recipes.prompts.abilities import ability_prompts
 from megadistill.recipes.prompts.abilities.expected import PATTERNS, rule_for
 from megadistill.recipes.prompts.abilities.rules import ability_items, passes

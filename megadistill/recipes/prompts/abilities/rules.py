@@ -8,12 +8,11 @@ from dataclasses import asdict, replace
 from jsonschema import Draft202012Validator
 
 from megadistill.data.tokens.thoughts import split_thought
+from megadistill.data.tokens.tool_parsers import ToolCall, unparsed_calls
 from megadistill.evaluate.abilities.checks import CHECKS
 from megadistill.evaluate.abilities.scorers import score_response
 from megadistill.evaluate.answers.numbers import ANNOUNCEMENT
 from megadistill.evaluate.protocol import Item, Response
-from megadistill.inference.requests import ToolCall
-from megadistill.inference.tool_parsers import unparsed_calls
 from megadistill.recipes.prompts.abilities.rows import rows_with_rules
 
 _STATED_RESULT = re.compile(

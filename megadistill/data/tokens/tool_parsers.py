@@ -6,18 +6,18 @@ template, which few models have. It is used for the models that do (see `call_fo
 """
 
 import ast
+import json
 import re
 import warnings
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
-from typing import Any
+from typing import Any, NoReturn, Self
 
 from megadistill.config.rows import Tool
 from megadistill.data.tokens.channels import RECIPIENT
 from megadistill.data.tokens.thoughts import THOUGHT_BLOCK
-from megadistill.inference.requests import STRICT_JSON, ToolCall
 
 _LEADING_THOUGHTS = re.compile(rf"\A\s*(?:(?:{THOUGHT_BLOCK})\s*)*", re.DOTALL)
 _BARE_CALL = r"""\A(?=\[?\s*\{)(?=.*?["']name["'])(?=.*?["'](?:parameters|arguments)["'])"""
@@ -47,6 +47,44 @@ _JSON_TYPES = {
     dict: {"object"},
     type(None): {"null"},
 }
+
+
+def _reject_constant(name: str) -> NoReturn:
+    raise ValueError(f"{name} is not a JSON value")
+
+
+STRICT_JSON = json.JSONDecoder(parse_constant=_reject_constant)
+"""A decoder that rejects NaN and Infinity, which Python's accepts by default."""
+
+
+@dataclass(frozen=True, slots=True)
+class ToolCall:
+    """A call of a tool, as a model wrote it."""
+
+    name: str
+    arguments: Mapping[str, Any] | str
+    """The arguments by name, or the text that the model wrote if the call is malformed."""
+
+    @classmethod
+    def of(cls, name: str, arguments: Any) -> Self:
+        """Create a call from arguments that are a mapping, a JSON string, or absent."""
+        value = {} if arguments in (None, "") else arguments
+        if isinstance(value, str):
+            with suppress(ValueError, RecursionError):
+                value = STRICT_JSON.decode(value)
+        return cls(name, value if isinstance(value, Mapping) else str(arguments))
+
+    @property
+    def is_malformed(self) -> bool:
+        return not self.name or isinstance(self.arguments, str)
+
+    def as_json(self) -> dict[str, Any]:
+        return {"name": self.name, "arguments": self.arguments}
+
+    def __str__(self) -> str:
+        text = json.dumps(self.as_json(), ensure_ascii=False)
+        # A model can write the escape of a lone surrogate, which cannot be stored as UTF-8.
+        return text.encode(errors="backslashreplace").decode()
 
 
 @dataclass(slots=True)
