@@ -41,6 +41,7 @@ from megadistill.inference.staging import ShardMaker, begin, uses_gpu
 from megadistill.inference.thought_limits import are_most, thinking_limit
 from megadistill.launch.workflow.shards import KnownFile, Shard, Upstream
 from megadistill.launch.workflow.staged_work import StagedWork
+from megadistill.migrations.files.stored_reading import rules_as_begun
 
 Pair = tuple[str, str]
 """A system name and the name of a benchmark or held-out metric."""
@@ -61,6 +62,7 @@ class Evaluation:
     def of(cls, config: EvaluateConfig, *, gpu: bool) -> Evaluation:
         """Create an evaluation, skipping optional benchmarks whose files are missing."""
         config = requirements.without_missing(config, download=True).begun()
+        config = rules_as_begun(config, config.root)
         config = with_begun_split(config)
         systems = {name: ModelArgument.of(name, model) for name, model in config.systems.items()}
         models = {name: ModelArgument.of(name, model) for name, model in config.models.items()}

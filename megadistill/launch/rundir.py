@@ -51,7 +51,8 @@ from megadistill.launch.run_inputs import (
     renamed,
 )
 from megadistill.launch.run_result import RunResult
-from megadistill.migrations.files.migration import migrate
+from megadistill.migrations.files.migration import keep_lenient, migrate
+from megadistill.migrations.files.stored_reading import run_as_begun
 from megadistill.migrations.settings.changed_defaults import with_begun_defaults
 from megadistill.migrations.settings.formats import CURRENT_FORMAT, check_format, check_number
 from megadistill.migrations.settings.kept_defaults import kept_defaults
@@ -171,6 +172,8 @@ class RunDir:
                 self._inputs_file.unlink(missing_ok=True)
             elif changed:
                 self._record_earlier_paths(config)
+        if config.data.is_lenient:
+            keep_lenient(self.path)
         migrate(self.path)
         if self._changes_length(changed, config) and self.read_progress().step:
             self._change_num_steps(config)
@@ -213,6 +216,7 @@ class RunDir:
         """Give the unset date, split and changed defaults the values that the run began with."""
         if kept_defaults(self.path).inherits_settings and self.config_file.exists():
             config = with_begun_defaults(config, self.load_config())
+        config = run_as_begun(config, self.path)
         date = config.data.date or first_day(self.config_file, "data", "date")
         data = with_split(config.data, stored_split(self.config_file))
         return config.model_copy(update={"data": data.model_copy(update={"date": date})})

@@ -37,6 +37,7 @@ from megadistill.inference.thought_limits import (
     thinking_limit,
     with_thinking_context,
 )
+from megadistill.migrations.files.stored_reading import rules_as_begun
 from megadistill.models.resolve import resolve_model
 from megadistill.models.tokenizers import load_tokenizer
 from megadistill.prepare.texts import as_context
@@ -73,7 +74,7 @@ def write_answers(  # noqa: PLR0913 - one per option of the command
         raise ValueError(f"--output: found {output}, expected a .jsonl file")
     if os.path.lexists(output):
         raise ValueError(f"--output: {output} already exists. Delete it, or choose another name.")
-    records = list(islice(source_records(FileSource(path=prompts)), count))
+    records = list(islice(source_records(rules_as_begun(FileSource(path=prompts), output)), count))
     directory = resolve_model(model, key="MODEL")
     tokenizer = load_tokenizer(directory)
     context = read_model_config(directory).get("max_position_embeddings") or float("inf")

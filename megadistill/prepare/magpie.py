@@ -30,6 +30,7 @@ from megadistill.inference.staging import ShardMaker, begin, uses_gpu
 from megadistill.launch.workflow.shards import Shard
 from megadistill.launch.workflow.staged_work import StagedWork
 from megadistill.launch.workflow.stages import ShardedStage
+from megadistill.migrations.files.stored_reading import rules_as_begun
 from megadistill.models.resolve import resolve_model
 from megadistill.prepare import candidates, choosing
 from megadistill.prepare.choosing import PROMPTS, SUMMARY, PromptSummary
@@ -98,7 +99,7 @@ def _benchmark_hashes(config: PromptsConfig) -> Iterator[str]:
 
 def _plan(config: PromptsConfig) -> StagedWork:
     """Create the directory and the stages."""
-    config = config.begun()
+    config = rules_as_begun(config.begun(), config.root)
     gpu = uses_gpu(config)
     if gpu:
         _check_gpus(config)

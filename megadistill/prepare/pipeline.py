@@ -17,7 +17,8 @@ from megadistill.data.split import is_heldout, record_key, split_column
 from megadistill.data.tokens.tokenizer import chat_options, generation_ids
 from megadistill.evaluate.benchmarks import locate_files, read_questions
 from megadistill.evaluate.protocol import HUB
-from megadistill.migrations.files.migration import migrate
+from megadistill.migrations.files.migration import write_format
+from megadistill.migrations.files.stored_reading import rules_as_begun
 from megadistill.migrations.settings.formats import check_format
 from megadistill.models.tokenizers import load_tokenizer
 from megadistill.prepare import card, conversations, files, mixture
@@ -39,6 +40,7 @@ def run_preparation(config: PrepareConfig, download_only: bool = False) -> str:
         return "\n".join(str(file) for file in _download(config))
     folder = Path(resolve_path(config.output_dir))
     check_format(folder)
+    config = rules_as_begun(config, folder)
     cleaner = _cleaner(config)  # Built before the large downloads, so that errors show early.
     inputs = _source_files(config)
     written = {(folder / name).resolve() for name in outputs_of(config)}
@@ -60,7 +62,7 @@ def run_preparation(config: PrepareConfig, download_only: bool = False) -> str:
                     f"{folder}: another command is preparing {config.name!r}. Wait for it, or "
                     "change `name`."
                 )
-            migrate(staging)
+            write_format(staging)
             return _write(config, cleaner, staging)
     except OSError as error:
         raise ValueError(f"{error.filename or folder}: {error.strerror}") from error

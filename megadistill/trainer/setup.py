@@ -28,6 +28,7 @@ from megadistill.inference.rollout.pool.client import EnginePool, pool_config
 from megadistill.inference.rollout.pool.fetcher import Fetcher
 from megadistill.inference.rollout.sampler import Sampler
 from megadistill.launch.rundir import RunDir
+from megadistill.migrations.files.stored_reading import rules_as_begun
 from megadistill.models.megatron.loading import spec_of
 from megadistill.models.megatron.timeouts import TEXTS_WAIT_S
 from megadistill.models.megatron.trainer import MegatronTrainer
@@ -69,7 +70,7 @@ def assemble(run: RunDir, started: float | None = None) -> tuple[TrainerParts, R
     Must be called on all ranks.
     """
     clock = Clock(started)
-    config = run.load_config()
+    config = rules_as_begun(run.load_config(), run.path)
     tokenizer = startup.common_tokenizer(config)
     startup.check_models(config)
     views = load_teacher_views(config, tokenizer)

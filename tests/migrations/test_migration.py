@@ -65,7 +65,8 @@ def test_an_interrupted_migration_is_completed_by_the_next(work, name, monkeypat
 @pytest.mark.parametrize("version", ["0.7"])
 def test_the_marker_files_of_work_that_0_7_resumed_become_kept_defaults(work):
     root = work / "runs" / "campaign"
-    assert kept_defaults(root) == KeptDefaults(all_splits=True, skips_documents=True)
+    expected = KeptDefaults(all_splits=True, skips_documents=True, is_lenient=True)
+    assert kept_defaults(root) == expected
     for name in MARKERS:
         (root / name).touch()
     migration.migrate(root)

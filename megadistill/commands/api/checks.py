@@ -24,7 +24,7 @@ from megadistill.launch.rundir import RunDir
 from megadistill.launch.runtime.node import gpus_per_node
 from megadistill.launch.runtime.node_context import NodeContext
 from megadistill.launch.workflow.commands import fill
-from megadistill.migrations.files.stored_reading import data_as_begun
+from megadistill.migrations.files.stored_reading import data_as_begun, run_as_begun
 from megadistill.trainer.planning.gpus import local_gpu, requested_gpu
 from megadistill.trainer.preflight import (
     check_heldout_sizes,
@@ -66,6 +66,7 @@ def check_run(
         ConfigError: Lists every problem with its config key.
     """
     config, run = load_run(source, overrides)
+    config = run_as_begun(config, run.path)
     if models and context is None and (names := _job_variables_in_paths(config)):
         log.warning(
             "Warning: only the job knows $%s, so the models and data cannot be checked here.",

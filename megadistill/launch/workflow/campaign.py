@@ -46,6 +46,7 @@ from megadistill.launch.workflow.stages import BEGUN, ShardedStage
 from megadistill.launch.workflow.submit import submit_stages
 from megadistill.migrations.files.migration import keep_defaults, migrate
 from megadistill.migrations.files.stored_commands import StoredCommands
+from megadistill.migrations.files.stored_reading import rules_as_begun
 from megadistill.migrations.settings.formats import check_format
 from megadistill.migrations.settings.kept_defaults import kept_defaults
 from megadistill.migrations.settings.renamed_settings import as_hashed
@@ -194,6 +195,8 @@ class StagePlan:
             config, run = open_run(parse(RunConfig, settings, f"stages.{self.name}.config"), ())
         site = inherit(config.cluster, self.campaign.cluster, work.config_name)
         data = config.data if run.config_file.exists() else with_split(config.data, self.split)
+        # A run that has logged nothing has the campaign's rules, and records them when it begins.
+        data = rules_as_begun(data, run.path if run.metrics_file.exists() else self.root)
         changes = {"cluster": with_resources(site, self.config), "data": data}
         return config.model_copy(update=changes), run
 

@@ -46,6 +46,7 @@ from megadistill.launch.foreign_launchers import without_launcher
 from megadistill.launch.runtime.processes import Exit, Processes, last_lines, say
 from megadistill.launch.runtime.roles import threads_per_process, visible_gpus
 from megadistill.launch.runtime.stopping import STOPPED, StopRequest
+from megadistill.migrations.files.stored_reading import rules_as_begun
 from megadistill.migrations.settings.formats import CURRENT_FORMAT
 
 POLL_S = 0.2
@@ -320,7 +321,7 @@ def run_shard(path: Path, reuse: Callable[[Path, ShardArguments], bool] | None =
             return
         start = time.time()
         if reuse is None or not reuse(folder.output, arguments):
-            function(folder.output, arguments)
+            function(folder.output, rules_as_begun(arguments, folder.output))
         done = {"seconds": round(time.time() - start, 3), "host": socket.gethostname()}
         write_atomic(folder.done_file, json.dumps(done))
 

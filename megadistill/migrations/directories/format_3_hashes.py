@@ -6,7 +6,7 @@ from megadistill.common.utils.hashing import sampled_fingerprints
 from megadistill.common.utils.json_files import read_json
 from megadistill.launch.workflow.campaign import Campaign, StagePlan
 from megadistill.launch.workflow.stages import BEGUN
-from megadistill.migrations.settings.formats import CURRENT_FORMAT, read_format
+from megadistill.migrations.settings.formats import is_before
 
 
 def with_sampled_hashes(campaign: Campaign) -> Campaign:
@@ -14,7 +14,7 @@ def with_sampled_hashes(campaign: Campaign) -> Campaign:
 
     Nothing is written. The campaign stores its aliases when it begins.
     """
-    if not campaign.root.is_dir() or read_format(campaign.root) == CURRENT_FORMAT:
+    if not campaign.root.is_dir() or not is_before(campaign.root, 8):
         return campaign
     with suppress(ValueError):  # The campaign reports an invalid stage itself.
         for plan in campaign.plans.values():

@@ -14,7 +14,7 @@ from megadistill.data.readers.paths import TEXTS, suffix_of
 from megadistill.launch.workflow.ownership import sole_writer
 from megadistill.migrations.files.file_times import keeping_times
 from megadistill.migrations.files.migration import migrate
-from megadistill.migrations.settings.formats import CURRENT_FORMAT, read_format
+from megadistill.migrations.settings.formats import CURRENT_FORMAT, is_before, read_format
 from megadistill.prepare.documents.folders import all_files
 from megadistill.recipes.pipeline.inputs.domain_documents import document_files, documents_domain
 from megadistill.recipes.pipeline.inputs.record import (
@@ -49,7 +49,10 @@ def current_record(config: PipelineConfig, record: InputsRecord) -> InputsRecord
 def open_pipeline(config: PipelineConfig, record: InputsRecord) -> None:
     """Migrate a pipeline's directory, given its `current_record`. Raises `ValueError`."""
     root = config.root
-    if read_format(root) == CURRENT_FORMAT and not (root / PHASES).exists():
+    if not is_before(root, 8) and not (root / PHASES).exists():  # It is a campaign already.
+        if is_before(root, CURRENT_FORMAT):
+            with sole_writer(root):
+                migrate(root)
         return
     from megadistill.migrations.directories import format_7_phases  # noqa: PLC0415 - slow to import
 

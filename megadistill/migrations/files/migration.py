@@ -10,7 +10,7 @@ therefore completed by the next command.
 
 import json
 from collections.abc import Callable, Sequence
-from dataclasses import asdict
+from dataclasses import asdict, replace
 from pathlib import Path
 
 from ruamel.yaml import YAML
@@ -19,6 +19,7 @@ from megadistill.common.utils.atomic import atomic_file, write_atomic
 from megadistill.common.utils.json_files import read_json
 from megadistill.config.core_yaml import write_yaml
 from megadistill.migrations.files.stored_commands import StoredCommands
+from megadistill.migrations.files.stored_reading import is_lenient
 from megadistill.migrations.settings.changed_defaults import has_trained
 from megadistill.migrations.settings.formats import (
     CURRENT_FORMAT,
@@ -26,6 +27,7 @@ from megadistill.migrations.settings.formats import (
     STORED_CONFIGS,
     check_format,
     has_stored_config,
+    is_before,
     read_format,
 )
 from megadistill.migrations.settings.kept_defaults import (
@@ -51,8 +53,15 @@ def migrate(root: Path, last_steps: Sequence[Callable[[Path], None]] = ()) -> No
     check_format(root)
     if read_format(root) == CURRENT_FORMAT:
         return
+    if is_lenient(root):  # New work may have been started by older work.
+        keep_lenient(root)
     for step in (*STEPS, *last_steps) if has_stored_config(root) else ():
         step(root)
+    write_format(root)
+
+
+def write_format(root: Path) -> None:
+    """Record that a directory has the current format."""
     write_atomic(root / FORMAT_FILE, f"{CURRENT_FORMAT}\n")
 
 
@@ -60,6 +69,11 @@ def keep_defaults(root: Path, defaults: KeptDefaults) -> None:
     """Record the defaults of a directory, unless they are today's."""
     if defaults != KeptDefaults():
         write_atomic(root / KEPT_DEFAULTS, json.dumps(asdict(defaults), indent=1))
+
+
+def keep_lenient(root: Path) -> None:
+    """Record that the work in a directory keeps the rules and defaults of format 8."""
+    keep_defaults(root, replace(kept_defaults(root), is_lenient=True))
 
 
 def record_defaults(root: Path) -> None:
@@ -90,7 +104,7 @@ def forget_unused_rows(root: Path) -> None:
 
 def respell_pipeline_configs(root: Path) -> None:
     """Step 5: respell the configs that a pipeline lets users edit, and their records."""
-    if not (root / "decisions").is_dir():
+    if not (is_before(root, 8) and (root / "decisions").is_dir()):
         return
     editor = YAML()  # The round-trip mode keeps comments.
     editor.preserve_quotes = True
@@ -112,7 +126,7 @@ def mark_manifest(root: Path) -> None:
 
 def convert_pending_rollouts(root: Path) -> None:
     """Step 7: give the pending rollouts in a run's checkpoints their steps and branches."""
-    if any(root.glob("checkpoints/step-*")):
+    if is_before(root, 8) and any(root.glob("checkpoints/step-*")):
         from megadistill.migrations.files import format_3_pending  # noqa: PLC0415 - slow to import
 
         format_3_pending.convert_checkpoints(root)

@@ -8,7 +8,7 @@ from pathlib import Path
 from megadistill.migrations.files.format_1_refinement import keep_measured_rows
 from megadistill.migrations.files.format_7_answers import reopen_misread_answers
 from megadistill.migrations.files.migration import migrate
-from megadistill.migrations.settings.formats import read_format
+from megadistill.migrations.settings.formats import is_before, read_format
 
 
 def migrate_staged(root: Path) -> None:
@@ -18,7 +18,7 @@ def migrate_staged(root: Path) -> None:
 
 def reopen_answers(root: Path) -> None:
     """Step 8: mark the answers of an evaluation that were misread, so that they are retried."""
-    if (root / "stages" / "generate").is_dir():
+    if is_before(root, 8) and (root / "stages" / "generate").is_dir():
         reopen_misread_answers(root)
 
 

@@ -13,7 +13,7 @@ from megadistill.common.utils.atomic import write_atomic
 from megadistill.common.utils.json_files import read_json
 from megadistill.config.merging import REPLACE
 from megadistill.config.work import WorkConfig
-from megadistill.migrations.settings.formats import CURRENT_FORMAT, read_format
+from megadistill.migrations.settings.formats import is_before
 from megadistill.migrations.settings.kept_defaults import kept_defaults
 from megadistill.migrations.settings.renamed_commands import respelled_command
 from megadistill.migrations.settings.renamed_settings import respelled_override
@@ -35,7 +35,7 @@ class StoredCommands:
         self._merges = kept_defaults(root).merges_overrides
         stored = read_json(root / HASHED_COMMANDS) if root.is_dir() else None
         self._hashed: dict[str, list[str]] = stored or {}
-        if not self._hashed and (read_format(root) or 1) < CURRENT_FORMAT:
+        if not self._hashed and is_before(root, 8):
             self._hashed = {
                 name: line for name, line in self._stored_lines() if self._respelled(line) != line
             }

@@ -1,4 +1,4 @@
-"""Updates the data manifest of a run in format 7 or older, whose rows may now be read differently.
+"""Updates the data manifest of a run in format 8 or older, whose rows may now be read differently.
 
 Only the trainer can fingerprint a pool. So the migration marks the manifest, and the trainer's
 first start completes the step.

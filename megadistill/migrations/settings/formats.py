@@ -8,6 +8,7 @@ In format 5, they plan and select their candidates differently, so version 0.4 w
 Format 6 keeps version 0.5 from resuming work that a later version has planned or migrated.
 Format 7 may have config keys that version 0.6 does not know, and its overrides merge mappings.
 In format 8, unset settings have other defaults (see `kept_defaults`).
+In format 9, new work checks its rows more strictly, and keeps a thinking model's thoughts.
 
 Raise `CURRENT_FORMAT` whenever this version would misread a directory that the next one writes, and
 add the steps that lead to it to `files.migration`.
@@ -16,7 +17,7 @@ add the steps that lead to it to `files.migration`.
 import os
 from pathlib import Path
 
-CURRENT_FORMAT = 8
+CURRENT_FORMAT = 9
 FORMAT_FILE = "FORMAT"
 """The file with a directory's format number. It has no suffix, so it is never read as data."""
 STORED_CONFIGS = ("config.yaml", "campaign.yaml", "study.yaml")
@@ -40,6 +41,11 @@ def read_format(directory: Path) -> int | None:
             "number. Restore the file, or delete it if this version wrote the directory."
         )
     return int(text)
+
+
+def is_before(directory: Path, number: int) -> bool:
+    """Return whether a directory has a format before `number`, or records none."""
+    return (read_format(directory) or 1) < number
 
 
 def check_number(directory: Path, number: int | None) -> None:

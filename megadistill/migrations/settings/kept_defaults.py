@@ -5,7 +5,7 @@ the stages of a campaign that have not begun, and the work that a run starts on 
 """
 
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import cache
 from pathlib import Path
 from typing import Any, Literal
@@ -18,9 +18,9 @@ from megadistill.migrations.settings.changed_defaults import (
     without_old_defaults,
 )
 from megadistill.migrations.settings.formats import (
-    CURRENT_FORMAT,
     FormatError,
     has_stored_config,
+    is_before,
     read_format,
 )
 from megadistill.migrations.settings.stored_yaml import read_as_stored
@@ -47,6 +47,8 @@ class KeptDefaults:
     """Whether a run takes the unset `changed_defaults` from its stored config."""
     kept_graphs: bool = False
     """Whether a run began with `algorithm.selection: kept_graph`, which its hash still covers."""
+    is_lenient: bool = False
+    """Whether the work, and any that it starts, keeps the rules and defaults of format 8."""
 
 
 def kept_defaults(root: Path) -> KeptDefaults:
@@ -55,11 +57,12 @@ def kept_defaults(root: Path) -> KeptDefaults:
         return KeptDefaults()
     file = root / KEPT_DEFAULTS
     try:
-        return _adapter().validate_json(file.read_bytes())
+        kept = _adapter().validate_json(file.read_bytes())
     except FileNotFoundError:
-        return _defaults_of_format(root)
+        kept = _defaults_of_format(root)
     except ValidationError as error:
         raise FormatError(f"{file}: damaged: {error.errors()[0]['msg']}") from None
+    return replace(kept, is_lenient=True) if is_before(root, 9) and _has_begun(root) else kept
 
 
 def hashed_as_begun(
@@ -70,6 +73,9 @@ def hashed_as_begun(
     `algorithm` returns that section of the run's config, with the values that it began with.
     """
     kept = kept_defaults(run)
+    if kept.is_lenient and hashed["data"].get("keep_thinking") is False:
+        data = {key: value for key, value in hashed["data"].items() if key != "keep_thinking"}
+        hashed = hashed | {"data": data}
     if kept.kept_graphs:
         hashed = with_kept_graphs(hashed)
     if kept.inherits_settings and hashed["algorithm"]["kind"] == "raft":
@@ -82,10 +88,16 @@ def _adapter() -> TypeAdapter[KeptDefaults]:
     return TypeAdapter(KeptDefaults)
 
 
+def _has_begun(root: Path) -> bool:
+    """Return whether a directory holds work, other than a run that may still change any setting."""
+    is_unused_run = (root / "state").is_dir() and not (root / "metrics.jsonl").exists()
+    return has_stored_config(root) and (not is_unused_run or has_trained(root))
+
+
 def _defaults_of_format(root: Path) -> KeptDefaults:
     number = read_format(root) or 1
     # A pipeline or a diagnosis reads rows only through work that has a directory of its own.
-    if number >= CURRENT_FORMAT or not has_stored_config(root) or (root / "phases.json").exists():
+    if number >= 8 or not has_stored_config(root) or (root / "phases.json").exists():
         return KeptDefaults()
     by_id, is_plain, replaces = ((root / name).exists() for name in MARKERS)
     is_run = (root / "state").is_dir()

@@ -9,12 +9,7 @@ from pathlib import Path
 from typing import Any
 
 from megadistill.migrations.settings.changed_defaults import has_trained, with_old_defaults
-from megadistill.migrations.settings.formats import (
-    CURRENT_FORMAT,
-    is_config_of_run,
-    is_stored,
-    read_format,
-)
+from megadistill.migrations.settings.formats import is_before, is_config_of_run, is_stored
 from megadistill.migrations.settings.renamed_settings import drop_removed, respelled
 
 TOLERATED_CONFLICTS = ("signal_seconds:", "optimizer.warmup_steps:", "checkpoint.export_every:")
@@ -28,7 +23,7 @@ MOVED_FILES = {
 def current_config(file: Path, tree: dict[str, Any]) -> dict[str, Any]:
     """Return the settings that were read from `file`, which are unchanged unless it is stored."""
     is_workflow = file.name in ("campaign.yaml", "study.yaml")
-    if is_workflow and read_format(file.parent) == CURRENT_FORMAT:
+    if is_workflow and not is_before(file.parent, 8):
         drop_removed(tree := copy.deepcopy(tree))
         return tree
     # A study's saved results may have neither a format number nor a `state`.
@@ -53,5 +48,4 @@ def _with_run_defaults(run: Path, tree: dict[str, Any]) -> dict[str, Any]:
     """Spell out what the release that began a run did without saying so."""
     if isinstance(data := tree.get("data"), dict):
         tree = tree | {"data": {"split": "id", **data}}  # Formats 1 and 2 did not store it.
-    is_older = (read_format(run) or 1) < CURRENT_FORMAT
-    return with_old_defaults(tree) if is_older and has_trained(run) else tree
+    return with_old_defaults(tree) if is_before(run, 8) and has_trained(run) else tree

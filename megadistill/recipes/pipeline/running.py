@@ -19,7 +19,9 @@ from megadistill.launch.workflow.shards import caller_shard
 from megadistill.launch.workflow.stages import ShardedStage
 from megadistill.launch.workflow.status import WorkflowState
 from megadistill.migrations.files.migration import migrate
-from megadistill.migrations.settings.formats import CURRENT_FORMAT, check_format, read_format
+from megadistill.migrations.files.stored_reading import rules_as_begun
+from megadistill.migrations.settings.formats import check_format, is_before
+from megadistill.migrations.settings.kept_defaults import KEPT_DEFAULTS
 from megadistill.recipes.pipeline.inputs.checks import (
     adapter_problems,
     input_problems,
@@ -73,7 +75,7 @@ def stored_outcome(config: PipelineConfig, record: InputsRecord) -> Outcome | No
     in_place = config.model_copy(update={"output": record.settings["output"]})
     reject_changes(config.root, record.differences(in_place, input_hashes(config)[0]))
     outcome = Outcome.read(config.root)
-    is_resumable = in_place.output == config.output and read_format(config.root) == CURRENT_FORMAT
+    is_resumable = in_place.output == config.output and not is_before(config.root, 8)
     if outcome.missing_dirs and is_resumable:
         from megadistill.recipes.pipeline.report.delivery import restore  # noqa: PLC0415 - slow to import
 
@@ -106,7 +108,7 @@ def run_pipeline(config: PipelineConfig, *, wait: bool = False) -> Outcome | Non
     with sole_writer(config.root):
         _reject_deleted_runs(workspace)
         _store(workspace, record, hashes)
-        plan = writing.plan_of(workspace)
+        plan = writing.plan_of(Workspace(rules_as_begun(config, config.root)))
         campaign = writing.write_campaign(plan)
         for warning in plan.warnings():
             say(f"Warning: {warning}")
@@ -243,6 +245,7 @@ def _store(workspace: Workspace, old: InputsRecord | None, hashes: Mapping[str, 
         )
     if old is not None and old.differences(config, hashes):
         set_work_aside(root)
+        (root / KEPT_DEFAULTS).unlink(missing_ok=True)
     if record != old:
         record.write(root)
     migrate(root)

@@ -16,6 +16,7 @@ from megadistill.inference.model_argument import ModelArgument
 from megadistill.inference.staging import ShardMaker, begin, uses_gpu
 from megadistill.launch.workflow.shards import KnownFile, Shard
 from megadistill.launch.workflow.stages import ShardedStage
+from megadistill.migrations.files.stored_reading import rules_as_begun
 from megadistill.recipes.checks.conversations.sizes import (
     DIALOGUE_ROWS,
     MAX_DIALOGUES,
@@ -58,7 +59,7 @@ UNCHECKED = (
 
 def evaluate_recipe(config: RecipeEvalConfig, *, wait: bool = False) -> str:
     """Run or submit the unfinished shards. Return the summary, or how to follow the jobs."""
-    config = config.begun()
+    config = rules_as_begun(config.begun(), config.root)
     test = RecipeTest(config, stored_workspace(Path(config.recipe).absolute()), uses_gpu(config))
     shards = [*map(test.measuring_shard, config.models), *test.probing_shards()]
     work = begin(config, "eval", "recipe")

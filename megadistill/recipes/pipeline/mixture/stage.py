@@ -29,6 +29,7 @@ from megadistill.inference.staging import ShardMaker, begin, uses_gpu
 from megadistill.launch.runtime.processes import say
 from megadistill.launch.workflow.shards import Runtime, ShardArguments, Upstream, shard_function
 from megadistill.launch.workflow.staged_work import StagedWork
+from megadistill.migrations.files.stored_reading import rules_as_begun
 from megadistill.recipes.pipeline.inputs.domain import Domain
 from megadistill.recipes.pipeline.mixture.answers import Share, ask_base
 from megadistill.recipes.pipeline.mixture.composition import DOMAIN_ROWS
@@ -69,7 +70,7 @@ class MixtureArguments(ShardArguments):
 
 def run_mixture(config: MixtureConfig, *, wait: bool = False) -> str:
     """Split the rows, run or submit the unfinished shards, and return a status message."""
-    config = config.begun()
+    config = rules_as_begun(config.begun(), config.root)
     work = begin(config, "data", "mixture")
     split = stored_split(config)
     gpu = uses_gpu(config)
