@@ -110,14 +110,21 @@ def host_growth(directory, layout):
 
 
 def device_peaks(trainer):
-    """Return each loss's peak device bytes for two micro-batches, and for four."""
+    """Return each loss's peak device bytes for two micro-batches, and for four.
+
+    The emulator's collectives run in Gloo's threads, which sometimes release a tensor only after
+    the next operations have run. That can only raise a peak, so each is the lowest of three.
+    """
 
     def peak(name, num_spans):
         torch.cuda.reset_peak_memory_stats()
         distill(trainer, name, num_spans)
         return torch.cuda.max_memory_allocated()
 
-    return {name: [peak(name, num_spans) for num_spans in (2, 4)] for name in LOSSES}
+    return {
+        name: [min(peak(name, num_spans) for _ in range(3)) for num_spans in (2, 4)]
+        for name in LOSSES
+    }
 
 
 def parcel(sender, receiver):
