@@ -5,7 +5,7 @@ from typing import Any, Literal, NamedTuple, Self
 
 from pydantic import field_validator
 
-from megadistill.config.fields import Config, added_setting
+from megadistill.config.fields import Config, Folder, added_setting
 
 Message = Mapping[str, Any]
 """One chat turn, in the form that chat templates expect. All values are JSON values.
@@ -81,11 +81,16 @@ class SidecarConfig(RowRules):
     tools: str = added_setting("tools")
     """Field with the tool definitions. Like any field, it may be nested: `metadata.tools`."""
     images: FieldNames = added_setting(IMAGE_FIELDS)
-    """Field with the row's image, or a list of them, as paths or bytes. Of several fields, the
-    first with a value is read. `[]` reads none. The default also finds fields such as `image_path`.
+    """Field with the row's image, or a list of them, as paths or bytes. The images of several
+    fields are shown in that order. `[]` reads none. The default also finds other fields that have
+    images.
+    """
+    image_root: Folder | tuple[Folder, ...] | None = added_setting(None)
+    """Folder, or folders, in which the paths of images start. A row can read only the images below
+    these and below its data's own folder.
     """
     ignore: tuple[str, ...] = added_setting(())
-    """Fields that are neither read nor named in the warning about unused fields."""
+    """Fields that are neither read nor reported as unused, even if they have images."""
     answer_form: AnswerForm | None = added_setting(None)
     """How a list or an object in the answer's field is read. With `json`, it is one answer, such as
     a set of labels. With `references`, any of its members is correct, and the first is trained on.
@@ -100,7 +105,8 @@ class SidecarConfig(RowRules):
     """The text of a system prompt for the rows that have none."""
     placeholders: dict[str, str | tuple[str, str]] = added_setting({})
     """Texts to replace in every turn, as in `{"{{NAME}}": Ada}`. Of two values, as ms-swift takes
-    them, the first is for Chinese turns.
+    them, the first is for Chinese turns. Markup that is mapped to itself, as in
+    `{"<video>": "<video>"}`, is accepted as text.
     """
     input_separator: str = added_setting("\n\n")
     """The text between an instruction and its input, which are joined into one user turn."""

@@ -4,11 +4,11 @@ import logging
 from collections.abc import Container, Iterable, Sequence
 from dataclasses import dataclass
 from itertools import islice
-from pathlib import Path
 from typing import Any
 
 from megadistill.config.data import FileSource
 from megadistill.config.rows import RowConfig, SidecarConfig, field_names
+from megadistill.data.images.folders import ImageFolders
 from megadistill.data.readers.files import BadRowError, Row, read_split
 from megadistill.data.readers.literals import parsed
 from megadistill.data.readers.raw_rows import match_fields
@@ -109,7 +109,7 @@ def choose_fields(
 
 def _cells(row: Row, source: FileSource) -> Cells:
     cells = Cells(standard_values(row, source), settings=source)
-    cells.image_folder = Path(row.source).parent
+    cells.image_folder = ImageFolders.of(row.folder, source)
     return cells
 
 

@@ -24,17 +24,9 @@ from megadistill.config.data import (
 )
 from megadistill.config.rows import RowConfig, SidecarConfig, Split, field_names
 from megadistill.data.images.store import images_in
-from megadistill.data.readers import paths
 from megadistill.data.readers.class_labels import class_names, with_class_names
-from megadistill.data.readers.files import (
-    Row,
-    files_of,
-    read_all,
-    read_rows,
-    read_split,
-    split_files,
-)
-from megadistill.data.readers.header import TWO_LEVELS, SecondLevel, repeats_header
+from megadistill.data.readers.files import Row, files_of, read_all, read_split
+from megadistill.data.readers.header import repeats_header
 from megadistill.data.readers.limits import checked
 from megadistill.data.readers.splits import SplitFilter, selects_split, split_named
 from megadistill.data.records import Record
@@ -44,6 +36,7 @@ from megadistill.data.rows.conversion import extra_columns, to_record
 from megadistill.data.rows.document_rows import SAMPLE_ROWS, may_be_document, warn_of_documents
 from megadistill.data.rows.field_names import standard_values
 from megadistill.data.rows.images import image_fields
+from megadistill.data.rows.markup import LITERAL
 from megadistill.data.rows.teacher_columns import hidden_from_student, read_teacher_prompts
 from megadistill.data.rows.unused import UnusedFields
 
@@ -121,14 +114,9 @@ def source_files(source: SourceConfig) -> list[Path]:
 
 
 def check_headers(source: SourceConfig) -> None:
-    """Raise `ValueError` if a table's header has two levels. Begun work is only warned of that."""
-    if not isinstance(source, FileSource):
-        return
-    files = source_files(source) if source.all_splits else split_files(source.path, source.purpose)
-    for file in files:
-        is_table = paths.suffix_of(file) in (*paths.DELIMITED, *paths.WORKBOOKS, ".txt")
-        if is_table and any(isinstance(r.content, SecondLevel) for r in islice(read_rows(file), 1)):
-            raise ValueError(TWO_LEVELS.format(file))
+    """Raise `ValueError` if the header of a source's first table has two levels."""
+    if isinstance(source, FileSource):
+        next(source_rows(source), None)
 
 
 def _with_options(record: Record) -> Record:
@@ -158,7 +146,13 @@ def _all_rows(source: RowsSource) -> Iterable[Row]:
     all_splits = source.all_splits or bool(source.row and source.row.all_splits)
     by_column = not all_splits and not selects_split(source.where)
     if isinstance(source, FileSource):
-        return read_split(source.path, source.purpose, all_splits=all_splits, by_column=by_column)
+        return read_split(
+            source.path,
+            source.purpose,
+            all_splits=all_splits,
+            by_column=by_column,
+            is_lenient=source.is_lenient,
+        )
     if isinstance(source, DatasetSource):
         by_column &= _may_mix_splits(source)
         read = partial(_dataset_rows, source)
@@ -213,6 +207,7 @@ def _record_bytes(record: Record) -> bytes:
         f"answer={record.answer!r}, part='', index=0, problem=None)"
     )
     others = extra_columns(record)
+    others.pop(LITERAL, None)
     return (f"{text}{others!r}" if others else text).encode()
 
 
@@ -325,7 +320,8 @@ def _to_records(  # noqa: PLR0913 - those of `source_records`
     named = field_names(source.answer, source.options)
     if source.row is not None:
         shared = source.model_dump(include=set(SidecarConfig.model_fields))  # Only if they are set.
-        fields = source.row.model_copy(update=shared)
+        row_format = source.row.as_lenient() if source.is_lenient else source.row
+        fields = row_format.model_copy(update=shared)
         named = () if isinstance(source.row.options, str) else source.row.options
     unseen = set(field_names(named, fields.context))
     student_fields = hidden_from_student(fields, teacher_columns)
@@ -362,11 +358,18 @@ def _to_records(  # noqa: PLR0913 - those of `source_records`
 
 def _dataset_rows(source: DatasetSource) -> Iterator[Row]:
     name = "/".join(part for part in (source.path, source.subset, source.split) if part)
-    dataset = _with_encoded_images(_load_dataset(source))
+    (directory,) = files_of(source.location)
+    dataset = _with_encoded_images(_load_dataset(source, directory))
     names = class_names(dataset.features.arrow_schema)
     rows = (with_class_names(values, names) for values in dataset)
     return (
-        Row(source=f"dataset {name}", stem=name, number=number, content=checked(values))
+        Row(
+            source=f"dataset {name}",
+            stem=name,
+            number=number,
+            content=checked(values),
+            directory=directory,
+        )
         for number, values in enumerate(rows, start=1)
         if not repeats_header(values)
     )
@@ -401,12 +404,13 @@ def _custom_rows(source: CustomSource) -> Iterator[Row]:
             yield Row(source=source.import_path, stem=stem, number=number, content=checked(content))
 
 
-def _load_dataset(source: DatasetSource) -> Any:  # `datasets` has no type annotations
+def _load_dataset(
+    source: DatasetSource, directory: Path
+) -> Any:  # `datasets` has no type annotations
     import datasets  # noqa: PLC0415 - slow to import, rarely needed
 
     from megadistill.data.readers import dataset_files  # noqa: PLC0415 - imports NumPy
 
-    (directory,) = files_of(source.location)
     is_saved = any((directory / name).is_file() for name in ("state.json", "dataset_dict.json"))
     try:
         with explained_imports():

@@ -19,10 +19,11 @@ from megadistill.data.rows.unused import UnusedFields
 from megadistill.data.split import stable_hash
 from megadistill.data.tokens.tool_parsers import ToolCall
 from megadistill.evaluate.projection import read_fields
-from megadistill.evaluate.rows import BenchmarkRow, with_context
+from megadistill.evaluate.rows import AUTO, BenchmarkRow, with_context
 from megadistill.evaluate.sandbox import Mode
 from megadistill.inference.blocks import Row
 from megadistill.inference.requests import ChatRequest, SamplingParams
+from megadistill.migrations.files.stored_reading import source_as_begun
 
 PACKAGED = "packaged"
 HUB = "hub"
@@ -234,6 +235,12 @@ class Benchmark:
     size: int | None = None
     """Number of items in the full benchmark."""
     higher_is_better: bool = True
+    is_lenient: bool = False
+    """Whether the rows are read for work that began without today's checks. See `as_begun`."""
+
+    def as_begun(self, root: Path) -> Self:
+        """Return the benchmark as the work in `root` reads its rows."""
+        return replace(self, is_lenient=True) if source_as_begun(AUTO, root).is_lenient else self
 
     @property
     def scores_by_rules(self) -> bool:
@@ -307,7 +314,8 @@ def read_benchmark(
     With `warn_as`, a warning that starts with it names the fields that are not used.
     """
     files = data_files(benchmark, file)
-    return items_of_rows(benchmark, read_all(files, LONGEST), files, warn_as=warn_as)
+    rows = read_all(files, LONGEST, is_lenient=benchmark.is_lenient)
+    return items_of_rows(benchmark, rows, files, warn_as=warn_as)
 
 
 def read_files(
@@ -320,7 +328,7 @@ def read_files(
     if questions_only and benchmark.question_fields is not None:
         rows = read_fields(files, benchmark.question_fields, LONGEST)
     else:
-        rows = read_all(files, LONGEST)
+        rows = read_all(files, LONGEST, is_lenient=benchmark.is_lenient)
     return items_of_rows(benchmark, rows, files)
 
 
@@ -383,11 +391,13 @@ def _items(
 ) -> Iterator[Item]:
     seen: dict[str, int] = {}
     unused = None if warn_as is None else UnusedFields(warn_as)
-    names: set[str] = set()
-    used: set[str] = set()
     for row in rows:
         # Row numbers restart in every file.
-        fields = BenchmarkRow(row, row.number if len(files) == 1 else row.name, unused)
+        number = row.number if len(files) == 1 else row.name
+        fields = BenchmarkRow(row, number, unused, is_lenient=benchmark.is_lenient)
+        if unused is not None:
+            patterns = benchmark.ignore
+            unused.known.update(n for n in fields if any(fnmatchcase(str(n), p) for p in patterns))
         for item in _items_of(benchmark, fields):
             if item.id in seen:
                 raise ValueError(
@@ -395,14 +405,13 @@ def _items(
                 )
             seen[item.id] = row.number
             yield item
-        names.update(map(str, fields))
-        used |= fields.used
+        if unused is not None:
+            unused.known.update(fields.used)
     if not seen:
         paths = ", ".join(map(str, files))
         raise ValueError(f"{paths}: found no items of {benchmark.title}; {benchmark.hint}")
     if unused is not None:
-        used.update(n for n in names if any(fnmatchcase(n, one) for one in benchmark.ignore))
-        unused.warn(used, "If the model should see one, add its text to the question.")
+        unused.warn("If the model should see one, add its text to the question.")
 
 
 def user(text: str) -> tuple[Message, ...]:

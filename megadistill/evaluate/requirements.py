@@ -40,7 +40,8 @@ def benchmark_of(config: EvaluateConfig, name: str) -> Benchmark:
     """Return the protocol of an entry in `benchmarks`."""
     settings = config.benchmarks[name]
     metric = settings.metric(name)
-    return get_benchmark(settings.resolved_kind(name)) if metric is None else with_metric(metric)
+    kind = settings.resolved_kind(name)
+    return (get_benchmark(kind) if metric is None else with_metric(metric)).as_begun(config.root)
 
 
 def checkout_of(config: EvaluateConfig, name: str) -> Path | None:
@@ -138,13 +139,15 @@ def check_items(config: EvaluateConfig, name: str, file: Path) -> str:
         problem = str(error).replace("import_path: ", "")
         if settings.rows_key != "path":  # The file is our own copy of the records.
             problem = problem.removeprefix(f"{file}: ")
+        elif "source" in problem:
+            problem += ". For such settings, replace `path` with `source: {kind: file, path: ...}`."
         raise ConfigError.listing(config.name, [f"{key}: {problem}"]) from None
     metric = settings.metric(name)
     if metric is not None and (absent := absent_fields(metric, [i.reference for i in items])):
         problem = f"benchmarks.{name}.fields: no reference has {absent}. Check the names."
         raise ConfigError.listing(config.name, [problem])
     _check_tools(config, benchmark, items)
-    rows = read_all(data_files(benchmark, file), LONGEST)
+    rows = read_all(data_files(benchmark, file), LONGEST, is_lenient=benchmark.is_lenient)
     has_context = any(map(_has_context, items)) or any(map(has_context_columns, rows))
     suffix = "-conversations" if has_context else ""
     if images := [marker[0] for item in items for marker in images_in(item.messages)]:

@@ -2,11 +2,11 @@
 
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
-from pathlib import Path
 from typing import Any
 
 from megadistill.config.data import RowsSource
 from megadistill.config.rows import Message, RowConfig
+from megadistill.data.images.folders import ImageFolders
 from megadistill.data.readers.raw_rows import Row
 from megadistill.data.records import Record
 from megadistill.data.rows import sidecars
@@ -24,10 +24,18 @@ AUTO = RowConfig(format="auto")
 class BenchmarkRow(dict[str, Any]):
     """The fields of a row, plus its number as `row`. It remembers which fields are looked up."""
 
-    def __init__(self, row: Row, number: int | str, unused: UnusedFields | None = None) -> None:
+    def __init__(
+        self,
+        row: Row,
+        number: int | str,
+        unused: UnusedFields | None = None,
+        *,
+        is_lenient: bool = False,
+    ) -> None:
         super().__init__({"row": number, **row.values})
         self.original = row
         self.unused = unused
+        self.is_lenient = is_lenient
         self.used: set[str] = set()
         self.is_record = False
         """Whether `read_record` has read the row, and with it the fields beside its prompt."""
@@ -51,6 +59,9 @@ def read_record(row: Mapping[str, Any], layout: RowConfig | RowsSource = AUTO) -
     if isinstance(row, BenchmarkRow):
         row.is_record = True
         original = replace(row.original, content=dict(row))
+        layout = layout.as_lenient() if row.is_lenient else layout
+        if row.unused is not None:
+            row.unused.known.update(row.used)
         record = to_record(original, layout, reads_images=True, unused=row.unused)
     else:
         record = to_record(Row(source="", stem="", number=0, content=dict(row)), layout)
@@ -68,14 +79,16 @@ def with_context(messages: Sequence[Message], row: BenchmarkRow) -> Record:
     A field that the benchmark has read is left to it. Raises `BadRowError`.
     """
     is_padded = row.original.source.lower().endswith((".parquet", ".arrow"))
-    cells = Cells(standard_values(row.original, AUTO), is_padded=is_padded)
+    settings = AUTO.as_lenient() if row.is_lenient else AUTO
+    cells = Cells(standard_values(row.original, AUTO), is_padded=is_padded, settings=settings)
     cells.used.update(row.used, (name.strip().lower() for name in row.used))
     turns = [dict(turn) for turn in messages]
     if any(turn.get("tool_calls") for turn in turns):  # They may be in the format of an API.
         turns = read_turns(turns, "messages", cells)
     draft = Draft("messages", turns)
     sidecars.add_system_and_history(draft, cells)
-    place_images(draft.turns, cells, Path(row.original.source).parent)
+    cells.image_folder = ImageFolders.of(row.original.folder, settings)
+    place_images(draft.turns, cells)
     record = Record(
         id="",
         prompt=tuple(draft.turns),
@@ -83,5 +96,6 @@ def with_context(messages: Sequence[Message], row: BenchmarkRow) -> Record:
         template_kwargs=sidecars.read_template_kwargs(cells),
     )
     if row.unused is not None:
+        row.unused.check(cells, draft.turns, cells.image_folder)
         row.unused.add(cells, [turn.get("content") for turn in draft.turns])
     return record

@@ -39,7 +39,8 @@ PATHS = settings("""
     PrepareConfig output_dir tokenizer; PromptContaminationConfig benchmarks;
     QuestionsConfig answer_template question_template; RecipeEvalConfig benchmarks recipe;
     RecoverConfig prompt_format specialist;
-    RewriteConfig model template; RunConfig runs_dir; ServedConfig path; SpecialistConfig path;
+    RewriteConfig model template; RunConfig runs_dir; ServedConfig path;
+    SidecarConfig image_root; SpecialistConfig path;
     SpecializeConfig fuser judges rewriter; SpeculativeConfig path; StageConfig inputs;
     StagedConfig runs_dir; StudyConfig methods results_dir runs_dir;
     StudyEvaluationConfig config models; WorkConfig config

@@ -177,7 +177,6 @@ def test_a_csv_file_may_mix_rows_with_and_without_an_image(tmp_path):
         {"prompt": "What is <image> in SVG?"},
         {"prompt": "Sum it up.", "file_name": "notes.txt", "source": "scan.png"},
         {"prompt": "Is it safe?", "image": "ubuntu:24.04"},
-        {"prompt": "Name the product.", "image": "https://shop.invalid/a.png"},
     ],
 )
 def test_text_that_only_resembles_an_image_stays_text(row, tmp_path):
@@ -191,7 +190,7 @@ def test_text_that_only_resembles_an_image_stays_text(row, tmp_path):
         ({"prompt": "<image>", "image": "https://a.invalid/b"}, None, "never fetched"),
         ({"prompt": "<image><image>", "images": ["a.png"]}, None, "2 place.*1 image"),
         ({"prompt": "What?", "image": "a.png", "image_2": "a.png"}, None, "each of.*`images`"),
-        ({"prompt": "<image>", "images": []}, None, "1 place.*0 image"),
+        ({"prompt": "<image>", "images": []}, None, "<image>.*`images`"),
         ({"prompt": "What?", "images": ["a.png", "scan"]}, None, "'scan'.*no such file"),
         ({"prompt": "What?", "image": "b.png"}, DEEP_RGB, "8 bits"),
         ({"prompt": "What?", "image": "b.png"}, PAGES, "several frames"),

@@ -14,13 +14,12 @@ from hypothesis import strategies as st
 from openpyxl.styles import Font, PatternFill
 
 from megadistill.config.data import FileSource
+from megadistill.config.refine import InputConfig
 from megadistill.config.rows import Location
 from megadistill.data.readers.files import count_rows, files_of, read_all
-from megadistill.data.sources import check_headers
-from megadistill.launch.rundir import RunDir
-from megadistill.trainer.pools import read_pools
-from tests.helpers.chat_templates import chat_tokenizer
-from tests.helpers.tiny import make_config, sft_tree
+from megadistill.data.sources import source_rows
+from megadistill.evaluate.benchmarks import read_items
+from megadistill.prepare.refine.records import read_records
 
 CELLS = [
     ["Is it safe; or not?", "Yes, mostly."],
@@ -315,25 +314,21 @@ def test_the_one_visible_table_is_read_and_several_are_an_error(tmp_path, caplog
     ],
 )
 def test_a_header_with_two_levels_is_refused(top, first, is_refused, name, tmp_path):
-    file = write(tmp_path, table([top, first, first]), name)
+    rows = [top, first, ["What helps against a cough?", "Rest.", "Rest and tea."]]
+    file = write(tmp_path, table(rows), name)
     if name.endswith(".xlsx"):
         book = openpyxl.Workbook()
-        for row in (top, first, first):
+        for row in rows:
             book.active.append(row)
         book.save(file)
     with pytest.raises(ValueError, match=f"{name}: row 1") if is_refused else nullcontext():
-        check_headers(FileSource(path=str(file)))
+        list(source_rows(FileSource(path=str(file))))
 
 
-def test_a_run_that_began_on_a_header_with_two_levels_keeps_its_rows(tmp_path, monkeypatch):
-    monkeypatch.setattr("megadistill.trainer.pools.longest_answered", lambda _: 999)
-    file = write(tmp_path, "Input,,Output\nCase,Signs,Diagnosis\n1,A cough.,A cold.\n")
-    pools = {"medical": {"sources": [{"kind": "file", "path": str(file)}]}}
-    data = {"pools": pools, "heldout_fraction": 0}
-    config = make_config(sft_tree(runs_dir=str(tmp_path), data=data, evaluate={"every": 0}))
+def test_only_lenient_work_reads_a_header_with_two_levels(tmp_path):
+    file = write(tmp_path, "Question,,Answer\nCase,Signs,Diagnosis\n1,A cough.,A cold.\n")
     with pytest.raises(ValueError, match=r"rows\.csv: row 1"):
-        read_pools(config, chat_tokenizer("qwen3"))
-    run = RunDir.of(config)
-    run.create(config)
-    run.write_progress({"step": 1})
-    assert len(read_pools(config, chat_tokenizer("qwen3"))["medical"].train) == 2
+        list(read_items("token_f1", str(file)))
+    with pytest.raises(ValueError, match=r"rows\.csv: row 1"):
+        read_records(InputConfig(path=str(file)))
+    assert len(list(source_rows(FileSource(path=str(file)).as_lenient()))) == 2

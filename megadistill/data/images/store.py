@@ -66,6 +66,14 @@ def store_image(image: Path | bytes) -> str:
     return f"<image {digest} {width}x{height}>"
 
 
+def is_same_image(image: Path | bytes, digests: Sequence[str]) -> bool:
+    """Return whether an image is among the stored ones with these hashes."""
+    with suppress(ValueError):
+        if digests:
+            return _digest(image if isinstance(image, bytes) else _read(image)) in digests
+    return False
+
+
 def load_image(digest: str) -> Image:
     """Return a stored image upright and in RGB. Raises `ValueError` if it is gone or changed."""
     entries = list(takewhile(os.path.lexists, _entries(digest))) or [next(_entries(digest))]

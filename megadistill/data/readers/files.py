@@ -8,7 +8,7 @@ from megadistill.config.rows import Location, Split
 from megadistill.data.readers import limits, paths
 from megadistill.data.readers.columnar import count_parquet, read_arrow, read_parquet
 from megadistill.data.readers.delimited import read_delimited
-from megadistill.data.readers.header import repeats_header
+from megadistill.data.readers.header import SecondLevel, repeats_header
 from megadistill.data.readers.json_text import count_json, read_json
 from megadistill.data.readers.limits import DEFAULT, Longest
 from megadistill.data.readers.paths import (
@@ -55,13 +55,18 @@ _READERS: dict[str, _Reader] = {
 
 
 def read_rows(
-    file: Path, longest: Longest = DEFAULT, wanted: set[int] | None = None, stem: str = ""
+    file: Path,
+    longest: Longest = DEFAULT,
+    wanted: set[int] | None = None,
+    stem: str = "",
+    *,
+    is_lenient: bool = False,
 ) -> Iterator[Row]:
     """Stream the rows of a file, or only those whose 1-based numbers are in `wanted`.
 
     Default row IDs start with `stem`, or with the file's stem if that is empty. An unreadable row
     is yielded with a `BadRowError` as its content. Raises `ValueError` if the rest of the file
-    cannot be read.
+    cannot be read, or if a table's header has two levels and the work is not lenient.
     """
     read = _reader(file)
     stem = stem or paths.stem_of(file)
@@ -71,6 +76,11 @@ def read_rows(
         check_start(file, longest)
         for number, content in read(file, longest, wanted):
             limits.check_row_count(file, number, stored)
+            if isinstance(content, SecondLevel) and not is_lenient:
+                raise ValueError(
+                    f"{file}: row {number} fills a column that has no name, as the second level of "
+                    "a header does. Keep one header row, and name every column in it."
+                )
             if (wanted is None or number in wanted) and not repeats_header(content):
                 content = limits.checked(content, longest)
                 yield Row(source=str(file), stem=stem, number=number, content=content)
@@ -84,14 +94,24 @@ def read_rows(
         raise ValueError(f"{file}: row {number + 1} cannot be read: {error}") from None
 
 
-def read_all(files: Sequence[Path], longest: Longest = DEFAULT) -> Iterator[Row]:
+def read_all(
+    files: Sequence[Path], longest: Longest = DEFAULT, *, is_lenient: bool = False
+) -> Iterator[Row]:
     """Stream the rows of several files, in order."""
     pairs = zip(files, stems_of(files), strict=True)
-    return chain.from_iterable(read_rows(file, longest, stem=stem) for file, stem in pairs)
+    return chain.from_iterable(
+        read_rows(file, longest, stem=stem, is_lenient=is_lenient) for file, stem in pairs
+    )
 
 
 def read_split(
-    name: str, split: Split, *, all_splits: bool = False, by_column: bool = True, key: str = "path"
+    name: str,
+    split: Split,
+    *,
+    all_splits: bool = False,
+    by_column: bool = True,
+    key: str = "path",
+    is_lenient: bool = False,
 ) -> Iterator[Row]:
     """Stream the rows of one split from a file, a directory or a pattern.
 
@@ -99,12 +119,14 @@ def read_split(
     """
     files = files_of(Location("data", name), key=key, split=split)
     if all_splits:
-        return read_all(files)
+        return read_all(files, is_lenient=is_lenient)
     stems = dict(zip(files, stems_of(files), strict=True))  # Other splits do not change row IDs.
     chosen = split_files(name, split, key=key)
 
     def read() -> Iterator[Row]:
-        return chain.from_iterable(read_rows(file, stem=stems[file]) for file in chosen)
+        return chain.from_iterable(
+            read_rows(file, stem=stems[file], is_lenient=is_lenient) for file in chosen
+        )
 
     return filter(SplitFilter(read, split).keeps, read()) if by_column else read()
 

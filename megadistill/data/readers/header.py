@@ -7,6 +7,7 @@ A title fills at most half of the columns, or stands above a row of common names
 import re
 from collections import Counter
 from collections.abc import Iterable, Sequence
+from itertools import islice, tee
 from pathlib import Path
 from statistics import median_high
 from typing import Any
@@ -32,10 +33,6 @@ COMMON_NAMES = frozenset(
 _IDENTIFIER = re.compile(r"[a-z_][a-z0-9_]*")
 _TOTALS = ("total", "totals", "grand total", "sum")
 Cells = Sequence[Any]
-TWO_LEVELS = (
-    "{}: row 1 fills a column that has no name, as the second level of a header does. Keep one "
-    "header row, and name every column in it."
-)
 
 
 class SecondLevel(dict[str, Any]):
@@ -120,7 +117,8 @@ def named_rows(
     num_names = num_common(header)
     labels = {tuple(map(_folded, names_in(cells))) for cells in titles}
     is_first = True
-    for number, cells in _without_totals(file, rows, named):
+    (numbered,) = tee(_without_totals(file, rows, named), 1)  # `tee` can then look ahead in it.
+    for number, cells in numbered:
         if isinstance(cells, BadRowError):
             yield number, cells
             continue
@@ -133,23 +131,29 @@ def named_rows(
             yield number, BadRowError("second_header", why)
         elif texts not in labels:
             values = _named(names, cells)
-            if is_first and isinstance(values, dict) and _is_second_level(names, cells):
-                warn_once(TWO_LEVELS.format(file))
+            if is_first and isinstance(values, dict) and _is_second_level(names, cells, numbered):
                 values = SecondLevel(values)
             is_first = False
             yield number, values
 
 
-def _is_second_level(names: list[str], cells: Cells) -> bool:
+def _is_second_level(names: list[str], cells: Cells, later: Contents) -> bool:
     """Return whether a row fills a column under a merged cell, which is saved in its first column.
 
-    Columns before the first name are an index. Those after the last may hold a row's notes.
+    Columns before the first name are an index. Those after the last may hold a row's notes, so
+    they count only if the row consists of names, unlike the `later` ones.
     """
     named = [index for index, name in enumerate(names) if name.strip()]
-    texts = names_in(cells)
-    are_names = all(len(text.split()) <= MAX_NAME_WORDS and not _is_number(text) for text in texts)
-    columns = range(named[0], len(names) if are_names else named[-1]) if named else ()
-    return not is_blank(cells[n] for n in columns if n < len(cells) and not names[n].strip())
+    filled = [n for n, name in enumerate(names) if not (name.strip() or is_blank(cells[n : n + 1]))]
+    if not named or not (filled := [index for index in filled if index > named[0]]):
+        return False
+    below = (row for _, row in islice(tee(later, 1)[0], SAMPLE_ROWS))
+    return filled[0] < named[-1] or (_are_names(cells) and not all(map(_are_names, below)))
+
+
+def _are_names(cells: Cells | BadRowError) -> bool:
+    texts = [] if isinstance(cells, BadRowError) else names_in(cells)
+    return all(len(text.split()) <= MAX_NAME_WORDS and not _is_number(text) for text in texts)
 
 
 def _without_totals(file: Path, rows: Iterable[Cells | BadRowError], names: set[str]) -> Contents:

@@ -2,6 +2,7 @@
 
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass
+from pathlib import Path
 from typing import Any, Self
 
 Contents = Iterator[tuple[int, Any]]
@@ -36,6 +37,13 @@ class Row:
     """1-based row number."""
     content: Any
     """The row's JSON value, or a `BadRowError` if it cannot be read."""
+    directory: Path | None = None
+    """The directory of the row's dataset, if `source` is not a file."""
+
+    @property
+    def folder(self) -> Path:
+        """The folder of the row's data. For a custom source, it is the working directory."""
+        return self.directory or Path(self.source).parent
 
     @property
     def place(self) -> str:

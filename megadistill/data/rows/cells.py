@@ -7,10 +7,10 @@ users' files can hold any JSON.
 import datetime
 from collections.abc import Iterable, Mapping
 from contextlib import suppress
-from pathlib import Path
 from typing import Any
 
 from megadistill.config.rows import SidecarConfig
+from megadistill.data.images.folders import ImageFolders
 from megadistill.data.readers.class_labels import ClassIndex
 from megadistill.data.readers.files import BadRowError
 from megadistill.data.readers.literals import parsed
@@ -55,8 +55,8 @@ class Cells:
         """Whether the answer is only a reference for rewards, which prefer a ground truth."""
         self.keeps_unfinished = keeps_unfinished
         """Whether an answer that was cut off is used, as it can be in a divergence."""
-        self.image_folder: Path | None = None
-        """The directory at which the paths of images start, or None if images are rejected."""
+        self.image_folder: ImageFolders | None = None
+        """Where the paths of images start, or None if images are rejected."""
         self.num_image_parts = 0
         """The number of content parts whose image is in a field of its own."""
         self.used: set[str] = set()

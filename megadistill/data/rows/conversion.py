@@ -8,11 +8,11 @@ prompt. In a chat, everything after the answer is dropped.
 import re
 from collections.abc import Callable, Mapping
 from functools import lru_cache, partial
-from pathlib import Path
 from typing import Any, get_args
 
 from megadistill.config.data import RowsSource
 from megadistill.config.rows import Message, RowConfig, RowFormat, field_names
+from megadistill.data.images.folders import ImageFolders
 from megadistill.data.readers.files import BadRowError, Row
 from megadistill.data.records import Record, last_question
 from megadistill.data.rows import sidecars
@@ -24,6 +24,7 @@ from megadistill.data.rows.ground_truths import GROUND_TRUTHS
 from megadistill.data.rows.images import place_images
 from megadistill.data.rows.invisible import remove_hidden_messages
 from megadistill.data.rows.layouts import ANSWERS, CHOSEN, read_format, read_source
+from megadistill.data.rows.markup import LITERAL, unfilled_tag
 from megadistill.data.rows.numbering import check_numbering
 from megadistill.data.rows.rendered import split_around
 from megadistill.data.rows.unused import UnusedFields
@@ -53,7 +54,8 @@ def to_record(  # noqa: PLR0913 - all but two are optional keywords
     `medical`, a question gets CaMOPD's medical prompt. With `for_rewards`, a ground truth takes
     precedence over a written answer. With `keeps_unfinished`, an answer that was cut off is not
     masked. With `reads_images`, markers in the text stand for the row's images. `unused` collects
-    what the record omits. Raises `BadRowError` with the row's location.
+    what the record omits, and refuses a row that is incomplete without it. Raises `BadRowError`
+    with the row's location.
     """
     if isinstance(fields, RowConfig) and not prompt_only:
         check_numbering(row, fields)
@@ -67,7 +69,8 @@ def to_record(  # noqa: PLR0913 - all but two are optional keywords
             for_rewards=for_rewards,
             keeps_unfinished=keeps_unfinished,
         )
-        cells.image_folder = Path(row.source).parent if reads_images else None
+        folders = ImageFolders.of(row.folder, fields)
+        cells.image_folder = folders if reads_images else None
         name = _record_name(cells, fields) or row.name
         draft = _read(cells, fields, prompt_only=prompt_only)
         split_key = row_key(values, draft.turns)
@@ -100,10 +103,12 @@ def to_record(  # noqa: PLR0913 - all but two are optional keywords
             masked=masked,
             split_key=split_key,
         )
+        if unused is not None:
+            _mark_accounted_for(cells, fields, prompt_only=prompt_only)
+            unused.check(cells, record.conversation, folders)
+            _report(unused, cells, draft)
     except BadRowError as error:
         raise error.at(row.place) from None
-    if unused is not None:
-        _report(unused, cells, draft, fields, prompt_only=prompt_only)
     return record
 
 
@@ -120,9 +125,10 @@ def _read(cells: Cells, fields: RowConfig | RowsSource, *, prompt_only: bool) ->
     sidecars.add_system_and_history(draft, cells)
     sidecars.add_reasoning(draft, cells)
     sidecars.fill_placeholders(draft, cells)
-    if cells.image_folder is not None:
-        place_images(draft.turns, cells, cells.image_folder)
-    sidecars.reject_media(draft, cells)
+    if cells.image_folder is None:
+        sidecars.reject_media(draft, cells)
+    else:
+        place_images(draft.turns, cells, draft.options)
     return draft
 
 
@@ -139,14 +145,8 @@ def _with_options(
     return (*(() if prompt[0]["role"] == "system" else system), *prompt[:-1], turn), None
 
 
-def _report(
-    unused: UnusedFields,
-    cells: Cells,
-    draft: Draft,
-    fields: RowConfig | RowsSource,
-    *,
-    prompt_only: bool,
-) -> None:
+def _mark_accounted_for(cells: Cells, fields: RowConfig | RowsSource, *, prompt_only: bool) -> None:
+    """Mark the fields that a record omits on purpose as used."""
     cells.used.update(("id", SPLIT_KEY))
     if prompt_only and isinstance(fields, RowConfig):
         cells.used.update((fields.answer, fields.output, *ANSWERS, *CHOSEN, *REASONING))
@@ -154,6 +154,9 @@ def _report(
     if "original" in cells.values and "rewrite" in cells.values:  # The output of `refine`.
         versions = ("answer", "original", "rewrite", "filtered")
         cells.used.update(versions, (f"{name}_fields" for name in versions))
+
+
+def _report(unused: UnusedFields, cells: Cells, draft: Draft) -> None:
     if not cells.notes and cells.used.issuperset(cells.values):
         return
     if cells.find(("question",)) and draft.turns:  # `refine` also writes a chat as a transcript.
@@ -200,6 +203,7 @@ def extra_columns(record: Record, answer: str = "answer") -> dict[str, Any]:
         f"{answer}_fields": dict(record.answer_fields),
         "tools": list(record.tools),
         sidecars.TEMPLATE_KWARGS: dict(record.template_kwargs),
+        LITERAL: unfilled_tag(record.conversation) is not None,
     }
     label = {"label": False} if record.masked else {}
     return {name: value for name, value in columns.items() if value} | label

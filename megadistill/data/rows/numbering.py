@@ -49,7 +49,7 @@ def _check_file(file: Path, _modified: int, settings: str) -> None:
 
 def _starts(file: Path, fields: RowConfig) -> Iterator[int]:
     """Yield the number of option A for each row whose answer leaves no doubt about it."""
-    for row in read_rows(file):
+    for row in read_rows(file, is_lenient=fields.is_lenient):
         with suppress(BadRowError):
             cells = Cells(standard_values(row, fields))
             _, options = read_question(cells, fields)

@@ -1,14 +1,18 @@
-"""Tells the user which fields of their rows look meaningful but are not used."""
+"""Tells the user what their rows have that is not used, and stops if the text depends on it."""
 
 import logging
 import re
-from collections.abc import Container, Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from functools import lru_cache
 from typing import Any
 
+from megadistill.config.rows import Message
+from megadistill.data.images.folders import ImageFolders
 from megadistill.data.readers.literals import parsed
 from megadistill.data.rows.cells import Cells, as_scalar, is_blank
+from megadistill.data.rows.markup import reject_unfilled_markup
+from megadistill.data.rows.media import reject_unread_media, unread_values
 
 log = logging.getLogger(__name__)
 
@@ -82,9 +86,16 @@ class UnusedFields:
             _has_value if strict else _looks_misplaced if passed_on else looks_meaningful
         )
         self._max_fields = None if strict else MAX_NAMED
-        self._known = set(known)
+        self.known = set(known)
         self._fields: dict[str, None] = {}
         self._notes: dict[str, None] = {}
+
+    def check(self, cells: Cells, turns: Sequence[Message], folders: ImageFolders) -> None:
+        """Raise `BadRowError` if a row that was read has lost images, or what its markup means."""
+        if not cells.settings.is_lenient:
+            unread = unread_values(cells, self.known)
+            reject_unread_media(unread, turns, cells, folders)
+            reject_unfilled_markup(unread, turns, cells, folders)
 
     def add(self, cells: Cells, texts: Iterable[Any] = ()) -> None:
         """Inspect a row that was read. A field that only repeats one of `texts` is not lost."""
@@ -94,16 +105,16 @@ class UnusedFields:
             if name not in cells.used and isinstance(held := parsed(cells.values.get(name)), dict):
                 names += (f"{name}.{key}" for key in held)
         for name in names:
-            if name in cells.used or name in self._known or name in self._fields:
+            if name in cells.used or name in self.known or name in self._fields:
                 continue
             value = cells.peek(name)
             if self._matters(name.rpartition(".")[2], value) and value not in texts:
                 self._fields[name] = None
 
-    def warn(self, used: Container[str] = (), advice: str | None = None) -> None:
-        """Log one warning, if anything was lost. `used` adds to the `known` fields."""
+    def warn(self, advice: str | None = None) -> None:
+        """Log one warning, if anything was lost."""
         sentences = list(self._notes)[:MAX_NAMED]
-        if fields := [name for name in self._fields if name not in used]:
+        if fields := [name for name in self._fields if name not in self.known]:
             names = ", ".join(map(repr, fields[: self._max_fields]))
             lost = f"These fields are not used: {names}. {advice or self._advice}"
             sentences.insert(0, PASSED_ON.format(names) if self._passed_on else lost)

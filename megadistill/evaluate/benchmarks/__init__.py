@@ -8,6 +8,7 @@ from typing import Any
 from megadistill.config.evaluate import BenchmarkKind
 from megadistill.config.loading import closest_hint
 from megadistill.config.matching import MATCH_KINDS
+from megadistill.config.stored_split import shard_owners
 from megadistill.evaluate.abilities import ABILITIES
 from megadistill.evaluate.benchmarks import custom
 from megadistill.evaluate.protocol import Benchmark, Item, benchmark_paths, data_files, read_files
@@ -79,7 +80,10 @@ def locate_files(name: BenchmarkKind, path: str, *, download: bool = True) -> li
 
 def read_items(name: BenchmarkKind, path: str) -> Iterator[Item]:
     """Read a benchmark's items with everything that scoring needs."""
-    return read_files(get_benchmark(name), locate_files(name, path))
+    benchmark = get_benchmark(name)
+    if owners := shard_owners():
+        benchmark = benchmark.as_begun(owners[0])
+    return read_files(benchmark, locate_files(name, path))
 
 
 def read_questions(name: BenchmarkKind, path: str) -> Iterator[Item]:

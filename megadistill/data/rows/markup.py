@@ -1,0 +1,165 @@
+"""Finds markup in a turn that stands for something else, such as `<image>` or `<bbox>`.
+
+A tag is merely mentioned if it is quoted, closed, or called a tag. Otherwise, it stands for
+something if an unread field has that name, or if it is a common tag for media or regions that is
+set apart from the text or occurs in a conversation that is not about markup or code.
+"""
+
+import re
+from collections.abc import Iterator, Mapping, Sequence
+from functools import lru_cache
+from typing import Any
+
+from megadistill.config.rows import Message
+from megadistill.data.images.folders import ImageFolders
+from megadistill.data.images.store import MARKER, PLACEHOLDER
+from megadistill.data.readers.raw_rows import BadRowError
+from megadistill.data.rows.cells import Cells
+from megadistill.data.rows.media import MEDIA_NAME, media_file
+
+LITERAL = "literal_markup"
+"""The column that says that a row's markup is only text. Our own files have it where needed."""
+_TAG = re.compile(
+    r"<\|?(?P<name>[A-Za-z_][\w-]{0,40}?)(?P<number>[ _-]?\d{1,2})?\|?>"
+    r"|(?<![^\s\"'(])\{\{? ?(?P<field>[A-Za-z_]\w{2,40}) ?\}\}?"
+    r"|\[(?P<capitals>IMG|IMAGE)(?:[ _-]?\d{1,2})?\](?!\()"
+    r"|!\[[^\]\n]{0,200}\]\((?P<link>[^()\s]{1,200})\)"
+)
+_MEDIA = re.compile(
+    r"(start_of_|_*)(image|img|video|audio|speech|vision|media(?=_))_*"
+    r"(pad|start|here|placeholder|(soft_)?token|context)?",
+    re.IGNORECASE,
+)
+_REGION = re.compile(r"bbox|boxes|ref-object|region|objs", re.IGNORECASE)
+_HTML = ("img", "video", "audio")
+_CODE = re.compile(r"```.*?(?:```|\Z)|`[^`\n]+`", re.DOTALL)
+_QUOTES = ('""', "''", "\u201c\u201d", "\u2018\u2019", "()")
+_TERMS = r"(?:tag|element|token|placeholder|marker)s?\b|\u6807\u7b7e|\u5143\u7d20"
+_CALLED = re.compile(rf" ?(?:{_TERMS})")
+_TECHNICAL = re.compile(
+    rf"(?<![a-z])(?:{_TERMS}|(?:html5?|svg|xml|css|markup|markdown|attribute|browser|template"
+    r"|prompt|syntax|usage|command|docker|format)s?(?![a-z]))|`|<\w+ \w+=|</(?!think)\w+>",
+    re.IGNORECASE,
+)
+"""Matches the signs that a conversation is about markup or code."""
+_RESULT = re.compile(r"answer|solution|output|response|label|score|target|reason|think|explan")
+"""Matches the names with which a prompt asks for a form of answer, as in `Answer: <answer>`."""
+_CONTEXT = 80
+"""The number of characters beside a tag that are looked at."""
+
+
+def open_tags(text: str) -> Iterator[re.Match[str]]:
+    """Yield the tags of a text that are not obviously mere mentions."""
+    if not _TAG.search(text):
+        return
+    plain = _CODE.sub(lambda code: "`" * len(code[0]), text)
+    closed = set(re.findall(r"<\|?/([\w-]+)", text))
+    for tag in _TAG.finditer(plain):
+        around = plain[tag.start() - 1 : tag.start()] + plain[tag.end() : tag.end() + 1]
+        if tag["name"] in closed:  # Qwen-VL writes `<img>scan.png</img>`.
+            content = plain[tag.end() : tag.end() + 3 * _CONTEXT].partition("</")[0].strip()
+            if _MEDIA.fullmatch(tag["name"]) and (content == "./" or MEDIA_NAME.search(content)):
+                yield tag
+        elif tag["field"] or not (around in _QUOTES or _CALLED.match(plain, tag.end())):
+            yield tag
+
+
+def unfilled_tag(turns: Sequence[Message]) -> str | None:
+    """Return a common tag for media or regions that stands for something by the text alone."""
+    texts = [str(turn.get("content") or "") for turn in turns]
+    is_technical: bool | None = None
+    for turn, text in zip(turns, texts, strict=True):
+        for tag in open_tags(text):
+            name = tag["name"] or tag["capitals"] or ""
+            if not (_MEDIA.fullmatch(name) or _REGION.fullmatch(name)):
+                continue
+            is_asked = turn["role"] == "user"
+            if is_asked and _is_set_apart(tag) and not re.search(rf"</(?!{name}>)", text):
+                return tag[0]
+            if is_technical is None:
+                others = re.sub(rf"</{name}>", "", "\n".join(texts))
+                is_technical = _TECHNICAL.search(others) is not None
+            if is_technical:
+                continue
+            # `Why does <video> stall?` is about HTML, unlike `What happens in <video>?`.
+            ends_clause = not re.match(r" [a-z]", text[tag.end() : tag.end() + 2])
+            is_meant = ends_clause or tag["number"] or name.lower() not in _HTML
+            if (is_asked and is_meant) or _REGION.fullmatch(name) or text.strip() == tag[0]:
+                return tag[0]
+    return None
+
+
+def reject_unfilled_markup(
+    unread: Mapping[str, list[Any]], turns: Sequence[Message], cells: Cells, folders: ImageFolders
+) -> None:
+    """Raise `BadRowError` if a turn has markup that stands for something that the row lacks."""
+    if cells.take(LITERAL):
+        return
+    turns = [_without(turn, cells.settings.placeholders) for turn in turns]
+    for turn in turns:
+        for tag in open_tags(turn["content"]):
+            if name := _field_for(tag, unread, turn):
+                raise _unfilled(tag[0], f"its value in {name!r}", cells)
+            if turn["role"] == "user" and media_file(tag["link"], folders):
+                raise _unfilled(tag[0], "an image", cells)
+    if text := unfilled_tag(turns):
+        raise _unfilled(text, "something that the model would not see", cells)
+
+
+def _without(turn: Message, kept: Mapping[str, Any]) -> Message:
+    """Remove a turn's images, and the markup that the source's `placeholders` map to itself."""
+    text = MARKER.sub("", str(turn.get("content") or ""))
+    for name in kept:
+        text = text.replace(name, "")
+    return {"role": turn["role"], "content": text}
+
+
+def _is_set_apart(tag: re.Match[str]) -> bool:
+    """Return whether a tag is outside any sentence, as LLaVA and ms-swift write theirs."""
+    before = tag.string[max(tag.start() - _CONTEXT, 0) : tag.start()].rpartition("\n")[2].strip()
+    after = tag.string[tag.end() : tag.end() + _CONTEXT].partition("\n")[0]
+    is_first = not before or before[-1] in ".?!>\u3002\uff1f"
+    return is_first and not re.match(r" [a-z]|[,:]| -", after)
+
+
+def _field_for(tag: re.Match[str], unread: Mapping[str, list[Any]], turn: Message) -> str | None:
+    """Name the unread field that has what a tag stands for."""
+    label = tag["name"] or tag["field"] or ""
+    is_common = _MEDIA.fullmatch(label) or _REGION.fullmatch(label)
+    if not label or (_RESULT.search(label.lower()) and not is_common):
+        return None
+    for name, values in unread.items():
+        if _MEDIA.fullmatch(label) and tag["name"]:  # Such as `video` or `image_id`.
+            is_match = turn["role"] == "user" and _words(label)[0] in _words(name)
+        elif tag["name"] and not is_common and len(values) > 1:  # Coordinates, or a table.
+            is_match = _words(label) == _words(name.rpartition(".")[2])
+        elif tag["name"] and is_common:
+            is_match = not {*_words(label)}.isdisjoint(_words(name))
+        else:
+            is_slot = turn["role"] == "user" and (tag["field"] or _is_set_apart(tag))
+            is_match = bool(is_slot) and label.lower() == name.lower()
+        if is_match and not all(isinstance(v, str) and v in turn["content"] for v in values):
+            return name
+    return None
+
+
+@lru_cache(maxsize=1024)
+def _words(name: str) -> list[str]:
+    """Split a name into lowercase words, without their plural endings."""
+    return [re.sub("e?s?$", "", word) for word in re.findall("[a-z]+", name.lower())] or [""]
+
+
+def _unfilled(tag: str, meaning: str, cells: Cells) -> BadRowError:
+    if re.search("video|audio|speech", tag, re.IGNORECASE):
+        advice = "Audio and video are not supported"
+    elif not re.search(r"image|img|vision|media|^!", tag, re.IGNORECASE):
+        advice = "Write the value in its place"
+    elif cells.image_folder is None:
+        advice = "Only training and evaluation read images"
+    else:
+        advice = f"Give the row an image for each {PLACEHOLDER}, in a field that `images` names"
+    why = (
+        f"has {tag} in a turn, which stands for {meaning}. {advice}. The source's `placeholders` "
+        f"can replace the markup, or keep it as text with {{'{tag}': '{tag}'}}"
+    )
+    return BadRowError("unfilled_markup", why)
