@@ -35,6 +35,7 @@ def folder(tmp_path):
     (tmp_path / "private").mkdir()
     for name in ("data/b.jfif", "data/scans/0001", "private/b.jpg"):
         (tmp_path / name).write_bytes(JPEG)
+    (folder / "talk.wav").touch()
     (folder / "notes").write_text("BMI: 22")
     return folder
 

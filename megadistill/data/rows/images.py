@@ -13,13 +13,12 @@ from megadistill.data.readers.files import BadRowError
 from megadistill.data.readers.literals import parsed
 from megadistill.data.rows.cells import Cells, Values, is_blank
 from megadistill.data.rows.markup import open_tags
-from megadistill.data.rows.media import IMAGE_TYPES, RECORDING_TYPES, URL, media_file
+from megadistill.data.rows.media import IMAGE_TYPES, RECORDING_NAME, URL, media_file
 
 _KEYS = ("bytes", "path", "image", "image_url", "url", "source", "base64", "data")
 """The keys that hold an image in a content part, or in the Image feature of `datasets`."""
 _FIELD = re.compile("image|img|picture|photo|^file_?name$")
 _SUFFIX = re.compile(rf"\.({IMAGE_TYPES})\Z", re.IGNORECASE)
-_RECORDING = re.compile(rf"\.({RECORDING_TYPES})\Z", re.IGNORECASE)
 _NUMBERED = re.compile(r"<\|?(image)[ _-]?(\d{1,2})\|?>", re.IGNORECASE)
 """Matches a reference to one of a row's images, as MMMU and Phi-3 write it."""
 _ENCODED = ("data:", "iVBORw0KGgo", "/9j/")
@@ -144,7 +143,7 @@ def _fields_with_files(cells: Cells, folders: ImageFolders) -> list[str]:
         for name, value in cells.values.items()
         if name not in cells.used
         and (file := media_file(value[0] if isinstance(value, list) and value else value, folders))
-        and not _RECORDING.search(file.name)
+        and not RECORDING_NAME.search(file.name)
     ]
     if len(names) != 1:
         return []

@@ -15,7 +15,7 @@ from megadistill.data.images.folders import ImageFolders
 from megadistill.data.images.store import MARKER, PLACEHOLDER
 from megadistill.data.readers.raw_rows import BadRowError
 from megadistill.data.rows.cells import Cells
-from megadistill.data.rows.media import MEDIA_NAME, media_file
+from megadistill.data.rows.media import IMAGE_NAME, RECORDING_NAME, media_file
 
 LITERAL = "literal_markup"
 """The column that says that a row's markup is only text. Our own files have it where needed."""
@@ -58,7 +58,10 @@ def open_tags(text: str) -> Iterator[re.Match[str]]:
         around = plain[tag.start() - 1 : tag.start()] + plain[tag.end() : tag.end() + 1]
         if tag["name"] in closed:  # Qwen-VL writes `<img>scan.png</img>`.
             content = plain[tag.end() : tag.end() + 3 * _CONTEXT].partition("</")[0].strip()
-            if _MEDIA.fullmatch(tag["name"]) and (content == "./" or MEDIA_NAME.search(content)):
+            is_file = (
+                content == "./" or IMAGE_NAME.search(content) or RECORDING_NAME.search(content)
+            )
+            if is_file and _MEDIA.fullmatch(tag["name"]):
                 yield tag
         elif tag["field"] or not (around in _QUOTES or _CALLED.match(plain, tag.end())):
             yield tag

@@ -16,14 +16,14 @@ from megadistill.data.rows.cells import Cells, is_blank
 
 URL = re.compile(r"(?!file:)\w+://")
 IMAGE_TYPES = "png|jpe?g|webp|gif|bmp|tiff?|dcm|heic|avif|svg"
-RECORDING_TYPES = "mp3|mp4|wav|flac|ogg|m4a|avi|mkv|webm"
-_TYPES = rf"{IMAGE_TYPES}|jfif|heif|jp2|jxl|dicom|nii(\.gz)?|{RECORDING_TYPES}"
-MEDIA_NAME = re.compile(rf"[^/\s]\.({_TYPES})\Z", re.IGNORECASE)
-_MEDIA_URL = re.compile(
+_TYPES = rf"{IMAGE_TYPES}|jfif|heif|jp2|jxl|dicom|nii(\.gz)?"
+IMAGE_NAME = re.compile(rf"[^/\s]\.({_TYPES})\Z", re.IGNORECASE)
+RECORDING_NAME = re.compile(r"\.(mp3|mp4|wav|flac|ogg|m4a|avi|mkv|webm)\Z", re.IGNORECASE)
+_IMAGE_URL = re.compile(
     rf"[^?#]*/[^?#:]*\.({_TYPES})($|[?#])|.*[?&](fm|format)=({_TYPES})\b|\w+://(img|images?)\d*\.",
     re.IGNORECASE,
 )
-"""Matches the address of a file, but not of a page about it, such as `/wiki/File:Hull.jpg`."""
+"""Matches the address of an image, but not of a page about it, such as `/wiki/File:Hull.jpg`."""
 _START = re.compile(
     rb"\x89PNG|\xff\xd8\xff|GIF8[79]a|BM.{4}\0{4}|II\*\0|MM\0\*|RIFF.{4}(WEBP|WAVE|AVI )"
     rb"|.{4}(ftyp|jP  |JXL )|.{128}DICM|ID3[\2-\4]|fLaC|OggS\0",
@@ -80,7 +80,7 @@ def media_file(value: Any, folders: ImageFolders) -> Path | None:
     if not isinstance(value, str) or len(value) > MAX_PATH_LENGTH:
         return None
     file = folders.find(value.strip())
-    if file is None or MEDIA_NAME.search(file.name):
+    if file is None or IMAGE_NAME.search(file.name) or RECORDING_NAME.search(file.name):
         return file
     with suppress(OSError), file.open("rb") as stream:
         return file if _START.match(stream.read(_START_SIZE)) else None
@@ -139,18 +139,18 @@ def _is_address(text: str, name: str, cells: Cells, *, has_images: bool) -> bool
     if " " in text and not is_picture:  # A sentence may end with a file's name.
         return False
     if URL.match(text):
-        is_address = bool(_MEDIA_URL.match(text)) or (is_picture and not has_images)
+        is_address = bool(_IMAGE_URL.match(text)) or (is_picture and not has_images)
     else:
         # A text may come from a scan, and a source that names its images has left the others out.
         is_unwanted = _ORIGIN_KEY.search(name) or cells.settings.images != IMAGE_FIELDS
-        is_address = bool(MEDIA_NAME.search(text)) and not is_unwanted
+        is_address = bool(IMAGE_NAME.search(text)) and not is_unwanted
     return is_address and not (has_images and PurePath(text).stem in _shown_stems(cells))
 
 
 def _shown_stems(cells: Cells) -> set[str]:
     """List the names of the files that a row shows, which its other fields may repeat."""
     values = (value for name in cells.used for _, value in leaves(cells.peek(name), name))
-    return {PurePath(v).stem for v in values if isinstance(v, str) and MEDIA_NAME.search(v)}
+    return {PurePath(v).stem for v in values if isinstance(v, str) and IMAGE_NAME.search(v)}
 
 
 def _explained(lost: dict[str, Any], cells: Cells) -> str:
