@@ -88,6 +88,8 @@ def _row_lines(plan: Plan) -> Iterator[str]:
     """Describe the split and the metric, and show one row as it was read."""
     if plan.corpus is not None:
         yield f"{plan.corpus.describe()} The first passage: {plan.corpus.passages[0].text!r:.400}"
+        if plan.domain.test is None:
+            yield "Without a file of your own test questions, the test will not measure knowledge."
     if (split := plan.split) is None:
         return
     tested = sum(rows.count for rows in split.tested)

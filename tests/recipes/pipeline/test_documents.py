@@ -12,6 +12,7 @@ from typer.testing import CliRunner
 import megadistill
 from megadistill.commands.cli import app
 from megadistill.config import RecoverConfig, SpecializeConfig, kind_of, read_tree
+from megadistill.config.core_yaml import read_yaml, write_yaml
 from megadistill.config.documents import DEFAULT_CHECKER
 from megadistill.inference.requests import BatchResponse
 from megadistill.migrations.directories.pipelines import current_record
@@ -23,6 +24,7 @@ from megadistill.recipes.pipeline.inputs.request import (
     file_source,
     pipeline_config,
 )
+from megadistill.recipes.pipeline.report.figures import RECALL
 from tests.commands.test_cli import run_cli
 from tests.helpers.planted import plant
 from tests.helpers.tiny import write_model
@@ -254,6 +256,7 @@ def test_a_recipe_resumes_inside_its_documents_and_notices_a_new_one(recipe, sim
     outcome = megadistill.Outcome.read("docs/out")
     assert "20 of 60 model-written" in " ".join(outcome.caveats)
     assert "reworded training rows" in outcome.metrics["domain"].scope
+    assert "--test FILE" in outcome.warnings[0]
     Path("docs/b.md").write_text(PROSE)
     assert recipe("specialize", *words) == 2
     assert re.search(r"domain\.source.*changed", capsys.readouterr().err)
@@ -326,3 +329,70 @@ def test_checking_a_config_does_not_fetch_its_dataset(engine, monkeypatch):
     domain = {"source": {"kind": "dataset", "path": "nobody/nothing"}}
     Path("r.yaml").write_text(json.dumps({"specialist": "base", "base": "base", "domain": domain}))
     assert CliRunner().invoke(app, "config check r.yaml").exit_code == 0
+
+
+def write_own_questions(numbers):
+    """Ask about the same facts without the words of the model-written questions."""
+    rows = (
+        {"question": f"Since which year has business number {n} existed?", "answer": f"{1000 + n}"}
+        for n in numbers
+    )
+    return source_of(Path.cwd(), list(rows)).path
+
+
+def published_texts(output):
+    """Return the terminal's summary, `results.json`, the page and the model card."""
+    files = ("results.json", "report.html", "model/README.md")
+    texts = [megadistill.Outcome.read(output).summary, *((output / f).read_text() for f in files)]
+    return [" ".join(text.split()) for text in texts]
+
+
+@pytest.mark.integration
+def test_recall_is_not_passed_off_as_knowledge_and_the_advice_measures_that(recipe, simulated):
+    assert recipe("recover", "--no-mixed-use") == 0
+    outcome = megadistill.Outcome.read("out")
+    assert outcome.metrics["domain"].figures[outcome.returned].value == 1
+    assert "only on recall" in outcome.verdict
+    assert not any("Domain score" in one.title for one in outcome.headlines.values())
+    for text in published_texts(simulated.output):
+        assert RECALL in text
+        assert "does not measure knowledge of the documents" in text
+        assert "--domain-test FILE" in text
+
+    benchmark = re.search(r"add `(.+?)`", " ".join(outcome.warnings))[1]
+    own = read_yaml(benchmark.replace("FILE", write_own_questions(range(12))))
+    file = Path("out/configs/benchmarks.yaml")
+    file.write_text(write_yaml(read_tree(file) | {"benchmarks": own}))
+    assert recipe("recover", "--no-mixed-use") == 0
+    assert simulated.started == ["evaluate"]
+    figure = megadistill.Outcome.read("out").metrics["own"].figures[outcome.returned]
+    assert (figure.value, figure.count) == (0, 12)
+
+
+@pytest.mark.integration
+def test_the_users_own_questions_decide_the_verdict(recipe, simulated):
+    assert recipe("specialize", "--method=sft", "--test", write_own_questions(range(12))) == 1
+    outcome = megadistill.Outcome.read("out")
+    score = outcome.metrics["domain"]
+    figure = score.figures[outcome.returned]
+    assert (score.title, figure.value, figure.count) == ("Domain score", 0, 12)
+    assert "training rows" not in score.scope
+    assert not any("measure knowledge" in text for text in published_texts(simulated.output))
+
+
+@pytest.mark.integration
+def test_trained_questions_in_a_test_file_are_counted(recipe):
+    rows = rows_of(write_own_questions(range(2, 12)))
+    rows += [{"question": f"When was Firm {n} founded?", "answer": fact(n)} for n in range(2)]
+    recipe("specialize", "--method=sft", "--test", source_of(Path.cwd(), rows).path)
+    outcome = megadistill.Outcome.read("out")
+    assert outcome.metrics["domain"].title == "Domain score"
+    assert "2 of its 12 questions were trained on" in " ".join(outcome.warnings)
+
+
+@pytest.mark.integration
+def test_held_out_model_written_questions_do_not_measure_knowledge_either(recipe):
+    Path("docs/a.md").write_text(facts(40))
+    assert recipe("specialize", "--method=sft", "domain.knowledge=false") == 0
+    outcome = megadistill.Outcome.read("out")
+    assert re.search("does not measure knowledge.*by the same model", outcome.warnings[0])

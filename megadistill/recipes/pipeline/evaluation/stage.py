@@ -32,6 +32,7 @@ from megadistill.recipes.diagnose.models import max_positions
 from megadistill.recipes.diagnose.results import read_scores
 from megadistill.recipes.diagnose.suite import ProbeSuite
 from megadistill.recipes.pipeline.evaluation import history
+from megadistill.recipes.pipeline.evaluation.independence import with_independence
 from megadistill.recipes.pipeline.evaluation.measuring import (
     MeasureArguments,
     measure,
@@ -148,7 +149,6 @@ class RecipeTest:
             },
             returned=config.returned,
             metric=metric,
-            fact_questions=rows.split.fact_questions,
             metric_doubt=metric_doubt(rows.metric, measured["base"], measured.get("specialist")),
             max_domain_drop=config.max_domain_drop,
             keeps_voice=workspace.config.keeps_voice,
@@ -162,7 +162,7 @@ class RecipeTest:
             findings = replace(findings, abilities=abilities)
         elif "specialist" in measured:
             findings = replace(findings, caveats=(*findings.caveats, UNCHECKED))
-        findings = self._with_benchmarks(findings)
+        findings = with_independence(self._with_benchmarks(findings), rows, workspace)
         seconds = history.earlier_seconds(workspace) + time.monotonic() - start
         return deliver(workspace, replace(findings, minutes=seconds / 60)).summary
 

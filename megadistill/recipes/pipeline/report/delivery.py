@@ -153,6 +153,7 @@ def _outcome_of(workspace: Workspace, findings: Findings) -> Outcome:
         warnings=(
             # The model card shows the warnings, so they quote no log.
             *(FAILED for _ in findings.failures),
+            *filter(None, [findings.knowledge_warning]),
             *refusal_warnings(findings),
             *verdict.warnings,
             *warnings,

@@ -30,6 +30,8 @@ from megadistill.recipes.pipeline.scores.findings import ADAPTER, LABELS, Findin
 from megadistill.recipes.pipeline.scores.measurement import Measurement
 
 GENERAL_KL = "general_kl"
+RECALL = "Recall of trained questions"
+"""The title of a domain score whose questions repeat training rows."""
 KL_MEANING = (
     "KL(base ‖ model) in nats per token, on the base model's own answers to general prompts. 0 "
     "means that the model behaves like the base model. It measures drift, not quality."
@@ -85,11 +87,13 @@ def all_series(findings: Findings) -> dict[str, MetricSeries]:
     measured = {key: tested.measurement for key, tested in findings.tested.items()}
     base = measured["base"]
     rows = f"{len(base.domain):,} {findings.fact_questions or 'test rows'}"
-    asked = findings.fact_questions or "rows that played no part in this training"
+    asked = "rows that played no part in this training"
+    if findings.fact_questions:
+        asked = f"{findings.fact_questions}. It does not measure knowledge, since they were trained"
     series = {
         "domain": _series(
             {key: one.domain_scores for key, one in measured.items()},
-            title="Domain score",
+            title=RECALL if findings.fact_questions else "Domain score",
             scope=f"{findings.metric}, {rows}",
             meaning=f"{findings.metric}, averaged over greedy answers to {asked}.",
         ),
@@ -240,11 +244,13 @@ def recovery_headlines(series: Mapping[str, MetricSeries], model: str) -> dict[s
     }
     if (domain := series["domain"]).has("base", "specialist", model):
         doubt = " (the metric is in doubt)" if "text_agreement" in series else ""
+        title = domain.metric.title
+        gain = "Gain in recall" if title == RECALL else "Gain"
         headlines["gain_kept"] = Headline(
-            title=f"Gain over the base model kept{doubt}", figure=_gain_kept(domain, model)
+            title=f"{gain} over the base model kept{doubt}", figure=_gain_kept(domain, model)
         )
         headlines["domain_kept"] = Headline(
-            title=f"Domain score kept{doubt}", figure=_kept(domain, model)
+            title=f"{title} kept{doubt}", figure=_kept(domain, model)
         )
     return headlines
 

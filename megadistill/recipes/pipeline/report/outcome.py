@@ -163,6 +163,7 @@ class Outcome:
     metrics: Mapping[str, Metric]
     """`domain`, `general_kl`, `ended`, `general_full`, and each benchmark by its name.
 
+    If the test repeats trained questions, `domain` has the title "Recall of trained questions".
     `refusal` and `over_refusal` are the shares of harmful and harmless requests that are refused.
     `recover` adds `text_agreement` if it does not trust the domain metric. `ifeval` is absent
     if that setting is 0, and `general_kl` if two models do not fit on one device.

@@ -82,6 +82,8 @@ def judge(
     doubts = [one for one in conditions if one.is_missed and not one.is_failed]
     warnings += [f"The test rows are too few to tell whether a limit is met. {d}" for d in doubts]
     opening = "The model meets its limits."
+    if findings.fact_questions:
+        opening = "The model meets its limits, but was tested only on recall of trained questions."
     if failure or warnings:
         opening = f"The model fails. {failure}" if failure else "The model may miss a limit."
     return Verdict(
@@ -147,9 +149,11 @@ def _skill(findings: Findings) -> str:
     model, base, specialist = tested[findings.returned], tested["base"], tested.get("specialist")
     parent = f", the specialist {specialist.domain_score:.1%}" if specialist else ""
     text = (
-        f"On {len(model.domain):,} domain rows, it scores {model.domain_score:.1%}{parent} and the "
-        f"base model {base.domain_score:.1%}."
+        f"On {len(model.domain):,} {findings.fact_questions or 'domain rows'}, it scores "
+        f"{model.domain_score:.1%}{parent} and the base model {base.domain_score:.1%}."
     )
+    if findings.fact_questions:
+        text += " That measures recall, and not knowledge."
     if findings.metric_doubt and specialist:
         own, other = (fmean(one.text_agreements(specialist)) for one in (model, base))
         text += (

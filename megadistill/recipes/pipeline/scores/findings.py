@@ -83,7 +83,9 @@ class Findings:
     metric: str
     """The title of the domain metric, such as "Exact match"."""
     fact_questions: str | None = None
-    """A description of the scored questions, or None for held-out rows."""
+    """The name of the scored questions if most repeat training rows, which measures only recall."""
+    knowledge_warning: str | None = None
+    """Why the domain score does not measure knowledge, and how to measure that."""
     metric_doubt: str | None = None
     """Why the domain metric is not trusted, or None."""
     max_domain_drop: float = 0.03
