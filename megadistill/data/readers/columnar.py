@@ -27,8 +27,7 @@ def read_parquet(
 
     With `fields`, the other columns are left out.
     """
-    metadata = _open_parquet(file).metadata
-    groups = [metadata.row_group(index) for index in range(metadata.num_row_groups)]
+    groups = _row_groups(file)
     opened = _open_parquet(file, _dictionary_columns(groups))
     names = [name for name in opened.schema_arrow.names if fields is None or name in fields]
     first = 1
@@ -43,6 +42,7 @@ def read_parquet(
             batches = opened.iter_batches(
                 size, [index], None if fields is None else names, use_threads=False
             )
+            batches = _complete(batches, group.num_rows)
             yield from _rows(file, batches, numbers.start, stored, longest, wanted)
 
 
@@ -53,9 +53,8 @@ def count_parquet(file: Path) -> int:
 
 def check_footer(file: Path, longest: Longest) -> None:
     """Apply the limits to the sizes that a Parquet file declares, without reading its rows."""
-    metadata = _open_parquet(file).metadata
     first = 1
-    for group in map(metadata.row_group, range(metadata.num_row_groups)):
+    for group in _row_groups(file):
         if group.num_rows:
             _check_group(file, group, range(first, first + group.num_rows), longest)
         first += group.num_rows
@@ -85,11 +84,35 @@ def _open_parquet(file: Path, dictionary_columns: list[str] | None = None) -> Ar
     import pyarrow.parquet as pq  # noqa: PLC0415
 
     try:
-        opened = pq.ParquetFile(file, read_dictionary=dictionary_columns)
-    except (pa.ArrowException, OSError) as error:
+        # pyarrow aborts the process if `RowGroupMetaData.column` meets damaged metadata, but raises
+        # `OSError` if it meets them while it plans a buffered read. The file is closed first, so
+        # that this read ends with `ArrowInvalid` before it fetches any data.
+        with pa.OSFile(str(file)) as stream:
+            trial = pq.ParquetFile(stream, pre_buffer=True)
+        with suppress(pa.ArrowInvalid):
+            next(trial.iter_batches(use_threads=False), None)
+        opened = pq.ParquetFile(file, metadata=trial.metadata, read_dictionary=dictionary_columns)
+    except (pa.ArrowException, OSError, KeyError, UnicodeError) as error:
         raise ValueError(f"{file}: not a valid Parquet file: {error}") from None
     limits.check_row_count(file, opened.metadata.num_rows, file.stat().st_size)
     return opened
+
+
+def _row_groups(file: Path) -> list[Arrow]:
+    metadata = _open_parquet(file).metadata
+    groups = [metadata.row_group(index) for index in range(metadata.num_row_groups)]
+    if sum(group.num_rows for group in groups) < metadata.num_rows:
+        raise ValueError(f"{file}: not a valid Parquet file: its footer's counts of rows disagree")
+    return groups
+
+
+def _complete(batches: Iterable[Arrow], num_rows: int) -> Iterator[Arrow]:
+    """Pass on a row group's batches. pyarrow silently ends them early if a column is too short."""
+    for batch in batches:
+        num_rows -= batch.num_rows
+        yield batch
+    if num_rows:
+        raise OSError("its row group does not have the number of rows that the footer declares")
 
 
 def _columns(group: Arrow) -> list[Arrow]:
