@@ -1,15 +1,10 @@
 """An emulator plugin that shrinks the parts of `verify --device cuda` that are sized for an H100.
 
 python -m tests.emulator --gpus 4 --plugin tests.gpu.small_verify megadistill verify --quick
-python -m tests.emulator --gpus 1 --plugin tests.gpu.small_verify python -m tools.accept --features
 """
 
-import os
 import sys
-import tempfile
-from pathlib import Path
 
-from tests.emulator.environment import STATE
 from tests.emulator.startup import after_import
 
 
@@ -50,31 +45,6 @@ def _shrink_timed_models(speed):
     speed.QWEN3_0_6B = {"num_hidden_layers": 1}
 
 
-def _shrink_smollm(smollm):
-    """Keep only the first layer of SmolLM2, and take few and small steps."""
-    whole = smollm.base_model
-
-    def first_layer():
-        from transformers import AutoModelForCausalLM, AutoTokenizer
-
-        directory = tempfile.mkdtemp(dir=os.environ[STATE])
-        model = AutoModelForCausalLM.from_pretrained(whole(), num_hidden_layers=1)
-        model.save_pretrained(directory)
-        AutoTokenizer.from_pretrained(whole()).save_pretrained(directory)
-        return Path(directory)
-
-    smollm.base_model = first_layer
-    small = {"steps": 4, "batch": {"size": 2}}
-    smollm.SPECIALIST |= small
-    smollm.CAMOPD |= small | {
-        "rollout": {"max_tokens": 8},
-        "evaluate": {"every": 4, "heldout": {"general": {"prompts": 2, "max_tokens": 8}}},
-    }
-    smollm.NUM_PROMPTS = 3
-    smollm.MAX_TOKENS = 8
-    smollm.TUNING_STEPS = smollm.TUNING_BATCH = 2
-
-
 def _shrink_delta_rule(delta_rule):
     delta_rule.LENGTHS = (70, 3)
     delta_rule.HEAD_SIZE = 16
@@ -88,4 +58,3 @@ after_import("megadistill.commands.verify.head", _shrink_head)
 after_import("megadistill.commands.verify.delta_rule", _shrink_delta_rule)
 after_import("megadistill.commands.verify.head_speed", _shrink_timed_head)
 after_import("megadistill.commands.verify.speed", _shrink_timed_models)
-after_import("tools.accept.smollm", _shrink_smollm)

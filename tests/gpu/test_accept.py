@@ -24,12 +24,12 @@ pytestmark = [
 
 def run_job(name, directory, *options):
     command = [sys.executable, "-m", "tools.accept", "--only", name, "--out", str(directory)]
-    with emulated_gpus(directory / "gpus", 1, ["tests.gpu.small_verify"]):
+    with emulated_gpus(directory / "gpus", 1, ["tests.gpu.small_accept"]):
         subprocess.run([*command, *options], check=False)
     return json.loads((directory / "summary.json").read_text())["jobs"][name]
 
 
-@pytest.mark.parametrize("name", ["quickstart", *FEATURES])
+@pytest.mark.parametrize("name", ["quickstart", "environment", "speed", *FEATURES])
 def test_a_job_passes(name, tmp_path):
     if name in ("quickstart", "precision"):
         from tools.accept.smollm import base_model
