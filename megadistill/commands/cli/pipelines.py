@@ -1,6 +1,6 @@
 """Commands that choose every setting, and turn a model and its data into a better model."""
 
-from typing import TYPE_CHECKING, Annotated, Literal
+from typing import Annotated, Any, Literal
 
 from typer import Argument, Option
 
@@ -20,9 +20,6 @@ from megadistill.commands.cli.arguments import (
 )
 from megadistill.commands.cli.intent_options import ChangedAbilities, Scope
 from megadistill.commands.cli.prompt_options import PromptFormat, SystemPrompt
-
-if TYPE_CHECKING:
-    from megadistill.recipes.pipeline.report.outcome import Outcome
 
 Settings = Annotated[
     list[str] | None,
@@ -154,38 +151,7 @@ def recover(  # noqa: PLR0913 - each is an option
     The exit code is 0 if the model meets its limits or jobs were submitted, 1 if it clearly misses
     one, and 2 if an input is invalid or a stage fails.
     """
-    from megadistill.commands.api import pipelines
-
-    outcome = pipelines.recover(
-        specialist,
-        base=base,
-        domain=domain,
-        minutes=minutes,
-        output=output,
-        domain_test=domain_test,
-        general=general,
-        metric=metric,
-        pattern=pattern,
-        system_prompt=system_prompt,
-        prompt_format=prompt_format,
-        max_domain_drop=max_domain_drop,
-        adapter_rank=adapter_rank,
-        dry_run=dry_run,
-        method=method,
-        mixed_use=mixed_use,
-        scope=scope,
-        changed_abilities=changed_abilities,
-        fp8=fp8,
-        wandb=wandb,
-        seed=seed,
-        nodes=nodes,
-        gpus=gpus,
-        cluster=cluster,
-        local=local,
-        wait=wait,
-        overrides=overrides or (),
-    )
-    return _report(outcome)
+    return _run("recover", locals())
 
 
 @command(
@@ -280,41 +246,15 @@ def specialize(  # noqa: PLR0913 - each is an option
     The exit code is 0 if the model meets its limits or jobs were submitted, 1 if it clearly misses
     one, and 2 if an input is invalid or a stage fails.
     """
+    return _run("specialize", locals())
+
+
+def _run(name: str, options: dict[str, Any]) -> int:
+    """Pass the given options to the function of the same name, and report its outcome."""
     from megadistill.commands.api import pipelines
 
-    outcome = pipelines.specialize(
-        base,
-        data=data,
-        test=test,
-        rewriter=rewriter,
-        fuser=fuser,
-        judges=judges or (),
-        minutes=minutes,
-        output=output,
-        general=general,
-        metric=metric,
-        pattern=pattern,
-        system_prompt=system_prompt,
-        dry_run=dry_run,
-        method=method,
-        mixed_use=mixed_use,
-        scope=scope,
-        changed_abilities=changed_abilities,
-        fp8=fp8,
-        wandb=wandb,
-        seed=seed,
-        nodes=nodes,
-        gpus=gpus,
-        cluster=cluster,
-        local=local,
-        wait=wait,
-        overrides=overrides or (),
-    )
-    return _report(outcome)
-
-
-def _report(outcome: Outcome | None) -> int:
-    """Print the outcome, if the work has ended, and return the exit code."""
+    given = {key: value for key, value in options.items() if value is not None}
+    outcome = getattr(pipelines, name)(**given)
     if outcome is None:
         return 0
     print(f"\n{outcome.summary}")
