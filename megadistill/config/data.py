@@ -11,6 +11,8 @@ from megadistill.config.field_values import FieldValues
 from megadistill.config.fields import Config, NaturalInt, PositiveInt, added_setting
 from megadistill.config.rows import FieldNames, Location, RowConfig, RowRules, SidecarConfig, Split
 
+MAX_DROPPED_FRACTION = 0.02
+
 
 class SourceConfig(Config):
     """Base class of prompt sources."""
@@ -165,7 +167,9 @@ class PoolConfig(Config):
     shuffle: bool = added_setting(True)
     """Whether each epoch has a random order. Otherwise, prompts are drawn in the sources' order."""
     heldout: bool = added_setting(False)
-    """Hold out the whole pool, as for a validation file, instead of `data.heldout_fraction`."""
+    """Hold out the whole pool, as for a validation file, instead of `data.heldout_fraction`. Rows
+    of other pools that share a prompt or an image with it are dropped from training.
+    """
 
 
 class DataConfig(RowRules):
@@ -175,7 +179,12 @@ class DataConfig(RowRules):
     """The prompt pools by name."""
     max_prompt_tokens: PositiveInt = 4096
     """Maximum prompt length in tokens. A longer chat loses its oldest turns; a prompt that still
-    does not fit is dropped and counted.
+    does not fit is dropped.
+    """
+    max_dropped_fraction: Annotated[float, Field(ge=0, le=1)] = added_setting(MAX_DROPPED_FRACTION)
+    """The run stops before its first step if it would drop a larger fraction of a trained pool's
+    rows or examples. Every reason counts: length limits, masked answers, unusable records, and rows
+    that a pool with `heldout: true` has too.
     """
     max_image_tokens: Annotated[int, Field(ge=16)] | None = added_setting(None)
     """Maximum tokens per image, to which larger images are scaled down. They count toward
@@ -208,7 +217,8 @@ class DataConfig(RowRules):
     unusable: NaturalInt = 0
     """Maximum number of unusable records per pool to skip before raising an error. A record is
     unusable if the chat template rejects it, if part of its text can only be tokenized as a control
-    token, or if it lacks an answer that training needs.
+    token, or if it lacks an answer that training needs. They count toward
+    `max_dropped_fraction`.
     """
 
     @property

@@ -8,7 +8,7 @@ from typing import Annotated, Literal
 from pydantic import Field, model_validator
 
 from megadistill.config.cluster import ClusterConfig
-from megadistill.config.data import Source
+from megadistill.config.data import MAX_DROPPED_FRACTION, Source
 from megadistill.config.diagnose import MIN_ITEMS
 from megadistill.config.domain import DomainConfig
 from megadistill.config.fields import Folder, PositiveFloat, PositiveInt, added_setting
@@ -45,6 +45,10 @@ class PipelineConfig(Intent):
     max_prompt_tokens: PositiveInt | None = added_setting(None)
     """Maximum length of a prompt that is fitted or trained on. By default, it covers all rows but
     extreme outliers, as far as the models' context allows.
+    """
+    max_dropped_fraction: Annotated[float, Field(ge=0, le=1)] = added_setting(MAX_DROPPED_FRACTION)
+    """The command stops before any work if training would leave out a larger fraction of the
+    domain's rows, because they are too long or lack an answer that it needs.
     """
     answer_tokens: PositiveInt | None = None
     """Maximum length of a domain answer that is scored, not counting its thought. By default, it

@@ -519,6 +519,13 @@ class RunConfig(Config):
         return self.rollout.max_model_len or needed
 
     @property
+    def used_pools(self) -> list[str]:
+        """The pools that the algorithm or a held-out metric reads."""
+        used = set(self.algorithm.pools.values())
+        used |= {metric.pool for metric in self.evaluate.heldout.values()}
+        return sorted(used | {metric.pool for metric in self.evaluate.answers.values()})
+
+    @property
     def may_end_early(self) -> bool:
         """Whether the run may end before it has taken `steps` steps."""
         return self.minutes is not None or self.evaluate.best is not None

@@ -2,11 +2,11 @@
 
 Every record has a split key, and a hash of the key decides its side. The key comes from the text of
 the row, so it does not depend on the row's ID, file or position, or on how the row is read.
+A row with images has the key of an image, so that all questions about it are on one side.
 """
 
 import hashlib
 import json
-import logging
 import re
 import unicodedata
 from collections import Counter
@@ -17,10 +17,10 @@ from string import ascii_uppercase
 from typing import Any
 
 from megadistill.config.data import DataConfig
+from megadistill.config.notices import warn_once
 from megadistill.config.rows import Message
+from megadistill.data.images.store import images_in
 from megadistill.data.records import TURN, Record
-
-log = logging.getLogger(__name__)
 
 SPLIT_KEY = "split_key"
 """The column that overrides a row's split key. Rows with the same value land on the same side."""
@@ -54,6 +54,7 @@ class Splitter:
         self._sides = sides or {}
         self._fraction = config.heldout_fraction
         self._by_id = config.split == "id"
+        self._by_image = not config.is_lenient
         self._first_id_by_text: dict[int, str] = {}
         self._seen: set[int] = set()
         self._group_sizes: Counter[str] = Counter()
@@ -76,9 +77,11 @@ class Splitter:
             # Records with the same text are split by the first one's ID, to land on the same side.
             text = json.dumps([[turn["role"], turn["content"]] for turn in prompt])
             key = self._first_id_by_text.setdefault(stable_hash(text), key)
-        elif key.startswith(TEXT_KEY) and self._by_columns and (task := _task_fields(record)):
+        elif key.startswith(TEXT_KEY) and self._by_columns and (task := task_fields(record)):
             key += f"-{stable_hash(json.dumps(task, sort_keys=True)):016x}"
         elif key.startswith(TEXT_KEY):
+            if self._by_image and (images := images_in(record.messages)):
+                key = f"image-{min(marker[1] for marker in images)}"
             self._warn_of_large_group(key, record)
         return key
 
@@ -89,13 +92,11 @@ class Splitter:
         self._seen.add(prompt_hash)
         self._group_sizes[key] += 1
         if self._group_sizes[key] == LARGE_GROUP:
-            log.warning(
-                "Record %r and at least %d others differ only in their options, answers or tool "
-                "results, so they are all trained on or all held out. To split them, give each row "
-                "its own value in a `%s` column.",
-                record.id,
-                LARGE_GROUP - 1,
-                SPLIT_KEY,
+            warn_once(
+                f"Record {record.id!r} and at least {LARGE_GROUP - 1} others share an image, or "
+                "differ only in their options, answers or tool results, so they are all trained on "
+                "or all held out. To split them, give each row its own value in a "
+                f"`{SPLIT_KEY}` column."
             )
 
 
@@ -104,7 +105,7 @@ def row_key(values: Mapping[str, Any], turns: Iterable[Message]) -> str:
     group = values.get(SPLIT_KEY)
     if isinstance(group, float):  # Tables store integers as floats, and empty cells as NaN.
         group = None if group != group else int(group) if group.is_integer() else group
-    if group is not None and (key := _normalized(str(group))):
+    if group is not None and (key := normalized(str(group))):
         return key
     # In a file with one row per turn, only the IDs tie the rows of a conversation together.
     conversation, is_turn, _ = str(values.get("id")).partition(TURN)
@@ -116,6 +117,11 @@ def record_key(record: Record) -> str:
     if record.split_key is not None:
         return record.split_key
     return text_key(_as_turns(record.prompt))
+
+
+def has_own_key(record: Record) -> bool:
+    """Return whether a record's key is a `split_key` or an ID, and not a hash of its text."""
+    return not record_key(record).startswith(TEXT_KEY)
 
 
 def text_key(turns: Iterable[Message]) -> str:
@@ -158,11 +164,11 @@ def _as_turns(prompt: str | Sequence[Message]) -> Sequence[Message]:
 
 
 def _text_hash(turns: Iterable[Message]) -> str:
-    texts = (_without_options(t["content"]) for t in turns if t["role"] in ("system", "user"))
-    return f"{TEXT_KEY}{stable_hash(_normalized(' '.join(texts))):016x}"
+    texts = (split_options(t["content"])[0] for t in turns if t["role"] in ("system", "user"))
+    return f"{TEXT_KEY}{stable_hash(normalized(' '.join(texts))):016x}"
 
 
-def _task_fields(record: Record) -> dict[str, Any]:
+def task_fields(record: Record) -> dict[str, Any]:
     """Return a row's fields other than its prompt, in the same form for every file type."""
     fields: dict[str, Any] = _canonical(dict(record.columns))
     fields.pop("prompt", None)  # A `Prompt` column is among them.
@@ -172,33 +178,35 @@ def _task_fields(record: Record) -> dict[str, Any]:
 def _canonical(value: Any) -> Any:
     """Turn scalars into text, as in a CSV file, and drop the empty fields that tables add."""
     if isinstance(value, dict):
-        fields = {_normalized(name).casefold(): _canonical(item) for name, item in value.items()}
+        fields = {normalized(name).casefold(): _canonical(item) for name, item in value.items()}
         return {name: item for name, item in fields.items() if item != ""}
     if isinstance(value, list):
         return list(map(_canonical, value))
-    text = "" if value is None or value != value else _normalized(str(value)).casefold()
+    text = "" if value is None or value != value else normalized(str(value)).casefold()
     return text.removesuffix(".0")
 
 
-def _normalized(text: str) -> str:
+def normalized(text: str) -> str:
     """Remove the differences in whitespace and Unicode form that saving a file can introduce."""
     return " ".join(unicodedata.normalize("NFKC", text).split())
 
 
-def _without_options(text: str) -> str:
-    """Remove the multiple-choice options (A, B, ...) from the last lines of a question.
+def split_options(text: str) -> tuple[str, list[str]]:
+    """Separate a question from the texts of the options (A, B, ...) in its last lines.
 
     A source may read the options, omit them or shuffle them, and it is still the same question.
     """
     # In MedQA, a stray quotation mark may follow the last option.
     lines = [line for line in text.splitlines() if line.strip() not in ("", '"')]
+    options: list[str] = []
     while lines and (last := _OPTION.match(lines[-1])):
         letters = ascii_uppercase[: ascii_uppercase.index(last[1]) + 1]
         matches = [_OPTION.match(line) for line in lines[-len(letters) :]]
         if not 1 < len(letters) < len(lines) or [m and m[1] for m in matches] != list(letters):
             break
+        options += [match.string[match.end() - 1 :] for match in matches if match]
         del lines[-len(letters) :]
-    return "\n".join(lines)
+    return "\n".join(lines), options
 
 
 @cache

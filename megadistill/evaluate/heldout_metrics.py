@@ -7,6 +7,7 @@ by all systems, and the trainer scores them just as it does during training.
 import json
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
+from itertools import islice
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -18,10 +19,12 @@ from megadistill.common.utils.hashing import content_hash
 from megadistill.config import EvaluateConfig
 from megadistill.config.data import DataConfig
 from megadistill.config.evaluate import HeldoutMetricConfig
+from megadistill.config.fields import added_setting
 from megadistill.config.inference import ServedConfig
 from megadistill.config.stored_split import with_split
 from megadistill.data.images.store import images_in
 from megadistill.data.pools import answer_ids, make_pools
+from megadistill.data.records import TURN
 from megadistill.data.sources import pool_fingerprints, read_pool
 from megadistill.data.tokens.controls import UnreadableTextError
 from megadistill.data.tokens.targets import answered_ids, describe, with_target
@@ -31,7 +34,9 @@ from megadistill.data.tokens.tokenizer import generation_ids
 from megadistill.data.tokens.vocabularies import Vocabulary
 from megadistill.evaluate.benchmarks.recorded import scored
 from megadistill.evaluate.heldout import load_scorer, measure_texts, text_span
+from megadistill.evaluate.inputs import unseen_records
 from megadistill.evaluate.scoring import COLUMNS
+from megadistill.evaluate.splits import system_runs
 from megadistill.inference.backend.vllm_arguments import EngineSettings
 from megadistill.inference.blocks import Row, read_rows_of, write_rows
 from megadistill.inference.model_argument import ModelArgument
@@ -71,6 +76,8 @@ class TextsArguments(ShardArguments):
     """The data config, reduced to the metric's pool. Here, an unset `split` means `id`."""
     files: tuple[str, ...]
     """Content hashes of the pool's source files."""
+    trained: tuple[str, ...] = added_setting(())
+    """The IDs of the held-out records that a system was trained on."""
     writer: ModelArgument
     seed: int
     gpu: Runtime[bool]
@@ -115,10 +122,12 @@ def text_arguments(
     if config.data.max_image_tokens:  # Reading the rows also puts their images into the cache.
         records = read_pool(pool, f"data.pools.{signal.pool}")
         files += (content_hash([image[0] for one in records for image in images_in(one.messages)]),)
+    trained = unseen_records(config, signal.pool)[1] if any(system_runs(config)) else ()
     return TextsArguments(
         signal=signal.model_copy(update=signal_overrides),
         data=config.data.model_copy(update=data_overrides),
         files=files,
+        trained=tuple(sorted(trained)),
         writer=models[signal.teacher or measured_systems(config)[0]],
         seed=config.seed,
         gpu=gpu,
@@ -143,7 +152,9 @@ def write_texts(directory: Path, arguments: TextsArguments) -> None:
     data = data_as_begun(with_split(arguments.data, "id"), directory)
     tokenizer = load_tokenizer(arguments.writer.served.path)
     pool = make_pools(data, tokenizer, 0, [signal.pool], sides_by_id=sides_by_id)[signal.pool]
-    prompts = pool.heldout[: signal.prompts]
+    trained = set(arguments.trained)
+    unseen = (one for one in pool.heldout if trained.isdisjoint({one.id, one.id.split(TURN)[0]}))
+    prompts = list(islice(unseen, signal.prompts))
     if not prompts:
         raise ValueError(
             f"data.pools.{signal.pool}: no prompt is held out; increase data.heldout_fraction"

@@ -3,6 +3,7 @@
 import json
 from collections.abc import Iterable
 from dataclasses import asdict, replace
+from functools import partial
 from itertools import islice
 from pathlib import Path
 
@@ -12,6 +13,7 @@ from megadistill.config import EvaluateConfig
 from megadistill.config.data import FileSource, PoolConfig, RowsSource, Source
 from megadistill.config.inference import ServedConfig
 from megadistill.config.rows import Location
+from megadistill.data.overlap import find_overlap
 from megadistill.data.readers.files import files_of
 from megadistill.data.records import Record
 from megadistill.data.rows.conversion import extra_columns
@@ -31,6 +33,7 @@ from megadistill.evaluate.protocol import (
     items_of_rows,
     published_in,
 )
+from megadistill.evaluate.splits import trained_ids
 from megadistill.launch.workflow.shards import KnownFile
 from megadistill.migrations.files.id_split import sides_by_id
 from megadistill.migrations.files.stored_reading import data_as_begun, source_as_begun
@@ -83,7 +86,7 @@ def _episode_records(config: EvaluateConfig, name: str) -> list[Record]:
     """Read an environment's rows as training does, with all of their fields."""
     settings = config.benchmarks[name]
     if settings.pool is not None:
-        return _heldout_records(config, settings.pool)
+        return unseen_records(config, settings.pool)[0]
     key = f"benchmarks.{name}"
     sources: list[Source]
     if settings.source is None:
@@ -102,10 +105,11 @@ def heldout_file(config: EvaluateConfig, pool: str, directory: Path) -> Path:
 
     Raises `ValueError` if there are none.
     """
-    return _write_records(_heldout_records(config, pool), directory, "heldout")
+    return _write_records(unseen_records(config, pool)[0], directory, "heldout")
 
 
-def _heldout_records(config: EvaluateConfig, pool: str) -> list[Record]:
+def unseen_records(config: EvaluateConfig, pool: str) -> tuple[list[Record], set[str]]:
+    """Return a pool's held-out records that no system was trained on, and the others' IDs."""
     key = f"data.pools.{pool}"
     assert config.data is not None
     data = data_as_begun(config.data, config.root)
@@ -115,12 +119,15 @@ def _heldout_records(config: EvaluateConfig, pool: str) -> list[Record]:
         sides = sides_by_id(pool, data, load_tokenizer(served[0].path), None)
     played = [b.environment for b in config.benchmarks.values() if b.environment and b.pool == pool]
     # As in training, a row's other fields decide its side only if a `reset` reads them.
-    splitter = Splitter(data, sides, by_columns=any(one.import_path for one in played), pool=pool)
-    records = read_pool(data.pools[pool], key, columns=bool(played))
-    heldout = [record for record in records if splitter.holds_out(record, record.messages)]
+    by_columns = any(one.import_path for one in played)
+    read = partial(read_pool, data.pools[pool], key, columns=bool(played))
+    overlap = find_overlap(data, {pool: read()}, [pool] if by_columns else [])
+    splitter = Splitter(data, sides or overlap.sides.get(pool), by_columns=by_columns, pool=pool)
+    heldout = [record for record in read() if splitter.holds_out(record, record.messages)]
     if not heldout:
         raise ValueError(f"{key}: no record is held out; increase data.heldout_fraction")
-    return heldout
+    seen = trained_ids(config, pool, heldout, by_columns=by_columns)
+    return [record for record in heldout if record.id not in seen], seen
 
 
 def _write_items(items: Iterable[Item], directory: Path, prefix: str) -> Path:

@@ -1,7 +1,7 @@
 """Chooses an evaluation's held-out split, so that none of its systems was trained on it."""
 
-from collections.abc import Iterable, Iterator, Mapping
-from contextlib import suppress
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from contextlib import chdir, suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -10,7 +10,14 @@ from megadistill.config import ConfigError, EvaluateConfig, resolve_path
 from megadistill.config.data import DataConfig
 from megadistill.config.inference import ServedConfig
 from megadistill.config.loading import read_tree
+from megadistill.config.notices import warn_once
 from megadistill.config.stored_split import Split, stored_split, with_split
+from megadistill.data.overlap import RowIndex, run_overlap, run_records, task_of
+from megadistill.data.records import Record
+from megadistill.data.rows import unused
+from megadistill.data.split import Splitter, has_own_key
+from megadistill.launch.rundir import RunDir
+from megadistill.migrations.files.stored_reading import data_as_begun
 from megadistill.migrations.settings.formats import is_config_of_run
 
 _SPLIT_BY_ID = ("packaged", "reasoning_gym")
@@ -50,6 +57,72 @@ def with_begun_split(config: EvaluateConfig) -> EvaluateConfig:
     return config.model_copy(update={"data": data})
 
 
+def trained_ids(
+    config: EvaluateConfig, pool: str, records: Sequence[Record], *, by_columns: bool = False
+) -> set[str]:
+    """Find the held-out records of a pool whose prompt or image a system's run trained on.
+
+    They must not be scored, which a warning says. Raises `ConfigError` if that leaves none.
+    """
+    assert config.data is not None
+    data = data_as_begun(config.data, config.root)
+    if data.is_lenient or not records:
+        return set()
+    # The runs of a study usually share their rows, which are then read once.
+    runs = {_training_key(run): (system, run) for system, run in system_runs(config)}
+    seen: dict[str, str] = {}
+    for system, run in runs.values():
+        index = RowIndex()
+        for record in records:
+            is_keyed = not data.pools[pool].heldout and (data.split == "id" or has_own_key(record))
+            index.add(record.conversation, task_of(record) if by_columns else "", is_keyed=is_keyed)
+        try:
+            _add_trained(index, run, by_columns=by_columns)
+        except (ValueError, OSError) as error:
+            warn_once(
+                f"systems.{system}: its training rows cannot be read, so pool {pool} may hold "
+                f"some of them: {error}"
+            )
+        for group in (group for group in index.groups() if max(group) >= len(records)):
+            seen |= {records[row].id: system for row in group if row < len(records)}
+    if not seen:
+        return set()
+    record_id, system = min(seen.items())
+    problem = (
+        f"data.pools.{pool}: {len(seen):,} of the {len(records):,} held-out rows share a prompt or "
+        f"an image with a trained row, such as record {record_id!r} with one of systems.{system}."
+    )
+    if len(seen) == len(records):
+        raise ConfigError(f"{problem} Evaluate on other rows, or make them a benchmark's `source`.")
+    warn_once(f"{problem} They are not scored.")
+    return set(seen)
+
+
+def _training_key(run: RunDir) -> str:
+    """Describe the settings that decide on which rows a run trains."""
+    config = run.look_at_config()
+    data = config.data.model_dump_json(exclude={"date"})
+    trained = sorted(set(config.algorithm.pools.values()))
+    return f"{data} {trained} {config.used_pools} {run.working_directory(config)}"
+
+
+def _add_trained(index: RowIndex, run: RunDir, *, by_columns: bool) -> None:
+    config = run.look_at_config()
+    data = data_as_begun(with_split(config.data, stored_split(run.config_file)), run.path)
+    config = config.model_copy(update={"data": data})
+    with chdir(run.working_directory(config)), unused.silenced():
+        overlap = run_overlap(config)
+        for name in sorted(set(config.algorithm.pools.values())):
+            has_tasks = name in config.algorithm.reset_pools
+            splitter = Splitter(data, overlap.sides.get(name), by_columns=has_tasks, pool=name)
+            for record in run_records(config, name):
+                is_validated = record.id in overlap.validated.get(name, ())
+                if not (splitter.holds_out(record, record.messages) or is_validated):
+                    is_keyed = data.split == "id" or has_own_key(record)
+                    task = task_of(record) if by_columns else ""
+                    index.add(record.conversation, task, is_keyed=is_keyed)
+
+
 def _problems(run: _Training, data: DataConfig) -> Iterator[str]:
     trained = f"systems.{run.system} was trained on the same data"
     if not run.heldout_fraction:
@@ -68,24 +141,29 @@ def _problems(run: _Training, data: DataConfig) -> Iterator[str]:
 
 
 def _trainings(config: EvaluateConfig, data: DataConfig) -> Iterator[_Training]:
-    """Describe the run of each system that is an export inside its run's directory."""
+    """Describe how the systems' runs split the sources that the evaluation splits."""
     names = [benchmark.pool for benchmark in config.benchmarks.values()]
     names += [signal.pool for signal in config.heldout_metrics.values()]
     measured = _split_sources(data.pools[name].model_dump() for name in names if name is not None)
+    for name, run in system_runs(config) if measured else ():
+        stored = read_tree(run.config_file)["data"]
+        shared = measured & _split_sources(stored["pools"].values())
+        yield _Training(
+            system=name,
+            split=stored_split(run.config_file),
+            heldout_fraction=stored["heldout_fraction"],
+            shared_kinds=frozenset(kind for kind, *_ in shared),
+        )
+
+
+def system_runs(config: EvaluateConfig) -> Iterator[tuple[str, RunDir]]:
+    """Yield each system that is an export inside its run's directory, with that run."""
     for name, system in config.systems.items():
-        if not measured or not isinstance(system, ServedConfig):
-            continue
-        # An export is RUN/export or RUN/exports/step-NUMBER.
-        for run in Path(resolve_path(system.path)).resolve().parents[:2]:
-            if is_config_of_run(file := run / "config.yaml") and file.exists():
-                stored = read_tree(file)["data"]
-                shared = measured & _split_sources(stored["pools"].values())
-                yield _Training(
-                    system=name,
-                    split=stored_split(file),
-                    heldout_fraction=stored["heldout_fraction"],
-                    shared_kinds=frozenset(kind for kind, *_ in shared),
-                )
+        if isinstance(system, ServedConfig):
+            # An export is RUN/export or RUN/exports/step-NUMBER.
+            for folder in Path(resolve_path(system.path)).resolve().parents[:2]:
+                if is_config_of_run(file := folder / "config.yaml") and file.exists():
+                    yield name, RunDir(folder)
 
 
 def _split_sources(pools: Iterable[Mapping[str, Any]]) -> set[tuple[str, ...]]:

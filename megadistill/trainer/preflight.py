@@ -330,16 +330,14 @@ def _missing_cpu_kernel(spec: ModelSpec) -> str | None:
 
 def used_pools(config: RunConfig) -> list[str]:
     """Return the pools that the algorithm or a held-out metric reads."""
-    used = set(config.algorithm.pools.values())
-    used |= {metric.pool for metric in config.evaluate.heldout.values()}
-    return sorted(used | {metric.pool for metric in config.evaluate.answers.values()})
+    return config.used_pools
 
 
 def data_problems(config: RunConfig) -> list[str]:
     """Report the prompt files and datasets that are missing from this machine or unreadable."""
     sources = {
         f"data.pools.{name}.sources[{index}].path": source
-        for name in set(used_pools(config)) & config.data.pools.keys()
+        for name in set(config.used_pools) & config.data.pools.keys()
         for index, source in enumerate(config.data.pools[name].sources)
     }
     problems: list[str] = []

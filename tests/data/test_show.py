@@ -42,7 +42,7 @@ def settings(tmp_path):
     data = {"pools": {"medical": pool, "general": pool}, "heldout_fraction": 0}
     return {
         "student": {"path": str(model)},
-        "data": data | {"max_prompt_tokens": 200},
+        "data": data | {"max_prompt_tokens": 200, "max_dropped_fraction": 0.8},
         "runs_dir": str(tmp_path / "runs"),
     }
 

@@ -30,7 +30,6 @@ from megadistill.launch.rundir import RunDir
 from megadistill.models.resolve import resolve_model
 from megadistill.models.tokenizers import load_tokenizer
 from megadistill.trainer.pools import read_pools
-from megadistill.trainer.preflight import used_pools
 
 MAX_SEQUENCES = 64
 
@@ -96,10 +95,10 @@ def _counts(config: RunConfig, requests: Sequence[str]) -> Mapping[str, int]:
             every = dict.fromkeys(
                 [name for name in pools if name not in played] or pools, int(count)
             )
-        elif pool in used_pools(config):
+        elif pool in config.used_pools:
             named[pool] = int(count)
         else:
-            expected = ", ".join(used_pools(config))
+            expected = ", ".join(config.used_pools)
             raise ValueError(f"--answers: found the pool {pool!r}, expected one of {expected}")
     if unanswerable := sorted(played & {*every, *named}):
         raise ValueError(

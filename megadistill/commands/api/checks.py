@@ -13,8 +13,9 @@ from megadistill.config import ConfigError, EvaluateConfig, RunConfig, parse
 from megadistill.config.loading import FILES, Overrides
 from megadistill.config.variables import names_in, split
 from megadistill.config.work import WorkConfig
+from megadistill.data.overlap import Overlap, run_overlap, run_records
 from megadistill.data.records import trainable_turns, uses_all_turns
-from megadistill.data.sources import check_pool, read_pool
+from megadistill.data.sources import check_pool
 from megadistill.data.split import Splitter
 from megadistill.inference.backend.long_tail_checks import sampling_warnings
 from megadistill.launch.allowed_paths import check_run_roots
@@ -32,7 +33,6 @@ from megadistill.trainer.preflight import (
     machine_problems,
     memory_warnings,
     setting_problems,
-    used_pools,
 )
 
 log = logging.getLogger(__name__)
@@ -149,7 +149,7 @@ def custom_problems(config: RunConfig, *, models: bool = False) -> list[str]:
 
     With `models`, the environments are also checked against the student's chat template.
     """
-    problems = extension_problems(config, pools=used_pools(config))
+    problems = extension_problems(config, pools=config.used_pools)
     problems += _environment_problems(config, models=models)
     if (work := config.checkpoint.on_export) is not None:
         problems += [f"checkpoint.on_export: {line}" for line in work_custom_problems(work)]
@@ -164,7 +164,7 @@ def work_custom_problems(work: WorkConfig) -> list[str]:
         settings = work.read_config(work_overrides(work))
         if work.command == "train":
             config = parse(RunConfig, settings)
-            problems = extension_problems(config, pools=used_pools(config))
+            problems = extension_problems(config, pools=config.used_pools)
             return problems + _environment_problems(config, models=False)
         return extension_problems(parse(EvaluateConfig, settings))
     except ConfigError:  # it may name a file that earlier work has yet to write
@@ -200,38 +200,33 @@ def _record_checks(config: RunConfig) -> Iterator[Check]:
     counted = {section.pool for section in heldout_sections(config).values() if is_new}
     sizes: dict[str, int] = {}
 
+    overlap = run_overlap(config) if counted else Overlap()
+
     def read(name: str) -> None:
-        columns = name in config.algorithm.pools_with_columns
         if name in counted:
-            sizes[name] = _count_heldout(config, name, columns=columns)
+            sizes[name] = _count_heldout(config, name, overlap)
         if not sizes.get(name):
             check_pool(
                 config.data.pools[name],
                 name,
-                columns=columns,
+                columns=name in config.algorithm.pools_with_columns,
                 teacher_columns=config.teacher_columns.get(name, ()),
                 keeps_unfinished=name in config.algorithm.distilled_pools,
             )
 
-    yield from (partial(read, name) for name in used_pools(config))
+    yield from (partial(read, name) for name in config.used_pools)
     if counted and counted == sizes.keys():
         yield partial(check_heldout_sizes, config, sizes)
 
 
-def _count_heldout(config: RunConfig, name: str, *, columns: bool) -> int:
+def _count_heldout(config: RunConfig, name: str, overlap: Overlap) -> int:
     """Return an upper bound on a pool's held-out prompts, without tokenizing them."""
     pool = config.data.pools[name]
-    splitter = Splitter(config.data, by_columns=name in config.algorithm.reset_pools, pool=name)
+    by_columns = name in config.algorithm.reset_pools
+    splitter = Splitter(config.data, overlap.sides.get(name), by_columns=by_columns, pool=name)
     needs_answers = name in config.algorithm.answered_pools
     count = 0
-    records = read_pool(
-        pool,
-        f"data.pools.{name}",
-        columns=columns,
-        teacher_columns=config.teacher_columns.get(name, ()),
-        keeps_unfinished=name in config.algorithm.distilled_pools,
-    )
-    for record in records:
+    for record in run_records(config, name):
         if splitter.holds_out(record, record.messages):
             uses_all = uses_all_turns(record, pool.turns, needs_answers=needs_answers)
             count += 1 + (len(trainable_turns(record.messages)) if uses_all else 0)
@@ -240,7 +235,7 @@ def _count_heldout(config: RunConfig, name: str, *, columns: bool) -> int:
 
 def _pool_checks(config: RunConfig, *, rendered: bool) -> Iterator[Check]:
     """Yield checks that read each pool or, if `rendered`, apply the student's chat template."""
-    names = used_pools(config)
+    names = config.used_pools
     if not rendered:
         yield from _record_checks(config)
         return
@@ -252,10 +247,11 @@ def _pool_checks(config: RunConfig, *, rendered: bool) -> Iterator[Check]:
     from megadistill.trainer.template_check import check_templates  # noqa: PLC0415
 
     tokenizer = load_tokenizer(config.student.path)
+    overlap = run_overlap(config)
     pools: dict[str, PromptPool] = {}
 
     def build_pool(name: str) -> None:
-        pools.update(read_pools(config, tokenizer, [name]))
+        pools.update(read_pools(config, tokenizer, [name], overlap))
 
     yield from (partial(build_pool, name) for name in names)
     if len(pools) == len(names):

@@ -2,7 +2,6 @@
 
 from collections.abc import Iterator, Sequence
 from itertools import groupby, pairwise
-from pathlib import Path
 from typing import TYPE_CHECKING
 
 import numpy as np
@@ -11,21 +10,21 @@ from rich.table import Table
 from rich.text import Text
 
 from megadistill.commands.cli.show_trajectories import played, previews
-from megadistill.common.locate import TOKENIZER_FILES, locate, split_adapter_name
-from megadistill.common.utils.model_files import ADAPTER_CONFIG, read_settings
 from megadistill.common.utils.terminal import plain_console, plain_text
-from megadistill.common.utils.tokenizer_location import tokenizer_home
 from megadistill.config import RunConfig
 from megadistill.config.algorithm import DistillationConfig
 from megadistill.data.pools import PromptPool
 from megadistill.data.prompt_table import PromptTable
 from megadistill.data.tokens.targets import with_target
 from megadistill.data.tokens.teacher_view import TeacherViews
-from megadistill.data.tokens.tokenizer import read_tokenizer
 from megadistill.inference.call_format import verbatim
 from megadistill.launch.rundir import RunDir
-from megadistill.trainer.pools import read_pools
-from megadistill.trainer.preflight import used_pools
+from megadistill.trainer.pools import (
+    pools_overlap,
+    read_pools,
+    student_tokenizer,
+    with_local_configs,
+)
 from megadistill.types import Prompt
 
 if TYPE_CHECKING:
@@ -46,19 +45,20 @@ def show_data(
 
     A branch with an environment shows its latest trajectories in `run`, or else previews.
     """
-    names = used_pools(config)
+    names = config.used_pools
     if pool is not None and pool not in names:
         raise ValueError(f"--pool: found {pool!r}, expected one of {', '.join(names)}")
-    tokenizer = _student_tokenizer(config.student.path)
+    tokenizer = student_tokenizer(config.student.path)
     if not tokenizer.chat_template:
         raise ValueError(f"student.path: {config.student.path} has no chat template")
-    config = _with_local_configs(config)
+    config = with_local_configs(config)
     console = plain_console(highlight=False, soft_wrap=True)
     console.print(
         Text.assemble("Trained tokens are shown ", (f"{OPEN}like this{CLOSE}", TRAINED), ".")
     )
+    overlap = pools_overlap(config)
     for name in names if pool is None else [pool]:
-        built = read_pools(config, tokenizer, [name])[name]
+        built = read_pools(config, tokenizer, [name], overlap)[name]
         is_answered = _trains_on_answers(config, name)
         branches = [b for b, one in config.algorithm.all_branches().items() if one.pool == name]
         playing = [branch for branch in branches if branch in config.algorithm.environments]
@@ -103,41 +103,6 @@ def _teacher_prompts(
             shown = views.prompt(branch.teacher, prompt, context, is_fixed=not branch.samples)
             if shown is not prompt:
                 yield name, shown.token_ids
-
-
-def _student_tokenizer(model: str) -> PreTrainedTokenizerBase:
-    """Load the tokenizer that training uses. An adapter's own takes precedence over its base's."""
-    directory = locate("model", model, key="student.path", files=TOKENIZER_FILES)
-    if home := tokenizer_home(directory):
-        return read_tokenizer(home)
-    _, base = split_adapter_name(model)
-    return read_tokenizer(_without_weights(base or model, "student.path"))
-
-
-def _without_weights(model: str, key: str) -> Path:
-    """Return the directory with a model's config. For an adapter, it is that of the base."""
-    directory = locate("model", model, key=key, files=TOKENIZER_FILES)
-    if not (directory / ADAPTER_CONFIG).is_file():
-        return directory
-    _, base = split_adapter_name(model)
-    base = base or read_settings(directory / ADAPTER_CONFIG).get("base_model_name_or_path") or ""
-    return locate("model", base, key=f"{key}: base model", files=TOKENIZER_FILES)
-
-
-def _with_local_configs(config: RunConfig) -> RunConfig:
-    """Point the models whose context length limits the data at directories with their config."""
-    algorithm = config.algorithm
-    limiting = (
-        config.teachers if algorithm.answers_in_context else algorithm.fixed_teachers.values()
-    )
-    teachers = {name: config.teachers[name] for name in limiting}
-    models = {"student": config.student} | {f"teachers.{n}": m for n, m in teachers.items()}
-    student, *others = (
-        model.model_copy(update={"path": str(_without_weights(model.path, f"{key}.path"))})
-        for key, model in models.items()
-    )
-    all_teachers = config.teachers | dict(zip(teachers, others, strict=True))
-    return config.model_copy(update={"student": student, "teachers": all_teachers})
 
 
 def _answered_text(prompt: Prompt, tokenizer: PreTrainedTokenizerBase, *, full: bool) -> Text:

@@ -13,6 +13,7 @@ from megadistill.evaluate.matching import metric_title
 from megadistill.launch.runtime.processes import say
 from megadistill.models.architectures.families import read_spec
 from megadistill.models.convert.peft_previews import MergePreviews
+from megadistill.recipes.pipeline.campaign.dropped import check_dropped
 from megadistill.recipes.pipeline.campaign.layout import with_layout
 from megadistill.recipes.pipeline.campaign.method import choose_method
 from megadistill.recipes.pipeline.campaign.plan import Plan
@@ -57,7 +58,9 @@ def _plan(config: PipelineConfig, folder: Path) -> Plan:
         config = with_system_prompt(config)
     split = split_now(config, folder / "data")
     method = choose_method(config, split)
-    return Plan(workspace=Workspace(config), given_base=config.base, split=split, method=method)
+    plan = Plan(workspace=Workspace(config), given_base=config.base, split=split, method=method)
+    check_dropped(plan)
+    return plan
 
 
 def _print(plan: Plan) -> None:

@@ -103,12 +103,14 @@ def run_pipeline(config: PipelineConfig, *, wait: bool = False) -> Outcome | Non
     hashes = _checked_hashes(config, record if has_results(config.root) else None)
     if record is None or record.differences(config, hashes):
         reject_inputs_inside(config)
-    from megadistill.recipes.pipeline.campaign import writing  # noqa: PLC0415 - slow to import
+    from megadistill.recipes.pipeline.campaign import dropped, writing  # noqa: PLC0415 - slow to import
 
     with sole_writer(config.root):
         _reject_deleted_runs(workspace)
         _store(workspace, record, hashes)
         plan = writing.plan_of(Workspace(rules_as_begun(config, config.root)))
+        if not has_results(config.root):  # After that, the settings can no longer be changed.
+            dropped.check_dropped(plan)
         campaign = writing.write_campaign(plan)
         for warning in plan.warnings():
             say(f"Warning: {warning}")

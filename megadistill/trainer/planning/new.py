@@ -7,28 +7,32 @@ from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import Any, Literal
+from typing import TYPE_CHECKING, Any, Literal
+
+import numpy as np
 
 from megadistill.common.utils.escaping import yaml_value
 from megadistill.common.utils.hashing import content_hash
 from megadistill.common.utils.own_process import import_tokenizers_only
 from megadistill.config import RunConfig, parse
+from megadistill.config.algorithm import TEACHER_WORDS, SftConfig
 from megadistill.config.core_yaml import read_yaml
-from megadistill.config.data import FileSource
+from megadistill.config.data import MAX_DROPPED_FRACTION, DataConfig, FileSource
 from megadistill.config.fields import Config
+from megadistill.data.examples import MASKED
 from megadistill.data.images.store import images_in
+from megadistill.data.pools import DroppedRowsError, PromptPool, answer_counts, token_counts
 from megadistill.data.records import Record, trainable_turns
 from megadistill.data.rows import unused
 from megadistill.data.rows.layouts import ANSWERS
 from megadistill.data.source_settings import choose_source
 from megadistill.data.sources import source_records
-from megadistill.data.split import is_heldout, record_key
+from megadistill.data.split import Splitter
 from megadistill.data.tokens.thoughts import may_think
 from megadistill.models.architectures.families import read_spec
 from megadistill.models.architectures.model_spec import ModelSpec
 from megadistill.models.convert.model_card import render
 from megadistill.models.resolve import resolve_model
-from megadistill.models.tokenizers import load_tokenizer
 from megadistill.trainer.planning.costs import check_budget, cost_advice, gpu_hours, hours, tenths
 from megadistill.trainer.planning.estimate import PlannedJob
 from megadistill.trainer.planning.hardware import HardwareName
@@ -36,6 +40,11 @@ from megadistill.trainer.planning.inputs import MAX_PASSES
 from megadistill.trainer.planning.learning_rate import model_rate
 from megadistill.trainer.planning.plan import make_job, run_warnings
 from megadistill.trainer.planning.suggest import best_fit, problems
+from megadistill.trainer.pools import read_pools, student_tokenizer, with_local_configs
+from megadistill.types import Int64Array
+
+if TYPE_CHECKING:
+    from transformers import PreTrainedTokenizerBase
 
 Kind = Literal["camopd", "mopd", "raft", "sft", "anchored", "replayed"]
 TEMPLATE = Path(__file__).with_name("templates") / "run.yaml"
@@ -47,6 +56,12 @@ REPLAY_RATES = {"anchored": 3, "replayed": 2}
 EPOCHS = 3
 HELD_OUT = 32
 """The maximum number of held-out prompts to evaluate per pool."""
+ROW_TOKENS = SftConfig.model_fields["max_tokens"].default
+MARGIN = 64
+"""The multiple of tokens to which a limit is rounded up."""
+OUTLIER_FRACTION = 0.005
+"""The fraction of the rows that may be dropped for being over twice as long as all others."""
+CONFIG = ["config.json"]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -80,46 +95,71 @@ class Pool:
         """The sources, each as one line of YAML."""
         return [flow_style(source, kind="file") for source in self.sources]
 
-    def count_held_out(self, fraction: float) -> int:
-        """Count the held-out records that have an answer."""
-        answered = (record for record in self.records if record.answer is not None)
-        return sum(is_heldout(record_key(record), fraction) for record in answered)
+    def estimate(self, fraction: float) -> Counts:
+        """Count rows without a tokenizer, leaving a margin for held-out ones that are too long."""
+        splitter = Splitter(DataConfig(pools={}, heldout_fraction=fraction))
+        heldout = [one for one in self.records if splitter.holds_out(one, one.messages)]
+        return Counts(
+            trained=len(self.records) - len(heldout),
+            heldout=len(heldout) * 3 // 4,
+            answered=sum(one.answer is not None for one in heldout) * 3 // 4,
+        )
 
-    def count_trained(self, fraction: float) -> int:
-        """Count the answers in one epoch of supervised training. A chat may have several."""
-        trained = (r for r in self.records if not is_heldout(record_key(r), fraction))
-        return sum(len(trainable_turns(record.conversation)) for record in trained)
 
-    def count_prompts(self, fraction: float) -> int:
-        """Count the records that are not held out."""
-        return sum(not is_heldout(record_key(record), fraction) for record in self.records)
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Counts:
+    """The examples of a pool as a batch counts them. In SFT, a whole chat is usually one."""
 
-    def held_out(self, fraction: float, *, answered: bool = False) -> int:
-        """Return how many held-out prompts to evaluate, leaving a margin for overlong ones."""
-        records = (r for r in self.records if r.answer is not None or not answered)
-        available = sum(is_heldout(record_key(record), fraction) for record in records)
-        return min(HELD_OUT, available * 3 // 4)
+    trained: int
+    heldout: int
+    answered: int
+    """The held-out examples that have an answer."""
+
+    @classmethod
+    def of(cls, pool: PromptPool) -> Counts:
+        answered = sum(prompt.answer is not None for prompt in pool.heldout)
+        return cls(trained=len(pool.train), heldout=len(pool.heldout), answered=answered)
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class _Limits:
+    """The length limits of a run, in tokens."""
+
+    prompt: int
+    example: int
+    """A prompt with its answer."""
+    response: int
 
 
 def new_run(wishes: NewRunOptions) -> str:
     """Return a run config as YAML. Raises `ValueError` for bad inputs, or if no layout fits."""
     check_hardware(wishes)
-    values = _template_values(wishes)
-    if not values["image_tokens"]:
-        import_tokenizers_only()
-    values["may_think"] = _may_think(wishes.student)
-    with unused.silenced():  # The planner reads the files a second time.
-        job = make_job(parse(RunConfig, read_yaml(render(TEMPLATE, values))), wishes.hardware)
+    draft = _Draft(wishes)
+    with unused.silenced():  # The files are read several times.
+        values = draft.sized_values()
+        job = make_job(_config_of(values), wishes.hardware)
+    job = replace(job, lengths=replace(job.lengths, longest_prompt=values["longest_row"]))
     check_budget(job, wishes.budget)
     best = fitted(job)
     return render(TEMPLATE, values | layout_values(best)) + _comments(best, wishes.budget)
 
 
-def _may_think(model: str) -> bool:
-    """Return whether a model may think. Without its tokenizer, assume so, which does no harm."""
-    with suppress(ValueError, OSError):
-        return may_think(load_tokenizer(resolve_model(model, download=False)))
-    return True
+def _config_of(values: Mapping[str, Any]) -> RunConfig:
+    return parse(RunConfig, read_yaml(render(TEMPLATE, values)))
+
+
+def check_losses(pool: PromptPool, data: DataConfig, key: str) -> None:
+    """Raise `DroppedRowsError` if a pool loses too many rows that are not masked on purpose."""
+    masked = pool.dropped.get(MASKED, 0) / sum(pool.dropped.values()) if pool.dropped else 0
+    if pool.train and pool.dropped_fraction * (1 - masked) <= MAX_DROPPED_FRACTION:
+        return
+    sentences = [f"{key}: training would drop {pool.describe_dropped()}."]
+    if pool.num_dropped:
+        sentences.append(
+            f"The models' context leaves room for data.max_prompt_tokens={data.max_prompt_tokens}."
+        )
+    sentences.append("Edit or remove those rows, or use another model.")
+    raise DroppedRowsError(" ".join(sentences))
 
 
 def _comments(job: PlannedJob, budget: float | None) -> str:
@@ -181,80 +221,208 @@ def layout_values(job: PlannedJob) -> dict[str, Any]:
     }
 
 
-def _template_values(wishes: NewRunOptions) -> dict[str, Any]:
-    """Choose the template's values from the model's size and, on GPUs, the paper's settings."""
-    spec = read_spec(resolve_model(wishes.student, key="--student", files=["config.json"]))
-    is_supervised = wishes.kind in ("sft", "raft", "anchored")
-    replays = wishes.kind in REPLAY_RATES
-    general = wishes.general or wishes.student
-    if not is_supervised and Path(general).resolve() == Path(wishes.student).resolve():
-        raise ValueError(
-            f"--general: {wishes.kind} has nothing to learn if both teachers are the student. Name "
-            f"the model that {wishes.student} was fine-tuned from."
-        )
-    if wishes.kind == "sft" and wishes.general_prompts:
-        raise ValueError(
-            "--general-prompts: sft has no general pool. To train on these rows too, pass them as "
-            "another --domain-prompts."
-        )
-    domain = read_prompts("--domain-prompts", wishes.domain_prompts, needs_answers=is_supervised)
-    general_prompts = wishes.general_prompts or [REPLAYED_PROMPTS if replays else PACKAGED_PROMPTS]
-    pools = {"general": read_prompts("--general-prompts", general_prompts), "domain": domain}
-    has_gpus = wishes.gpus > 0
-    has_images = any(images_in(one.messages) for pool in pools.values() for one in pool.records)
-    is_answered = not any(map(_lacks_answer, domain.records))
-    smallest = min(len(pool.records) for pool in pools.values())
-    fraction = round(min(0.25, max(0.02, HELD_OUT / smallest)), 2)
-    heldout = {name: pool.held_out(fraction) for name, pool in pools.items()}
-    longest = 128 if not has_gpus else 2048 if replays else 8192
-    teacher_spec = read_spec(resolve_model(general, key="--general", files=["config.json"]))
-    context = min(spec.max_positions, teacher_spec.max_positions)
-    response_tokens = min(longest, context // 2)
-    if wishes.kind != "sft" and not _may_share_ids(spec, teacher_spec):
-        raise ValueError(
-            f"--general: {general} has {teacher_spec.vocab_size} token ids, expected the "
-            f"student's vocabulary of {spec.vocab_size}"
-        )
-    if replace(teacher_spec, max_positions=0) != replace(spec, max_positions=0):
-        if replays:
-            raise ValueError(
-                f"--general: {general} has another architecture than the student, whose engines "
-                "would have to sample its answers. Name the student's base model, or use mopd."
+class _Draft:
+    """Chooses the template's values from the rows, the model's size and the paper's settings."""
+
+    def __init__(self, wishes: NewRunOptions) -> None:
+        self._wishes = wishes
+        self._spec = read_spec(resolve_model(wishes.student, key="--student", files=CONFIG))
+        self._is_supervised = wishes.kind in ("sft", "raft", "anchored")
+        self._general = wishes.general or wishes.student
+        self._check_options()
+        self._pools = {
+            "domain": read_prompts(
+                "--domain-prompts", wishes.domain_prompts, needs_answers=self._is_supervised
             )
-        heldout["general"] = 0  # the student's engines cannot sample from a different shape
-    teachers = {"general": general, "domain": wishes.student}
-    if is_supervised:  # SFT needs no teachers and no engines
-        teachers = {"general": general} if wishes.kind != "sft" else {}
-    return {
-        "kind": wishes.kind,
-        "name": f"{wishes.kind}_{run_name(Path(wishes.domain_prompts[0]).stem)}",
-        "student": wishes.student,
-        "is_supervised": is_supervised,
-        "teachers": teachers,
-        **_schedule(wishes, spec, pools, fraction),
-        "gpus": wishes.gpus,
-        "prompt_tokens": min(4096 if has_gpus else 512, context - response_tokens),
-        "image_tokens": (1024 if has_gpus else 256) if has_images else None,
-        "heldout_fraction": fraction,
-        "heldout": {name: heldout[name] for name in teachers if heldout[name]},
-        "heldout_tokens": min(response_tokens, 512 if has_gpus else 48),
-        "answers": domain.held_out(fraction, answered=True) if is_answered else 0,
-        "sources": {name: pool.flow_sources for name, pool in pools.items()},
-        **first_layout(wishes, response_tokens if teachers else 0),
-    }
+        }
+        if wishes.kind != "sft":
+            packaged = REPLAYED_PROMPTS if wishes.kind in REPLAY_RATES else PACKAGED_PROMPTS
+            general = read_prompts("--general-prompts", wishes.general_prompts or [packaged])
+            self._pools = {"general": general, **self._pools}
+        teacher = read_spec(resolve_model(self._general, key="--general", files=CONFIG))
+        self._context = min(self._spec.max_positions, teacher.max_positions)
+        self._is_same_shape = replace(teacher, max_positions=0) == replace(
+            self._spec, max_positions=0
+        )
+        self._check_teacher(teacher)
+        records = (record for pool in self._pools.values() for record in pool.records)
+        self._has_images = any(images_in(record.messages) for record in records)
+        if not self._has_images:
+            import_tokenizers_only()
+        self._tokenizer: PreTrainedTokenizerBase | None = None
+        with suppress(ValueError, OSError):  # The planner's comment then says why.
+            self._tokenizer = student_tokenizer(wishes.student)
+
+    def sized_values(self) -> dict[str, Any]:
+        """Return the values, with limits and counts from the rows as the trainer will read them."""
+        wishes, context = self._wishes, self._context
+        fraction = self._heldout_fraction()
+        counts = {name: pool.estimate(fraction) for name, pool in self._pools.items()}
+        response = 128 if not wishes.gpus else 2048 if wishes.kind in REPLAY_RATES else 8192
+        response = 0 if wishes.kind == "sft" else min(response, context // 2)
+        prompt = min(4096 if wishes.gpus else 512, context - response)
+        usual = _Limits(prompt=prompt, example=ROW_TOKENS, response=response)
+        # Long rows may take room from the responses, which keep an eighth of the context.
+        least = min(response, context // 8)
+        widest = _Limits(prompt=context - least, example=context, response=least)
+        if (pools := self._read(self._values(counts, fraction, widest))) is None:
+            return self._values(counts, fraction, usual)
+        prompts = {name: _lengths(pool, with_answers=False) for name, pool in pools.items()}
+        prompt = max(
+            _limit(lengths_N, usual.prompt, widest.prompt) for lengths_N in prompts.values()
+        )
+        longest = max(lengths_N.max() for lengths_N in prompts.values())
+        is_cut = longest > prompt
+        longest = min(longest, prompt)
+        example = usual.example
+        if self._is_supervised:
+            examples_N = _lengths(pools["domain"], with_answers=True)
+            example = _limit(examples_N, usual.example, widest.example)
+            is_cut |= examples_N.max() > example
+            longest = examples_N[examples_N <= example].max()
+        # RAFT's teacher reads the prompt and its answer before the response.
+        used = longest + TEACHER_WORDS + MARGIN if wishes.kind == "raft" else 0
+        response = max(least, min(response, context - max(prompt, int(used))))
+        limits = _Limits(prompt=prompt, example=example, response=response)
+        if is_cut:
+            pools = self._read(self._values(counts, fraction, limits)) or pools
+        counts |= {name: Counts.of(pool) for name, pool in pools.items()}
+        losing = [pool for name, pool in pools.items() if pool.dropped and self._trains_on(name)]
+        allowance = max((pool.needed_allowance for pool in losing), default=0)
+        return self._values(counts, fraction, limits) | {
+            "is_measured": True,
+            "longest_row": int(longest),
+            "losses": [f"Pool {pool.name} drops {pool.describe_dropped()}." for pool in losing],
+            "allowance": allowance if allowance > MAX_DROPPED_FRACTION else None,
+        }
+
+    def _heldout_fraction(self) -> float:
+        """Return the fraction to hold out, which is 0 if one of the two sides would be empty."""
+        smallest = min(len(pool.records) for pool in self._pools.values())
+        fraction = round(min(0.25, max(0.02, HELD_OUT / smallest)), 2)
+        counts = {name: pool.estimate(fraction) for name, pool in self._pools.items()}
+        is_split = any(self._heldout(counts).values()) and all(c.trained for c in counts.values())
+        return fraction if is_split else 0
+
+    def _trains_on(self, pool: str) -> bool:
+        return pool == "domain" or self._wishes.kind != "raft"
+
+    def _read(self, values: Mapping[str, Any]) -> dict[str, PromptPool] | None:
+        """Build the pools of a config, or return None if the planner has to explain why not."""
+        if self._tokenizer is None:
+            return None
+        config = _config_of(values | {"allowance": 1})
+        try:
+            pools = read_pools(with_local_configs(config), self._tokenizer)
+        except DroppedRowsError:
+            raise
+        except ValueError:
+            return None
+        for name in filter(self._trains_on, pools):
+            check_losses(pools[name], config.data, f"--{name}-prompts")
+        return pools
+
+    def _values(
+        self, counts: Mapping[str, Counts], fraction: float, limits: _Limits
+    ) -> dict[str, Any]:
+        wishes = self._wishes
+        has_gpus = wishes.gpus > 0
+        heldout = {name: count for name, count in self._heldout(counts).items() if count}
+        answers = heldout.pop("answers", 0)
+        is_raised = self._is_supervised and limits.example > ROW_TOKENS
+        return {
+            "kind": wishes.kind,
+            "name": f"{wishes.kind}_{run_name(Path(wishes.domain_prompts[0]).stem)}",
+            "student": wishes.student,
+            "is_supervised": self._is_supervised,
+            # Without its tokenizer, assume that the model thinks, which does no harm.
+            "may_think": self._tokenizer is None or may_think(self._tokenizer),
+            "teachers": self._teachers,
+            **_schedule(wishes, self._spec, {name: one.trained for name, one in counts.items()}),
+            "gpus": wishes.gpus,
+            "prompt_tokens": limits.prompt,
+            "example_tokens": limits.example if is_raised else None,
+            "image_tokens": (1024 if has_gpus else 256) if self._has_images else None,
+            "is_measured": False,
+            "longest_row": 0,
+            "losses": [],
+            "allowance": None,
+            "heldout_fraction": fraction,
+            "heldout": heldout,
+            "heldout_tokens": min(limits.response, 512 if has_gpus else 48),
+            "answers": answers,
+            "sources": {name: pool.flow_sources for name, pool in self._pools.items()},
+            **first_layout(wishes, limits.response),
+        }
+
+    @property
+    def _teachers(self) -> dict[str, str]:
+        if self._wishes.kind == "sft":
+            return {}
+        domain = {} if self._is_supervised else {"domain": self._wishes.student}
+        return {"general": self._general, **domain}
+
+    def _heldout(self, counts: Mapping[str, Counts]) -> dict[str, int]:
+        """Return the number of prompts for each teacher's KL, and for the loss on `answers`."""
+        # The student's engines cannot sample from a model of another shape.
+        names = [name for name in self._teachers if name == "domain" or self._is_same_shape]
+        sizes = {name: counts[name].heldout for name in names}
+        if not any(map(_lacks_answer, self._pools["domain"].records)):
+            sizes["answers"] = counts["domain"].answered
+        return {name: min(HELD_OUT, size) for name, size in sizes.items()}
+
+    def _check_options(self) -> None:
+        wishes = self._wishes
+        is_student = Path(self._general).resolve() == Path(wishes.student).resolve()
+        if is_student and not self._is_supervised:
+            raise ValueError(
+                f"--general: {wishes.kind} has nothing to learn if both teachers are the student. "
+                f"Name the model that {wishes.student} was fine-tuned from."
+            )
+        if wishes.kind == "sft" and wishes.general_prompts:
+            raise ValueError(
+                "--general-prompts: sft has no general pool. To train on these rows too, pass them "
+                "as another --domain-prompts."
+            )
+
+    def _check_teacher(self, teacher: ModelSpec) -> None:
+        if self._wishes.kind != "sft" and not _may_share_ids(self._spec, teacher):
+            raise ValueError(
+                f"--general: {self._general} has {teacher.vocab_size} token ids, expected the "
+                f"student's vocabulary of {self._spec.vocab_size}"
+            )
+        if self._wishes.kind in REPLAY_RATES and not self._is_same_shape:
+            raise ValueError(
+                f"--general: {self._general} has another architecture than the student, whose "
+                "engines would have to sample its answers. Name the student's base model, or use "
+                "mopd."
+            )
 
 
-def _schedule(
-    wishes: NewRunOptions, spec: ModelSpec, pools: Mapping[str, Pool], fraction: float
-) -> dict[str, Any]:
-    """Choose the steps, batch size and learning rate. `fraction` of each pool is held out."""
-    answers = pools["domain"].count_trained(fraction)
+def _lengths(pool: PromptPool, *, with_answers: bool) -> Int64Array:
+    """Return the length of each example. One with a target always includes its answer."""
+    parts = []
+    for prompts in filter(None, (pool.train, pool.heldout)):
+        lacks_answers = with_answers and prompts[0].target is None
+        parts.append(token_counts(prompts) + (answer_counts(prompts) if lacks_answers else 0))
+    return np.concatenate(parts)
+
+
+def _limit(lengths_N: Int64Array, least: int, most: int) -> int:
+    """Return a limit that fits all lengths but rare outliers, which would dictate the layout."""
+    usual = 2 * np.quantile(lengths_N, 1 - OUTLIER_FRACTION, method="higher")
+    needed = lengths_N[lengths_N <= usual].max()
+    return min(max(least, MARGIN * math.ceil(needed / MARGIN + 0.25)), most)
+
+
+def _schedule(wishes: NewRunOptions, spec: ModelSpec, sizes: Mapping[str, int]) -> dict[str, Any]:
+    """Choose the steps, batch size and learning rate, given each pool's training examples."""
+    answers = sizes["domain"]
     if wishes.kind in ("sft", "raft"):
         return supervised_schedule(wishes, spec, answers)
     if wishes.kind not in REPLAY_RATES:
         steps, batch = (120, 512) if wishes.gpus else (40, 24)
-        smallest = min(len(pool.records) for pool in pools.values())
-        batch = min(batch, 1 << max(1, smallest * 3 // 4).bit_length() - 1)
+        batch = min(batch, 1 << max(1, min(sizes.values())).bit_length() - 1)
         rate = 2e-6 if spec.num_parameters > 1e9 else 1e-5
         return {"steps": steps, "batch": batch, "lr": format_rate(rate)}
     if wishes.kind == "anchored":
@@ -263,10 +431,7 @@ def _schedule(
         steps = max(1, math.ceil(EPOCHS * answers / rows["domain"]))
     else:  # A small pool gives fewer rows to each step, which does not change its branch's weight.
         steps, most = (120, 64) if wishes.gpus else (60, 12)
-        rows = {
-            name: min(most, max(1, MAX_PASSES * pool.count_prompts(fraction) // steps))
-            for name, pool in pools.items()
-        }
+        rows = {name: min(most, max(1, MAX_PASSES * size // steps)) for name, size in sizes.items()}
     rate = REPLAY_RATES[wishes.kind] * model_rate(wishes.student, spec.num_parameters)
     return {"steps": steps, "batch": sum(rows.values()), "rows": rows, "lr": format_rate(rate)}
 

@@ -11,15 +11,18 @@ import numpy as np
 from transformers import PreTrainedTokenizerBase
 
 from megadistill.config import RunConfig, parse
+from megadistill.config.algorithm import TEACHER_WORDS
 from megadistill.config.core_yaml import read_yaml
-from megadistill.config.data import FileSource
+from megadistill.config.data import DataConfig, FileSource, PoolConfig
 from megadistill.config.fields import matching_paths
 from megadistill.config.inference import EngineConfig
 from megadistill.config.refine import InputConfig
 from megadistill.config.rows import SidecarConfig
 from megadistill.data.images.store import images_in
+from megadistill.data.pools import EmptyPoolError, PromptPool, make_pools
 from megadistill.data.readers.files import BadRowError
-from megadistill.data.records import Record
+from megadistill.data.records import TURN, Record
+from megadistill.data.rows import unused
 from megadistill.data.rows.conversion import to_record
 from megadistill.data.sources import source_rows
 from megadistill.data.tokens.controls import UnreadableTextError
@@ -48,6 +51,7 @@ INSTRUCTION_TOKENS = 128
 JUDGE_TOKENS = 2048
 """Room for a judge's instruction and its reply."""
 ROWS_PER_SHARD = 256
+POOL = "original"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -87,7 +91,7 @@ def new_campaign(options: new.NewRunOptions, fuser: str | None = None) -> str:
     thinking = False if is_direct else None
     prompts_N, answers_N = _token_counts(domain.records, tokenizer, thinking)
     limits = _limits(prompts_N, answers_N, spec, options.gpus, may_think(tokenizer, thinking))
-    values = _template_values(options, domain, spec, limits) | {
+    values = _template_values(options, domain, spec, limits, tokenizer, thinking) | {
         "may_think": may_think(tokenizer),
         "is_direct": is_direct,
         "fuser": fuser and _fuser(fuser, limits, options),
@@ -122,15 +126,33 @@ def _check_options(options: new.NewRunOptions) -> None:
 
 
 def _template_values(
-    options: new.NewRunOptions, domain: new.Pool, spec: ModelSpec, limits: Limits
+    options: new.NewRunOptions,
+    domain: new.Pool,
+    spec: ModelSpec,
+    limits: Limits,
+    tokenizer: PreTrainedTokenizerBase,
+    thinking: bool | None,
 ) -> dict[str, Any]:
     """Choose the split, the steps and the engines, and the layouts that the planner starts from."""
     (source,) = domain.sources
     rows = len(domain.records)
     fraction = round(min(0.25, max(0.02, HELD_OUT / rows)), 2)
-    heldout = domain.count_held_out(fraction)
-    examples = domain.count_trained(fraction)
-    if not (heldout and examples):
+    data = DataConfig(
+        pools={POOL: PoolConfig(sources=[source])},
+        max_prompt_tokens=limits.prompt,
+        heldout_fraction=fraction,
+        enable_thinking=thinking,
+        unusable=rows,
+    )
+    longest = min(max(limits.example, new.ROW_TOKENS), spec.max_positions)
+    # SFT trains the turns of a chat as one example, and RAFT samples each of them.
+    sft_pool = _original_pool(data, tokenizer, longest, is_merged=True)
+    longest = min(longest, spec.max_positions - limits.response - TEACHER_WORDS)
+    raft_pool = _original_pool(data, tokenizer, longest, is_merged=False)
+    heldout = len({one.id.partition(TURN)[0] for one in raft_pool.heldout})
+    if raft_pool.dropped:
+        new.check_losses(raft_pool, data, "--domain-prompts")
+    if not (heldout and raft_pool.train):
         raise ValueError(
             f"--domain-prompts: {source.path} has too few different questions to train on some "
             f"and evaluate on others ({heldout} of {rows} rows would be held out). Add rows."
@@ -152,11 +174,29 @@ def _template_values(
         "rows": rows,
         "fraction": fraction,
         "heldout": heldout,
-        "examples": examples,
-        **new.supervised_schedule(options, spec, examples),
+        "schedules": {
+            name: new.supervised_schedule(options, spec, count) | {"examples": count}
+            for name, count in (("sft", len(sft_pool.train)), ("raft", len(raft_pool.train)))
+        },
         "sft": new.first_layout(options, response_tokens=0),
         "raft": new.first_layout(options, response_tokens=limits.response),
     }
+
+
+def _original_pool(
+    data: DataConfig, tokenizer: PreTrainedTokenizerBase, longest: int, *, is_merged: bool
+) -> PromptPool:
+    """Read the original answers as a run will read the refined ones."""
+    names = [POOL]
+    merged = names if is_merged else []
+    try:
+        with unused.silenced():
+            pools = make_pools(
+                data, tokenizer, 0, names, max_answered=longest, answered=names, supervised=merged
+            )
+    except EmptyPoolError as error:
+        return error.pool
+    return pools[POOL]
 
 
 def _refinement_input(source: FileSource, records: Sequence[Record]) -> InputConfig:

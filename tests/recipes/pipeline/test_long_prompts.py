@@ -49,9 +49,14 @@ def test_prompts_beyond_half_the_context_are_read_whole(tmp_path, dry_run):
 
 
 @pytest.mark.parametrize(("positions", "limit"), [(8192, "100"), (1024, "null")])
-def test_rows_beyond_the_limit_get_a_warning_and_a_caveat(tmp_path, dry_run, positions, limit):
+def test_rows_beyond_the_limit_are_left_out_only_on_request_and_with_a_caveat(
+    tmp_path, dry_run, capsys, positions, limit
+):
     simulation = long_inputs(tmp_path, [20, 20, 2000] * 15, positions)
-    configs, text = dry_run(simulation.recover, f"max_prompt_tokens={limit}")
+    assert simulation.recover(f"max_prompt_tokens={limit}") == 2
+    allowance = re.search(r"max_dropped_fraction=0\.\d+", capsys.readouterr().err)[0]
+    assert not simulation.engines
+    configs, text = dry_run(simulation.recover, f"max_prompt_tokens={limit}", allowance)
     (caveat,) = configs["evaluate"]["caveats"]
     assert re.search(r"over (100|511) tokens.* 2,00\d.* max_prompt_tokens", caveat)
     assert caveat in text

@@ -221,10 +221,13 @@ def test_a_missing_encoder_stops_the_work_before_any_model_starts(refining, monk
     assert (simulation.engines, simulation.runs) == ([], {})
 
 
-def test_sft_skips_the_rows_without_an_answer(tmp_path):
+def test_sft_skips_the_rows_without_an_answer_only_on_request(tmp_path, capsys):
     rows = ROWS + [{"question": f"why {n} ?", "answer": None} for n in range(20)]
     simulation = Simulation.of(tmp_path, rows)
-    simulation.specialize_until("sft", "--method=sft", "domain.knowledge=false")
+    words = ("--method=sft", "domain.knowledge=false")
+    assert simulation.specialize(*words) == 2
+    allowance = re.search(r"no answer.* (max_dropped_fraction=0\.\d+)", capsys.readouterr().err)[1]
+    simulation.specialize_until("sft", *words, allowance)
     run = simulation.runs["sft"]
     pool = read_pools(run, load_tokenizer(run.student.path))["domain"]
     assert pool.num_unusable == run.data.unusable > 0

@@ -220,8 +220,13 @@ class Plan:
         """The length limit of a prompt without its context, which excludes only outliers."""
         config = self.config
         wanted = config.max_prompt_tokens or outlier_tokens(self.rows.prompt.p95, gpu=config.on_gpu)
+        return min(wanted, self.prompt_room)
+
+    @property
+    def prompt_room(self) -> int:
+        """The highest `prompt_tokens` that the models' context allows."""
         room = self.positions - CONTEXT_TOKENS // 2 - self.answer_tokens
-        return min(wanted, max(room, self.positions // 2 - 1))
+        return max(room, self.positions // 2 - 1)
 
     @property
     def context(self) -> int:

@@ -149,6 +149,8 @@ def _run_tree(
     response_tokens = _response_tokens(plan) * samples
     prompt_tokens = min(plan.prompt_tokens + CONTEXT_TOKENS, plan.positions - response_tokens - 1)
     data = config.model_dump(mode="json", include={"date", "enable_thinking"}, exclude_none=True)
+    # `check_dropped` has judged the user's rows before any work, and a run must not stop midway.
+    data["max_dropped_fraction"] = 1
     tree: Tree = {
         "name": name,
         "runs_dir": str(plan.workspace.runs),

@@ -217,6 +217,7 @@ class _Input:
         self.paraphrase = paraphrase
         self.sample = _TopRecords(SAMPLE_ROWS)
         self.name = name_of(source)
+        self.is_lenient = isinstance(source, RowsSource) and source.is_lenient
         self.items = items
         self.keys: list[str] = []
         self.answered: list[bool] = []
@@ -430,7 +431,9 @@ class _Split:
         """Return the training rows, and the validation and test items that none of them leaks."""
         held_out = {side: rows.records() for side, rows in self._held_out.items()}
         wanted_rows = 0 if self._is_test_unseen else self._wanted_rows
-        separation = separate(held_out, train.path, train.count, wanted_rows)
+        separation = separate(
+            held_out, train.path, train.count, wanted_rows, is_lenient=self._source.is_lenient
+        )
         caveats = separation.caveats(name)
         for caveat in caveats:
             log.warning("%s", caveat)

@@ -7,9 +7,11 @@ are not detected.
 import json
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
+from itertools import chain
 from pathlib import Path
 
 from megadistill.common.utils.atomic import atomic_file
+from megadistill.data.overlap import RowIndex
 from megadistill.data.records import Record
 from megadistill.prepare.leaks import Conversation, find_leaks
 
@@ -46,16 +48,22 @@ class Separation:
 
 
 def separate(
-    held_out: Mapping[str, Sequence[Record]], train_file: Path, num_train: int, wanted_rows: int
+    held_out: Mapping[str, Sequence[Record]],
+    train_file: Path,
+    num_train: int,
+    wanted_rows: int,
+    *,
+    is_lenient: bool = False,
 ) -> Separation:
     """Drop the held-out rows that a training row leaks. The order of the others is kept.
 
     With one row per turn of a chat, that would be nearly all. So if a set loses most of its rows,
     and has fewer than half of `wanted_rows` left, rows are removed from the training file instead
-    until it has that many.
+    until it has that many. Unless `is_lenient`, a prompt also leaks under another system prompt.
     """
     records = [record for rows in held_out.values() for record in rows]
-    found = iter(find_leaks([r.conversation for r in records], _conversations(train_file)))
+    by_row = find_leaks([r.conversation for r in records], _conversations(train_file))
+    found = iter(by_row if is_lenient else _with_shared_prompts(by_row, records, train_file))
     leaks = {side: [next(found) for _ in rows] for side, rows in held_out.items()}
     removed = _rows_to_remove(leaks, wanted_rows, MAX_REMOVED_SHARE * num_train)
     if removed:
@@ -69,6 +77,21 @@ def separate(
         for side, rows in held_out.items()
     }
     return Separation(kept, len(records), len(records) - sum(map(len, kept.values())), removed)
+
+
+def _with_shared_prompts(
+    leaks: Sequence[Sequence[int]], records: Sequence[Record], train_file: Path
+) -> list[Sequence[int]]:
+    """Add to each held-out row's leaks the training rows that a run would put on its side."""
+    index = RowIndex()
+    for conversation in chain((r.conversation for r in records), _conversations(train_file)):
+        index.add(conversation, is_keyed=False)
+    positions = [set(found) for found in leaks]
+    for group in index.groups():
+        trained = [row - len(records) for row in group if row >= len(records)]
+        for row in (row for row in group if row < len(records)):
+            positions[row].update(trained)
+    return [sorted(found) for found in positions]
 
 
 def _rows_to_remove(
