@@ -9,6 +9,7 @@ batch: {micro_batch_tokens: 2048}
 data:
   split: id  # as in the published studies and the specialists that they use
   max_prompt_tokens: 168
+  max_dropped_fraction: 0.3  # The long questions are about a fifth of the medical pool.
   pools:
     medical:
       template: medical

@@ -8,6 +8,7 @@ name: camopd_medical_embedded_large
 steps: 60
 batch: {size: 64}
 data:
+  max_dropped_fraction: 0.35  # Long MedQA questions and reasoning-gym tasks are left out, to keep the run small.
   pools:
     medical:
       sources:

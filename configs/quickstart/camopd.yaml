@@ -17,6 +17,8 @@ algorithm:
   # Three quarters of the domain prompts train on their reference answers.
   domain: {pool: medical, teacher: domain, mass: 0.8, scale: 1.0, fixed: {share: 0.75, loss: {kind: cross_entropy}}}
 data:
+  # The short prompt limit, which keeps the job quick, leaves out the longest 9% of the general prompts.
+  max_dropped_fraction: 0.1
   pools:
     general: {sources: [{kind: file, path: "packaged:calibration_prompts", ignore: [kind]}]}
 optimizer: {lr: 1.0e-4, warmup_steps: 1, decay: linear}

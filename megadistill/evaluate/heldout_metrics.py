@@ -17,7 +17,7 @@ from pydantic import TypeAdapter
 
 from megadistill.common.utils.hashing import content_hash
 from megadistill.config import EvaluateConfig
-from megadistill.config.data import DataConfig
+from megadistill.config.data import MAX_DROPPED_FRACTION, DataConfig
 from megadistill.config.evaluate import HeldoutMetricConfig
 from megadistill.config.fields import added_setting
 from megadistill.config.inference import ServedConfig
@@ -116,6 +116,7 @@ def text_arguments(
     data_overrides: dict[str, object] = {
         "pools": {signal.pool: pool},
         "date": config.data.date or config.date,
+        "max_dropped_fraction": MAX_DROPPED_FRACTION,  # It concerns only training.
     }
     data_overrides |= {"split": None if config.data.split == "id" else "content"}
     files = pool_fingerprints(pool, signal.pool)

@@ -25,6 +25,7 @@ from megadistill.launch.rundir import RunDir
 from megadistill.models.resolve import resolve_model
 from tests.helpers.image_models import (
     MAX_TOKENS,
+    picture,
     reference_inputs,
     reference_logprobs,
     save_image_model,
@@ -70,6 +71,16 @@ def greedy_answers(directory, family, chats, max_tokens):
     return answers
 
 
+def write_unseen(folder):
+    """Write validation rows, whose images are in no training row."""
+    for seed in (7, 8, 9):
+        picture(40, 30, seed).save(folder / f"{seed}.png")
+    rows = ({"prompt": "what?", "image": f"{seed}.png", "answer": "the end"} for seed in (7, 8, 9))
+    file = folder / "unseen.jsonl"
+    file.write_text("\n".join(map(json.dumps, rows)))
+    return file
+
+
 @pytest.mark.parametrize(("family", "method", "lora"), in_tiers(CASES, extended=CASES[3:]))
 def test_a_run_samples_trains_and_exports(family, method, lora, tmp_path):
     """The general teacher has another tower, which the engine takes and gives back."""
@@ -77,11 +88,12 @@ def test_a_run_samples_trains_and_exports(family, method, lora, tmp_path):
     save_image_model(family, tmp_path / "general", seed=1, tower_seed=1)
     file, chats = write_chats(tmp_path)
     rows = {"sources": [{"kind": "file", "path": str(file)}]}
+    unseen = {"sources": [{"kind": "file", "path": str(write_unseen(tmp_path))}], "heldout": True}
     data = {
         "max_prompt_tokens": 192,
         "max_image_tokens": MAX_TOKENS,
         "heldout_fraction": 0,
-        "pools": {"rows": rows, "heldout": rows | {"heldout": True}},
+        "pools": {"rows": rows, "heldout": unseen},
     }
     evaluate = {"every": 2, "answers": {"nll": {"pool": "heldout", "prompts": 3}}}
     changes = {"data": data, "algorithm": ALGORITHMS[method], "evaluate": evaluate}
