@@ -14,6 +14,7 @@ from megadistill.data.shortening import without_lost_turns
 from megadistill.data.tokens.controls import UnreadableTextError
 from megadistill.data.tokens.direct_answers import DIRECT
 from megadistill.data.tokens.encoding import Encoder, Encoding, num_common
+from megadistill.data.tokens.native_form import check_tags, in_native_form
 from megadistill.data.tokens.prefills import with_prefill
 from megadistill.data.tokens.targets import Chat, Span, first_target
 from megadistill.data.tokens.template import CALLS, REASONING, ChatTemplate, Turns, parts_in
@@ -162,12 +163,14 @@ class _Conversation:
         self._template = template
         self._encoder = encoder
         self._settings = settings
-        self._record = self._without_unsupported_calls(record)
+        self._record = self._without_unsupported_calls(self._in_native_form(record))
         self._messages = self._record.conversation
         data = settings.data
-        self._options = chat_options(record, data.enable_thinking, data.date, data.max_image_tokens)
+        self._options = chat_options(
+            self._record, data.enable_thinking, data.date, data.max_image_tokens
+        )
         self._first = 1 if self._messages[0]["role"] == "system" else 0
-        self._indices = self._select_turns()
+        self._indices = [] if self._outcome.error else self._select_turns()
         self._chat: Chat | None = None
         self._inlines_reasoning = False
         self._submitted: dict[int, _Rendering] = {}
@@ -189,7 +192,9 @@ class _Conversation:
             for index in self._indices:
                 self._add_example(index)
         except UnreadableTextError as error:
-            return RecordExamples(record=outcome.record, dropped=[UNUSABLE], error=error)
+            outcome.error = error
+        if outcome.error:
+            return RecordExamples(record=outcome.record, dropped=[UNUSABLE], error=outcome.error)
         answers = self._indices if self._settings.needs_answers else []
         outcome.ignored |= self._template.ignored.intersection(
             parts_in(self._messages, answers, self._options)
@@ -197,6 +202,23 @@ class _Conversation:
         if self._inlines_reasoning:
             outcome.ignored.discard(REASONING)
         return outcome
+
+    def _in_native_form(self, record: Record) -> Record:
+        """Undo what another chat template has rendered, or note in the outcome why that fails."""
+        settings = self._settings
+        if settings.data.is_lenient:
+            return record
+        uses_all = uses_all_turns(record, settings.turns, needs_answers=settings.needs_answers)
+        try:
+            return in_native_form(
+                record,
+                self._template,
+                with_answer=settings.max_answered is not None,
+                trains_earlier=uses_all and settings.needs_answers,
+            )
+        except UnreadableTextError as error:
+            self._outcome.error = error
+            return record
 
     def _without_unsupported_calls(self, record: Record) -> Record:
         """Cut a conversation before its first tool call if the template would omit the call."""
@@ -313,15 +335,20 @@ class _Conversation:
         if prompt is None or limit is None or index == len(chat.turns):
             return _Rendering(prompt=prompt, num_chars=len(text))
         keep_thinking = self._settings.data.keeps_thinking and not prefill
-        direct = chat.answered_directly(history, index, text) if keep_thinking else None
-        context, whole = direct or chat.answered(history, index, text, prefill)
+        is_direct = False
+        if keep_thinking:
+            context, whole, is_direct = chat.answered_directly(history, index, text)
+        else:
+            context, whole = chat.answered(history, index, text, prefill)
+        if not (self._settings.data.is_lenient or prefill):
+            check_tags(chat.turns[index], whole[len(context) :])
         has_thought = whole.startswith("<think>", len(context))
         return _Rendering(
             prompt=prompt,
             context=prompt if context is text else self._submit(context, limit),
             whole=self._submit(whole, limit),
             num_chars=len(whole),
-            is_direct=direct is not None,
+            is_direct=is_direct,
             has_second_thought=has_thought and self._template.repeats_thought(text),
         )
 

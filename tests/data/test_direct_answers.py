@@ -1,4 +1,6 @@
-"""With `data.keep_thinking`, an answer without a thought does not teach the model to skip one."""
+"""An answer without a thought does not teach the model to skip one."""
+
+from unittest.mock import Mock
 
 import pytest
 
@@ -8,7 +10,7 @@ from megadistill.data.tokens.targets import answered_ids
 from megadistill.data.tokens.teacher_view import TeacherViews
 from tests.data.test_targets import CALL, assistant, build, user
 from tests.helpers.chat_templates import QWEN3, QWEN3_FORCED, chat_tokenizer, make_chat_tokenizer
-from tests.helpers.published_templates import published_template
+from tests.helpers.published_templates import published_template, published_tokenizer
 
 EMPTY = "<think>\n\n</think>\n\n"
 SYSTEM_SWITCH = r"""
@@ -47,7 +49,7 @@ def test_only_the_answer_is_trained_and_responses_are_sampled_with_thinking_on(n
     tokenizer = with_template(TEMPLATES[name])
     rows = [[*QUESTION, assistant(text)] for text in ("at noon", EMPTY + "at noon")]
     rows.append({"messages": rows[0], "enable_thinking": True})
-    pool = build(rows, tokenizer, use=use, keep_thinking=True)
+    pool = build(rows, tokenizer, use=use)
     before = prompt_text(tokenizer, enable_thinking=False) + "\n</think>\n\n" * (name == "forced")
     assert trained(pool, tokenizer) == [(before, "at noon<|im_end|>")] * 3
     if use == "raft":
@@ -64,22 +66,76 @@ def test_each_turn_of_a_conversation_is_trained_in_its_own_mode():
         assistant("", tool_calls=[CALL]),
     ]
     chat = [turn for answer in answers for turn in (*QUESTION, answer)]
-    pairs = trained(build([chat], tokenizer, keep_thinking=True), tokenizer)
+    pairs = trained(build([chat], tokenizer), tokenizer)
     starts = ["<think>\nmoon", "dusk", "<think>\nsun", "<tool_call>"]
     assert all(text.startswith(start) for (_, text), start in zip(pairs, starts, strict=True))
 
 
-@pytest.mark.parametrize(
-    ("template", "thinking"),
-    # An early template of Qwen3-Instruct-2507 has an empty thought, but no prompt that leads to it.
-    [(QWEN3, False), (QWEN3.replace("enable_thinking is false", "false"), None)],
-    ids=["off", "no switch"],
-)
-def test_nothing_changes_outside_a_thinking_mode(template, thinking):
-    tokenizer = with_template(template)
+@pytest.mark.parametrize(("family", "thinking"), [("qwen3", False), ("llama3", None)])
+def test_nothing_changes_outside_a_thinking_mode(family, thinking, monkeypatch):
+    tokenizer = make_chat_tokenizer(family)
     rows = [[*QUESTION, assistant("at noon")]]
-    kept = build(rows, tokenizer, enable_thinking=thinking, keep_thinking=True)
-    assert list(kept.train) == list(build(rows, tokenizer, enable_thinking=thinking).train)
+    build(rows, tokenizer)  # This inspects the template.
+    render = Mock(wraps=tokenizer.apply_chat_template)
+    monkeypatch.setattr(tokenizer, "apply_chat_template", render)
+    plain = build(rows * 20, tokenizer, enable_thinking=thinking, keep_thinking=False)
+    count = render.call_count
+    assert list(build(rows * 20, tokenizer, enable_thinking=thinking).train) == list(plain.train)
+    assert render.call_count < 2 * count + 20
+
+
+@pytest.mark.parametrize("use", ["sft", "raft"])
+@pytest.mark.parametrize(
+    ("name", "system", "skipped"),
+    [
+        ("qwen3_instruct_2507_v2", "Help.", EMPTY),
+        ("olmo3_think", "Help.", "<think>\n</think>\n\n"),
+        ("deepseek_r1_distill", "Help.", "</think>\n\n"),
+        ("smollm3", "/think", "<think>\n\n</think>\n"),
+        ("gptoss", "Help.", "<|channel|>final<|message|>"),
+        ("muse_glimmer_v2", "Help.", " to=user<|message|>"),
+        ("inkling", "Help.", "<|content_text|>"),
+    ],
+)
+def test_if_thinking_cannot_be_turned_off_skipping_it_is_not_trained(name, system, skipped, use):
+    tokenizer = with_template(published_template(name))
+    question = [{"role": "system", "content": system}, *QUESTION]
+    ((prompt, answer),) = trained(
+        build([[*question, assistant("noon")]], tokenizer, use=use), tokenizer
+    )
+    assert prompt.startswith(prompt_text(tokenizer, question))
+    assert prompt.endswith(skipped)
+    assert answer.startswith("noon")
+
+
+def test_a_call_in_channels_is_trained_with_its_header_after_an_empty_thought():
+    tokenizer = published_tokenizer("gpt_oss")
+    chat = [*QUESTION, assistant("", tool_calls=[CALL])]
+    ((prompt, answer),) = trained(build([chat], tokenizer), tokenizer)
+    assert prompt.endswith("<|channel|>analysis<|message|><|end|><|start|>assistant")
+    assert answer.startswith(" to=functions.tide")
+
+
+def test_a_thought_that_the_template_leaves_out_counts_as_none():
+    tokenizer = with_template(published_template("gemma4"))
+    chat = [*QUESTION, assistant("noon", reasoning_content="moon")]
+    ((prompt, _),) = trained(build([chat], tokenizer, enable_thinking=True), tokenizer)
+    assert prompt == prompt_text(tokenizer, enable_thinking=False)
+
+
+def test_markers_that_the_prompt_asks_for_are_part_of_a_direct_answer():
+    tokenizer = chat_tokenizer("qwen3")
+    text = "<|begin_of_thought|>moon<|end_of_thought|>noon"
+    question = [{"role": "system", "content": "Start with <|begin_of_thought|>."}, *QUESTION]
+    pairs = trained(build([[*question, assistant(text)]], tokenizer), tokenizer)
+    assert pairs == [(prompt_text(tokenizer, question, enable_thinking=False), f"{text}<|im_end|>")]
+
+
+def test_a_teacher_with_channels_gets_the_header_of_a_direct_answer_once():
+    tokenizer, teacher = chat_tokenizer("qwen3"), published_tokenizer("gpt_oss")
+    (prompt,) = build([[*QUESTION, assistant("noon")]], tokenizer, use="raft").train
+    shown = TeacherViews({"big": teacher}, tokenizer).prompt("big", prompt, is_fixed=True)
+    assert teacher.decode(shown.token_ids).count("<|channel|>final<|message|>") == 1
 
 
 @pytest.mark.parametrize("keep_thinking", [False, True])
@@ -128,7 +184,7 @@ def test_with_thinking_off_no_second_thought_is_trained_silently(answer, target,
 def test_a_teacher_reads_a_fixed_answer_in_the_students_mode(has_own_template):
     tokenizer = with_template(SYSTEM_SWITCH)
     chat = [user("hello"), assistant("ahoy"), *QUESTION, assistant("at noon")]
-    (prompt,) = build([chat], tokenizer, turns="last", use="raft", keep_thinking=True).train
+    (prompt,) = build([chat], tokenizer, turns="last", use="raft").train
     views = TeacherViews({"big": tokenizer} if has_own_template else {}, tokenizer)
     shown = views.prompt("big", prompt, LastTurnContext(), is_fixed=True)
     assert tokenizer.decode(shown.token_ids) == prompt_text(tokenizer, enable_thinking=False)

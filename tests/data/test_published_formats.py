@@ -247,7 +247,7 @@ turn's calls.
 @pytest.mark.parametrize(
     ("system", "answer", "expected"),
     [
-        (".", assistant("Noon."), "</think>\n\nNoon."),
+        (".", assistant("Noon."), "Noon."),
         (".", assistant("Noon.", reasoning_content="Dawn?"), "Dawn?\n</think>\n\nNoon."),
         (".", assistant("<think>\nDawn?\n</think>\nNoon."), "Dawn?\n</think>\nNoon."),
         ("/no_think", assistant("Noon."), "Noon."),

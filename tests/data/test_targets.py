@@ -125,7 +125,8 @@ def test_each_unmasked_turn_is_trained_as_the_template_renders_it(family, thinki
         for index, turn in enumerate(chat)
         if turn["role"] == "assistant" and turn.get("weight") != 0
     ]
-    samples = sft_samples(build(chats, tokenizer, enable_thinking=thinking), tokenizer)
+    data = {"enable_thinking": thinking, "keep_thinking": False}
+    samples = sft_samples(build(chats, tokenizer, **data), tokenizer)
     runs = [run for sample in samples for run in trained_runs(sample)]
     for chat, (ids, start) in zip(turns, runs, strict=True):
         assert ids == oracle_through_turn_end(family, tokenizer, chat, **options)
@@ -141,7 +142,7 @@ def test_each_unmasked_turn_is_trained_as_the_template_renders_it(family, thinki
             assert start == len(prompt)
 
     # RAFT samples from the generation prompt, and trains on the same tokens as SFT.
-    prompts = build(chats, tokenizer, use="raft", enable_thinking=thinking).train
+    prompts = build(chats, tokenizer, use="raft", **data).train
     for chat, prompt, (ids, start) in zip(turns, prompts, runs, strict=True):
         expected = oracle(tokenizer, chat[:-1], add_generation_prompt=True, **options)
         assert list(prompt.token_ids) == expected
@@ -171,7 +172,9 @@ EMPTY = "<think>\n\n</think>\n\n"
 )
 def test_a_thought_is_opened_and_closed_once(family, thinking, answer, expected):
     tokenizer = chat_tokenizer(family)
-    pool = build([[user("When?"), answer]], tokenizer, enable_thinking=thinking)
+    pool = build(
+        [[user("When?"), answer]], tokenizer, enable_thinking=thinking, keep_thinking=False
+    )
     assert trained_texts(pool, tokenizer) == [[f"{expected}<|im_end|>"]]
     whole = tokenizer.decode(sft_samples(pool, tokenizer)[0].span.token_ids_N)
     assert (whole.count("<think>"), whole.count("</think>")) == (1, 1)
@@ -196,7 +199,7 @@ def test_turns_share_a_sequence_unless_the_template_rewrites_earlier_ones():
     llama = chat_tokenizer("llama3")
     assert trained_texts(build([TWO_TURNS], llama), llama) == [["A1<|eot_id|>", "A2<|eot_id|>"]]
     qwen = chat_tokenizer("qwen3")
-    expected = [[f"{EMPTY}A1<|im_end|>"], [f"{EMPTY}A2<|im_end|>"]]
+    expected = [["A1<|im_end|>"], ["A2<|im_end|>"]]
     assert trained_texts(build([TWO_TURNS], qwen), qwen) == expected
 
 

@@ -16,7 +16,7 @@ from megadistill.data.rows.images import part_text
 from megadistill.data.rows.masks import TURN_KEYS, note_unused_masks, turn_weight
 from megadistill.data.rows.responses_api import as_entry, is_item
 from megadistill.data.rows.structured_answers import json_text
-from megadistill.data.rows.tool_calls import read_call_turn, read_calls
+from megadistill.data.rows.tool_calls import ARGUMENTS, is_call_list, read_call_turn, read_calls
 from megadistill.data.rows.unused import looks_meaningful
 
 Turn = dict[str, Any]
@@ -52,6 +52,8 @@ _PART_KEYS = {
 """The keys of content parts that have no `type`."""
 _PART_TYPE = re.compile(r"(\w+_)?(text|thinking|reasoning|refusal|function|call|tool_\w+)")
 _SPEECH_KEYS = ("content", "value", "refusal", "tool_calls", "function_call", *REASONING)
+_CALL_KEYS = ("id", "type", "name", "function", *ARGUMENTS)
+_RESULT_KEYS = ("result", "output", "response")
 _USER_KEYS = ("human", "user", "input")
 _ASSISTANT_KEYS = ("assistant", "gpt", "bot", "output")
 
@@ -130,6 +132,7 @@ def _normalize(raw: Turn, name: str, cells: Cells, *, is_padded: bool) -> list[T
     if role is None:
         why = f"has a turn with the unknown role {str(given)!r} in {name!r}, expected one of "
         raise BadRowError("bad_messages", why + ", ".join(ROLES))
+    role, raw = _with_usual_keys(role, raw)
     content = raw.get("content", raw.get("value"))
     results: list[Turn] = []
     if role == _CALL:
@@ -153,6 +156,30 @@ def _normalize(raw: Turn, name: str, cells: Cells, *, is_padded: bool) -> list[T
             turn[key] = str(raw[key])
     _note_other_keys(raw, _KEYS[turn["role"]], name, cells)
     return results if results and not turn["content"] else [*results, turn]
+
+
+def _with_usual_keys(role: str, raw: Turn) -> tuple[str, Turn]:
+    """Move a call or a result that stands beside the role to `tool_calls` or `content`."""
+    content = raw.get("content", raw.get("value"))
+    if role == "tool" and content is None:
+        return role, {"content" if key in _RESULT_KEYS else key: one for key, one in raw.items()}
+    if role == _CALL and is_blank(content) and (raw.get("tool_calls") or raw.get("function_call")):
+        return "assistant", raw
+    call = {key: raw[key] for key in _CALL_KEYS if key in raw}
+    others = {key: value for key, value in raw.items() if key not in call}
+    # An assistant's `name` is the speaker's, and its `parameters` may be those of sampling.
+    is_call = role == "assistant" and {"name", "arguments"} <= call.keys()
+    if role == _CALL and call.keys() & {"name", "function"}:
+        is_call = is_blank(content) or not call.keys().isdisjoint(ARGUMENTS)
+        arguments = parsed(content)
+        if not is_call and isinstance(arguments, dict) and not _names(arguments, call.get("name")):
+            return "assistant", others | {"content": "", "tool_calls": call | {"args": arguments}}
+    return ("assistant", {"tool_calls": call} | others) if is_call else (role, raw)
+
+
+def _names(content: Turn, function: Any) -> bool:
+    """Return whether a call's content is the whole call, and not just the arguments."""
+    return is_call_list(content) or content.get("name") == function or "function" in content
 
 
 def _part_separator(raw: Turn, parts: list[Any]) -> str:

@@ -145,11 +145,12 @@ def split_around(text: str, question: str, answer: str) -> Rendered | None:
     return _cut(text, markers, "labels")
 
 
-def without_end(text: str) -> str:
-    """Remove the end tokens and the whitespace that follow a turn."""
+def without_end(text: str, others: Iterable[str] = ()) -> str:
+    """Remove the known end tokens, any `others`, and the whitespace that follow a turn."""
+    ends = (*_ENDS, *filter(None, others))
     end = len(text)
-    while end and (text[end - 1].isspace() or text.endswith(_ENDS, 0, end)):
-        end -= next((len(token) for token in _ENDS if text.endswith(token, 0, end)), 1)
+    while end and (text[end - 1].isspace() or text.endswith(ends, 0, end)):
+        end -= next((len(token) for token in ends if text.endswith(token, 0, end)), 1)
     return text[:end]
 
 

@@ -9,7 +9,7 @@ from megadistill.data.readers.files import BadRowError
 from megadistill.data.readers.literals import parsed
 from megadistill.data.rows.cells import is_blank, json_value
 
-_ARGUMENTS = ("arguments", "parameters", "input", "args")
+ARGUMENTS = ("arguments", "parameters", "input", "args")
 _THOUGHT = re.compile(r"\s*<think>(.*?)</think>", re.DOTALL)
 _TAGGED_CALL = re.compile(r"<tool_call>((?:(?!<tool_call>).)*?)</tool_call>", re.DOTALL)
 
@@ -81,7 +81,7 @@ def is_call_list(value: Any) -> bool:
 
 def _is_call(function: dict[str, Any]) -> bool:
     keys = function.keys() - {"name", "id", "type"}
-    if len(keys) != 1 or keys.isdisjoint(_ARGUMENTS):
+    if len(keys) != 1 or keys.isdisjoint(ARGUMENTS):
         return False
     return isinstance(parsed(function[keys.pop()]) or {}, dict)
 
@@ -106,7 +106,7 @@ def read_call_turn(value: Any, name: str, *, is_padded: bool = False) -> dict[st
 def _call(call: Any, name: str) -> dict[str, Any]:
     function = _function(call)
     if function is not None:
-        given = (function.get(key) for key in _ARGUMENTS)
+        given = (function.get(key) for key in ARGUMENTS)
         arguments: Any = next((_structure(value) for value in given if not is_blank(value)), {})
         if isinstance(arguments, dict):
             identity = {} if is_blank(call.get("id")) else {"id": str(call["id"])}

@@ -19,6 +19,11 @@ class Channels:
     answer: str
     """The rest of an answer's header."""
 
+    @property
+    def empty_thought(self) -> str:
+        """A thought without text, and the start of the next message."""
+        return f"{self.thought}{self.thought_end}<|start|>assistant"
+
     def begun(self, text: str) -> str:
         """Write the start of a response, which may have `<think>` tags, with these markers."""
         if not text.lstrip().startswith("<think>"):

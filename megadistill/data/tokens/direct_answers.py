@@ -1,17 +1,38 @@
 """Finds the answers without a thought, which `data.keep_thinking` trains with thinking off."""
 
 import re
-from dataclasses import replace
+from dataclasses import dataclass, replace
 
 from megadistill.config.rows import Message
 from megadistill.data.tokens.template import EMPTY_THOUGHT
-from megadistill.data.tokens.thoughts import has_plain_markers, split_thought
+from megadistill.data.tokens.thoughts import THOUGHT_BLOCK, has_plain_markers, split_thought
 from megadistill.types import ChatOptions
 
 DIRECT = "is_direct"
 """The key in `answer_fields` that marks such an answer, if thinking is on for its prompt."""
-CLOSING = re.compile(r"\s*</(?:\w+:)?think>\s*")
-"""The rest of an empty thought that the generation prompt opened."""
+CLOSING = re.compile(r"\s*(?:<(?:\w+:)?think>\s*)?</(?:\w+:)?think>\s*")
+"""An empty thought, or the rest of one that the generation prompt opened."""
+_BLOCK = re.compile(rf"\s*(?=(<[^>]*>|\[\w+\]|\S))(?:{THOUGHT_BLOCK})", re.DOTALL)
+
+
+@dataclass(frozen=True, slots=True)
+class Block:
+    """A finished thought at the start of an answer's text."""
+
+    marker: str
+    """The tag that opens it."""
+    thought: str
+    answer: str
+
+
+def leading_block(text: str) -> Block | None:
+    """Return the thought with which a text starts, in the markers of any family of models."""
+    match = _BLOCK.match(text)
+    if match is None or (parts := split_thought(text)).is_unfinished:
+        return None
+    if match[1] == "<think>":  # The answer may mention the closing tag.
+        return Block(match[1], split_thought(match[0]).thought or "", text[match.end() :].lstrip())
+    return Block(match[1], parts.thought or "", parts.answer)
 
 
 def direct_text(answer: Message) -> str | None:

@@ -18,10 +18,16 @@ from megadistill.config.rows import Message
 from megadistill.data.records import Record
 from megadistill.data.tokens.channels import HEADER, channels_as_tags
 from megadistill.data.tokens.controls import UnreadableTextError
-from megadistill.data.tokens.direct_answers import CLOSING, DIRECT, direct_text, thinking_off
+from megadistill.data.tokens.direct_answers import (
+    CLOSING,
+    DIRECT,
+    direct_text,
+    leading_block,
+    thinking_off,
+)
 from megadistill.data.tokens.encoding import Encoder, num_common
 from megadistill.data.tokens.prefills import continuation, prefill_of
-from megadistill.data.tokens.template import CALLS, ChatTemplate, Turns, template_of
+from megadistill.data.tokens.template import CALLS, EMPTY_THOUGHT, ChatTemplate, Turns, template_of
 from megadistill.data.tokens.tokenizer import end_token
 from megadistill.types import ChatOptions, Int32Array, Prompt, Target
 
@@ -78,24 +84,58 @@ class Chat:
             return prompt, whole
         return whole[: self._answer_start(history, prompt, whole)], whole
 
-    def answered_directly(self, history: Turns, index: int, prompt: str) -> tuple[str, str] | None:
+    def answered_directly(self, history: Turns, index: int, prompt: str) -> tuple[str, str, bool]:
         """Do what `answered` does, but so that the answer does not teach skipping a thought.
 
-        Returns None if the answer has a thought, or the template does not ask for one.
+        Also returns whether that changed the text before the answer. It does not if the model's own
+        thought is rendered, or if the template does not ask for one.
         """
-        answer = self._messages[index]
-        if (text := direct_text(answer)) is None:
-            return None
-        content = self._template.controls.escape(text, by_model=True)
+        template = self._template
+        if not template.mentions_thoughts:
+            return *self.answered(history, index, prompt), False
+        text = direct_text(self._messages[index])
         direct = copy(self)
-        direct.turns = [self.turns[index] | {"content": content}]
-        direct._arguments = self._template.arguments(thinking_off(self._options))
+        direct.turns = [self.turns[index]]
+        if text is not None:
+            direct.turns[0] = direct.turns[0] | {
+                "content": template.controls.escape(text, by_model=True)
+            }
+        else:
+            context, whole = self.answered(history, index, prompt)
+            if self._shows_own_thought(self.turns[index], whole[len(context) :]):
+                return context, whole, False
+        direct._arguments = template.arguments(thinking_off(self._options))
         with suppress(UnreadableTextError):  # A template may refuse to turn thinking off.
-            if (direct_prompt := direct.prompt(history)) != prompt:
-                return direct.answered(history, 0, direct_prompt)
+            is_off = direct._arguments == self._arguments
+            if not is_off and (direct_prompt := direct.prompt(history)) != prompt:
+                return *direct.answered(history, 0, direct_prompt), True
         context, whole = self.answered(history, index, prompt)
-        closing = CLOSING.match(whole, len(context))
-        return None if closing is None else (whole[: closing.end()], whole)
+        before, target = self._after_empty_thought(prompt, context, whole[len(context) :])
+        return (context, whole, False) if before == context else (before, before + target, True)
+
+    def _shows_own_thought(self, answer: Message, target: str) -> bool:
+        """Return whether the template kept an answer's thought, in markers that the model uses."""
+        thought = (answer.get("reasoning_content") or "").strip()
+        if not thought and (block := leading_block(answer["content"])):
+            if not self._template.knows(block.marker):
+                return False
+            thought = block.thought
+        return thought.partition("\n")[0].strip() in target
+
+    def _after_empty_thought(self, prompt: str, context: str, target: str) -> tuple[str, str]:
+        """Put whatever skips the thought before the target, where thinking cannot be turned off."""
+        template = self._template
+        if closing := CLOSING.match(target):
+            return context + closing[0], target[closing.end() :]
+        if prompt.rstrip().endswith("</think>"):
+            return context, target
+        if prompt.rstrip().endswith("<think>"):  # The template did not close it, as with OLMo 3.
+            return f"{prompt}\n</think>\n\n", EMPTY_THOUGHT.sub("", target)
+        if (opening := template.direct_opening) and target.startswith(opening):
+            return context + opening, target.removeprefix(opening)
+        if template.channels:  # The header of a call names the tool, so it must be trained.
+            return context + template.channels.empty_thought, target
+        return context + template.empty_thought, target  # SmolLM3's `/think` overrides the switch.
 
     def _continued(self, history: Turns, index: int, prompt: str, prefill: str) -> tuple[str, str]:
         """Put an answer after the text that a rollout continues. The template only ends it."""
@@ -195,8 +235,10 @@ def with_target(prompt: Prompt, tokenizer: PreTrainedTokenizerBase) -> Prompt:
         chat = Chat(template, [*(prompt.messages or [STAND_IN]), answer], prompt.chat)
         history = chat.turns[:-1]
         text = chat.prompt(history)
-        direct = chat.answered_directly(history, -1, text) if answer.get(DIRECT) else None
-        texts = direct or chat.answered(history, -1, text, prefill_of(prompt.chat))
+        if answer.get(DIRECT):
+            texts = chat.answered_directly(history, -1, text)[:2]
+        else:
+            texts = chat.answered(history, -1, text, prefill_of(prompt.chat))
         context, whole = map(encoder.submit, texts)
         start = first_target(context.ids, whole.ids, tokenizer)
     except UnreadableTextError as error:

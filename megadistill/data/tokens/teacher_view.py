@@ -73,7 +73,9 @@ class TeacherViews:
                 messages = with_system_tools(messages, shown.chat.tools)
             token_ids = generation_ids(messages, tokenizer, shown.chat)
         if not (is_raw(context) or prefill_of(shown.chat)):  # A prefill brings its own header.
-            token_ids = [*token_ids, *self._missing_header(tokenizer)]
+            header = self._missing_header(tokenizer)
+            if header and list(token_ids[-len(header) :]) != header:  # A direct answer has it.
+                token_ids = [*token_ids, *header]
         return replace(shown, token_ids=tuple(token_ids), target=None)
 
     def _missing_header(self, teacher: PreTrainedTokenizerBase) -> list[int]:

@@ -48,6 +48,7 @@ EMPTY_THOUGHT = re.compile(r"\A\s*<think>\s*</think>\s*")
 """Matches an empty thought at the start of an answer."""
 _FINAL_THOUGHT = re.compile(r"<think>\s*(?:</think>\s*)?\Z")
 """Matches a thought that a generation prompt opens, or leaves empty."""
+_RESULT_TAGS = re.compile(rf"(<[^<>\s]+>|\[\w+\])\s*{_MARKER}\s*(<[^<>\s]+>|\[/\w+\])")
 _LEADING_THOUGHT = re.compile(r"\s*<think>(.*?)</think>\s*", re.DOTALL)
 
 
@@ -210,6 +211,74 @@ class ChatTemplate:
         has_field = self._reasoning_keys or "reasoning_content" in self._source
         return "<think>" in self._source and not has_field and INLINE_THOUGHT not in self.ignored
 
+    @property
+    def reads_reasoning(self) -> bool:
+        """Whether an answer's reasoning field is rendered, by the template or by `answer_after`."""
+        return REASONING not in self.ignored or self._reads_only_inline_thoughts
+
+    @cached_property
+    def mentions_thoughts(self) -> bool:
+        """Whether the template can treat an answer as one without a thought."""
+        return bool(self.channels or re.search("think|thought", self._source, re.IGNORECASE))
+
+    def knows(self, marker: str) -> bool:
+        """Return whether a thought that starts with this marker is rendered as the model's own."""
+        if self.channels:
+            return marker == "<think>" or marker in self._source
+        return marker in self._source or marker in self._added_tokens
+
+    @cached_property
+    def _added_tokens(self) -> set[str]:
+        return {token.content for token in self.controls.added.values()}
+
+    @cached_property
+    def direct_opening(self) -> str:
+        """What the model writes before an answer in place of a thought, such as a header."""
+        prompt = self._try([_USER], add_generation_prompt=True)
+        before = self._try([_USER, {"role": "assistant", "content": _MARKER}]).partition(_MARKER)[0]
+        is_chosen = before.startswith(prompt) and REASONING not in self.ignored
+        return before.removeprefix(prompt).rstrip() if is_chosen else ""
+
+    @cached_property
+    def empty_thought(self) -> str:
+        """The empty thought with which the generation prompt ends if thinking is off, if any."""
+        on, off = (
+            self._try([_USER], add_generation_prompt=True, enable_thinking=thinks)
+            for thinks in (True, False)
+        )
+        match = _FINAL_THOUGHT.search(off)
+        return match[0] if match and not _FINAL_THOUGHT.search(on) else ""
+
+    @cached_property
+    def tool_prompt(self) -> str:
+        """A rendered question with a tool, which has the template's instructions for calls."""
+        return self._try([_USER], tools=[sample_tool("f")])
+
+    @cached_property
+    def sample_call(self) -> str:
+        """The text that follows a question if it is answered with a call."""
+        chat = (self._adapt_calls or list)([_USER | {"content": _MARKER}, _call("f")])
+        return self._try(chat, tools=[sample_tool("f")]).rpartition(_MARKER)[2]
+
+    @cached_property
+    def result_tags(self) -> tuple[str, str] | None:
+        """The tags that the template puts right before and after a tool result, if it has any."""
+        chat = (self._adapt_calls or list)([_USER, _call("f"), _RESULT | {"content": _MARKER}])
+        match = _RESULT_TAGS.search(self._try(chat, tools=[sample_tool("f")]))
+        return (match[1], match[2]) if match else None
+
+    @cached_property
+    def omits_results_without_call(self) -> bool:
+        """Whether only a result that follows `tool_calls` is rendered, as by Gemma 4's template."""
+        text = self._try([_USER, _ANSWER, _RESULT | {"content": _MARKER}])
+        return bool(text) and _MARKER not in text and RESULTS not in self.ignored
+
+    @cached_property
+    def renders_parallel_calls(self) -> bool:
+        """Whether a turn may have several calls."""
+        chat = (self._adapt_calls or list)([_USER, _two_calls(), _RESULT, _RESULT])
+        return _MARKER in self._try(chat, tools=[sample_tool("f")])
+
     @cached_property
     def ending(self) -> tuple[str, str]:
         """The text after an answer, split into the end of the turn and what follows it.
@@ -304,9 +373,7 @@ class ChatTemplate:
     @cached_property
     def _omits_later_calls(self) -> bool:
         """Whether only the first call of a turn is rendered, as by gpt-oss's template."""
-        turn = _call("f")
-        turn["tool_calls"] += _call(_MARKER)["tool_calls"]
-        return self._omits_call([_USER, turn, _RESULT, _RESULT])
+        return self._omits_call([_USER, _two_calls(), _RESULT, _RESULT])
 
     @cached_property
     def _omits_final_calls(self) -> bool:
@@ -413,6 +480,12 @@ def _after_opening(turn: Message) -> str:
 def _call(name: str, text: str = "") -> dict[str, Any]:
     call = {"type": "function", "function": {"name": name, "arguments": {"x": "."}}}
     return {"role": "assistant", "content": text, "tool_calls": [call]}
+
+
+def _two_calls() -> dict[str, Any]:
+    turn = _call("f")
+    turn["tool_calls"] += _call(_MARKER)["tool_calls"]
+    return turn
 
 
 def _with_json_arguments(turns: Turns) -> Turns:

@@ -19,7 +19,7 @@ from megadistill.config.rows import Tool
 from megadistill.data.tokens.channels import RECIPIENT
 from megadistill.data.tokens.thoughts import THOUGHT_BLOCK
 
-_LEADING_THOUGHTS = re.compile(rf"\A\s*(?:(?:{THOUGHT_BLOCK})\s*)*", re.DOTALL)
+LEADING_THOUGHTS = re.compile(rf"\A\s*(?:(?:{THOUGHT_BLOCK})\s*)*", re.DOTALL)
 _BARE_CALL = r"""\A(?=\[?\s*\{)(?=.*?["']name["'])(?=.*?["'](?:parameters|arguments)["'])"""
 """The start of a reply that consists of calls in JSON, without a marker."""
 _TURN_END = (
@@ -134,7 +134,7 @@ class CallFormat:
 
         `text` must include special tokens, and the tag of a thought that the prompt opened.
         """
-        cursor = _Cursor(_LEADING_THOUGHTS.sub("", text), 0, tools)
+        cursor = _Cursor(LEADING_THOUGHTS.sub("", text), 0, tools)
         scanner = re.compile(f"(?P<thought>{THOUGHT_BLOCK})|{self.opening}", re.DOTALL)
         calls: list[ToolCall] = []
         while match := scanner.search(cursor.text, cursor.position):
@@ -144,6 +144,17 @@ class CallFormat:
             except ValueError, RecursionError:
                 return (*calls, ToolCall("", cursor.text[match.start() :]))
         return tuple(calls) or _final_calls(self, text, tools)[1]
+
+    def read_from(
+        self, text: str, start: int, tools: Sequence[Tool]
+    ) -> tuple[tuple[ToolCall, ...], str]:
+        """Return the consecutive calls at `start` and the text after them. Raises `ValueError`."""
+        cursor = _Cursor(text, start, tools)
+        cursor.expect(self.opening)
+        calls = list(self.read(cursor))
+        while cursor.accept(self.opening):
+            calls += self.read(cursor)
+        return tuple(calls), text[cursor.position :]
 
 
 def _final_calls(
@@ -467,7 +478,7 @@ FORMATS = (
 
 def before_calls(text: str) -> str:
     """Return the text before the first call, in any known format, that is not part of a thought."""
-    answer = _LEADING_THOUGHTS.sub("", text)
+    answer = LEADING_THOUGHTS.sub("", text)
     openings = "|".join(call_format.opening for call_format in FORMATS)
     for match in re.finditer(f"(?P<thought>{THOUGHT_BLOCK})|{openings}", answer, re.DOTALL):
         if not match["thought"]:

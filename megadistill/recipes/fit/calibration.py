@@ -319,6 +319,7 @@ class _Chooser:
             pools={},
             max_prompt_tokens=min(config.max_prompt_tokens or self._prompt_room, self._prompt_room),
             enable_thinking=config.enable_thinking,
+            keep_thinking=False,  # The models are compared in the mode in which they are served.
             date=config.date,
         )
         self._settings = Settings(data=data, turns="last", needs_answers=False, max_answered=2**20)

@@ -121,12 +121,7 @@ class RunInputs:
         """Describe a thinking mode that disagrees with a pool's answers, and overused pools."""
         config = self._config
         for name in self._pools:
-            if self._reasons(name) is False and self._thinks and not config.data.keeps_thinking:
-                yield (
-                    f"Thinking is on, but the answers of pool {name} have no thoughts. If the "
-                    "model should answer directly, set data.enable_thinking=false."
-                )
-            elif self._reasons(name) and config.data.enable_thinking is False:
+            if self._reasons(name) and config.data.enable_thinking is False:
                 yield (
                     f"data.enable_thinking is false, but the answers of pool {name} have "
                     "thoughts. If the model should think, set it to true."
