@@ -11,8 +11,8 @@ from megadistill.data.records import Record
 from megadistill.data.tokens.targets import answered_ids
 from megadistill.data.tokens.template import template_of
 from tests.data.test_targets import assistant, build, user
-from tests.helpers.chat_templates import chat_tokenizer
-from tests.helpers.published_templates import published_tokenizer
+from tests.helpers.chat_templates import chat_tokenizer, make_chat_tokenizer
+from tests.helpers.published_templates import published_template, published_tokenizer
 
 PARAMETERS = {"type": "object", "properties": {"port": {"type": "string", "description": "Where"}}}
 FUNCTION = {"name": "tide", "description": "Reads the sea level", "parameters": PARAMETERS}
@@ -214,6 +214,15 @@ def test_a_thought_is_trained_once_in_the_markers_of_the_model(model):
         assert chat(f"{opening}Noon.", reasoning_content="The moon.") == expected
     assert chat("[THINK]The moon.[/THINK]Noon.") == expected
     assert chat("<think>The moon.</think>Noon.") == expected
+
+
+def test_a_template_that_reads_only_the_field_adds_no_second_thought():
+    tokenizer = make_chat_tokenizer("qwen3")
+    tokenizer.chat_template = published_template("laguna_v3")
+    chat = [user("?"), assistant("<think>The moon.</think>Noon.")]
+    ((prompt, answer),) = trained(chat, tokenizer, enable_thinking=True)
+    assert prompt.endswith("<think>")
+    assert answer.startswith("The moon.</think>Noon.")
 
 
 @pytest.mark.parametrize("end", ["<|im_end|>\n", " <|endoftext|>", "</s>", "<|eot_id|>"])

@@ -294,7 +294,8 @@ def _with_one_thought(
         if not (parts and parts.thought and parts.thought.split() == field.split()):
             return turn
         return _with_thought(turn, field, parts.answer, template)
-    if not field and (template.knows(block.marker) or block.marker in first["content"]):
+    is_kept = template.knows(block.marker) or block.marker in first["content"]
+    if not field and is_kept and not (block.marker == "<think>" and template.adds_second_thought):
         return turn
     if field and block.thought and block.thought.split() != field.split():
         raise UnreadableTextError(

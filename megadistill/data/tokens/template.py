@@ -211,10 +211,19 @@ class ChatTemplate:
         has_field = self._reasoning_keys or "reasoning_content" in self._source
         return "<think>" in self._source and not has_field and INLINE_THOUGHT not in self.ignored
 
-    @property
+    @cached_property
     def reads_reasoning(self) -> bool:
         """Whether an answer's reasoning field is rendered, by the template or by `answer_after`."""
-        return REASONING not in self.ignored or self._reads_only_inline_thoughts
+        reasoned = self._with_reasoning_keys({**_ANSWER, "reasoning_content": _MARKER})
+        is_rendered = _MARKER in self._try([_USER, reasoned], enable_thinking=True)
+        return is_rendered or self._reads_only_inline_thoughts
+
+    @cached_property
+    def adds_second_thought(self) -> bool:
+        """Whether the template puts an empty thought before one in an answer's text."""
+        answer = {**_ANSWER, "content": f"<think>{_MARKER}</think>!"}
+        text = self._try([_USER, answer], enable_thinking=True)
+        return _closes_thought(text.partition(f"<think>{_MARKER}")[0])
 
     @cached_property
     def mentions_thoughts(self) -> bool:

@@ -96,13 +96,13 @@ def test_pools_count_with_their_answers_and_their_share_of_the_steps(config_with
 @pytest.mark.parametrize(
     ("answer", "switch", "is_used", "warning"),
     [
-        (ANSWER, None, False, "data.enable_thinking=false"),
+        (ANSWER, None, False, None),
         (ANSWER, False, True, None),
         (f"<think>a b</think>{ANSWER}", None, True, None),
         (f"<think>a b</think>{ANSWER}", False, False, "data.enable_thinking is false"),
     ],
 )
-def test_answers_in_another_thinking_mode_give_a_warning_and_no_lengths(
+def test_answers_in_another_thinking_mode_give_no_lengths_and_unused_thoughts_a_warning(
     config_with, answer, switch, is_used, warning
 ):
     job = make_job(config_with(answer, answer, thinks=True, switch=switch))
