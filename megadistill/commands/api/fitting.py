@@ -5,6 +5,7 @@ import os
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from itertools import islice
+from pathlib import Path
 from typing import Any
 
 from megadistill.common.locate import locate
@@ -21,6 +22,7 @@ from megadistill.data.records import last_question
 from megadistill.data.sources import read_pool
 from megadistill.launch.node_checks import count_gpus
 from megadistill.migrations.directories.format_4_fits import as_begun
+from megadistill.migrations.files.stored_reading import rules_as_begun
 from megadistill.models.resolve import resolve_model
 from megadistill.recipes.checks.conversations.items import row_of
 from megadistill.recipes.checks.conversations.scope_hints import scope_hint
@@ -189,6 +191,7 @@ def with_inputs(config: FitConfig, *, download: bool = True) -> FitConfig:
 
     Raises `ValueError`.
     """
+    config = rules_as_begun(config, Path(config.target))
     base = absolute_model(config.base)
     if not download:  # `with_adapter_base` would download a missing model.
         for key, path in config.models.items():

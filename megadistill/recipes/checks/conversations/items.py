@@ -22,6 +22,7 @@ from megadistill.data.sources import source_records
 from megadistill.data.tokens.thoughts import split_thought
 from megadistill.evaluate.protocol import Item
 from megadistill.inference.transcript import transcript, turn_text
+from megadistill.migrations.files.stored_reading import rules_as_begun
 from megadistill.recipes.checks.conversations import FIRST_TURN, Split
 
 SHARING = 4
@@ -70,7 +71,7 @@ def read_rows(path: Path, count: int | None = None) -> list[Item]:
     """Read the first rows of a held-out file of chats, with their last turns as references."""
     # Only teachers see a row's passage.
     source = FileSource(path=str(path), ignore=(PASSAGE,), all_splits=True)
-    records = islice(source_records(source, str(path)), count)
+    records = islice(source_records(rules_as_begun(source, path.parent), str(path)), count)
     return list(map(row_of, records))
 
 

@@ -16,6 +16,7 @@ from megadistill.data.rows.document_rows import PASSAGE
 from megadistill.data.tokens.template import ChatTemplate, template_of
 from megadistill.evaluate.abilities import ABILITIES
 from megadistill.evaluate.protocol import Item
+from megadistill.migrations.files.stored_reading import rules_as_begun
 from megadistill.models.tokenizers import load_tokenizer
 from megadistill.prepare.choosing import excluded_texts
 from megadistill.prepare.general_prompts import WantedPrompts
@@ -148,6 +149,7 @@ class Prompts:
 
     def _sample(self, count: int) -> list[Record]:
         source = FileSource(path=str(self.split.train.path), ignore=(PASSAGE,))
+        source = rules_as_begun(source, self.config.root)
         return sample_records(source, "domain", self.config.seed, count)
 
     def _as_earlier(self, records: Sequence[Record]) -> list[Record]:

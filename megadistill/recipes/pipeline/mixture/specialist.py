@@ -3,6 +3,7 @@
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from itertools import islice
+from pathlib import Path
 from typing import Self
 
 from megadistill.config.data import FileSource
@@ -15,6 +16,7 @@ from megadistill.evaluate.protocol import Item
 from megadistill.evaluate.respondent import Question, Respondent
 from megadistill.inference.requests import SamplingParams
 from megadistill.inference.rollout.seeds import seed_for
+from megadistill.migrations.files.stored_reading import rules_as_begun
 from megadistill.recipes.fit.sizes import reasoning_style, wordy_tokens
 from megadistill.recipes.pipeline.inputs.domain import Domain, Rows
 from megadistill.recipes.pipeline.mixture.responses import SampledResponse, greedy_responses
@@ -96,5 +98,6 @@ class Sample:
 
 def first_records(files: Sequence[Rows], count: int | None) -> list[Record]:
     """Read the first rows of these files, or all of them."""
-    sources = (FileSource(path=str(rows.path), ignore=(PASSAGE,)) for rows in files)
+    given = (FileSource(path=str(rows.path), ignore=(PASSAGE,)) for rows in files)
+    sources = (rules_as_begun(source, Path(source.path).parent) for source in given)
     return list(islice((one for source in sources for one in source_records(source)), count))
