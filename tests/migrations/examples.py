@@ -1,10 +1,10 @@
-"""The Python examples in the last release's README and manual, stored exactly as it showed them."""
+"""The Python examples in the README and manual of 0.7 and 0.8, stored exactly as shown."""
 
 import json
 import re
 import textwrap
 
-from tests.migrations.support import FIXTURES, RELEASES, snapshot
+from tests.migrations.support import FIXTURES, snapshot
 
 KINDS = {
     "test of the repository": r"^from tests\.",
@@ -14,6 +14,7 @@ KINDS = {
     "fit": r"megadistill\.fit\(",
     "submission": r"\b(submit|map_array)\(",
     "rollout log": r"read_parquet\(",
+    "samples": r"run\.samples\(",
     "extension": r"^(def|class) ",
 }
 """An example is of the first kind whose pattern it has."""
@@ -39,11 +40,12 @@ def kind_of(code):
     return next(kind for kind, pattern in KINDS.items() if re.search(pattern, code, re.MULTILINE))
 
 
-def of_kind(kind):
+def of_kind(kind, releases=("0.7", "0.8")):
     """List the distinct examples, in the order of their pages."""
     codes = (
         "\n".join(lines) + "\n"
-        for blocks in snapshot(max(RELEASES), "examples").values()
+        for release in releases
+        for blocks in snapshot(release, "examples").values()
         for lines in blocks
     )
     return [code for code in dict.fromkeys(codes) if kind_of(code) == kind]

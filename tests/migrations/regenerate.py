@@ -4,7 +4,8 @@
 
 This needs the git history, vLLM and Megatron-Core, and takes several minutes per release. To cover
 a new release, add it to `support.RELEASES` and `support.STOPPED_RUNS`, and run this script for it.
-The archives of `recover` and `specialize` are not regenerated (see `simulated_pipelines.py`).
+The archives of `recover` and `specialize` before 0.8 are not regenerated (see
+`simulated_pipelines.py`).
 """
 
 import io
@@ -25,7 +26,14 @@ from pathlib import Path
 import yaml
 
 from tests.migrations.examples import write_examples
-from tests.migrations.support import FIXTURES, HERE, RELEASES, STOPPED_RUNS, ScriptedEndpoint
+from tests.migrations.support import (
+    FIXTURES,
+    HERE,
+    RELEASES,
+    STOPPED_RUNS,
+    ScriptedEndpoint,
+    upgrade_config,
+)
 
 REPOSITORY = Path(__file__).parents[2]
 WORDS = [f"word{index}" for index in range(24)]
@@ -215,6 +223,51 @@ def write_configs(work, url):
         (work / f"{name}.yaml").write_text(yaml.safe_dump({"name": name} | tree, sort_keys=False))
 
 
+def write_lenient_inputs(work):
+    """Write a run that only lenient rules accept, and give `data.keep_thinking` each value.
+
+    The run trains a thinking model on plain answers. Half of its rows are too long, and most rows
+    of its validation pool are trained on.
+    """
+    from transformers import AutoConfig, LlamaForCausalLM
+
+    from tests.helpers.chat_templates import make_chat_tokenizer
+
+    tokenizer = make_chat_tokenizer("qwen3")
+    sizes = {"vocab_size": len(tokenizer), "eos_token_id": tokenizer.eos_token_id}
+    model = LlamaForCausalLM(AutoConfig.from_pretrained(work / "models" / "domain", **sizes))
+    for part in (model, tokenizer):
+        part.save_pretrained(work / "models" / "thinking")
+    rows = [
+        {"prompt": f"tide {n}" + " is high" * 40 * (n % 2), "answer": "noon"} for n in range(44)
+    ]
+    pools = {}
+    for name, chosen in (("words", rows[:40]), ("validation", rows[24::2])):
+        (work / f"{name}.jsonl").write_text("".join(json.dumps(row) + "\n" for row in chosen))
+        source = {"kind": "file", "path": f"{HERE}/{name}.jsonl", "answer": "answer"}
+        pools[name] = {"sources": [source], "heldout": name == "validation"}
+    lenient = {
+        "include": "sft.yaml",
+        "student": {"path": f"{HERE}/models/thinking"},
+        "data": {"pools": pools},
+        "evaluate": {"every": 10, "answers": {"validation": {"pool": "validation", "prompts": 2}}},
+    }
+    (work / "lenient.yaml").write_text(yaml.safe_dump(lenient))
+
+    for name, value in (
+        ("stopped_campaign", "false"),
+        ("study", "false"),
+        ("stopped_study", "true"),
+    ):
+        tree = yaml.safe_load((work / f"{name}.yaml").read_text())
+        tree.get("stages", {"train": tree})["train"]["args"].append(f"data.keep_thinking={value}")
+        (work / f"{name}.yaml").write_text(yaml.safe_dump(tree, sort_keys=False))
+    for name in ("camopd", "eval"):
+        tree = yaml.safe_load((work / f"{name}.yaml").read_text())
+        tree["data"]["keep_thinking"] = False
+        (work / f"{name}.yaml").write_text(yaml.safe_dump(tree, sort_keys=False))
+
+
 def start_release(source, work, *arguments):
     """Start Python in `work` with the release in `source` first on the path."""
     environment = os.environ | {"PYTHONPATH": str(source), "OMP_NUM_THREADS": "1"}
@@ -283,6 +336,10 @@ def write_directories(version, source, work):
     write_data(work)
     with ScriptedEndpoint() as endpoint:
         write_configs(work, endpoint.url)
+        if version >= "0.8":
+            for file in work.glob("*.yaml"):
+                upgrade_config(file)
+            write_lenient_inputs(work)
         for words in commands:
             run_release(source, work, "-m", "megadistill", *words)
 
@@ -353,6 +410,14 @@ def write_commands(version, source, work):
     pack(work, FIXTURES / f"{version}-commands.tar.xz")
 
 
+def write_pipelines(version, source, work):
+    """Have the release write finished and stopped directories of `recover` and `specialize`."""
+    work.mkdir()
+    script = Path(__file__).with_name("recorded_pipelines.py")
+    run_release(source, work, script, FIXTURES / f"{version}-pipelines.json")
+    pack(work, FIXTURES / f"{version}-pipelines.tar.xz")
+
+
 def regenerate(version, scratch):
     source, work = scratch / "source", scratch / "work"
     work.mkdir()
@@ -370,6 +435,8 @@ def regenerate(version, scratch):
     pack(work, FIXTURES / f"{version}-directories.tar.xz")
     if version not in ("0.1", "0.2", "0.3"):
         write_commands(version, source, scratch / "commands")
+    if version >= "0.8":
+        write_pipelines(version, source, scratch / "pipelines")
 
 
 if __name__ == "__main__":

@@ -5,7 +5,7 @@ state: as a kill at the start of that stage would leave it, or `finished`, or `f
 ended without a run. Since 0.5, a run is stopped halfway, with a checkpoint.
 
 The rows, configs, decisions and records are real. Weights and checkpoints only name their source.
-The code that recorded them runs only under those releases. It is in this file's git history.
+`recorded_pipelines.py` records them since 0.8. The earlier code is in this file's git history.
 """
 
 import shutil

@@ -18,6 +18,7 @@ RELEASES = {
     "0.5": "13fcd257",
     "0.6": "fe339e27",
     "0.7": "cb5a172e",
+    "0.8": "792cd4a2",
 }
 """Version -> commit."""
 FIXTURES = Path(__file__).with_name("releases")
@@ -33,6 +34,7 @@ STOPPED_RUNS = {
         "evaluate.best={metrics: {words/nll: 1}, keep: 1, patience: null}",
     ),
     "0.7": (*_STOPPED_RUN, f"data.pools.words.sources=[{{kind: file, path: {HERE}/chats.jsonl}}]"),
+    "0.8": ("train", "lenient.yaml", *_STOPPED_RUN[2:]),
 }
 """Version -> the command of the run that is stored as Ctrl-C left it."""
 

@@ -120,7 +120,8 @@ def test_a_finished_run_opens_and_is_not_trained_again(work, capsys):
         pytest.param("0.4", "sft", marks=pytest.mark.extended),
         pytest.param("0.5", "camopd", marks=[pytest.mark.vllm, pytest.mark.extended]),
         pytest.param("0.6", "camopd", marks=[pytest.mark.vllm, pytest.mark.extended]),
-        pytest.param("0.7", "camopd", marks=pytest.mark.vllm),
+        pytest.param("0.7", "camopd", marks=[pytest.mark.vllm, pytest.mark.extended]),
+        pytest.param("0.8", "camopd", marks=pytest.mark.vllm),
     ],
 )
 def test_an_interrupted_run_continues_as_the_release_would_have(work, name):
@@ -145,7 +146,7 @@ def test_an_interrupted_run_continues_as_the_release_would_have(work, name):
 
 
 @pytest.mark.megatron
-@pytest.mark.parametrize("version", in_tiers(STOPPED_RUNS, extended=["0.5"]))
+@pytest.mark.parametrize("version", in_tiers(STOPPED_RUNS, extended=["0.5", "0.6"]))
 def test_a_run_that_was_stopped_with_ctrl_c_continues_as_the_release_did(version, work):
     run = RunDir(work / "runs" / "stopped")
     first_rows = read_metrics(run.metrics_file)
@@ -303,7 +304,7 @@ def test_a_campaign_still_rejects_a_run_whose_inputs_have_changed(
     assert "stages.train: " in capsys.readouterr().err
 
 
-@pytest.mark.parametrize("version", ["0.2", "0.3", "0.4", "0.5", "0.6", "0.7"])
+@pytest.mark.parametrize("version", ["0.2", "0.3", "0.4", "0.5", "0.6", "0.7", "0.8"])
 def test_a_study_is_resumed_without_training(work, started):
     assert run_cli("study study.yaml --local") == 0
     assert started == []

@@ -1,4 +1,4 @@
-"""The Python examples that the last release documented run unchanged.
+"""The Python examples that 0.7 and 0.8 documented run unchanged.
 
 `test_directories.py` runs those that read a rollout log, on a log that today's trainer writes.
 """
@@ -58,7 +58,7 @@ def test_the_examples_of_recover_and_specialize_run(monkeypatch, capsys):
     for name in ("recover", "specialize"):
         monkeypatch.setattr(megadistill, name, partial(simulate, getattr(megadistill, name)))
 
-    for code in examples.of_kind("pipeline"):
+    for code in examples.of_kind("pipeline", ["0.7"]):
         outcome = examples.run(code)["outcome"]
         assert outcome.returned == "fit"
         assert outcome.metrics["domain"].figures.keys() == outcome.models.keys()

@@ -47,13 +47,17 @@ def test_every_stored_shard_gets_its_stored_key(entries, archive):
             content.replace(b'"give_up_alike"', b'"max_repeated_errors"')
         )
         for path, (content, _) in archived(archive).items()
-        # Of a recipe's shards, only those of the ordinary commands in `runs` are still used.
-        if path.endswith("/shard.json") and ("/runs/" in path or "pipelines" not in archive)
+        # Of a recipe's shards before 0.8, only those of the ordinary commands in `runs` are used.
+        if path.endswith("/shard.json")
+        and ("/runs/" in path or "pipelines" not in archive or archive >= "0.8")
     }
     assert calls
     for key, call in calls.items():
         by_key = {}
-        for function, arguments_type in map(load_entry, entries[call["entry"]]):
+        # Since 0.8, the entry is the function's import path at that time, and not its stable name.
+        suffix = ":" + call["entry"].partition(":")[2]
+        moved = [path for paths in entries.values() for path in paths if path.endswith(suffix)]
+        for function, arguments_type in map(load_entry, entries.get(call["entry"], moved)):
             with suppress(ValidationError):
                 arguments = arguments_type.model_validate(call["arguments"])
                 for version in (1, FORMAT):
@@ -64,7 +68,7 @@ def test_every_stored_shard_gets_its_stored_key(entries, archive):
         assert_includes(arguments.model_dump(mode="json"), call["arguments"], call["entry"])
 
 
-@pytest.mark.parametrize("version", ["0.7"])
+@pytest.mark.parametrize("version", ["0.7", "0.8"])
 def test_a_shard_that_a_release_queued_asks_for_its_command_to_be_run_again(work, capsys):
     (folder,) = work.glob("runs/campaign/stages/more/shards/*")
     assert run_cli(f"shard {folder}") == 0

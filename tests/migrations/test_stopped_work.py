@@ -1,4 +1,4 @@
-"""Work that was stopped with Ctrl-C under release 0.7 goes on, and keeps what it had finished."""
+"""Work that was stopped with Ctrl-C under 0.7 or 0.8 goes on, and keeps what it had finished."""
 
 import shutil
 import subprocess
@@ -12,8 +12,15 @@ from megadistill.launch.rundir import RunDir
 from megadistill.migrations.files.stored_reading import source_as_begun
 from tests.migrations.support import STOPPED_RUNS, ScriptedEndpoint, run_cli
 from tests.migrations.test_directories import evaluate, refine, results
+from tests.tiers import in_tiers
 
-pytestmark = [pytest.mark.integration, pytest.mark.parametrize("version", ["0.7"])]
+pytestmark = pytest.mark.integration
+only_0_7 = pytest.mark.parametrize("version", ["0.7"])
+
+
+@pytest.fixture(params=["0.7", "0.8"])
+def version(request):
+    return request.param
 
 
 def test_a_refinement_fuses_only_its_remaining_row(work, started):
@@ -39,13 +46,17 @@ def test_an_evaluation_asks_only_its_unanswered_questions(work, started):
     assert actual.items() <= expected.items()
 
 
+WORKFLOWS = [
+    (version, *workflow)
+    for version in ("0.7", "0.8")
+    for workflow in (("study", "stopped_study/runs/sft-s0"), ("campaign", "stopped_stage"))
+]
+
+
 @pytest.mark.megatron
 @pytest.mark.parametrize(
-    ("command", "name"),
-    [
-        ("campaign", "stopped_stage"),
-        pytest.param("study", "stopped_study/runs/sft-s0", marks=pytest.mark.extended),
-    ],
+    ("version", "command", "name"),
+    in_tiers(WORKFLOWS, extended=WORKFLOWS[:-1]),
 )
 def test_a_workflow_continues_its_run_from_the_checkpoint(work, command, name):
     run = RunDir(work / "runs" / name)
@@ -57,6 +68,7 @@ def test_a_workflow_continues_its_run_from_the_checkpoint(work, command, name):
     assert read_metrics(run.metrics_file)[: len(first_rows)] == first_rows
 
 
+@only_0_7
 def test_a_run_keeps_its_old_defaults_once_its_format_is_raised(work):
     def defaults(config):
         return config.data.pools["words"].turns, config.checks.fp8_scores
@@ -80,6 +92,7 @@ def test_a_run_keeps_its_old_defaults_once_its_format_is_raised(work):
     assert defaults(RunDir.of(new).load_config()) == (None, False)
 
 
+@only_0_7
 def test_a_run_that_failed_before_its_first_step_gets_todays_defaults(work):
     _, file, *overrides = STOPPED_RUNS["0.7"]
     config = load(RunConfig, file, overrides)
