@@ -5,6 +5,7 @@ from typing import Annotated, Literal
 
 from pydantic import Field
 
+from megadistill.config.documents import DEFAULT_CHECKER
 from megadistill.config.fields import (
     Config,
     Fraction,
@@ -85,8 +86,8 @@ class RewriteConfig(Config):
     reject_openings: list[str] = Field(default_factory=lambda: ["Your turn"])
     """Reject rewrites that start with one of these phrases, ignoring case."""
     check_final_answer: bool = True
-    """Keep the original answer if the new one changes its final answer, a number or its unit, a
-    negation, or the script. This also applies to fused answers.
+    """Keep the original answer if the new one changes its final answer, a number or its unit, code,
+    a link or the script, or plainly negates a sentence. This also applies to fused answers.
     """
 
 
@@ -105,6 +106,13 @@ class FilterConfig(Config):
     """Chunk length for long texts, in tokens. Defaults to the encoder's maximum."""
     batch_size: PositiveInt = 64
     """Number of chunks encoded at once."""
+    checker: str | None = added_setting(DEFAULT_CHECKER)
+    """The natural language inference model that checks, unless there are judges, that a rewrite and
+    its original entail each other. It is a Hub name or a directory, and needs the label
+    `entailment`. With null, a rewrite that says the opposite can become the refined answer.
+    """
+    min_entailment: Score = added_setting(0.5)
+    """The checker's probability of entailment that every sentence of both texts must reach."""
 
 
 class FusionConfig(Config):
@@ -164,7 +172,7 @@ class RefineConfig(StagedConfig):
     models: dict[str, ChatModelConfig] = Field(default_factory=dict)
     """The fusion and judge models, by name."""
     fusion: FusionConfig | None = None
-    """Without this section, a rewrite that passes the filter becomes the refined answer."""
+    """Without this section, a rewrite that passes the filter and its checker is the answer."""
     diagnose: DiagnoseConfig | None = Field(default_factory=DiagnoseConfig)
     """Set to null to skip the diagnostics."""
     shards: RefineShardsConfig = Field(default_factory=RefineShardsConfig)

@@ -509,7 +509,11 @@ def test_config_check_opens_the_inputs_of_other_config_kinds(
                 "medqa": {"path": str(tmp_path / "none.jsonl"), "optional": True},
             },
         },
-        "refine": {"input": {"path": str(rows)}, "rewrite": {"model": str(model)}},
+        "refine": {
+            "input": {"path": str(rows)},
+            "rewrite": {"model": str(model)},
+            "filter": {"checker": None},
+        },
         "prepare": {
             "recipe": {"kind": "mixture", "parts": {"a": {"source": {"files": [str(rows)]}}}},
             "tokenizer": str(model),

@@ -121,6 +121,7 @@ def test_the_result_job_writes_the_rows_before_it_submits_the_diagnostics(
 ) -> None:
     changes = {"cluster": {"partition": "main", **SHARED}, "fusion": None, "diagnose": {}}
     config = world.path / "refine.yaml"
+    changes["filter"] = {"checker": None}  # The jobs have no stand-in for it.
     config.write_text(dump(world.config(**changes, shards={"tries": 1})))
     command = (sys.executable, "-m", "megadistill")
     assert "diagnose" not in cluster.call(*command, "refine", str(config))

@@ -173,6 +173,9 @@ def _input_checks(config: Config) -> Iterator[Check]:
             yield from _measured_model_checks(config)
             yield lambda: requirements.check(requirements.without_missing(config))
         case RefineConfig():
+            from megadistill.prepare.refine.meaning import checker_of
+
+            yield partial(checker_of, config, download=False)
             yield partial(files_of, Location("data", config.input.path), key="input.path")
             yield partial(_open_model, "rewrite.model", config.rewrite.model)
             yield from _served_model_checks("models", config.models)

@@ -19,8 +19,8 @@ def download(
         list[str] | None,
         Argument(
             metavar="MODEL",
-            help="Hub names (ORG/NAME or ORG/NAME@REVISION) or directories. By default, the two "
-            "small models that the CPU-scale examples use.",
+            help="Hub names (ORG/NAME or ORG/NAME@REVISION) or directories. By default, the "
+            "three small models that the CPU-scale examples use.",
         ),
     ] = None,
 ) -> None:
@@ -29,9 +29,10 @@ def download(
     This prints each model's directory. Run it before `train` or `submit`, on a machine that has
     network access and shares HF_HOME with the compute nodes.
     """
+    from megadistill.config.documents import DEFAULT_CHECKER
     from megadistill.models.resolve import resolve_model
 
-    for name in names or (SMALL_MODEL, SMALL_ENCODER):
+    for name in names or (SMALL_MODEL, SMALL_ENCODER, DEFAULT_CHECKER):
         print(resolve_model(name))
 
 

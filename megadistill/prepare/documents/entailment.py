@@ -26,12 +26,14 @@ class Claim(NamedTuple):
     hypothesis: str
 
 
-def fetch_checker(name: str, key: str = "checker", *, download: bool = True) -> None:
+def fetch_checker(
+    name: str, key: str = "checker", *, download: bool = True, advice: str | None = None
+) -> None:
     """Download and validate a model, so that shards need no network. Raises `ValueError`."""
     try:
         directory = locate("model", name, key=key, download=download)
     except ValueError as error:
-        advice = f"To check only the answers' numbers and wording, set {key}={RULES}."
+        advice = advice or f"To check only the answers' numbers and wording, set {key}={RULES}."
         raise ValueError(f"{str(error).rstrip('.')}. {advice}") from error
     entailment_label(directory, key)
     if not skips_weights() and not any(directory.glob("*.safetensors")):

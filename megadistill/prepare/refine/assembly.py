@@ -14,6 +14,7 @@ import pyarrow as pa
 from megadistill.common.utils.atomic import atomic_file, write_atomic
 from megadistill.common.utils.json_files import write_json_lines
 from megadistill.config import RefineConfig
+from megadistill.config.fields import added_setting
 from megadistill.data.records import Record
 from megadistill.data.rows.conversion import extra_columns
 from megadistill.data.split import split_column
@@ -25,6 +26,7 @@ from megadistill.launch.workflow.stages import ShardedStage
 from megadistill.prepare.refine.checking import EMPTY, changed_content
 from megadistill.prepare.refine.fusing import COLUMNS as FUSION_COLUMNS
 from megadistill.prepare.refine.fusing import FINAL_REASONS, read_fusions
+from megadistill.prepare.refine.meaning import COLUMNS as MEANING_COLUMNS
 from megadistill.prepare.refine.reasoning import with_answer
 from megadistill.prepare.refine.records import load_records
 from megadistill.prepare.refine.similarity import passes
@@ -56,6 +58,7 @@ PROVENANCE_COLUMNS = {
     "written": "string",
     "rewrite": "string",
     "similarity": "float64",
+    **MEANING_COLUMNS,
     "candidates": FUSION_COLUMNS["candidates"],
     "round": "int64",
     "decision": "string",
@@ -82,6 +85,11 @@ class RefinedArguments(ShardArguments):
     fused: Upstream | None
     """Output of the fusion stage. If None, a rewrite that passes the filter is the final answer."""
     tau: float
+    meanings: Upstream | None = added_setting(None)
+    """Output of the check of meaning, if there is one."""
+    min_entailment: float = added_setting(0.0)
+    is_lenient: bool = added_setting(True)
+    """Whether the work began without today's checks, as all did whose arguments lack this."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -115,11 +123,13 @@ def assemble(
     rewrites = read_blocks(stages.rewrites.outputs)
     similarities = read_blocks(stages.similarities.outputs)
     fused = None if stages.fused is None else read_fusions(stages.fused)
+    if stages.meanings is not None:
+        meanings = read_blocks(stages.meanings.outputs)
+        similarities = [one | other for one, other in zip(similarities, meanings, strict=True)]
     refined, provenance = [], []
     for record, row, measured in zip(records, rewrites, similarities, strict=True):
         assert row["index"] == measured["index"] == record.index
-        similarity = measured["similarity"]
-        decided = decide(record, row, similarity, fused, stages.tau, check_content=check_content)
+        decided = decide(record, row | measured, fused, stages, check_content=check_content)
         source = {"question": record.question, "original": record.raw_answer, "hashes": hashes}
         refined.append(refined_row(record, row, decided, keep_reasoning=keep_reasoning))
         provenance.append({**row, **measured, **source, **decided})
@@ -135,9 +145,8 @@ def assemble(
 def decide(
     record: Record,
     row: Row,
-    similarity: float | None,
     fused: Mapping[int, Row] | None,
-    tau: float,
+    stages: RefinedArguments,
     *,
     check_content: bool,
 ) -> Row:
@@ -151,9 +160,9 @@ def decide(
     kept |= {"filtered": record.raw_answer, "round": None, "candidates": None, "usage": None}
     if row["reason"] == EMPTY:
         return kept | {"reason": EMPTY, "missing_stage": "rewrite"}
-    if similarity is None:
+    if row["similarity"] is None:
         return kept | {"reason": row["reason"] or UNREAD}
-    if not passes(similarity, tau):
+    if not passes(row["similarity"], stages.tau):
         return kept | {"reason": "below_tau"}
 
     def change_in(text: str, *, is_judged: bool) -> str | None:
@@ -161,10 +170,19 @@ def decide(
             return "has_thought"
         if not check_content:
             return None
-        return changed_content(text, record.raw_answer, record.question, is_judged=is_judged)
+        return changed_content(
+            text,
+            record.raw_answer,
+            record.question,
+            is_judged=is_judged,
+            is_lenient=stages.is_lenient,
+        )
 
     decision, candidate = "rewrite", row["rewrite"]
-    if (reason := change_in(candidate, is_judged=False)) is None:
+    reason = change_in(candidate, is_judged=False)
+    if reason is None and stages.meanings and row["entailment"] < stages.min_entailment:
+        reason = "other_meaning"
+    if reason is None:
         kept["filtered"] = candidate
     if fused is not None:
         fusion = fused[row["index"]]

@@ -2,7 +2,7 @@
 
 import re
 from collections import Counter
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from itertools import groupby
 
@@ -19,6 +19,8 @@ from megadistill.evaluate.answers.text import FULL_STOPS, standard_characters
 from megadistill.evaluate.answers.verdicts import answer_verdict, marked_verdict, reference_verdict
 from megadistill.evaluate.answers.words import Word, read_words
 from megadistill.evaluate.benchmarks.letters import ANY, unboxed
+from megadistill.migrations.files.format_8_refinement import with_digits, without_rates
+from megadistill.prepare.refine.literals import changed_literal
 from megadistill.prepare.refine.quantities import quantities, without_quantities
 from megadistill.prepare.refine.scripts import LATIN, main_scripts
 
@@ -27,9 +29,6 @@ _MARKER = re.compile(rf"(?:{ANNOUNCEMENT}|final answer *[-\n]|####(?=.*\Z))\s*",
 _SENTENCE_END = re.compile(rf"(?<!\b[A-Z])[.!?](?:\s|\Z)|[\n{FULL_STOPS}]")
 _COMMAND = re.compile(r"\\[A-Za-z]+")
 _POLAR = {"yes", "no", "maybe", "true", "false"}
-_NUMBER_WORDS = "one|once two|twice three four five six seven eight nine ten eleven twelve"
-_RATE = re.compile(r"(?:/|\b(?:per|a|each|every) )(day|week|month)\b|\b(dai|week|month)ly\b")
-_HOURS = {"day": 24, "dai": 24, "week": 168, "month": 730}
 _OPERATOR = re.compile(r"[+<>=^/\u2264\u2265]")
 _INPUT_TAG = re.compile(r"</?(answer_[ab]|final_answer)>")
 _INPUT_NAME = re.compile(r"\b[Aa]nswer [AB]\b")
@@ -74,23 +73,27 @@ def names_an_input(fused: str, row: str) -> bool:
     return bool(has_tag or has_name)
 
 
-def changed_content(text: str, answer: str, question: str, *, is_judged: bool) -> str | None:
-    """Return what `text` changes in `answer` that an embedding similarity would not reveal.
+def changed_content(
+    text: str, answer: str, question: str, *, is_judged: bool, is_lenient: bool = False
+) -> str | None:
+    """Return what `text` changes in `answer` that can be told without understanding either.
 
-    Judges can tell that `avoid` means `do not`, or that a dose was only converted. If they have
-    accepted `text`, only plain contradictions count.
+    The meaning is left to the judges or the entailment model. Work that `is_lenient` has no such
+    model, and compares words instead.
     """
     scripts = main_scripts(answer)
     if scripts and (scripts - {LATIN} or scripts).isdisjoint(main_scripts(text)):
         return "other_script"  # A multilingual encoder gives a translation a high similarity.
     if not same_final_answer(text, answer, question):
         return "other_final_answer"
-    if not _same_numbers(text, answer, question, is_judged=is_judged):
+    if not _same_numbers(text, answer, question, is_judged=is_judged, is_lenient=is_lenient):
         return "other_numbers"
-    pairs = _same_sentences(text, answer) if is_judged else [(read_words(text), read_words(answer))]
+    pairs: Iterable[tuple[list[Word], list[Word]]] = _same_sentences(text, answer)
+    if is_lenient and not is_judged:
+        pairs = [(read_words(text), read_words(answer))]
     if any(_drops_negation(new, old) or _drops_negation(old, new) for new, old in pairs):
         return "other_negation"
-    return None
+    return None if is_lenient else changed_literal(text, answer, question, is_judged=is_judged)
 
 
 def same_final_answer(text: str, answer: str, question: str = "") -> bool:
@@ -164,11 +167,12 @@ def _content_words(text: str) -> list[tuple[str, bool]]:
     ]
 
 
-def _same_numbers(text: str, answer: str, question: str, *, is_judged: bool) -> bool:
+def _same_numbers(
+    text: str, answer: str, question: str, *, is_judged: bool, is_lenient: bool
+) -> bool:
     """Return whether `text` replaces no quantity of `answer`, and drops or invents none.
 
-    A solution with a final answer may have more or fewer steps, and the question's numbers and
-    small numbers in words may come and go. Omissions, additions and the steps of a calculation are
+    The question's numbers may come and go. Omissions, additions and the steps of a calculation are
     left to the judges, if there are any.
     """
     result = _marked_result(answer)
@@ -177,25 +181,19 @@ def _same_numbers(text: str, answer: str, question: str, *, is_judged: bool) -> 
     if "\\boxed" in answer:  # Equivalent formulas may have different numbers.
         text = text.replace(f"{{{_marked_result(text)}}}", "")
         answer = answer.replace(f"{{{result}}}", "")
-    old, new = quantities(_with_digits(answer)), quantities(_with_digits(text))
+    old, new = (quantities(with_digits(one) if is_lenient else one) for one in (answer, text))
     lost = old.keys() - {*new, *new.values()}
     added = {one for one, bare in new.items() if bare not in old} - {*old, *old.values()}
-    in_digits = {one for part in (answer, text) for one in quantities(_RATE.sub("; ", part))}
+    in_digits = lost | added
+    if is_lenient:
+        in_digits = {one for part in (answer, text) for one in quantities(without_rates(part))}
     has_same_unit = {one.unit for one in lost} & {one.unit for one in added}
     if has_same_unit or (lost & in_digits and added & in_digits):
         return False
-    if is_judged or result or _choice(answer, question):
+    if is_judged or (is_lenient and (result or _choice(answer, question))):
         return True
     asked = quantities(question)
     return (lost | added) & in_digits <= {*asked, *asked.values()}
-
-
-def _with_digits(text: str) -> str:
-    """Write small numbers as digits, and `daily`, `per day` and `/day` alike as 24 hours."""
-    text = re.sub(r"(?i)\bone of\b|\bno one\b|\bonce (?=it|the|you)", " ", text)
-    for value, words in enumerate(_NUMBER_WORDS.split(), start=1):
-        text = re.sub(rf"(?i) ?\b(?:{words})\b", f" {value}", text)
-    return _RATE.sub(lambda rate: f"; {_HOURS[rate[1] or rate[2]]} hours", text)
 
 
 def _same_sentences(text: str, answer: str) -> Iterator[tuple[list[Word], list[Word]]]:

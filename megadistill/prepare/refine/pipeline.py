@@ -1,4 +1,4 @@
-"""Runs RAFT's stage 1 from config to `refined.jsonl`: read, rewrite, filter, fuse and assemble.
+"""Runs RAFT's stage 1 from config to `refined.jsonl`: read, rewrite, filter, check or fuse.
 
 Directory layout:
 
@@ -22,7 +22,7 @@ from typing import Any
 
 from megadistill.common.utils.hashing import content_hash, fingerprint, sampled_fingerprints
 from megadistill.config import RefineConfig
-from megadistill.config.refine import DEFAULT_ENCODER, MULTILINGUAL_ENCODER
+from megadistill.config.refine import DEFAULT_ENCODER, MULTILINGUAL_ENCODER, FilterConfig
 from megadistill.data.records import Record
 from megadistill.inference.blocks import part_of
 from megadistill.inference.model_argument import ModelArgument, gpus_of, model_hash
@@ -34,7 +34,7 @@ from megadistill.launch.workflow.staged_work import StagedWork
 from megadistill.launch.workflow.stages import ShardedStage
 from megadistill.migrations.files.stored_reading import source_as_begun
 from megadistill.models.resolve import resolve_model
-from megadistill.prepare.refine import assembly, diagnosing, fusing, rewriting, similarity
+from megadistill.prepare.refine import assembly, diagnosing, fusing, meaning, rewriting, similarity
 from megadistill.prepare.refine.assembly import RefinedArguments
 from megadistill.prepare.refine.records import (
     PartArguments,
@@ -84,21 +84,26 @@ class Pipeline:
         self, records: KnownFile, parsed: list[Record], rejected: list[Rejection]
     ) -> tuple[StagedWork, Callable[[], str]]:
         """Create the output directory, save the parsed input there, and build the stages."""
+        checker = meaning.checker_of(self.config)
         work = begin(self.config, "refine")
         if not records.path.exists():
             self.keep_input(records.path, parsed, rejected)
         rewrites = work.stage("rewrite", self.rewrites(records))
         measured = work.stage("filter", self.similarities(records, rewrites), needs=["rewrite"])
         fused = work.stage("fusion", self.fusions(records, rewrites, measured), needs=["filter"])
+        checks = self.meanings(records, rewrites, measured, checker) if checker else []
+        checked = work.stage("check", checks, needs=["filter"])
         refined = RefinedArguments(
             records=records,
             rewrites=rewrites.upstream(rewrites.shards),
             similarities=measured.upstream(measured.shards),
             fused=fused.upstream(fused.shards) if self.config.fusion else None,
             tau=self.config.filter.tau,
+            meanings=checked.upstream(checks) if checks else None,
+            min_entailment=self.config.filter.min_entailment if checks else 0.0,
+            is_lenient=source_as_begun(self.config.input, self.config.root).is_lenient,
         )
-        needs = ["fusion" if self.config.fusion else "filter"]
-        report = work.stage("diagnose", self.diagnoses(refined), needs=needs)
+        report = work.stage("diagnose", self.diagnoses(refined), needs=[work.stages[-1].name])
         data_stages = [stage for stage in work.stages if stage is not report]
         if all(stage.is_done for stage in data_stages):
             self.mark_for_retry(refined, work.stages, report)
@@ -229,7 +234,9 @@ class Pipeline:
         ):
             arguments = similarity.SimilarityArguments(
                 **dict(part),
-                settings=settings.model_copy(update={"tau": 0.0, "batch_size": 1}),
+                settings=FilterConfig(
+                    encoder=settings.encoder, window=settings.window, tau=0.0, batch_size=1
+                ),
                 encoder=encoder,
                 rewrites=rewrites.upstream([rewritten]),
                 batch_size=settings.batch_size,
@@ -237,6 +244,24 @@ class Pipeline:
                 check_script=self.has_other_scripts,
             )
             shards.append(self.shard(f"filter {part.part}", similarity.measure, arguments, 1))
+        return shards
+
+    def meanings(
+        self, records: KnownFile, rewrites: ShardedStage, measured: ShardedStage, checker: str
+    ) -> list[Shard[Any]]:
+        """Build the shards that check the rewrites' meaning, one per rewrite shard."""
+        checker_hash = model_hash(checker)
+        shards = []
+        for part in self.parts(records, len(rewrites.shards)):
+            arguments = meaning.MeaningArguments(
+                **dict(part),
+                checker=checker,
+                checker_hash=checker_hash,
+                rewrites=rewrites.upstream([rewrites.shards[part.part]]),
+                similarities=measured.upstream([measured.shards[part.part]]),
+                tau=self.config.filter.tau,
+            )
+            shards.append(self.shard(f"check {part.part}", meaning.check, arguments, 1))
         return shards
 
     def fusions(
@@ -339,6 +364,8 @@ def hashes_of(refined: RefinedArguments, stages: Sequence[ShardedStage]) -> str:
                 hashes[stage.name] = {"model": args.model, "template": args.template}
             case similarity.SimilarityArguments() as args:
                 hashes[stage.name] = {"encoder": args.encoder}
+            case meaning.MeaningArguments() as args:
+                hashes[stage.name] = {"checker": args.checker_hash}
             case fusing.FuseArguments() as args:
                 models = {name: model.identity for name, model in sorted(args.models.items())}
                 hashes[stage.name] = {"models": models, "templates": args.templates}

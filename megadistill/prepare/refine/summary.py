@@ -19,6 +19,13 @@ REASONS = {
     "other_final_answer": f"The new text has another final answer. {_CONTENT_CHECK}",
     "other_numbers": f"The new text changes a number or a unit. {_CONTENT_CHECK}",
     "other_negation": f"The new text adds or drops a negation. {_CONTENT_CHECK}",
+    "other_code": f"The new text changes code, a formula or an identifier. {_CONTENT_CHECK}",
+    "other_link": f"The new text changes a link, an address or a path. {_CONTENT_CHECK}",
+    "other_name": f"The new text replaces, drops or adds a name. {_CONTENT_CHECK}",
+    "other_meaning": (
+        "One text has a sentence that the other does not support, by filter.min_entailment. See "
+        "weakest_sentence in provenance.parquet."
+    ),
     "other_script": f"The new text is in another script. {_CONTENT_CHECK}",
     "all_faulty": "Every fusion was truncated or failed a check. Try a stronger fusion.model.",
     "low_score": (
@@ -82,5 +89,10 @@ def _advice(summary: Mapping[str, Any]) -> Iterator[str]:
         yield from (f"{one}: {UNUSABLE_REPLIES[one]}" for one in missing if one in UNUSABLE_REPLIES)
     for key, count in summary.get("truncated", {}).items():
         yield f"{count} answers were not refined because of a length limit. Raise {key}."
+    if "rewrite" in summary["decisions"] and "check" not in summary["stages"]:
+        yield (
+            "No model checked the rewrites' meaning, so one may reverse its answer. To check them, "
+            "refine under a new `name` with the default filter.checker."
+        )
     if 2 * summary["decisions"].get("original", 0) > summary["records"]:
         yield "Most answers are unchanged, so refinement will make little difference to training."

@@ -121,10 +121,6 @@ def test_an_option_may_be_chosen_by_its_letter_or_by_its_text() -> None:
         ("Take 5 mg.", "Take 5 mg/kg.", "other_numbers"),
         ("Take it.", "Take 5 mg.", "other_numbers"),
         ("Take 5 mg, or up to 500 mg.", "Take 5 mg.", "other_numbers"),
-        ("Take 5 mg twice a day.", "Take 5 mg once a day.", "other_numbers"),
-        ("Take 5 mg daily.", "Take 5 mg weekly.", "other_numbers"),
-        ("Take 5 mg daily.", "Take 5 mg/day.", None),
-        ("It lasts two or three weeks.", "It lasts 2 to 3 weeks.", None),
         ("Smoking causes it in two ways.", "One of the causes is smoking.", None),
         ("Give 250 mg/50 mL.", "Give 250 mg/5 mL.", "other_numbers"),
         ("Store it at 4 °F.", "Store it at 4 °C.", "other_numbers"),
@@ -134,11 +130,8 @@ def test_an_option_may_be_chosen_by_its_letter_or_by_its_text() -> None:
         ("The dose is 5 milligrams.", "Take 5 mg.", None),
         ("Take 1,000 mg for 2 weeks.", "Take 1 g for 14 days.", None),
         ("Take 5 mg to 10 mg.", "Take 5-10 mg.", None),
-        ("Take two tablets.", "Take 2 tablets.", None),
         ("At 65 years, two things help: take 5 mg and rest.", "Take 5 mg and rest.", None),
         ("1. Take 5 mg.\n**2. Rest.**\nStep 3: Drink.", "Take 5 mg, rest and drink.", None),
-        ("It makes 72 in all.", "48 + 24 = 72\n#### 72", None),
-        (r"So \boxed{\sqrt{8}}", r"Thus \boxed{2\sqrt{2}}", None),
         ("Take aspirin with it.", "Do not take aspirin with it.", "other_negation"),
         ("It isn't safe in pregnancy.", "It is safe in pregnancy.", "other_negation"),
         ("Do not eat. Do drink.", "Do not eat. Do not drink.", "other_negation"),
@@ -159,6 +152,25 @@ def test_changes_that_an_embedding_misses_are_found(
 ) -> None:
     question = "What should a patient of 65 years do?"
     assert changed_content(text, answer, question, is_judged=False) == reason
+    assert changed_content(text, answer, question, is_judged=False, is_lenient=True) == reason
+
+
+@pytest.mark.parametrize(
+    ("text", "answer", "earlier", "today"),
+    [
+        ("Take 5 mg twice a day.", "Take 5 mg once a day.", "other_numbers", None),
+        ("Take 5 mg daily.", "Take 5 mg weekly.", "other_numbers", None),
+        ("Avoid smoking.", "Do not smoke.", "other_negation", None),
+        ("Take 5 mg daily.", "Take 5 mg/day.", None, "other_numbers"),
+        ("It lasts two or three weeks.", "It lasts 2 to 3 weeks.", None, "other_numbers"),
+        ("It makes 72 in all.", "48 + 24 = 72\n#### 72", None, "other_numbers"),
+        (r"So \boxed{\sqrt{8}}", r"Thus \boxed{2\sqrt{2}}", None, "other_code"),
+        ("Run `ls -a`.", "Run `ls -l`.", None, "other_code"),
+    ],
+)
+def test_work_that_began_without_a_checker_keeps_its_rules(text, answer, earlier, today):
+    assert changed_content(text, answer, "", is_judged=False, is_lenient=True) == earlier
+    assert changed_content(text, answer, "", is_judged=False) == today
 
 
 @pytest.mark.parametrize(

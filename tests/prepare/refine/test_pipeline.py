@@ -225,7 +225,7 @@ def test_a_killed_filter_resumes(tmp_path: Path, monkeypatch: pytest.MonkeyPatch
     assert list(world.root.glob("stages/filter/shards/*/output/block-000000.parquet"))
     monkeypatch.setattr(WordEncoder, "kill_at", None)
     world.run()
-    assert {label.split()[0] for label in world.runs} == {"filter"}
+    assert {label.split()[0] for label in world.runs} == {"filter", "check"}
     whole(world)
 
 

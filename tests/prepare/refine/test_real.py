@@ -28,6 +28,7 @@ OVERRIDES = (
 )
 
 
+@pytest.mark.usefixtures("checker")
 def test_real_models_refine_the_packaged_answers(tmp_path: Path, small_models: list[Path]) -> None:
     pipeline = Pipeline(load(RefineConfig, CONFIG, [*OVERRIDES, f"runs_dir={tmp_path}"]), False)
     pipeline.run()
@@ -39,6 +40,8 @@ def test_real_models_refine_the_packaged_answers(tmp_path: Path, small_models: l
     assert measured, [row["reason"] for row in rows]
     assert all((row["reason"] == "below_tau") == (row["similarity"] < 0.8) for row in measured)
     assert all((row["decision"] == "rewrite") == (row["reason"] is None) for row in measured)
+    assert all((row["entailment"] is None) == (row["similarity"] < 0.8) for row in measured)
+    assert all(row["entailment"] >= 0.5 for row in rows if row["decision"] == "rewrite")
     values = json.loads((pipeline.config.root / "report" / "refinement.json").read_text())
     assert values["records"] == 4
     check_nll(pipeline, small_models[0])

@@ -6,7 +6,7 @@ import pytest
 
 from megadistill.prepare.refine import assembly, similarity
 from megadistill.recipes.pipeline.campaign import rows
-from tests.prepare.refine.world import WordEncoder, echo
+from tests.prepare.refine.world import WordEncoder, echo, use_word_checker
 from tests.recipes.pipeline.simulation import Simulation, write_inputs
 
 pytestmark = pytest.mark.integration
@@ -19,6 +19,7 @@ ROWS = [
 def test_stricter_checks_do_not_change_the_answers_of_a_begun_run(tmp_path, monkeypatch):
     inputs = write_inputs(tmp_path / "inputs", ROWS)
     monkeypatch.setattr(similarity, "SentenceEncoder", WordEncoder)
+    use_word_checker(monkeypatch)
     monkeypatch.setattr(rows, "DEFAULT_ENCODER", str(inputs / "base"))  # It is only looked for.
     monkeypatch.setattr(rows, "INSTRUCTION_TOKENS", 400)  # The tokenizer has one for each letter.
     simulation = Simulation(inputs, tmp_path / "out", {"base": echo}, failing=("raft",))

@@ -13,7 +13,8 @@ import pytest
 from megadistill.config import RefineConfig, parse
 from megadistill.inference import templates
 from megadistill.inference.backend.vllm_arguments import EngineSettings
-from megadistill.prepare.refine import diagnosing, similarity
+from megadistill.prepare.documents.entailment import Claim
+from megadistill.prepare.refine import diagnosing, meaning, similarity
 from megadistill.prepare.refine.pipeline import Pipeline
 from megadistill.prepare.refine.similarity import Vectors
 from tests.helpers.tiny import Tree, make_tokenizer, write_model_config
@@ -48,6 +49,23 @@ class WordEncoder:
             for word in text.split():
                 vectors[number, sum(word.encode()) % 512] += 1
         return vectors
+
+
+class WordChecker:
+    """Finds a claim entailed unless only one of its texts has the word `hardly`."""
+
+    def __init__(self, *_: Any, **__: Any) -> None:
+        pass
+
+    def probabilities(self, claims: Sequence[Claim]) -> list[float]:
+        return [0.9 if ("hardly" in a) == ("hardly" in b) else 0.1 for a, b in claims]
+
+
+def use_word_checker(patch: pytest.MonkeyPatch) -> None:
+    """Have `WordChecker` stand in for any checker, which need not exist."""
+    patch.setattr(meaning, "fetch_checker", lambda *_, **__: None)
+    patch.setattr(meaning, "locate", lambda *_, **__: None)
+    patch.setattr(meaning, "EntailmentModel", WordChecker)
 
 
 def echo(prompt: str) -> str:
@@ -110,6 +128,7 @@ def make_world(
     patch.setattr(similarity, "SentenceEncoder", WordEncoder)
     patch.setattr(diagnosing, "SentenceEncoder", WordEncoder)
     patch.setattr(WordEncoder, "kill_at", None)
+    use_word_checker(patch)
     tree: Tree = {
         "name": "tiny",
         "runs_dir": str(path / "runs"),
