@@ -68,7 +68,7 @@ def check(directory: Path, arguments: MeaningArguments) -> None:
     rewrites = read_blocks(arguments.rewrites.outputs)
     similarities = [row["similarity"] for row in read_blocks(arguments.similarities.outputs)]
     texts = [
-        (row["rewrite"], record.raw_answer)
+        (row["rewrite"], record.raw_answer, record.question)
         if similarity is not None and passes(similarity, arguments.tau)
         else ()
         for record, row, similarity in zip(arguments.read(), rewrites, similarities, strict=True)
@@ -88,12 +88,15 @@ def check(directory: Path, arguments: MeaningArguments) -> None:
             blocks.add(position, dict(zip(COLUMNS, weakest(model, *row), strict=True)))
 
 
-def weakest(model: EntailmentModel, text: str, answer: str) -> tuple[float, str]:
+def weakest(model: EntailmentModel, text: str, answer: str, question: str) -> tuple[float, str]:
     """Return the lowest probability that one text entails a sentence of the other, and that one."""
     new, old = _sentences(text), _sentences(answer)
     if not (new and old):  # Code alone supports no sentence.
         return (0.0, (new or old)[0]) if new or old else (1.0, "")
-    claims = [*_claims(new, old), *_claims(old, new)]
+    # A rewrite may repeat the question, but the question must not make up for what it drops.
+    asked = _sentences(question)[-1:]
+    claims = [Claim(" ".join([*asked, premise]), one) for premise, one in _claims(new, old)]
+    claims += _claims(old, new)
     scores = np.nan_to_num(model.probabilities(claims)).tolist()
     return min(zip(scores, (claim.hypothesis for claim in claims), strict=True), default=(1.0, ""))
 

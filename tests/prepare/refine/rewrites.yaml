@@ -73,3 +73,9 @@ test:
   - [language, "¿Cuándo tomo la pastilla?", Tome la pastilla antes de comer., "La pastilla se debe tomar [antes|después] de comer."]
   - [language, 运动有什么作用？, 运动可以降低血压。, "血压可以通过运动[降低|升高]。"]
   - [language, "Можно ли это пить?", Эту воду нельзя пить., "Пить эту воду [нельзя|можно]."]
+# SmolLM2-1.7B's rewrites in results/studies/miniature_raft/refined.jsonl that passed the filter, by the number in
+# their ID. The other five (1, 2, 8, 13 and 16) were used for tuning.
+real:
+  faithful: [18, 30, 32, 35, 41]
+  adds or drops facts: [3, 4, 9, 10, 15, 21, 25, 28, 34, 37, 39, 50]
+  wrong: [24, 26, 43, 51, 53]

@@ -109,5 +109,5 @@ def model(checker):
     ids=["opposite", "long", "omission", "pronouns", "number in words", "German"],
 )
 def test_the_default_checker_tells_a_paraphrase_from_a_change(model, answer, right, wrong):
-    scores = [meaning.weakest(model, text, answer)[0] for text in (right, wrong)]
+    scores = [meaning.weakest(model, text, answer, "")[0] for text in (right, wrong)]
     assert scores[0] >= FilterConfig().min_entailment > scores[1]
