@@ -27,7 +27,7 @@ from megadistill.prepare.refine.checking import EMPTY, changed_content
 from megadistill.prepare.refine.fusing import COLUMNS as FUSION_COLUMNS
 from megadistill.prepare.refine.fusing import FINAL_REASONS, read_fusions
 from megadistill.prepare.refine.meaning import COLUMNS as MEANING_COLUMNS
-from megadistill.prepare.refine.reasoning import with_answer
+from megadistill.prepare.refine.reasoning import with_answer, without_reasoning
 from megadistill.prepare.refine.records import load_records
 from megadistill.prepare.refine.similarity import passes
 from megadistill.prepare.refine.thinking import is_cut_candidate, is_cut_rewrite
@@ -170,12 +170,9 @@ def decide(
             return "has_thought"
         if not check_content:
             return None
+        answer = (record if stages.is_lenient else without_reasoning(record)).raw_answer
         return changed_content(
-            text,
-            record.raw_answer,
-            record.question,
-            is_judged=is_judged,
-            is_lenient=stages.is_lenient,
+            text, answer, record.question, is_judged=is_judged, is_lenient=stages.is_lenient
         )
 
     decision, candidate = "rewrite", row["rewrite"]

@@ -20,6 +20,7 @@ from megadistill.prepare.documents.entailment import Claim, EntailmentModel, fet
 from megadistill.prepare.documents.pieces import fitting
 from megadistill.prepare.documents.sentences import sentences_of
 from megadistill.prepare.refine.literals import parts_of
+from megadistill.prepare.refine.reasoning import without_reasoning
 from megadistill.prepare.refine.records import PartArguments
 from megadistill.prepare.refine.similarity import passes
 
@@ -68,7 +69,7 @@ def check(directory: Path, arguments: MeaningArguments) -> None:
     rewrites = read_blocks(arguments.rewrites.outputs)
     similarities = [row["similarity"] for row in read_blocks(arguments.similarities.outputs)]
     texts = [
-        (row["rewrite"], record.raw_answer, record.question)
+        (row["rewrite"], without_reasoning(record).raw_answer, record.question)
         if similarity is not None and passes(similarity, arguments.tau)
         else ()
         for record, row, similarity in zip(arguments.read(), rewrites, similarities, strict=True)

@@ -339,15 +339,16 @@ def test_pathological_records_are_kept_or_rejected_with_a_reason(
         "control_characters": 1,
         "special_tokens": 1,
         "below_tau": 1,
+        "other_code": 1,
     }
     assert summary["kept_original"].keys() <= REASONS.keys()
     for name in ("long", "wordy", "nul", "special"):
         assert rows[name]["answer"] == rows[name]["original"]
     assert rows["nul"]["question"] == "what is \x00 fig ?"
-    assert "{question} is {rewrite} {{" in rows["braces"]["answer"]
-    assert Counter(row["decision"] for row in rows.values()) == {"rewrite": 3, "original": 5}
+    assert rows["braces"]["rewrite"] == "indeed {question} is {rewrite} {{"
+    assert Counter(row["decision"] for row in rows.values()) == {"rewrite": 2, "original": 6}
     rejected = (world.root / "rejected.jsonl").read_text().splitlines()
-    assert [json.loads(line)["row"] for line in rejected] == [*range(7, 16), None]
+    assert [json.loads(line)["row"] for line in rejected] == [*range(7, 16), None, None]
     assert json.loads(rejected[-1])["reason"] == "below_tau"
 
 
