@@ -73,8 +73,8 @@ def test_calls_in_any_notation_are_trained_in_that_of_the_template(model):
     expected = trained(row(), model)
     for text in NOTATIONS:
         assert trained(row(text), model) == expected, text
-        last = row(text)["messages"][:3]
-        assert trained({"messages": last, "tools": TOOLS}, model)[0][0] == expected[0][0], text
+        last = {"messages": row(text)["messages"][:3], "tools": TOOLS}
+        assert trained(last, model) == trained(last | {"messages": row()["messages"][:3]}, model)
         assert trained(row(assistant(text, tool_calls=[CALL])), model) == expected, text
 
 
@@ -125,6 +125,11 @@ def test_the_system_prompt_keeps_all_but_the_tools_and_their_notation(listing):
 )
 def test_a_result_gets_only_the_tags_of_the_template(reply):
     assert trained(row(reply=reply), "qwen3.5") == trained(row(), "qwen3.5")
+
+
+def test_a_call_in_both_places_is_trained_once_in_a_row_without_tools():
+    chat = [user("Tide?"), assistant(HERMES, tool_calls=[CALL])]
+    assert whole(chat, "qwen3").count("<tool_call>") == 1
 
 
 def test_parallel_calls_keep_their_text_and_their_results():

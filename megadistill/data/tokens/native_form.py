@@ -30,6 +30,7 @@ from megadistill.data.tokens.written_calls import (
 )
 
 _FIRST_TAG = re.compile(rf"\s*({TAG})")
+_OFFER = re.compile(r"[{(]|tool|function", re.IGNORECASE)
 _SKIP = "skip up to N such records with data.unusable=N"
 _KEEP_OWN = "To train on the row's own wording, set `ignore: [tools]` in its source"
 _CHECK = "Check the result with `megadistill data show`."
@@ -48,8 +49,7 @@ def in_native_form(
     turns = _without_end_tokens([dict(turn) for turn in given], template)
     trained = trainable_turns(turns) if trains_earlier else [len(record.messages)]
     turns, tools = _with_one_tool_list(turns, record.tools, template)
-    # Whatever else defines tools is in the system prompt.
-    if record.tools or any(turn["role"] in ("system", "tool") for turn in turns):
+    if record.tools or any(map(_shows_tool_use, turns)):
         shift = len(given) - len(turns)
         converter = _CallConverter(turns, tools, template, is_structured=record.is_structured)
         turns = converter.converted({index - shift for index in trained})
@@ -63,6 +63,13 @@ def in_native_form(
     if tuple(turns) != record.messages:
         record = replace(record, prompt=tuple(turns), options=None)
     return replace(record, tools=tools)
+
+
+def _shows_tool_use(turn: Message) -> bool:
+    """Return whether a turn is a call, a result, or a system prompt that may offer tools."""
+    if turn["role"] == "system":
+        return _OFFER.search(turn["content"]) is not None
+    return turn["role"] == "tool" or "tool_calls" in turn
 
 
 def check_tags(answer: Message, target: str) -> None:

@@ -32,15 +32,17 @@ _OPENINGS = re.compile(
 )
 _BEGUN_CALL = re.compile(rf"(?:{TAG})\s*(?:[{{\[]|<(?!/))")
 _ONLY_TAGS = re.compile(rf"(?:\s|{TAG})*+")
-_RESULT_TAG = r"[<\[][^\w\s]{0,2}(?i:tool|function)\W?_?(?i:response|result|output)[^<>\]\s]*[>\]]"
-_TOOL_TAG = r"[<\[][^\w\s]{0,2}(?i:available_)?(?i:tool|function)[^<>\]\s]*[>\]]"
+_RESULT_TAG = (
+    r"[<\[][^\w\s]{0,2}(?i:tool|function)\W?_?(?i:response|result|output)[^<>\[\]\s]*[>\]]"
+)
+_TOOL_TAG = r"[<\[][^\w\s]{0,2}(?i:available_)?(?i:tool|function)[^<>\[\]\s]*[>\]]"
 _TOOL_BLOCK = re.compile(
     r"<((?:tool|function)\w*)>(?=[^<]*\n)(?:(?!<\1>).)*?</\1>|```\w*\s*```", re.DOTALL
 )
 """An example of a call on lines of its own, or what remains around a list of tools."""
-_SENTENCE = re.compile(r"\S[^\n]*?(?:(?<=[.!?])[ \t]+|[ \t]*(?:\n|\Z))")
+_SENTENCE = re.compile(r"\S[^\n]*?(?:(?<=[.!?])[ \t]+|\n|\Z)")
 _ABOUT_NOTATION = re.compile(
-    rf"""{_TOOL_TAG}|["']name["'].*["'](?:arguments|parameters)["']"""
+    rf"""{_TOOL_TAG}|["']name["'].{{0,99}}["'](?:arguments|parameters)["']"""
     r"|^(?=.*\b(?i:json)\b).*\b(?i:(?:tool|function) calls?)\b"
 )
 _LITERAL_START = re.compile(r"""(?:\[\s*)?\{\s*["']""")
@@ -72,6 +74,8 @@ class WrittenCalls:
 
 def find_calls(text: str, tools: Sequence[Tool]) -> WrittenCalls | None:
     """Find an answer's calls in any known notation. Thoughts and quoted code do not count."""
+    if not any(start in text for start in "<[{"):  # This saves time on prose.
+        return None
     answer = LEADING_THOUGHTS.sub("", text)
     for match in _OPENINGS.finditer(answer):
         if match["quoted"]:
