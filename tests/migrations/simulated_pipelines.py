@@ -60,6 +60,7 @@ OTHER_COMMANDS = {
     ("0.4", "recover-refits"): RECOVER,
     ("0.4", "recover-nothing"): RECOVER,
     ("0.7", "mixed"): f"{RECOVER_FACTS} mixed_use.prompts=144",
+    ("0.8", "recover"): f"{RECOVER} probes=0",
 }
 ANSWERS = {"base": "a a", "specialist": "b b", "trained": "b b"}
 """The archives' tokenizer has no other words, so any answer but the base model's counts as right."""

@@ -16,7 +16,7 @@ from tests.tiers import in_tiers
 pytestmark = [
     pytest.mark.integration,
     pytest.mark.parametrize(
-        "version", in_tiers(["0.4", "0.5", "0.6", "0.7"], extended=["0.5", "0.6"])
+        "version", in_tiers(["0.4", "0.5", "0.6", "0.7", "0.8"], extended=["0.5", "0.6", "0.7"])
     ),
 ]
 

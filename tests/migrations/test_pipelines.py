@@ -13,6 +13,7 @@ from megadistill.launch.rundir import MAY_CHANGE, RunDir, changed_settings
 from megadistill.launch.workflow.stages import add_job
 from megadistill.migrations.directories import format_7_phases, pipelines
 from megadistill.migrations.settings.formats import CURRENT_FORMAT, read_format
+from megadistill.migrations.settings.kept_defaults import kept_defaults
 from megadistill.recipes.pipeline.inputs.record import read_record
 from megadistill.recipes.pipeline.mixture.split import StoredSplit
 from megadistill.recipes.pipeline.workspace.directory import Workspace
@@ -23,7 +24,7 @@ from tests.tiers import in_tiers
 
 pytestmark = pytest.mark.integration
 
-VERSIONS = ("0.3", "0.4", "0.5", "0.6", "0.7")
+VERSIONS = ("0.3", "0.4", "0.5", "0.6", "0.7", "0.8")
 FINISHED = [(version, name) for version in VERSIONS for name in snapshot(version, "pipelines")]
 KEPT = {
     "split": ("data/*_train.jsonl", "data/*_validation.jsonl", "data/*_test.jsonl"),
@@ -55,6 +56,8 @@ IN_CI = {
     ("0.7", "camopd", "conversations"): ("conversations", "inputs/specialist"),
     ("0.7", "specialize", "conversations"): ("conversations", "inputs/base"),
     ("0.7", "specialize-all", "raft"): ("raft", "inputs/base"),
+    ("0.8", "recover", "conversations"): ("conversations", "inputs/specialist"),
+    ("0.8", "specialize", "rows"): ("conversations", "inputs/base"),
 }
 """A stop -> the stages that still make a model, and the last run's student or else the result.
 
@@ -77,7 +80,8 @@ def stored_work():
         for patterns in KEPT.values()
         for pattern in patterns
         for file in OUTPUT.glob(pattern)
-        if file.is_file()
+        # The campaign's last stage is always run again, and reuses the answers of its own shards.
+        if file.is_file() and not file.match("stages/evaluate/shards/*/done.json")
     }
 
 
@@ -123,6 +127,7 @@ def test_a_stopped_recipe_finishes_as_a_campaign_and_keeps_its_work(version, nam
     tested = [chat[0] for chat in chats("test")]
     assert tested == [chat[0] for chat in chats("domain_test") + chats("domain_validation")]
     assert finished.isdisjoint(recipe.runs)
+    assert all(kept_defaults(RunDir.of(config).path).is_lenient for config in recipe.runs.values())
     if stop in {run.path.name for run in begun} or stop == "failed":
         (run,) = (run for run in begun if run.path.name in recipe.runs)
         changes = changed_settings(begun[run], run.load_config())
