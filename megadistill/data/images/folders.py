@@ -2,13 +2,14 @@
 
 import os
 from dataclasses import dataclass
+from functools import cached_property, lru_cache
 from pathlib import Path
 from typing import Self
 
 from megadistill.config.rows import SidecarConfig, field_names
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)
 class ImageFolders:
     """The folders in which a row's paths start, and below which its images must be."""
 
@@ -20,6 +21,17 @@ class ImageFolders:
         """Combine the folder of a row's data with the source's `image_root`."""
         roots = (*map(Path, field_names(settings.image_root)), folder)
         return cls((*roots, *_snapshot_around(folder)), is_confined=not settings.is_lenient)
+
+    def may_have(self, text: str) -> bool:
+        """Rule out most texts that are no paths. A cluster's file system is slow to do that."""
+        if text.startswith(("/", ".", "~", "file://")):
+            return True
+        name = text.partition("/")[0]
+        return any(names is None or name in names for names in self._listings)
+
+    @cached_property
+    def _listings(self) -> list[frozenset[str] | None]:
+        return [_listing(root) for root in (*self.roots, os.curdir)]
 
     def find(self, text: str) -> Path | None:
         """Return the file at a row's path, if there is one, whether or not the row may read it."""
@@ -47,6 +59,20 @@ class ImageFolders:
                 "name it in the source's `image_root`"
             )
         return target
+
+
+def _listing(folder: Path | str) -> frozenset[str] | None:
+    """Return the names in a folder, or None if it cannot be listed."""
+    try:
+        status = os.stat(folder)  # noqa: PTH116 - faster
+        return _cached_listing(folder, status.st_ino, status.st_mtime_ns)
+    except OSError, ValueError:
+        return None
+
+
+@lru_cache(maxsize=16)
+def _cached_listing(folder: Path | str, *_version: int) -> frozenset[str]:
+    return frozenset(os.listdir(folder))  # noqa: PTH208 - faster
 
 
 def _snapshot_around(folder: Path) -> list[Path]:

@@ -2,6 +2,7 @@
 
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass
+from functools import lru_cache
 from pathlib import Path
 from typing import Any, Self
 
@@ -43,7 +44,7 @@ class Row:
     @property
     def folder(self) -> Path:
         """The folder of the row's data. For a custom source, it is the working directory."""
-        return self.directory or Path(self.source).parent
+        return self.directory or _parent(self.source)
 
     @property
     def place(self) -> str:
@@ -79,6 +80,11 @@ def match_fields(values: Mapping[str, Any], names: Iterable[str]) -> dict[str, A
             similar.setdefault(name, []).append(key)
     renamed = {keys[0]: name for name, keys in similar.items() if len(keys) == 1}
     return {renamed.get(key, key): value for key, value in values.items()}
+
+
+@lru_cache(maxsize=64)
+def _parent(source: str) -> Path:
+    return Path(source).parent
 
 
 def _folded(name: str) -> str:

@@ -25,6 +25,7 @@ _TAG = re.compile(
     r"|\[(?P<capitals>IMG|IMAGE)(?:[ _-]?\d{1,2})?\](?!\()"
     r"|!\[[^\]\n]{0,200}\]\((?P<link>[^()\s]{1,200})\)"
 )
+_TAG_START = re.compile(r"[<{\[]")
 _MEDIA = re.compile(
     r"(start_of_|_*)(image|img|video|audio|speech|vision|media(?=_))_*"
     r"(pad|start|here|placeholder|(soft_)?token|context)?",
@@ -50,7 +51,7 @@ _CONTEXT = 80
 
 def open_tags(text: str) -> Iterator[re.Match[str]]:
     """Yield the tags of a text that are not obviously mere mentions."""
-    if not _TAG.search(text):
+    if not _TAG_START.search(text):
         return
     plain = _CODE.sub(lambda code: "`" * len(code[0]), text)
     closed = set(re.findall(r"<\|?/([\w-]+)", text))
@@ -97,6 +98,8 @@ def reject_unfilled_markup(
 ) -> None:
     """Raise `BadRowError` if a turn has markup that stands for something that the row lacks."""
     if cells.take(LITERAL):
+        return
+    if not any(_TAG_START.search(str(turn.get("content"))) for turn in turns):
         return
     turns = [_without(turn, cells.settings.placeholders) for turn in turns]
     for turn in turns:

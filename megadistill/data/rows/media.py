@@ -40,8 +40,6 @@ _PICTURE_KEY = re.compile(
 _ORIGIN_KEY = re.compile(r"(^|[._ ])source(.?(file|name|path))*$", re.IGNORECASE)
 _TURN_KEYS = ("role", "from", "content", "value")
 MAX_PATH_LENGTH = 1024
-MAX_FILES_TRIED = 20
-"""The number of a field's texts that are looked up on disk, since a field may list its words."""
 
 
 def leaves(value: Any, name: str, skipped: Container[str] = ()) -> Iterator[tuple[str, Any]]:
@@ -79,7 +77,8 @@ def media_file(value: Any, folders: ImageFolders) -> Path | None:
     """Return the file that a value names, if it exists and is an image, a sound or a video."""
     if not isinstance(value, str) or len(value) > MAX_PATH_LENGTH:
         return None
-    file = folders.find(value.strip())
+    text = value.strip()
+    file = folders.find(text) if IMAGE_NAME.search(text[-20:]) or folders.may_have(text) else None
     if file is None or IMAGE_NAME.search(file.name) or RECORDING_NAME.search(file.name):
         return file
     with suppress(OSError), file.open("rb") as stream:
@@ -95,8 +94,8 @@ def reject_unread_media(
         return
     digests = [marker[1] for marker in images_in(turns)]
 
-    def is_lost(name: str, value: Any, index: int) -> bool:
-        if content := _content(value) or (index < MAX_FILES_TRIED and media_file(value, folders)):
+    def is_lost(name: str, value: Any) -> bool:
+        if content := _content(value) or media_file(value, folders):
             return not is_same_image(content, digests)
         if not isinstance(value, str):
             return isinstance(value, Path) or hasattr(value, "getbands")
@@ -105,10 +104,7 @@ def reject_unread_media(
         )
 
     lost = {
-        name: value
-        for name, values in unread.items()
-        for index, value in enumerate(values)
-        if is_lost(name, value, index)
+        name: value for name, values in unread.items() for value in values if is_lost(name, value)
     }
     if lost:
         raise BadRowError("unread_image", _explained(lost, cells))
