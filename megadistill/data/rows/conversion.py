@@ -153,7 +153,7 @@ def _mark_accounted_for(cells: Cells, fields: RowConfig | RowsSource, *, prompt_
         cells.used.update(GROUND_TRUTHS)
     if "original" in cells.values and "rewrite" in cells.values:  # The output of `refine`.
         versions = ("answer", "original", "rewrite", "filtered")
-        cells.used.update(versions, (f"{name}_fields" for name in versions))
+        cells.used.update(("question", *versions), (f"{name}_fields" for name in versions))
 
 
 def _report(unused: UnusedFields, cells: Cells, draft: Draft) -> None:

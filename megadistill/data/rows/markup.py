@@ -31,15 +31,20 @@ _MEDIA = re.compile(
     r"(pad|start|here|placeholder|(soft_)?token|context)?",
     re.IGNORECASE,
 )
-_REGION = re.compile(r"bbox|boxes|ref-object|region|objs", re.IGNORECASE)
+_REGION = re.compile(r"bbox|boxes|ref-object", re.IGNORECASE)
 _HTML = ("img", "video", "audio")
 _CODE = re.compile(r"```.*?(?:```|\Z)|`[^`\n]+`", re.DOTALL)
-_QUOTES = ('""', "''", "\u201c\u201d", "\u2018\u2019", "()")
+_QUOTES = ('""', "''", "\u201c\u201d", "\u2018\u2019")
 _TERMS = r"(?:tag|element|token|placeholder|marker)s?\b|\u6807\u7b7e|\u5143\u7d20"
-_CALLED = re.compile(rf" ?(?:{_TERMS})")
+_CALLED = re.compile(rf" ?(?:{_TERMS}|(?:format|mean|stand)s?\b)")
+_IN_CODE = re.compile(r"(?:\]\(|=)<|[A-Za-z]<[A-Z][a-z]")
+"""Matches the start of a tag in a link, an assignment or a type such as `List<Image>`."""
+_SUBJECT = re.compile(r" (?!wh|how\b|please\b|describe\b|transcribe\b|summari[sz]e\b)[a-z]")
+"""Matches the text after a tag if the sentence is about it, as in `Why does <video> stall?`."""
 _TECHNICAL = re.compile(
     rf"(?<![a-z])(?:{_TERMS}|(?:html5?|svg|xml|css|markup|markdown|attribute|browser|template"
-    r"|prompt|syntax|usage|command|docker|format)s?(?![a-z]))|`|<\w+ \w+=|</(?!think)\w+>",
+    r"|prompt|dataset|string|syntax|usage|command|docker)s?(?![a-z]))"
+    r"|`|<\w+ \w+=|</(?!think|answer)\w+>",
     re.IGNORECASE,
 )
 """Matches the signs that a conversation is about markup or code."""
@@ -56,15 +61,20 @@ def open_tags(text: str) -> Iterator[re.Match[str]]:
     plain = _CODE.sub(lambda code: "`" * len(code[0]), text)
     closed = set(re.findall(r"<\|?/([\w-]+)", text))
     for tag in _TAG.finditer(plain):
-        around = plain[tag.start() - 1 : tag.start()] + plain[tag.end() : tag.end() + 1]
-        if tag["name"] in closed:  # Qwen-VL writes `<img>scan.png</img>`.
-            content = plain[tag.end() : tag.end() + 3 * _CONTEXT].partition("</")[0].strip()
-            is_file = (
-                content == "./" or IMAGE_NAME.search(content) or RECORDING_NAME.search(content)
+        start, end = tag.span()
+        name = tag["name"]
+        if name in closed:  # Qwen-VL writes `<img>scan.png</img>`.
+            content = plain[end : end + 3 * _CONTEXT].partition("</")[0].strip()
+            is_empty = content in ("", "./") and name.lower() not in _HTML
+            is_file = IMAGE_NAME.search(content) or RECORDING_NAME.search(content)
+            is_mention = not ((is_empty or is_file) and _MEDIA.fullmatch(name))
+        else:
+            is_mention = not tag["field"] and bool(
+                plain[start - 1 : start] + plain[end : end + 1] in _QUOTES
+                or _CALLED.match(plain, end)
+                or _IN_CODE.search(plain, max(start - 2, 0), start + 3)
             )
-            if is_file and _MEDIA.fullmatch(tag["name"]):
-                yield tag
-        elif tag["field"] or not (around in _QUOTES or _CALLED.match(plain, tag.end())):
+        if not is_mention:
             yield tag
 
 
@@ -73,22 +83,25 @@ def unfilled_tag(turns: Sequence[Message]) -> str | None:
     texts = [str(turn.get("content") or "") for turn in turns]
     is_technical: bool | None = None
     for turn, text in zip(turns, texts, strict=True):
-        for tag in open_tags(text):
+        tags = list(open_tags(text))
+        names = {tag["name"] for tag in tags}
+        # Media have no end tags, so those of other elements show that this is a web page.
+        is_page = bool(tags) and bool(re.search("</(?!think|answer|img|video|audio)", text))
+        is_asked = turn["role"] == "user"
+        for tag in tags:
             name = tag["name"] or tag["capitals"] or ""
-            if not (_MEDIA.fullmatch(name) or _REGION.fullmatch(name)):
+            is_region = _REGION.fullmatch(name)
+            if not (is_region or _MEDIA.fullmatch(name)):
                 continue
-            is_asked = turn["role"] == "user"
-            if is_asked and _is_set_apart(tag) and not re.search(rf"</(?!{name}>)", text):
+            is_html = tag[0] == f"<{name}>" and name in _HTML
+            if is_asked and _is_set_apart(tag) and not (is_html and is_page):
                 return tag[0]
             if is_technical is None:
-                others = re.sub(rf"</{name}>", "", "\n".join(texts))
+                others = "\n".join(texts).replace(f"</{name}>", "")
                 is_technical = _TECHNICAL.search(others) is not None
-            if is_technical:
-                continue
-            # `Why does <video> stall?` is about HTML, unlike `What happens in <video>?`.
-            ends_clause = not re.match(r" [a-z]", text[tag.end() : tag.end() + 2])
-            is_meant = ends_clause or tag["number"] or name.lower() not in _HTML
-            if (is_asked and is_meant) or _REGION.fullmatch(name) or text.strip() == tag[0]:
+            is_element = is_html and (len(names) > 1 or _SUBJECT.match(text, tag.end()))
+            is_meant = is_region or (is_asked and not is_element) or text.strip() == tag[0]
+            if is_meant and not is_technical:
                 return tag[0]
     return None
 
@@ -142,8 +155,10 @@ def _field_for(tag: re.Match[str], unread: Mapping[str, list[Any]], turn: Messag
         elif tag["name"] and is_common:
             is_match = not {*_words(label)}.isdisjoint(_words(name))
         else:
-            is_slot = turn["role"] == "user" and (tag["field"] or _is_set_apart(tag))
-            is_match = bool(is_slot) and label.lower() == name.lower()
+            # Code has single braces around names such as `part`, which rows have as metadata.
+            is_variable = tag[0].startswith("{{") or (tag["field"] and " " in str(values[0]))
+            is_slot = is_variable or (tag["name"] and _is_set_apart(tag))
+            is_match = bool(is_slot) and turn["role"] == "user" and label.lower() == name.lower()
         if is_match and not all(isinstance(v, str) and v in turn["content"] for v in values):
             return name
     return None
