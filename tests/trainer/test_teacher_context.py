@@ -109,6 +109,7 @@ def tree_with(models, tmp_path):
         tree = run_tree(tmp_path, teacher, branch=branch, **algorithm)
         (tmp_path / "prompts.jsonl").write_text("".join(json.dumps(row) + "\n" for row in rows))
         tree["data"]["max_prompt_tokens"] = 128
+        tree["data"]["keep_thinking"] = False  # The references render every prompt in one mode.
         if branch.get("fixed") == {}:
             del tree["rollout"]
         batch = {"size": 4, "share_prefixes": True}
