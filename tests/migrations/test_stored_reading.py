@@ -35,12 +35,12 @@ def write_rows(row):
 
 
 def with_formatted_pool(config):
-    pools = {"p": {"sources": [{"kind": "file", "path": write_rows(FORMATTED)}]}}
+    pools = {"words": {"sources": [{"kind": "file", "path": write_rows(FORMATTED)}]}}
     return config.model_copy(update={"data": DataConfig(pools=pools, heldout_fraction=0.5)})
 
 
 def keeps_markers(config):
-    pool = read_pools(with_formatted_pool(config), chat_tokenizer("phi"), ["p"])["p"]
+    pool = read_pools(with_formatted_pool(config), chat_tokenizer("phi"), ["words"])["words"]
     return "[INST]" in pool.train[0].messages[0]["content"]
 
 
@@ -67,7 +67,7 @@ def test_a_run_since_0_5_keeps_splitting_text(work):
 def test_only_an_older_evaluation_keeps_text_whole(work, overrides):
     config = load(EvaluateConfig, "eval.yaml", overrides)
     begin(config, "eval")
-    file = heldout_file(with_formatted_pool(config), "p", work)
+    file = heldout_file(with_formatted_pool(config), "words", work)
     assert ("[INST]" in file.read_text()) == (not overrides)
 
 
