@@ -108,6 +108,7 @@ def test_only_a_divergence_trains_on_a_truncated_answer(answer, tmp_path, caplog
         "algorithm": {"kind": "mopd", "branches": branches},
         "data": {"heldout_fraction": 0, "pools": {"stored": {"sources": [source]}}},
     }
+    tree["data"]["max_dropped_fraction"] = 0.4
     check_run(make_config(tree))
     assert ("unfinished answer" in caplog.text) == ("a" not in answers)
     pools = read_pools(make_config(tree), load_tokenizer(tmp_path / "model"))

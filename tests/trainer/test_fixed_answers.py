@@ -503,9 +503,8 @@ def pools_of(files, folder, rows, branches):
     for model in ("student", "base"):
         (folder / model).symlink_to(files / model)
     config = config_of(folder, folder, {"branches": branches})
-    config = config.model_copy(
-        update={"data": config.data.model_copy(update={"heldout_fraction": 0})}
-    )
+    data = config.data.model_copy(update={"heldout_fraction": 0, "max_dropped_fraction": 0.5})
+    config = config.model_copy(update={"data": data})
     return read_pools(config, AutoTokenizer.from_pretrained(files / "student"))
 
 

@@ -108,7 +108,7 @@ def tree_with(models, tmp_path):
         teacher = {"path": str(models[1]), **(teacher or {})}
         tree = run_tree(tmp_path, teacher, branch=branch, **algorithm)
         (tmp_path / "prompts.jsonl").write_text("".join(json.dumps(row) + "\n" for row in rows))
-        tree["data"]["max_prompt_tokens"] = 128
+        tree["data"] |= {"max_prompt_tokens": 128, "max_dropped_fraction": 0.5}
         tree["data"]["keep_thinking"] = False  # The references render every prompt in one mode.
         if branch.get("fixed") == {}:
             del tree["rollout"]
