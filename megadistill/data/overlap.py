@@ -52,7 +52,7 @@ class RowIndex:
     def __init__(self) -> None:
         self._hashes = array("q")
         self._rows = array("q")
-        self._variants: list[int] = []
+        self.variants: list[int] = []
         """A hash of each row's system prompt and user turns."""
         self._continued: set[int] = set()
         """The same hash for the earlier turns of chats, which may have rows of their own."""
@@ -76,8 +76,8 @@ class RowIndex:
         *earlier, variant = (hash((system, one)) for one in openings)
         hashes = {*images, *openings[1:], *([*earlier[1:], variant] if system else ())}
         self._hashes.extend(hashes)
-        self._rows.extend([len(self._variants)] * len(hashes))
-        self._variants.append(variant)
+        self._rows.extend([len(self.variants)] * len(hashes))
+        self.variants.append(variant)
         self._continued.update(earlier[1:])
         self._is_keyed.append(is_keyed)
         self._images |= images
@@ -91,13 +91,13 @@ class RowIndex:
             if counts[value] > 1:
                 shared[value].append(row)
         for value, rows in shared.items():
-            variants = {self._variants[row] for row in rows} - self._continued
+            variants = {self.variants[row] for row in rows} - self._continued
             if all(self._is_keyed[row] for row in rows):
                 yield from _grouped(rows, self._wholes)
             elif value in self._images or len(variants) <= MAX_VARIANTS:
                 yield rows
             else:
-                yield from _grouped(rows, self._variants)
+                yield from _grouped(rows, self.variants)
 
 
 def find_overlap(
@@ -127,7 +127,10 @@ def find_overlap(
     for group in index.groups():
         members = [rows[number] for number in group]
         split = [row for row in members if not config.pools[row[0]].heldout]
-        related.append({key for _, _, key in split})
+        # One prompt with many keys is a greeting, in chats whose later turns were cut off.
+        prompts = {rows[number][2]: index.variants[number] for number in group}
+        if max(Counter(prompts.values()).values()) <= MAX_VARIANTS:
+            related.append({key for _, _, key in split})
         if held := next((row for row in members if config.pools[row[0]].heldout), None):
             for name, record_id, _ in split:
                 validated[name][record_id] = f"record {held[1]!r} of pool {held[0]}"
@@ -141,7 +144,8 @@ def find_overlap(
 
 def run_overlap(config: RunConfig) -> Overlap:
     """Compare the records of all pools that a run uses."""
-    pools = {name: run_records(config, name) for name in config.used_pools}
+    names = sorted(config.data.pools.keys() & config.used_pools)
+    pools = {name: run_records(config, name) for name in names}
     return find_overlap(config.data, pools, config.algorithm.reset_pools)
 
 

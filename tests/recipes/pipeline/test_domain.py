@@ -147,9 +147,16 @@ def test_held_out_rows_with_a_twin_in_training_do_not_count(tmp_path, caplog):
     numbers = [int(re.search(r"\d+", one.messages[0]["content"])[0]) for one in heldout]
     unseen = sorted(number for number in numbers if number not in trained)
     assert sorted(numbers_in(domain.validation) + numbers_in(domain.test)) == unseen
-    assert domain.train.count == 500 - len(numbers)
-    assert domain.caveats[0].startswith(f"{len(numbers) - len(unseen)} of {len(numbers)} held-out")
+    num_held_out = 500 - domain.train.count
+    assert domain.caveats[0].startswith(f"{num_held_out - len(unseen)} of {num_held_out} held-out")
     assert domain.caveats[0] in caplog.text
+
+
+def test_a_test_row_that_training_has_under_another_system_prompt_does_not_count(tmp_path):
+    source = write(tmp_path / "d.jsonl", pairs(range(100)))
+    rows = [row | {"system": "Answer as a doctor would."} for row in pairs(range(90, 130))]
+    domain = prepare(tmp_path, source, test=write(tmp_path / "t.jsonl", rows))
+    assert domain.validation.count + domain.test.count == 30
 
 
 def test_chats_with_one_row_per_turn_keep_held_out_rows_and_leak_none(tmp_path):

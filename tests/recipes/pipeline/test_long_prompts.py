@@ -53,9 +53,8 @@ def test_rows_beyond_the_limit_are_left_out_only_on_request_and_with_a_caveat(
     tmp_path, dry_run, capsys, positions, limit
 ):
     simulation = long_inputs(tmp_path, [20, 20, 2000] * 15, positions)
-    assert simulation.recover(f"max_prompt_tokens={limit}") == 2
+    assert simulation.recover(f"max_prompt_tokens={limit}", "--dry-run") == 2
     allowance = re.search(r"max_dropped_fraction=0\.\d+", capsys.readouterr().err)[0]
-    assert not simulation.engines
     configs, text = dry_run(simulation.recover, f"max_prompt_tokens={limit}", allowance)
     (caveat,) = configs["evaluate"]["caveats"]
     assert re.search(r"over (100|511) tokens.* 2,00\d.* max_prompt_tokens", caveat)

@@ -336,7 +336,7 @@ def test_a_new_run_neither_drops_a_models_thoughts_nor_samples_them_greedily(fil
         switch = " {% if enable_thinking is false %}<think> </think>{% endif %}"
         template = CHAT_TEMPLATE + "{% if add_generation_prompt %}" + switch + "{% endif %}"
         (files / "specialist" / "chat_template.jinja").write_text(template)
-    assert written_run(files, "anchored", capsys).data.keep_thinking == thinks
+    assert written_run(files, "anchored", capsys).data.keeps_thinking
     domain = written_run(files, "replayed", capsys).algorithm.branches["domain"]
     assert domain.fixed.generate.temperature == (0.6 if thinks else 0)
 

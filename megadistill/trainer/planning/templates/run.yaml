@@ -60,9 +60,6 @@ data:
 {% if allowance %}
   max_dropped_fraction: {{ allowance }}
 {% endif %}
-{% if is_supervised and may_think %}
-  keep_thinking: true  # answers without a thought must not teach the model to skip its own
-{% endif %}
 {% if image_tokens %}
   max_image_tokens: {{ image_tokens }}  # larger images are scaled down
 {% endif %}
