@@ -197,8 +197,10 @@ class BatchConfig(Config):
 class OptimizerConfig(Config):
     """AdamW, with fp32 master weights and moments."""
 
-    lr: PositiveFloat = 2e-6
-    """Peak learning rate. The default is from the CaMOPD paper, Appendix A.7."""
+    lr: PositiveFloat | Literal["auto"] = 2e-6
+    """Peak learning rate. With `auto`, the run measures it before its first step, from how far a
+    trial step moves the student's outputs. The default is from the CaMOPD paper, Appendix A.7.
+    """
     beta1: Annotated[float, Field(ge=0, lt=1)] = 0.9
     """Decay rate of Adam's first moment."""
     beta2: Annotated[float, Field(ge=0, lt=1)] = 0.999

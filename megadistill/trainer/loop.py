@@ -35,6 +35,7 @@ from megadistill.trainer.export import export_final, export_step
 from megadistill.trainer.fp8_check import bf16_scores, check_first_scores, check_fp8_scores
 from megadistill.trainer.gradients import compare_gradients
 from megadistill.trainer.guard import Guard
+from megadistill.trainer.measured_rate import optimizer_of
 from megadistill.trainer.pace import Pace, start_pace
 from megadistill.trainer.parts import TrainerParts, make_room, reclaim_room
 from megadistill.trainer.pending import pending_share
@@ -61,6 +62,7 @@ def train(parts: TrainerParts, state: RunState) -> None:
 
     history = History(config, read_metrics(parts.run.metrics_file) if trainer.is_writer else ())
     state, pace = begin(parts, state, history)
+    optimizer = optimizer_of(config, state)
     guard = Guard(config.checks, state.guard)
     profiler = Recorder(parts.run.profile, config.log.profile if trainer.is_writer else 0)
     extra_checkpoints = ExtraCheckpoints(parts, state, pace)
@@ -80,7 +82,7 @@ def train(parts: TrainerParts, state: RunState) -> None:
             # passes, and update the weights. The guard skips the update if the loss or the
             # gradient norm spikes or is not finite.
             with timed(times, "time/train"):
-                lr = learning_rate(config.optimizer, step, config.steps, pace.progress)
+                lr = learning_rate(optimizer, step, config.steps, pace.progress)
                 accepts = partial(guard.accepts, batch.branch)
                 result = take_step(parts, batch.selection.samples, lr, accepts, state)
             metrics |= utilisation(parts, batch.selection.samples, times["time/train"])
@@ -125,6 +127,8 @@ def begin(parts: TrainerParts, state: RunState, history: History) -> tuple[RunSt
     # A new run first evaluates the untrained student, as the baseline of every curve.
     if state.step == 0:
         metrics = weight_memory(parts) | teacher_lengths(parts) | evaluate(parts, 0)
+        if state.measured_lr is not None:
+            metrics["measured_lr"] = state.measured_lr
         log_start(parts, metrics, history)
         state = with_validation(parts.config, state, metrics)
     else:
@@ -166,6 +170,7 @@ def learning_rate(
 
     In a run with a deadline, the decay follows its `progress` and can cut the warmup short.
     """
+    assert config.lr != "auto"
     warming = config.lr * (step + 1) / (config.warmup_steps + 1)
     if progress is not None:
         return min(warming, decayed_rate(config, progress))
@@ -179,6 +184,7 @@ def learning_rate(
 
 def decayed_rate(config: OptimizerConfig, progress: float) -> float:
     """Return the learning rate of a schedule that reaches 0 at a `progress` of 1."""
+    assert config.lr != "auto"
     if config.decay == "constant":
         return config.lr * min((1 - progress) / COOLDOWN, 1)
     if config.decay == "linear":

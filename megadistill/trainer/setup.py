@@ -40,6 +40,7 @@ from megadistill.trainer.early_checks import start_engines, try_outputs
 from megadistill.trainer.first_rank import from_first_rank
 from megadistill.trainer.fp8_check import bf16_scores
 from megadistill.trainer.generated import GeneratedAnswers
+from megadistill.trainer.measured_rate import with_measured_rate
 from megadistill.trainer.parts import TrainerParts, make_room, shares_gpus
 from megadistill.trainer.pending import restore_pending
 from megadistill.trainer.planning.estimate import engine_working_bytes
@@ -77,6 +78,7 @@ def assemble(run: RunDir, started: float | None = None) -> tuple[TrainerParts, R
     pools, engines, trainer = _start(run, config, tokenizer, views)
     state = restore(run, trainer, config)
     _check_trainer(trainer, pools, state)
+    state = with_measured_rate(state, trainer, tokenizer)
     generating = config.algorithm.generating_branches
     generated = {name: GeneratedAnswers.of(run, config, name, state.models) for name in generating}
     parts = _build(run, trainer, engines, pools, tokenizer, views, state, generated)

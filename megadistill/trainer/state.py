@@ -41,6 +41,8 @@ class RunState:
     ending: Ending | None = None
     extended_at: int = 0
     """The step at which the run had ended when it was last given more steps or time."""
+    measured_lr: float | None = None
+    """The peak learning rate of a run with `optimizer.lr: auto`."""
 
     @classmethod
     def from_json(cls, values: Mapping[str, Any]) -> RunState:

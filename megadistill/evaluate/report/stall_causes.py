@@ -156,9 +156,14 @@ def _large_updates(
     else:
         return None
     return (
-        f"the learning rate of {config.optimizer.lr:g} is too high{sign}",
+        f"{_named_rate(config)} is too high{sign}",
         "Start a new run with an optimizer.lr that is 3 to 10 times lower.",
     )
+
+
+def _named_rate(config: RunConfig) -> str:
+    rate = config.optimizer.lr
+    return "the measured learning rate" if rate == "auto" else f"the learning rate of {rate:g}"
 
 
 def _small_updates(config: RunConfig, gap: Gap, evidence: Evidence) -> tuple[str, str]:
@@ -180,12 +185,12 @@ def _small_updates(config: RunConfig, gap: Gap, evidence: Evidence) -> tuple[str
     rounds_away = is_bf16 and optimizer.rounding == "nearest" and config.student.lora is None
     if rounds_away and evidence.rates < ROUNDED_AWAY:
         return (
-            f"the learning rate of {optimizer.lr:g} is too low for bf16, which rounds away most "
+            f"{_named_rate(config)} is too low for bf16, which rounds away most "
             f"updates until the steps' rates add up to about {ROUNDED_AWAY:.0e} "
             f"(so far {evidence.rates:.1e})",
             f"Start a new run with optimizer.rounding set to stochastic, {higher_rate}, or both.",
         )
     return (
-        f"the learning rate of {optimizer.lr:g} is too low",
+        f"{_named_rate(config)} is too low",
         f"Start a new run with {higher_rate}.",
     )

@@ -179,7 +179,7 @@ def _optimizer(model: DistributedDataParallel, config: OptimizerConfig) -> Megat
     optimizer = get_megatron_optimizer(
         MegatronOptimizerConfig(
             optimizer="adam",
-            lr=config.lr,
+            lr=0.0 if config.lr == "auto" else config.lr,  # Every step sets its own.
             adam_beta1=config.beta1,
             adam_beta2=config.beta2,
             adam_eps=config.eps,

@@ -151,10 +151,14 @@ class WholeBatch:
         own = self._own_sample_indices(samples)
         return self.replica.sketch(_pick(samples, own), _reindexed(loss, own), exact=exact)
 
-    def gradients(self, samples: Sequence[Sample], loss: Loss) -> Iterator[tuple[str, Tensor]]:
-        """Yield the fp32 gradient of `loss` by Hugging Face name. Every rank must exhaust it."""
+    def compute_gradient(self, samples: Sequence[Sample], loss: Loss) -> None:
+        """Compute the gradient of `loss` into the student's gradient buffers."""
         own = self._own_sample_indices(samples)
         self.replica.compute_gradient(_pick(samples, own), _reindexed(loss, own))
+
+    def gradients(self, samples: Sequence[Sample], loss: Loss) -> Iterator[tuple[str, Tensor]]:
+        """Yield the fp32 gradient of `loss` by Hugging Face name. Every rank must exhaust it."""
+        self.compute_gradient(samples, loss)
         student = self.replica.models.student
         return export.hf_tensors(student.whole_gradients(), self.replica.models.spec, student.world)
 

@@ -29,9 +29,10 @@ def choices(workspace: Workspace, config: RecipeEvalConfig) -> Iterator[Choice]:
         used = run.load_config()
         rows = f"{run.read_progress().step:,} steps of {used.batch.size} rows"
         weights = "LoRA adapters" if used.student.lora else "all weights"
+        rate = used.optimizer.lr
         yield Choice(
             setting=f"Training ({used.name})",
-            value=f"{rows} at a rate of {used.optimizer.lr:.1e}",
+            value=f"{rows} at a " + ("measured rate" if rate == "auto" else f"rate of {rate:.1e}"),
             reason=f"It trained {weights} in {used.precision}, and started from: "
             f"{labels.get(used.student.path, used.student.path)}. Its settings are in "
             f"configs/{used.name}.yaml.",
