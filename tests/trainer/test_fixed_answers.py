@@ -329,6 +329,7 @@ ALTERNATING = {
 }
 RESUMED = {
     "no engines": (CASES["replay with forward KL"][0], {}),
+    "measured rate": (CASES["replay with forward KL"][0], {"optimizer": {"lr": "auto"}}),
     "probed": (ALTERNATING, {"evaluate": {"gradients": {"every": 2, "prompts": 4}}}),
     "stale": (ALTERNATING, {"rollout": {"max_tokens": 8, "max_staleness": 2}}),
     "carried": (ALTERNATING, {"rollout": {"max_tokens": 8, "tail": "carry"}}),
@@ -361,6 +362,8 @@ def test_a_resumed_run_repeats_an_uninterrupted_one(name, files, start, tmp_path
     assert len(whole) == 5
     assert whole == resumed
     assert any(rollout.is_fixed for rollout in read_rollouts(runs[1].rollout_file(4)))
+    assert whole[-1]["learning_rate"] == whole[0].get("measured_lr", 1e-3)
+    assert ("measured_lr" in whole[0]) == (name == "measured rate")
     assert ("probe/d_g_cosine" in whole[2]) == (name == "probed")
 
 

@@ -7,7 +7,7 @@ import torch
 from transformers import AutoModelForCausalLM
 
 from megadistill.commands.verify.small_run import make_model, save_model
-from megadistill.config.schema import ModelConfig
+from megadistill.config.schema import StudentConfig
 from megadistill.models.megatron.trainer import MegatronTrainer
 from megadistill.trainer.measured_rate import TARGET_KL, sensitive_rate
 from tests.models.megatron.ranks import nll, run_config
@@ -75,10 +75,12 @@ def test_every_layout_gives_the_same_rate(model_dir, rate):
     assert rates == pytest.approx([rate] * len(layouts), rel=1e-3)
 
 
-@pytest.mark.parametrize(("precision", "lora"), [("fp32", None), ("bf16", None), ("bf16", {})])
+@pytest.mark.parametrize(
+    ("precision", "lora"), [("fp32", None), ("bf16", None), ("bf16", {"rank": 4, "alpha": 8})]
+)
 def test_the_trial_changes_nothing_in_the_training_after_it(model_dir, precision, lora):
     def trained_weights(has_trial):
-        student = ModelConfig.model_validate({"path": str(model_dir), "lora": lora})
+        student = StudentConfig.model_validate({"path": str(model_dir), "lora": lora})
         config = run_config(model_dir, {}, precision=precision, student=student)
         with closing(MegatronTrainer(config)) as trainer:
             if has_trial:
