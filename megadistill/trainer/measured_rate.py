@@ -75,8 +75,8 @@ def optimizer_of(config: RunConfig, state: RunState) -> OptimizerConfig:
 def method_factor(config: RunConfig) -> float:
     """Return a method's rate relative to `sensitive_rate`, as it worked on SmolLM2-135M."""
     if config.algorithm.kind in ("sft", "raft"):
-        return 1.0
-    return 0.5 if config.algorithm.needs_rollouts else 3.0
+        return 2.5
+    return 1.0 if config.algorithm.needs_rollouts else 5.0
 
 
 def trial_spans(
