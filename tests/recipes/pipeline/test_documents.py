@@ -382,8 +382,8 @@ def test_the_users_own_questions_decide_the_verdict(recipe, simulated):
 
 @pytest.mark.integration
 def test_trained_questions_in_a_test_file_are_counted(recipe):
-    rows = rows_of(write_own_questions(range(2, 12)))
-    rows += [{"question": f"When was Firm {n} founded?", "answer": fact(n)} for n in range(2)]
+    rows = [{"question": f"Is business {name} old?", "answer": "Yes."} for name in "bcdefghijk"]
+    rows += [{"question": f"when was firm {n} founded?", "answer": fact(n)} for n in range(2)]
     recipe("specialize", "--method=sft", "--test", source_of(Path.cwd(), rows).path)
     outcome = megadistill.Outcome.read("out")
     assert outcome.metrics["domain"].title == "Domain score"

@@ -4,15 +4,14 @@ Facts cannot be held out, so without a test file they are asked again in other w
 has memorized its questions passes that test, whether or not it can answer any others.
 """
 
-from collections.abc import Iterator
+from collections.abc import Sequence
 from dataclasses import replace
 
-from megadistill.data.records import TURN, Record
-from megadistill.data.split import record_key
+from megadistill.recipes.pipeline.inputs.domain import Domain
 from megadistill.recipes.pipeline.inputs.domain_documents import documents_domain
-from megadistill.recipes.pipeline.mixture.specialist import first_records
 from megadistill.recipes.pipeline.mixture.summary import MixtureSummary
 from megadistill.recipes.pipeline.scores.findings import Findings
+from megadistill.recipes.pipeline.scores.measurement import Answer
 from megadistill.recipes.pipeline.workspace.directory import BENCHMARKS, Workspace
 
 OWN_BENCHMARK = "own: {kind: token_f1, path: FILE, ignore_prompt: true}"
@@ -20,9 +19,10 @@ OWN_BENCHMARK = "own: {kind: token_f1, path: FILE, ignore_prompt: true}"
 
 def with_independence(findings: Findings, rows: MixtureSummary, workspace: Workspace) -> Findings:
     """Add what the scored questions are, and why their score does not measure knowledge."""
-    count = len(findings.tested["base"].measurement.domain)
+    answers = findings.tested["base"].measurement.domain
+    count = len(answers)
     documents = documents_domain(workspace.config)
-    num_trained = _num_trained(rows, count)
+    num_trained = _num_trained(rows.split, answers)
     reason = f"{num_trained:,} of its {count:,} questions were trained on, in some wording"
     if 2 * num_trained > count:
         findings = replace(findings, fact_questions=rows.split.fact_questions)
@@ -47,18 +47,10 @@ def with_independence(findings: Findings, rows: MixtureSummary, workspace: Works
     return replace(findings, knowledge_warning=warning)
 
 
-def _num_trained(rows: MixtureSummary, count: int) -> int:
-    """Count the first test rows that repeat a training row. A reworded row keeps its split key."""
-    split = rows.split
+def _num_trained(split: Domain, answers: Sequence[Answer]) -> int:
+    """Count the answers to questions that repeat a training row."""
     if split.knowledge is None:
         return 0
     if not split.is_validated_on_test:
-        return count
-    trained = {key for row in first_records([split.train], None) for key in _keys(row)}
-    return sum(not trained.isdisjoint(_keys(row)) for row in first_records([rows.test], count))
-
-
-def _keys(row: Record) -> Iterator[str]:
-    """Yield the split key of a row's group, and that of its own text."""
-    for one in (row, replace(row, split_key=None)):
-        yield record_key(one).partition(TURN)[0]
+        return len(answers)
+    return len({one.id for one in answers}.intersection(split.knowledge.repeated_ids))

@@ -552,7 +552,7 @@ class _FactSplit(_Split):
         rows = _TopRecords(4 * MAX_ROWS)
         for row in (test or source).facts():
             rows.add_at_random(row, record_key(row))
-        questions = self._trained.questions(rows.records())
+        questions = self._trained.questions(rows.records(), once=test is None)
         # The other half is left for prompts that teach a model to use its facts.
         count = len(questions) if test else max(2 * MIN_ROWS, len(questions) // 2)
         count = min(count, 2 * MAX_ROWS)

@@ -36,6 +36,8 @@ class Knowledge:
     """The training rows that state these facts."""
     is_reworded: bool = True
     """Whether every question differs from those in training."""
+    repeated_ids: tuple[str, ...] = ()
+    """The validation and test rows whose question is a trained one, even if rules reworded it."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -64,13 +66,13 @@ class TrainedFacts:
         """Return whether a training row has the same fact."""
         return not self._all_hashes.isdisjoint(fact_hashes(row))
 
-    def questions(self, rows: Iterable[Record]) -> list[Question]:
-        """Ask about each different fact once, in its best wording. The order is kept."""
+    def questions(self, rows: Iterable[Record], *, once: bool = True) -> list[Question]:
+        """Ask the rows in order, in their best wording. With `once`, ask about no fact twice."""
         questions = []
         seen: set[int] = set()
         for row in rows:
             hashes = fact_hashes(row)
-            if seen.isdisjoint(hashes):
+            if not once or seen.isdisjoint(hashes):
                 wording, text = next(self._wordings(row))
                 questions.append(Question(_with_question(row, text), wording, hashes))
             seen |= hashes
@@ -82,6 +84,7 @@ class TrainedFacts:
         return Knowledge(
             asked_ids=tuple(name for name, own in self._hashes.items() if own & hashes),
             is_reworded=all(one.wording != "trained" for one in asked),
+            repeated_ids=tuple(one.row.id for one in asked if one.wording != "own"),
         )
 
     def _wordings(self, row: Record) -> Iterator[tuple[Wording, str]]:
