@@ -68,6 +68,7 @@ MAY_CHANGE = (
     "checks.",
     "cluster.",
     "data.accept_changes",
+    "data.max_dropped_fraction",
     "log.",
     "parallel.",
     "rollout.dispatch",

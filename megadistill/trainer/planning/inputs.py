@@ -18,7 +18,7 @@ import pyarrow.compute as pc
 import pyarrow.parquet as pq
 
 from megadistill.config import RunConfig
-from megadistill.data.pools import PromptPool, answer_ids
+from megadistill.data.pools import DroppedRowsError, PromptPool, answer_ids
 from megadistill.data.tokens.thoughts import leading_thought, may_think
 from megadistill.launch.rundir import RunDir
 from megadistill.models.resolve import resolve_model
@@ -63,6 +63,8 @@ class RunInputs:
             if self._unread is None:
                 names = sorted(set(config.algorithm.pools.values()))
                 self._pools = read_pools(config, self._tokenizer, names)
+        except DroppedRowsError:  # The run would not start.
+            raise
         except (ValueError, OSError) as error:
             self._unread = str(error)
         self._prompts = {
