@@ -113,12 +113,6 @@ def source_files(source: SourceConfig) -> list[Path]:
     return files_of(source.location, split=split or "train")
 
 
-def check_headers(source: SourceConfig) -> None:
-    """Raise `ValueError` if the header of a source's first table has two levels."""
-    if isinstance(source, FileSource):
-        next(source_rows(source), None)
-
-
 def _with_options(record: Record) -> Record:
     """Copy a record's options, which `read_pool` merges into the prompt, to its columns."""
     if not record.options:

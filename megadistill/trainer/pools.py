@@ -23,12 +23,10 @@ from megadistill.data.pools import PromptPool, make_pools
 from megadistill.data.prompt_table import PromptTable
 from megadistill.data.readers.files import files_of
 from megadistill.data.readers.splits import splits_of_paths
-from megadistill.data.sources import check_headers, pool_sources
 from megadistill.data.tokens.tokenizer import read_tokenizer
 from megadistill.launch.rundir import RunDir
 from megadistill.migrations.files.id_split import sides_by_id
 from megadistill.migrations.files.stored_reading import data_as_begun, defaults_of
-from megadistill.migrations.settings.changed_defaults import has_trained
 from megadistill.models.architectures.families import read_spec
 from megadistill.models.resolve import resolve_model
 from megadistill.trainer.preflight import longest_answered
@@ -60,8 +58,6 @@ def read_pools(
     for name in config.used_pools if names is None else names:
         if defaults_of(root).all_splits and not config.data.pools[name].heldout:
             _warn_of_test_files(config.data.pools[name])
-        for source in () if has_trained(root) else pool_sources(config.data.pools[name]):
-            check_headers(source)
         # A branch that only samples keeps its prompts, however long their answers are.
         only_samples = isinstance(algorithm, DistillationConfig) and name not in answered
         only_samples &= not config.data.pools[name].heldout

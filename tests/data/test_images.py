@@ -24,7 +24,7 @@ from megadistill.config.teacher_context import ColumnContext, LastTurnContext
 from megadistill.data.images import store
 from megadistill.data.images.processing import image_processor, served_image_limit
 from megadistill.data.images.store import MARKER, load_image, store_image
-from megadistill.data.images.token_ids import find_images, image_ids
+from megadistill.data.images.token_ids import decode_around_images, find_images, image_ids
 from megadistill.data.pools import make_pools
 from megadistill.data.rows.conversion import to_record
 from megadistill.data.sources import read_pool, source_records, source_rows
@@ -355,6 +355,21 @@ def test_a_limit_that_is_unset_or_too_low_is_named(model, tmp_path):
         pool_of(file, model, max_image_tokens=None)
     with pytest.raises(ValueError, match="Raise max_image_tokens"):
         image_processor(model, 3).expansion(8, 8)
+
+
+@pytest.mark.parametrize("images", [[], ["a.png"]])
+def test_a_placeholder_in_an_answer_is_trained_as_text(images, model, tmp_path):
+    answer = "![Figure 2](<image>)"
+    file = write_rows(tmp_path, {"prompt": "Copy it.", "answer": answer, "images": images})
+    pools = {"p": {"sources": [{"kind": "file", "path": str(file)}]}}
+    data = parse(
+        DataConfig, {"pools": pools, "heldout_fraction": 0, "max_image_tokens": MAX_TOKENS}
+    )
+    tokenizer = read_tokenizer(model)
+    pool = make_pools(data, tokenizer, 0, ["p"], max_answered=999, answered=["p"], supervised=["p"])
+    (prompt,) = pool["p"].train
+    assert image_processor(model, MAX_TOKENS).token_id not in prompt.target.token_ids
+    assert answer in decode_around_images(tokenizer.decode, prompt.target.token_ids)
 
 
 def test_a_long_chat_is_dropped_rather_than_trained_without_its_image(model, tmp_path):

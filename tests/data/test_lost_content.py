@@ -8,6 +8,7 @@ import pytest
 
 from megadistill.config import ConfigError, EvaluateConfig, parse
 from megadistill.config.data import FileSource
+from megadistill.config.refine import InputConfig
 from megadistill.config.rows import RowConfig
 from megadistill.data.images.store import store_image
 from megadistill.data.readers.raw_rows import BadRowError, Row
@@ -16,6 +17,7 @@ from megadistill.data.rows.unused import UnusedFields
 from megadistill.data.sources import source_records
 from megadistill.evaluate.requirements import check
 from megadistill.prepare.cleaning import read_record
+from megadistill.prepare.refine.records import read_records
 from tests.data.test_images import PNG, encoded, questions, write_rows
 from tests.helpers.image_models import picture
 
@@ -153,6 +155,16 @@ def test_unfilled_markup_stops_the_command_unless_placeholders_settle_it(row, ta
 )
 def test_text_that_mentions_markup_passes(row, folder):
     assert questions(write_rows(folder, row)) == [row["messages"][0]["content"]]
+
+
+@pytest.mark.parametrize("fields", [{"view": "a.png"}, {"question": "<image>\nWhat?"}])
+def test_refinement_stops_instead_of_skipping_the_row(fields, folder):
+    config = InputConfig(
+        path=str(write_rows(folder, {"question": "Why?", "answer": "So."}, ASKED | fields))
+    )
+    with pytest.raises(ValueError, match=r"rows\.jsonl: row 2"):
+        read_records(config)
+    assert len(read_records(config.as_lenient())[0]) == 2
 
 
 def test_a_mentioned_placeholder_is_no_place_for_an_image(folder):

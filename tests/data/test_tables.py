@@ -332,3 +332,4 @@ def test_only_lenient_work_reads_a_header_with_two_levels(tmp_path):
     with pytest.raises(ValueError, match=r"rows\.csv: row 1"):
         read_records(InputConfig(path=str(file)))
     assert len(list(source_rows(FileSource(path=str(file)).as_lenient()))) == 2
+    assert len(read_records(InputConfig(path=str(file)).as_lenient())[0]) == 2

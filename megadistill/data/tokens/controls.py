@@ -166,14 +166,18 @@ def _settings(tokenizer: PreTrainedTokenizerBase, name: str) -> dict[str, Any]:
 
 
 def _reserved_tokens(tokenizer: PreTrainedTokenizerBase) -> set[str]:
-    """Return the special tokens that start, end or pad a sequence, or that have no embedding."""
+    """Return the special tokens that start, end or pad a text, or have no text embedding."""
     stops = listed_stop_ids(tokenizer)
     size = _settings(tokenizer, "config.json").get("vocab_size") or math.inf
+    directory = tokenizer.name_or_path
+    image = (
+        read_settings(Path(directory) / "config.json").get("image_token_id") if directory else None
+    )
     named = [text for text in tokenizer.special_tokens_map.values() if isinstance(text, str)]
     return {
         text
         for token_id, text in special_by_id(tokenizer).items()
-        if text in named or token_id in stops or token_id >= size or _END.search(text)
+        if text in named or token_id in (*stops, image) or token_id >= size or _END.search(text)
     }
 
 

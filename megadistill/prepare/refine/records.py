@@ -63,7 +63,13 @@ def read_records(config: InputConfig) -> tuple[list[Record], list[Rejection]]:
     rejected: list[Rejection] = []
     seen: dict[str, tuple[object, ...]] = {}
     unused = UnusedFields("input")
-    rows = read_split(config.path, "train", all_splits=config.all_splits, key="input.path")
+    rows = read_split(
+        config.path,
+        "train",
+        all_splits=config.all_splits,
+        key="input.path",
+        is_lenient=config.is_lenient,
+    )
     for row in islice(rows, config.limit):
         try:
             record = _to_record(row, config, len(records), unused)
@@ -75,6 +81,8 @@ def read_records(config: InputConfig) -> tuple[list[Record], list[Rejection]]:
             seen[record.id] = content
             records.append(record)
         except BadRowError as error:
+            if error.reason in ("unread_image", "unfilled_markup"):  # A setting resolves these.
+                raise
             shown = str(row.content) if isinstance(row.content, BadRowError) else repr(row.content)
             excerpt = shown[:EXCERPT].encode("utf-8", "replace").decode()
             rejected.append(Rejection(row=row.number, reason=error.reason, excerpt=excerpt))

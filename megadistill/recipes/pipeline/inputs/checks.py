@@ -12,7 +12,7 @@ from megadistill.config.pipelines import PipelineConfig, RecoverConfig
 from megadistill.data.readers.files import files_of
 from megadistill.data.records import trainable_turns
 from megadistill.data.source_settings import INSPECTED_ROWS
-from megadistill.data.sources import check_headers, for_split
+from megadistill.data.sources import for_split
 from megadistill.data.tokens.tokenizer_files import (
     DEFAULT,
     MissingTemplateError,
@@ -189,8 +189,6 @@ def _check_rows(config: PipelineConfig, key: str, source: Source) -> None:
     if domain and key == "domain.test":
         source = for_split(source, "test")
         reject_documents(source, key)
-    if not document_files(config, key):
-        check_headers(for_split(source, "test") if key == "domain.test" else source)
     if key == "domain.test" and not domain:
         named = with_fields_of(source, sources_of(config)["domain.source"], key)
     else:

@@ -47,7 +47,10 @@ TOPICS = ("category", "topic", "categories", "topics", "tags", "entities")
 SELECTION = ("path", "where", "limit", "split", "all_splits")
 """The settings of a file source that say which rows to read, and not how."""
 HIDDEN_LABELS = "Published test sets often hide their labels, so use the validation split instead."
-READING = ("ignore", "answer_form", "unlabeled", "system_prompt", "input_separator", "text_format")
+READING = (
+    *("ignore", "answer_form", "unlabeled", "system_prompt", "input_separator", "text_format"),
+    *("images", "placeholders"),
+)
 """The settings of a file source that say how to read its fields, and not where they are."""
 
 
