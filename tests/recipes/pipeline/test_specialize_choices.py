@@ -27,6 +27,7 @@ def choose(large_inputs, monkeypatch):
     """Choose the method for rows with this metric, by default for an 8B model."""
     base = str(large_inputs / "base")
     monkeypatch.setattr(methods, "DEFAULT_ENCODER", base)
+    monkeypatch.setattr(methods, "fetch_checker", lambda _: None)
 
     def method(metric=F1, **changes):
         split = metric and SimpleNamespace(metric=metric)

@@ -3,6 +3,7 @@
 from dataclasses import dataclass, field
 from typing import Literal
 
+from megadistill.config.documents import DEFAULT_CHECKER
 from megadistill.config.matching import MatchConfig
 from megadistill.config.mixed_use import MixedUseConfig, Way
 from megadistill.config.pipelines import PipelineConfig, RecoverConfig, SpecializeConfig
@@ -11,6 +12,7 @@ from megadistill.evaluate.matching import metric_title, rules_of
 from megadistill.models.architectures.model_spec import ModelSpec
 from megadistill.models.computation import computation_problem
 from megadistill.models.resolve import resolve_model
+from megadistill.prepare.documents.entailment import fetch_checker
 from megadistill.recipes.fit.supported import architecture_problem
 from megadistill.recipes.pipeline.inputs.domain import Domain
 from megadistill.recipes.pipeline.inputs.model_pair import merge_problem, spec_of
@@ -100,11 +102,15 @@ def _reason_not_to_refine(
             f"answers, which takes about {MIN_REWRITER_PARAMETERS / 1e9:g}B. Name a larger model "
             "with --rewriter."
         )
+    name = DEFAULT_ENCODER
     try:
-        resolve_model(DEFAULT_ENCODER)
+        resolve_model(name)
+        if config.fuser is None:
+            name = DEFAULT_CHECKER
+            fetch_checker(name)
     except ValueError:
         return (
-            f"Rewrites are checked with {DEFAULT_ENCODER}, which is not on this machine and could "
+            f"Rewrites are checked with {name}, which is not on this machine and could "
             "not be downloaded. To refine, download it and start again with another --output."
         )
     return None

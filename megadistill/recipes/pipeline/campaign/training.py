@@ -84,6 +84,7 @@ def mixture_tree(plan: Plan, name: str, student: str, way: Way) -> Tree:
         "teachers": {key: one for key, one in teachers.items() if key in used},
         "algorithm": algorithm,
         "data.pools": pools,
+        # recover's mixture chooses the thinking mode of each row itself.
         "data.keep_thinking": not isinstance(config, RecoverConfig),
         "batch.size": batch,
     }
