@@ -328,11 +328,6 @@ def _missing_cpu_kernel(spec: ModelSpec) -> str | None:
     return None
 
 
-def used_pools(config: RunConfig) -> list[str]:
-    """Return the pools that the algorithm or a held-out metric reads."""
-    return config.used_pools
-
-
 def data_problems(config: RunConfig) -> list[str]:
     """Report the prompt files and datasets that are missing from this machine or unreadable."""
     sources = {

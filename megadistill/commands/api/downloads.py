@@ -8,7 +8,6 @@ from megadistill.common.locate import NotCachedError
 from megadistill.config import RunConfig
 from megadistill.data.readers.files import files_of
 from megadistill.models.resolve import resolve_model, teacher_directory
-from megadistill.trainer.preflight import used_pools
 
 log = logging.getLogger(__name__)
 
@@ -33,7 +32,7 @@ def _inputs(config: RunConfig) -> Iterator[Callable[..., object]]:
     yield partial(resolve_model, config.student.path, key="student.path")
     for name, teacher in config.teachers.items():
         yield partial(teacher_directory, teacher, key=f"teachers.{name}.path")
-    for name in sorted(config.data.pools.keys() & used_pools(config)):
+    for name in sorted(config.data.pools.keys() & config.used_pools):
         for index, source in enumerate(config.data.pools[name].sources):
             yield partial(files_of, source.location, key=f"data.pools.{name}.sources[{index}].path")
 
