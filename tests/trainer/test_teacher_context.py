@@ -470,7 +470,9 @@ def test_a_prompt_that_overflows_the_teacher_is_found_at_startup(tree_with, sett
 
 def test_showing_the_answer_needs_an_answer_that_fits(tree_with):
     rows = [{"prompt": "the tide", "answer": "salt " * count} for count in (1, 5000)]
-    assert pools_of(tree_with(ANSWER, rows))["main"].num_dropped == 1
+    tree = tree_with(ANSWER, rows)
+    tree["data"]["max_dropped_fraction"] = 0.5
+    assert pools_of(tree)["main"].num_dropped == 1
     with pytest.raises(ValueError, match="'bare' has no answer"):
         pools_of(tree_with(ANSWER, [*rows, {"id": "bare", "prompt": "the tide"}]))
 
