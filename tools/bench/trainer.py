@@ -186,7 +186,7 @@ def measure(trainer: MegatronTrainer, variant: Variant, calls: int) -> dict[str,
         peak_gib["score"] = trainer.memory_gib()
         samples = training_samples(algorithm, teacher, rollouts, scores)
         loss = algorithm.loss(partial(replica.measure, samples))
-        step = partial(replica.step, samples, loss, learning_rate=config.optimizer.lr)
+        step = partial(replica.step, samples, loss, learning_rate=1e-6)
         seconds["score"].append(score_s)
         seconds["train"].append(timed(step)[1])
         peak_gib["train"] = trainer.memory_gib()

@@ -31,7 +31,7 @@ class ImageFolders:
 
     @cached_property
     def _listings(self) -> list[frozenset[str] | None]:
-        return [_listing(root) for root in (*self.roots, os.curdir)]
+        return [_listing(root) for root in (*self.roots, Path())]
 
     def find(self, text: str) -> Path | None:
         """Return the file at a row's path, if there is one, whether or not the row may read it."""
@@ -61,7 +61,7 @@ class ImageFolders:
         return target
 
 
-def _listing(folder: Path | str) -> frozenset[str] | None:
+def _listing(folder: Path) -> frozenset[str] | None:
     """Return the names in a folder, or None if it cannot be listed."""
     try:
         status = os.stat(folder)  # noqa: PTH116 - faster
@@ -71,7 +71,7 @@ def _listing(folder: Path | str) -> frozenset[str] | None:
 
 
 @lru_cache(maxsize=16)
-def _cached_listing(folder: Path | str, *_version: int) -> frozenset[str]:
+def _cached_listing(folder: Path, *_version: int) -> frozenset[str]:
     return frozenset(os.listdir(folder))  # noqa: PTH208 - faster
 
 

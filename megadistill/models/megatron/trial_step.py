@@ -35,8 +35,9 @@ def trial_steps(student: Student, eps: float) -> Iterator[Callable[[float], None
     def move(rate: float) -> None:
         for weight, original, gradient in saved:
             weight.copy_(original)
-            blocks = zip(weight.view(-1).split(size), gradient.view(-1).split(size), strict=True)
-            for weight_P, gradient_P in blocks:
+            for start in range(0, weight.numel(), size):
+                weight_P = weight.view(-1)[start : start + size]
+                gradient_P = gradient.view(-1)[start : start + size]
                 moved_P = weight_P.float() - rate * gradient_P / (gradient_P.abs() + eps)
                 is_bf16 = weight_P.dtype == torch.bfloat16
                 weight_P.copy_(_rounded(moved_P, offsets_P) if is_bf16 else moved_P)

@@ -311,7 +311,7 @@ class _Draft:
         """Build the pools of a config, or return None if the planner has to explain why not."""
         if self._tokenizer is None:
             return None
-        config = _config_of(values | {"allowance": 1})
+        config = _config_of({**values, "allowance": 1})
         try:
             pools = read_pools(with_local_configs(config), self._tokenizer)
         except DroppedRowsError:

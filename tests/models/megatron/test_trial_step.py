@@ -88,4 +88,4 @@ def test_the_trial_changes_nothing_in_the_training_after_it(model_dir, precision
             trainer.whole_batch.step(random_samples((9, 20)), nll, learning_rate=1e-3)
             return [tensor.clone() for _, tensor in trainer.hf_tensors()]
 
-    assert all(map(torch.equal, trained_weights(True), trained_weights(False)))
+    assert all(map(torch.equal, trained_weights(True), trained_weights(False), strict=True))
