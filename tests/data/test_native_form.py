@@ -202,6 +202,12 @@ def test_an_answer_that_only_mentions_markup_is_trained_as_written(text):
     assert answer == f"{text}<|im_end|>"
 
 
+@pytest.mark.parametrize("text", ['{"name": "Hull", "parameters": {"depth": 7}}', "[Point(x=1)]"])
+def test_a_structured_answer_after_a_result_does_not_become_a_call(text):
+    chat = {"messages": [*row()["messages"][:-1], assistant(text)], "tools": TOOLS}
+    assert trained(chat, "qwen3")[-1][1].endswith(f"{text}<|im_end|>")
+
+
 def test_a_truncated_call_that_the_model_wrote_itself_is_kept():
     chat = {"messages": [user("?"), assistant(HERMES[:30])], "tools": TOOLS}
     assert trained(chat, "qwen3")[0][1] == f"{HERMES[:30]}<|im_end|>"

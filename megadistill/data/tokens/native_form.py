@@ -208,7 +208,7 @@ class _CallConverter:
             if is_answered and self._is_asked_by_template and self._has_results:
                 raise self._unreadable(turn["content"])
             return turn
-        if not self._should_convert(found):
+        if not self._should_convert(found, is_answered=is_answered):
             return turn
         is_own = found.is_written_like(self._template.sample_call)
         fits = len(found.calls) == 1 or self._template.renders_parallel_calls
@@ -224,18 +224,18 @@ class _CallConverter:
             )
         return turn
 
-    def _should_convert(self, found: WrittenCalls) -> bool:
+    def _should_convert(self, found: WrittenCalls, *, is_answered: bool) -> bool:
         """Return whether these are calls, and the row's own prompt does not ask for this form."""
         if not self._renders_calls:
             return False
         names = [call.name for call in found.calls]
         if self._is_asked_by_template:
-            if found.marker or self._has_results:
+            if found.marker or is_answered:
                 return True
             # A list in JSON is an ordinary structured answer, which `answer_form` decides on.
             is_data = self._is_structured or re.match(r"\[\s*\{", found.written)
             offered = {tool["function"]["name"] for tool in self._tools}
-            return bool(names) and offered.issuperset(names) and not is_data
+            return bool(names) and offered.issuperset(names) and (self._has_results or not is_data)
         if not found.marker or found.marker in self._prompt:
             return False
         is_offered = bool(names) and all(name in self._prompt for name in names)
