@@ -227,6 +227,21 @@ def test_a_thought_is_trained_once_in_the_markers_of_the_model(model):
     assert chat("<think>The moon.</think>Noon.") == expected
 
 
+def test_an_answer_may_mention_markers_after_another_familys_thought():
+    text = "Write `<think>` or `[THINK]` first. Then go on."
+    expected = trained([user("?"), assistant(text, reasoning_content="Hm.")], "qwen3")
+    for written in (
+        f"[THINK]Hm.[/THINK]{text}",
+        f"<|begin_of_thought|>Hm.<|end_of_thought|><|begin_of_solution|>{text}<|end_of_solution|>",
+    ):
+        assert trained([user("?"), assistant(written)], "qwen3") == expected
+
+
+def test_markers_that_the_question_asks_for_are_kept_after_a_system_prompt():
+    text = "[THINK]Hm.[/THINK]Noon."
+    assert text in whole([system("Be kind."), user("Use [THINK]."), assistant(text)], "qwen3")
+
+
 def test_a_template_that_reads_only_the_field_adds_no_second_thought():
     tokenizer = make_chat_tokenizer("qwen3")
     tokenizer.chat_template = published_template("laguna_v3")

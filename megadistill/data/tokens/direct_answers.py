@@ -4,8 +4,14 @@ import re
 from dataclasses import dataclass, replace
 
 from megadistill.config.rows import Message
+from megadistill.data.tokens.channels import HEADER
 from megadistill.data.tokens.template import EMPTY_THOUGHT
-from megadistill.data.tokens.thoughts import THOUGHT_BLOCK, has_plain_markers, split_thought
+from megadistill.data.tokens.thoughts import (
+    THOUGHT_BLOCK,
+    has_plain_markers,
+    split_thought,
+    without_answer_tags,
+)
 from megadistill.types import ChatOptions
 
 DIRECT = "is_direct"
@@ -30,9 +36,11 @@ def leading_block(text: str) -> Block | None:
     match = _BLOCK.match(text)
     if match is None or (parts := split_thought(text)).is_unfinished:
         return None
-    if match[1] == "<think>":  # The answer may mention the closing tag.
-        return Block(match[1], split_thought(match[0]).thought or "", text[match.end() :].lstrip())
-    return Block(match[1], parts.thought or "", parts.answer)
+    if HEADER.match(text.lstrip()):
+        return Block(match[1], parts.thought or "", parts.answer)
+    answer = text[match.end() :].lstrip()  # It may mention the markers of a thought.
+    answer = answer if match[1] == "<think>" else without_answer_tags(answer.rstrip())
+    return Block(match[1], split_thought(match[0]).thought or "", answer)
 
 
 def direct_text(answer: Message) -> str | None:

@@ -53,7 +53,7 @@ def in_native_form(
         shift = len(given) - len(turns)
         converter = _CallConverter(turns, tools, template, is_structured=record.is_structured)
         turns = converter.converted({index - shift for index in trained})
-    turns = [_with_one_thought(turn, turns[0], template) for turn in turns]
+    turns = [_with_one_thought(turn, _opening(turns), template) for turn in turns]
     if tools is record.tools and tuple(turns) == given:
         return record
     if with_answer:
@@ -287,7 +287,7 @@ def _comparable(call: ToolCall) -> str:
 
 
 def _with_one_thought(
-    turn: dict[str, Any], first: Message, template: ChatTemplate
+    turn: dict[str, Any], opening: Turns, template: ChatTemplate
 ) -> dict[str, Any]:
     """Give an answer one thought, in a place where the template shows it as the model's own."""
     if turn["role"] != "assistant":
@@ -301,7 +301,9 @@ def _with_one_thought(
         if not (parts and parts.thought and parts.thought.split() == field.split()):
             return turn
         return _with_thought(turn, field, parts.answer, template)
-    is_kept = template.knows(block.marker) or block.marker in first["content"]
+    is_kept = template.knows(block.marker) or any(
+        block.marker in one["content"] for one in opening if one["role"] != "assistant"
+    )
     if not field and is_kept and not (block.marker == "<think>" and template.adds_second_thought):
         return turn
     if field and block.thought and block.thought.split() != field.split():

@@ -139,12 +139,17 @@ def split_thought(text: str) -> SplitText:
     if not (closing or opening):
         return SplitText(None, answer, is_unfinished=False)
     is_unfinished = bool(opening) and not answer
+    parts = re.split(f"{THOUGHT}|{THOUGHT_END}", f"{before}{THOUGHT}{unfinished}")
+    thought = "\n\n".join(filter(None, map(str.strip, parts)))
+    return SplitText(thought, without_answer_tags(answer), is_unfinished)
+
+
+def without_answer_tags(answer: str) -> str:
+    """Remove the tags that some families put around the answer that follows a thought."""
     for start, end in _ANSWER_TAGS:
         if answer.startswith(start):
             answer = answer.removeprefix(start).removesuffix(end).strip()
-    parts = re.split(f"{THOUGHT}|{THOUGHT_END}", f"{before}{THOUGHT}{unfinished}")
-    thought = "\n\n".join(filter(None, map(str.strip, parts)))
-    return SplitText(thought, answer, is_unfinished)
+    return answer
 
 
 def response_text(
