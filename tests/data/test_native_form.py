@@ -115,6 +115,15 @@ def test_the_system_prompt_keeps_all_but_the_tools_and_their_notation(listing):
 
 
 @pytest.mark.parametrize(
+    "prompt", ["<tool_policy>\n{}\n</tool_policy>", "{}\u5de5\u5177\u5728<tools>\u4e2d\u3002"]
+)
+def test_the_rules_beside_a_list_of_tools_are_kept(prompt):
+    rule = "\u4e0d\u8981\u8c08\u4ef7\u683c\u3002"
+    chat = row(prompt=f"{prompt.format(rule)}\n{json.dumps(TOOLS)}")
+    assert trained(chat, "qwen3") == trained(row(prompt=rule), "qwen3")
+
+
+@pytest.mark.parametrize(
     "reply",
     [
         result("[TOOL_RESULTS] 7 m[/TOOL_RESULTS]"),

@@ -37,10 +37,12 @@ _RESULT_TAG = (
 )
 _TOOL_TAG = r"[<\[][^\w\s]{0,2}(?i:available_)?(?i:tool|function)[^<>\[\]\s]*[>\]]"
 _TOOL_BLOCK = re.compile(
-    r"<((?:tool|function)\w*)>(?=[^<]*\n)(?:(?!<\1>).)*?</\1>|```\w*\s*```", re.DOTALL
+    r"<((?:tool|function)s?(?:_?(?:call|response|result)s?)?)>(?=[^<]*\n)(?:(?!<\1>).)*?</\1>"
+    r"|```\w*\s*```",
+    re.DOTALL,
 )
 """An example of a call on lines of its own, or what remains around a list of tools."""
-_SENTENCE = re.compile(r"\S[^\n]*?(?:(?<=[.!?])[ \t]+|\n|\Z)")
+_SENTENCE = re.compile(r"\S[^\n]*?(?:(?<=[.!?])[ \t]+|(?<=[\u3002\uff01\uff1f])|\n|\Z)")
 _ABOUT_NOTATION = re.compile(
     rf"""{_TOOL_TAG}|["']name["'].{{0,99}}["'](?:arguments|parameters)["']"""
     r"|^(?=.*\b(?i:json)\b).*\b(?i:(?:tool|function) calls?)\b"
