@@ -88,6 +88,7 @@ def test_a_command_that_reads_no_images_refuses_them_in_any_field(value):
         {"url": "https://a.invalid/buoys.html", "image_id": 7, "doc": "notes", "dir": "scans"},
         {"url": "https://a.invalid/wiki/File:Buoy.jpg", "image_license": "https://a.invalid/by"},
         {"hint": "Save the plot as plot.png", "hash": "ab12" * 16, "note": "data: none"},
+        {"scores": {f"image_{'1' * 40}_v2": "v1.0"}},
         {"question": "Rename logo.png.", "files": ["logo.png"]},
         {"image": "a.png", "origin": {"path": "./a.png", "url": "https://a.invalid/a.jpg"}},
     ],

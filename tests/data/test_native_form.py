@@ -1,6 +1,7 @@
 """A chat that another template has partly rendered is trained like the same chat in fields."""
 
 import json
+import time
 
 import pytest
 
@@ -10,6 +11,7 @@ from megadistill.data.examples import Settings, read_examples
 from megadistill.data.records import Record
 from megadistill.data.tokens.targets import answered_ids
 from megadistill.data.tokens.template import template_of
+from megadistill.data.tokens.written_calls import find_calls
 from tests.data.test_targets import assistant, build, user
 from tests.helpers.chat_templates import chat_tokenizer, make_chat_tokenizer
 from tests.helpers.published_templates import published_template, published_tokenizer
@@ -215,6 +217,13 @@ def test_an_answer_that_only_mentions_markup_is_trained_as_written(text):
 def test_a_structured_answer_after_a_result_does_not_become_a_call(text):
     chat = {"messages": [*row()["messages"][:-1], assistant(text)], "tools": TOOLS}
     assert trained(chat, "qwen3")[-1][1].endswith(f"{text}<|im_end|>")
+
+
+@pytest.mark.parametrize("text", ["<tool_call> a ", "<function="])
+def test_an_answer_that_repeats_a_tag_is_searched_in_linear_time(text):
+    start = time.process_time()
+    assert find_calls(text * 5000, TOOLS) is None
+    assert time.process_time() - start < 5
 
 
 def test_a_truncated_call_that_the_model_wrote_itself_is_kept():

@@ -34,7 +34,7 @@ _START_SIZE = 132
 _BASE64 = re.compile(r"(?:[A-Za-z0-9+/]{4}){12,44}")
 _DATA_URL = re.compile(r"data:(image|audio|video)/")
 _PICTURE_KEY = re.compile(
-    r"(image|img|picture|photo|figure|screenshot)s?(\W?_?(url|uri|link|src|path|file|\d+)s?)*$",
+    r"(image|img|picture|photo|figure|screenshot)s?(\W?_?(url|uri|link|src|path|file|\d++)s?)*$",
     re.IGNORECASE,
 )
 _ORIGIN_KEY = re.compile(r"(^|[._ ])source(.?(file|name|path))*$", re.IGNORECASE)

@@ -431,7 +431,7 @@ QWEN_XML = CallFormat(
     "<tool_call>|(?=<function=)",  # As in vLLM, the outer tags are optional.
     partial(
         _tagged,
-        name=r"<function=([^>\n]+)>",
+        name=r"<function=([^<>\n]+)>",
         # A value without its closing tag must not run on into the next call.
         argument=r"<parameter=([^>\n]+)>\n?((?:(?!</function>\s*</tool_call>).)*?)\n?"
         r"(?:</parameter>|(?=<parameter=))",

@@ -17,10 +17,10 @@ from megadistill.data.tokens.tool_parsers import FORMATS, LEADING_THOUGHTS, Tool
 TAG = r"<[^<>\s]+>|\[/?[A-Z_]+\]"
 """Regular expression for a tag of any family, such as `<tool_call>` or `[TOOL_CALLS]`."""
 
-_DATASET_TAG = r"<(?i:(?:function|tool)[_-]?calls?)>|<function=(?P<name>[^>\n]+)>(?=\s*\{)"
+_DATASET_TAG = r"<(?i:(?:function|tool)[_-]?calls?)>|<function=(?P<name>[^<>\n]+)>(?=\s*\{)"
 """The start of a call in Glaive's and similar datasets, or in Llama 3.1's format for own tools."""
 _DATASET_CALL = re.compile(
-    rf"\s*(?:{_DATASET_TAG})(?P<body>.*?)(?:</(?i:function|tool)[\w-]*>|(?=<functioncall>)|\Z)",
+    rf"\s*(?:{_DATASET_TAG})(?P<body>.*?)(?:</(?i:function|tool)[\w-]*>|(?=<functioncall>|<tool_call>)|\Z)",
     re.DOTALL,
 )
 _QUOTED_ARGUMENTS = re.compile(r"""(?<="arguments": )'(\{.*\})'(?=\s*\}\Z)""", re.DOTALL)
