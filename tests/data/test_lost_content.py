@@ -64,6 +64,10 @@ def test_the_only_field_that_names_an_image_is_read_whatever_it_is_called(field,
         ({"image": "a.png", "lateral": "b.jfif"}, "lateral"),
         ({"clip": "talk.wav"}, "clip"),
         ({"messages": [{"role": "user", "content": "?", "images": ["a.png"]}]}, "messages.images"),
+        ({"messages": [{"from": "human", "value": "?", "view": "a.png"}]}, "messages.view"),
+        ({"messages": '[{"role": "user", "content": "?", "view": "a.png"}]'}, "messages.view"),
+        ({"messages": [{"human": "?", "assistant": "!", "view": "a.png"}]}, "messages.view"),
+        ({"views": "a.png, b.jfif"}, "views"),
     ],
 )
 def test_an_unread_image_stops_the_command_unless_it_is_ignored(fields, name, folder):
@@ -114,6 +118,7 @@ def test_metadata_passes(fields, folder):
         (chat("Does <video> have a browser in it?") | {"video_id": "v7"}, "<video>"),
         (chat("Transcribe this: <audio>"), "<audio>"),
         (chat("![scan](a.png) What?"), "![scan](a.png)"),
+        (chat('<img src="a.png"> What?'), '<img src="a.png"'),
         (chat("Where is the buoy?", "At <bbox>."), "<bbox>"),
         (chat("Find the element <ref-object>.") | {"objects": {"ref": ["OK"]}}, "<ref-object>"),
         (chat("Where is it?", "At <point>.") | {"points": [[3, 4]]}, "<point>"),

@@ -34,6 +34,7 @@ class Cells:
         "notes",
         "num_image_parts",
         "settings",
+        "turn_values",
         "used",
         "values",
     )
@@ -60,6 +61,8 @@ class Cells:
         self.num_image_parts = 0
         """The number of content parts whose image is in a field of its own."""
         self.used: set[str] = set()
+        self.turn_values: list[tuple[str, Any]] = []
+        """The dotted names and the values of the turns' unread keys that may hold images."""
         self.notes: list[str] = []
         """Sentences that tell the user what else of the row is not used."""
 

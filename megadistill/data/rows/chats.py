@@ -232,7 +232,11 @@ def _read_pair(raw: Turn, name: str, cells: Cells) -> list[Turn]:
 
 
 def _note_other_keys(raw: Turn, known: frozenset[str], name: str, cells: Cells) -> None:
+    # The other keys of an answer or a result are logs, which may name any file.
+    is_prompt = known.isdisjoint(("tool_calls", "tool_call_id"))
     for key, value in raw.items():
+        if key not in known and (is_prompt or "image" in str(key)):
+            cells.turn_values.append((f"{name}.{key}", value))
         if key not in known and looks_meaningful(key, value):
             cells.notes.append(f"The key {key!r} in the turns of {name!r} is not used.")
 

@@ -38,7 +38,6 @@ _PICTURE_KEY = re.compile(
     re.IGNORECASE,
 )
 _ORIGIN_KEY = re.compile(r"(^|[._ ])source(.?(file|name|path))*$", re.IGNORECASE)
-_TURN_KEYS = ("role", "from", "content", "value")
 MAX_PATH_LENGTH = 1024
 
 
@@ -62,13 +61,8 @@ def leaves(value: Any, name: str, skipped: Container[str] = ()) -> Iterator[tupl
 def unread_values(cells: Cells, known: Container[str]) -> dict[str, list[Any]]:
     """Collect the single values that neither the row's reader nor its caller has used."""
     values: dict[str, list[Any]] = {}
-    for field, value in cells.values.items():
-        pairs = () if field in known else leaves(value, str(field), cells.used)
-        if field in cells.used and isinstance(value, list):  # Ollama's turns have `images`.
-            asked = (v for v in value if isinstance(v, dict) and v.get("role") == "user")
-            others = [{k: v for k, v in turn.items() if k not in _TURN_KEYS} for turn in asked]
-            pairs = leaves(others, field, cells.used - {field}) if any(others) else ()
-        for name, item in pairs:
+    for field, value in (*cells.values.items(), *cells.turn_values):
+        for name, item in () if field in known else leaves(value, str(field), cells.used):
             values.setdefault(name, []).append(item)
     return values
 
@@ -132,7 +126,8 @@ def _is_address(text: str, name: str, cells: Cells, *, has_images: bool) -> bool
     if len(text) > 2 * MAX_PATH_LENGTH or "." not in text:
         return False
     is_picture = _PICTURE_KEY.search(name) is not None
-    if " " in text and not is_picture:  # A sentence may end with a file's name.
+    # A sentence may end with a file's name, but a cell may also list several names.
+    if not is_picture and re.search("(?<![,;]) ", text):
         return False
     if URL.match(text):
         is_address = bool(_IMAGE_URL.match(text)) or (is_picture and not has_images)
