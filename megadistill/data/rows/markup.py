@@ -21,7 +21,7 @@ LITERAL = "literal_markup"
 """The column that says that a row's markup is only text. Our own files have it where needed."""
 _TAG = re.compile(
     r"<\|?(?P<name>[A-Za-z_][\w-]{0,40}?)(?P<number>[ _-]?\d{1,2})?\|?>"
-    r"|(?<![^\s\"'(])\{\{? ?(?P<field>[A-Za-z_]\w{2,40}) ?\}\}?"
+    r"|(?<![^\s\"'(])\{(?:\{ ?)?(?P<field>[A-Za-z_]\w{2,40}) ?\}\}?"
     r"|\[(?P<capitals>IMG|IMAGE)(?:[ _-]?\d{1,2})?\](?!\()"
     r"""|(?:!\[[^\]\n]{0,200}\]\(|<img src=["'])(?P<link>[^()\s"']{1,200})[)"']"""
 )
@@ -39,6 +39,8 @@ _TERMS = r"(?:tag|element|token|placeholder|marker)s?\b|\u6807\u7b7e|\u5143\u7d2
 _CALLED = re.compile(rf" ?(?:{_TERMS}|(?:format|mean|stand)s?\b)")
 _IN_CODE = re.compile(r"(?:\]\(|=)<|[A-Za-z]<[A-Z][a-z]")
 """Matches the start of a tag in a link, an assignment or a type such as `List<Image>`."""
+_CODE_LINE = re.compile(r"""\w\(|\w=|\bf["']|::|</\w|\{%""")
+"""Matches a line of source code or of a web page, which questions often have without backticks."""
 _SUBJECT = re.compile(r" (?!wh|how\b|please\b|describe\b|transcribe\b|summari[sz]e\b)[a-z]")
 """Matches the text after a tag if the sentence is about it, as in `Why does <video> stall?`."""
 _TECHNICAL = re.compile(
@@ -71,6 +73,7 @@ def open_tags(text: str) -> Iterator[re.Match[str]]:
         else:
             is_mention = not tag["field"] and bool(
                 plain[start - 1 : start] + plain[end : end + 1] in _QUOTES
+                or re.search(r"::\w+\Z", _line_around(tag)[0])  # As in `std::vector<image>`.
                 or _CALLED.match(plain, end)
                 or _IN_CODE.search(plain, max(start - 2, 0), start + 3)
             )
@@ -87,19 +90,23 @@ def unfilled_tag(turns: Sequence[Message]) -> str | None:
         names = {tag["name"] for tag in tags}
         # Media have no end tags, so those of other elements show that this is a web page.
         is_page = bool(tags) and bool(re.search("</(?!think|answer|img|video|audio)", text))
+        has_image_file = "</img>" in text
         is_asked = turn["role"] == "user"
         for tag in tags:
             name = tag["name"] or tag["capitals"] or ""
             is_region = _REGION.fullmatch(name)
             if not (is_region or _MEDIA.fullmatch(name)):
                 continue
-            is_html = tag[0] == f"<{name}>" and name in _HTML
+            is_html = tag[0] == f"<{name}>" and (name in _HTML or name.istitle())  # Or React's.
             if is_asked and _is_set_apart(tag) and not (is_html and is_page):
                 return tag[0]
             if is_technical is None:
                 others = "\n".join(texts).replace(f"</{name}>", "")
                 is_technical = _TECHNICAL.search(others) is not None
-            is_element = is_html and (len(names) > 1 or _SUBJECT.match(text, tag.end()))
+            is_bare_img = name == "img" and not has_image_file
+            is_element = is_html and (
+                is_bare_img or len(names) > 1 or _SUBJECT.match(text, tag.end())
+            )
             is_meant = is_region or (is_asked and not is_element) or text.strip() == tag[0]
             if is_meant and not is_technical:
                 return tag[0]
@@ -133,10 +140,14 @@ def _without(turn: Message, kept: Mapping[str, Any]) -> Message:
     return {"role": turn["role"], "content": text}
 
 
+def _line_around(tag: re.Match[str]) -> tuple[str, str]:
+    before = tag.string[max(tag.start() - _CONTEXT, 0) : tag.start()].rpartition("\n")[2].strip()
+    return before, tag.string[tag.end() : tag.end() + _CONTEXT].partition("\n")[0]
+
+
 def _is_set_apart(tag: re.Match[str]) -> bool:
     """Return whether a tag is outside any sentence, as LLaVA and ms-swift write theirs."""
-    before = tag.string[max(tag.start() - _CONTEXT, 0) : tag.start()].rpartition("\n")[2].strip()
-    after = tag.string[tag.end() : tag.end() + _CONTEXT].partition("\n")[0]
+    before, after = _line_around(tag)
     is_first = not before or before[-1] in ".?!>\u3002\uff1f"
     return is_first and not re.match(r" [a-z]|[,:]| -", after)
 
@@ -147,11 +158,16 @@ def _field_for(tag: re.Match[str], unread: Mapping[str, list[Any]], turn: Messag
     is_common = _MEDIA.fullmatch(label) or _REGION.fullmatch(label)
     if not label or (_RESULT.search(label.lower()) and not is_common):
         return None
+    if not is_common and any(map(_CODE_LINE.search, _line_around(tag))):
+        return None
     for name, values in unread.items():
         if _MEDIA.fullmatch(label) and tag["name"]:  # Such as `video` or `image_id`.
             is_match = turn["role"] == "user" and _words(label)[0] in _words(name)
+            is_match &= values[0] is not False
         elif tag["name"] and not is_common and len(values) > 1:  # Coordinates, or a table.
             is_match = _words(label) == _words(name.rpartition(".")[2])
+            # A list of words, such as `tags`, is metadata unless the tag is set apart.
+            is_match &= _is_set_apart(tag) or not all(isinstance(v, str) for v in values)
         elif tag["name"] and is_common:
             is_match = not {*_words(label)}.isdisjoint(_words(name))
         else:
