@@ -17,6 +17,7 @@ algorithm:
     general: {pool: general, teacher: general, fixed: {generate: {}, loss: {kind: forward_kl}}}
   schedule: {kind: mixed, shares: {domain: 2, general: 1}}
 data:
+  keep_thinking: true  # The answers have no thoughts, and must not teach Qwen3 to skip its own.
   pools:
     general: {sources: [{kind: file, path: ./data/nemotron_10k.jsonl, prompt: messages}]}
     medical: {sources: [{kind: file, path: ./data/raft_qa.jsonl, prompt: question, answer: answer}]}

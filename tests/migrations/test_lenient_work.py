@@ -5,15 +5,19 @@ from pathlib import Path
 
 import pytest
 
-from megadistill.config import CampaignConfig, RunConfig, parse
+from megadistill.config import CampaignConfig, RunConfig, dump, load, parse
 from megadistill.config.data import FileSource
+from megadistill.config.diagnose import DiagnosisConfig
 from megadistill.config.stored_split import SHARD_OUTPUT
 from megadistill.launch.rundir import RunDir
 from megadistill.launch.workflow.campaign import Campaign
 from megadistill.migrations.files import migration
 from megadistill.migrations.files.stored_reading import data_as_begun, is_lenient, source_as_begun
 from megadistill.migrations.settings.kept_defaults import KEPT_DEFAULTS, KeptDefaults, kept_defaults
+from megadistill.recipes.diagnose import running
 from tests.helpers.tiny import camopd_tree, sft_tree
+
+CONFIGS = Path(__file__).parents[2] / "configs"
 
 
 @pytest.fixture(autouse=True)
@@ -123,3 +127,38 @@ def test_the_work_that_older_work_starts_stays_lenient_when_it_is_resumed_alone(
     assert source.is_lenient
     assert source.row.is_lenient
     assert not source.all_splits
+
+
+@pytest.mark.parametrize("is_prepared", [False, True])
+def test_a_users_own_config_file_does_not_make_its_folder_older_work(is_prepared):
+    Path("config.yaml").write_text("name: mine")
+    if is_prepared:  # `prepare` records the format in its output folder.
+        Path("FORMAT").write_text("8\n")
+    assert not is_lenient(Path.cwd())
+    assert not is_lenient(Path("runs/new"))
+
+
+def test_the_shipped_config_that_kept_thoughts_in_0_8_resumes_its_run():
+    file = CONFIGS / "camopd" / "medical_anchored.yaml"
+    run = run_of_format_8(load(RunConfig, file, ["data.keep_thinking=true"]).model_dump())
+    run.create(load(RunConfig, file))
+    assert data_as_begun(run.load_config().data, run.path).keeps_thinking
+
+
+def test_a_diagnosis_reads_its_rows_as_it_began(monkeypatch):
+    class ReadError(Exception):
+        pass
+
+    def read_domain(config):
+        raise ReadError(config.domain.source.is_lenient)
+
+    domain = {"source": {"kind": "file", "path": "rows.jsonl"}}
+    tree = {"model": "tuned", "base": "base", "output": str(Path.cwd()), "domain": domain}
+    config = parse(DiagnosisConfig, tree)
+    Path("stages").mkdir()
+    Path("config.yaml").write_text(dump(config))
+    monkeypatch.setattr(running, "model_problems", lambda *_, **__: [])
+    for number, expected in ((8, "True"), (9, "False")):
+        Path("FORMAT").write_text(f"{number}\n")
+        with pytest.raises(ReadError, match=expected):
+            running.run_diagnosis(config, read_domain=read_domain)

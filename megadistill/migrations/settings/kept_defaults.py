@@ -89,9 +89,9 @@ def _adapter() -> TypeAdapter[KeptDefaults]:
 
 
 def _has_begun(root: Path) -> bool:
-    """Return whether a directory holds work, other than a run that may still change any setting."""
-    is_unused_run = (root / "state").is_dir() and not (root / "metrics.jsonl").exists()
-    return has_stored_config(root) and (not is_unused_run or has_trained(root))
+    """Return whether a directory holds work, and not just an unused run or a user's own config."""
+    has_work = any((root / name).exists() for name in ("stages", "metrics.jsonl", "phases.json"))
+    return has_stored_config(root) and (has_work or has_trained(root))
 
 
 def _defaults_of_format(root: Path) -> KeptDefaults:

@@ -23,6 +23,7 @@ from megadistill.launch.workflow.ownership import sole_writer
 from megadistill.launch.workflow.records import LOCK
 from megadistill.launch.workflow.staged_work import StagedWork
 from megadistill.migrations.files.migration import migrate
+from megadistill.migrations.files.stored_reading import rules_as_begun
 from megadistill.migrations.settings.formats import check_format
 from megadistill.models.resolve import resolve_model
 from megadistill.models.weights.lineage import base_warnings, chat_notes, template_advice
@@ -76,7 +77,7 @@ def run_diagnosis(
     if problems := problems or model_problems(config, as_trained=as_trained):
         raise ConfigError.listing(f"cannot {COMMAND}", problems)
     date = config.date or first_day(root / CONFIG_FILE, "date")
-    config = config.model_copy(update={"date": date})
+    config = rules_as_begun(config.model_copy(update={"date": date}), root)
     prompted = as_trained(config)
     domain = read_domain(prompted)
     for note in _scope_notes(config, domain):
