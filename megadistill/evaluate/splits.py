@@ -19,6 +19,7 @@ from megadistill.data.split import Splitter, has_own_key
 from megadistill.launch.rundir import RunDir
 from megadistill.migrations.files.stored_reading import data_as_begun
 from megadistill.migrations.settings.formats import is_config_of_run
+from megadistill.migrations.settings.kept_defaults import kept_defaults
 
 _SPLIT_BY_ID = ("packaged", "reasoning_gym")
 """The kinds of sources whose records have the same side with either `data.split`."""
@@ -103,7 +104,8 @@ def _training_key(run: RunDir) -> str:
     config = run.look_at_config()
     data = config.data.model_dump_json(exclude={"date"})
     trained = sorted(set(config.algorithm.pools.values()))
-    return f"{data} {trained} {config.used_pools} {run.working_directory(config)}"
+    rules = kept_defaults(run.path)
+    return f"{data} {rules} {trained} {config.used_pools} {run.working_directory(config)}"
 
 
 def _add_trained(index: RowIndex, run: RunDir, *, by_columns: bool) -> None:

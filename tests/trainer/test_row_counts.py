@@ -224,6 +224,29 @@ def test_an_evaluation_scores_no_row_that_a_system_was_trained_on(caplog):
         unseen([TWINS["case"]])
 
 
+def test_an_evaluation_knows_that_an_older_run_split_the_same_rows_differently():
+    rows = [chat(text, f"{n}") for n in range(40) for text in (f"Why a {n}?", f"why A {n}")]
+    tree = run_tree(rows, heldout_fraction=0.5)
+    for name in ("older", "newer"):
+        config = parse(RunConfig, tree | {"name": name})
+        RunDir.of(config).create(config)
+    Path("runs/older/FORMAT").write_text("8\n")
+    Path("runs/older/metrics.jsonl").touch()
+
+    def unseen(*names):
+        settings = {
+            "name": "eval",
+            "runs_dir": "./runs",
+            "systems": {name: {"kind": "serve", "path": f"./runs/{name}/export"} for name in names},
+            "benchmarks": {},
+            "heldout_metrics": {"nll": {"kind": "nll", "pool": "task"}},
+            "data": tree["data"],
+        }
+        return {one.id for one in unseen_records(parse(EvaluateConfig, settings), "task")[0]}
+
+    assert unseen("older", "newer") == unseen("older") < unseen("newer")
+
+
 def new_run(kind, rows, capsys):
     write_model(Path("other"), max_position_embeddings=16384, vocab_size=600)
     pool("mine", rows)
