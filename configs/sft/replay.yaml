@@ -3,7 +3,7 @@
 # loaded and no rollout engine starts. The share is an untuned example. Write the general rows first:
 #
 #   megadistill data generate Qwen/Qwen3-4B-Instruct-2507 --count 10000 --output runs/prompts
-#   megadistill data answer Qwen/Qwen3-4B-Instruct-2507 runs/prompts/prompts.jsonl --output data/general_answers.jsonl
+#   megadistill data answer Qwen/Qwen3-4B-Instruct-2507 runs/prompts/prompts.jsonl --output data/general_answers.jsonl --max-tokens 4096
 include: roleplay.yaml
 # Each turn of a conversation is a separate example here, so the same steps cover fewer conversations than in that file.
 name: replay_roleplay
@@ -14,6 +14,7 @@ algorithm:
     general: {pool: general, scale: 0.125, fixed: {loss: {kind: cross_entropy}}}
   schedule: {kind: mixed, shares: {domain: 7, general: 1}}
 data:
+  max_dropped_fraction: 0.1  # Cross-entropy skips the answers that reached --max-tokens. This share is not measured.
   pools:
     general:
       sources: [{kind: file, path: ./data/general_answers.jsonl}]

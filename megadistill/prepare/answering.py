@@ -183,5 +183,5 @@ def _describe(dropped: Counter[str]) -> str:
 
 def _describe_truncated(rows: Sequence[dict[str, Any]]) -> str:
     count = sum("finish_reason" in row for row in rows)
-    use = "A KL loss trains on them, and cross-entropy skips them."
+    use = "A KL loss trains on them. Cross-entropy skips them, within data.max_dropped_fraction."
     return f" {count} of them reached --max-tokens. {use}" if count else ""
