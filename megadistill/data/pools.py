@@ -383,7 +383,8 @@ class _PoolBuilder:
             raise ValueError(
                 f"{describe(self._name, outcome.record.id)} has {' and '.join(lost)}, which the "
                 "chat template leaves out. Use a chat template that renders them, or set "
-                f"data.pools.{self._name}.turns=all to train on the turns that it can render."
+                f"data.pools.{self._name}.turns=all to train only on any answers before the first "
+                "call."
             )
 
     def _add_to_train(self, record: Record, turns: Sequence[TrainingExample]) -> bool:

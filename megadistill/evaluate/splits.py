@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import Any
 
 from megadistill.config import ConfigError, EvaluateConfig, resolve_path
-from megadistill.config.data import DataConfig
+from megadistill.config.data import CustomSource, DataConfig
 from megadistill.config.inference import ServedConfig
 from megadistill.config.loading import read_tree
 from megadistill.config.notices import warn_once
@@ -110,6 +110,11 @@ def _training_key(run: RunDir) -> str:
 
 def _add_trained(index: RowIndex, run: RunDir, *, by_columns: bool) -> None:
     config = run.look_at_config()
+    sources = (one for name in config.used_pools for one in config.data.pools[name].sources)
+    if any(isinstance(source, CustomSource) for source in sources):
+        raise ValueError(
+            "they come from a custom source, and evaluating a model never runs its code"
+        )
     data = data_as_begun(with_split(config.data, stored_split(run.config_file)), run.path)
     config = config.model_copy(update={"data": data})
     with chdir(run.working_directory(config)), unused.silenced():

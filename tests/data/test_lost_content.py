@@ -106,6 +106,8 @@ def test_metadata_passes(fields, folder):
     [
         (chat("<image>\nWhat is this HTML element?"), "<image>"),
         (chat("What does <image> show?"), "<image>"),
+        (chat("What does the price tag in <image> say?"), "<image>"),
+        (chat("Which element is shown in <image>?"), "<image>"),
         (chat("<image>\nReply in <answer></answer> tags."), "<image>"),
         (chat("(<image>./</image>)\nWhat?"), "<image>"),
         (chat("<video> what is he doing?"), "<video>"),

@@ -247,6 +247,32 @@ def test_an_evaluation_knows_that_an_older_run_split_the_same_rows_differently()
     assert unseen("older", "newer") == unseen("older") < unseen("newer")
 
 
+def test_an_evaluation_does_not_run_the_code_of_a_systems_run(caplog):
+    Path("rows.py").write_text("open('imported', 'w').close()\ndef rows(): return []")
+    tree = run_tree(chats(20), heldout_fraction=0.5)
+    custom = {"task": {"sources": [{"kind": "custom", "import_path": "rows:rows"}]}}
+    config = parse(RunConfig, tree | {"data": {"pools": custom}})
+    RunDir.of(config).create(config)
+    settings = {
+        "name": "eval",
+        "runs_dir": "./runs",
+        "systems": {"theirs": {"kind": "serve", "path": "./runs/run/export"}},
+        "benchmarks": {},
+        "heldout_metrics": {"nll": {"kind": "nll", "pool": "task"}},
+        "data": tree["data"],
+    }
+    assert unseen_records(parse(EvaluateConfig, settings), "task")[0]
+    assert "custom source" in caplog.text
+    assert not Path("imported").exists()
+
+
+@pytest.mark.integration
+def test_new_says_that_it_takes_no_settings_of_a_source(capsys):
+    pool("mine", [row | {"image_url": "https://a.invalid/b.png"} for row in chats(4)])
+    assert run_cli(["new", "sft", "--student=./base", "--domain-prompts=mine.jsonl"]) == 2
+    assert "edit the file" in " ".join(capsys.readouterr().err.split())
+
+
 def new_run(kind, rows, capsys):
     write_model(Path("other"), max_position_embeddings=16384, vocab_size=600)
     pool("mine", rows)

@@ -44,8 +44,8 @@ _CODE_LINE = re.compile(r"""\w\(|\w=|\bf["']|::|</\w|\{%""")
 _SUBJECT = re.compile(r" (?!wh|how\b|please\b|describe\b|transcribe\b|summari[sz]e\b)[a-z]")
 """Matches the text after a tag if the sentence is about it, as in `Why does <video> stall?`."""
 _TECHNICAL = re.compile(
-    rf"(?<![a-z])(?:{_TERMS}|(?:html5?|svg|xml|css|markup|markdown|attribute|browser|template"
-    r"|prompt|dataset|string|syntax|usage|command|docker)s?(?![a-z]))"
+    r"(?<![a-z])(?:html5?|svg|xml|css|markup|markdown|attribute|browser|template"
+    r"|prompt|dataset|string|syntax|usage|command|docker)s?(?![a-z])"
     r"|`|<\w+ \w+=|</(?!think|answer)\w+>",
     re.IGNORECASE,
 )

@@ -41,7 +41,7 @@ _CONTENT = re.compile(
     r"|article|document|evidence|hint|history|message|conversation|dialogue|choice|option|answer"
     r"|response|output|completion|solution|target|truth|reference|text|content|explanation"
     r"|rationale|reasoning|thinking|thought|cot|chosen|rejected|tool|function|call|weight|loss"
-    r"|mask|scale|image|audio|video)s?|labels?|kto_tag|(op|option|choice)_?[a-j0-9]"
+    r"|mask|scale|image|audio|video|table|figure)s?|labels?|kto_tag|(op|option|choice)_?[a-j0-9]"
 )
 _METADATA = re.compile(
     r"(.*_)?(u?u?id|idx|index|key|hash|source|dataset|license|licence|category|categories|topic"

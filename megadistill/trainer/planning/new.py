@@ -22,6 +22,7 @@ from megadistill.config.fields import Config
 from megadistill.data.examples import MASKED
 from megadistill.data.images.store import images_in
 from megadistill.data.pools import DroppedRowsError, PromptPool, answer_counts, token_counts
+from megadistill.data.readers.raw_rows import BadRowError
 from megadistill.data.records import Record, trainable_turns
 from megadistill.data.rows import unused
 from megadistill.data.rows.layouts import ANSWERS
@@ -156,7 +157,8 @@ def check_losses(pool: PromptPool, data: DataConfig, key: str) -> None:
     sentences = [f"{key}: training would drop {pool.describe_dropped()}."]
     if pool.num_dropped:
         sentences.append(
-            f"The models' context leaves room for data.max_prompt_tokens={data.max_prompt_tokens}."
+            f"The models' context leaves {data.max_prompt_tokens:,} tokens for a prompt and any "
+            "answer that is trained on."
         )
     sentences.append("Edit or remove those rows, or use another model.")
     raise DroppedRowsError(" ".join(sentences))
@@ -467,7 +469,12 @@ def read_prompts(key: str, paths: Sequence[str], *, needs_answers: bool = False)
     sources = [known if p == known.path else choose_source(key, p) for p in dict.fromkeys(paths)]
     records: list[Record] = []
     for source in sources:
-        rows = list(source_records(source, f"{key}: {source.path}", reads_images=True))
+        try:
+            rows = list(source_records(source, f"{key}: {source.path}", reads_images=True))
+        except BadRowError as error:
+            raise ValueError(
+                f"{str(error).rstrip('.')}. `new` takes no settings of a source, so edit the file."
+            ) from None
         if needs_answers:
             _check_answers(f"{key}: {source.path}", rows)
         records += rows
