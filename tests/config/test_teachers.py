@@ -163,6 +163,7 @@ def test_a_server_that_could_not_score_the_run_is_reported(tmp_path, serve, sett
 def test_the_plan_moves_a_served_teachers_cost_to_its_servers(tmp_path, capsys):
     def job(**serve):
         tree = on_disk(tmp_path, {"serve": serve}, hidden_size=8192, num_hidden_layers=400)
+        tree["data"]["max_prompt_tokens"] = 128
         return make_job(make_config(tree | {"device": "cuda", "cluster": {"gpus_per_node": 8}}))
 
     assert list(job().teachers) == ["domain"]

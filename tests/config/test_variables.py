@@ -33,7 +33,7 @@ PATHS = settings("""
     ContaminationConfig benchmarks; CustomProbe path; DataFilesConfig files; DatasetSource path;
     DiagnosisConfig base model output prompt_format; DocumentSettings checker;
     DocumentsConfig writer; EvaluateConfig recorded; ExternalConfig checkout python;
-    FileSource path; FilterConfig encoder; FitConfig base prompt_format target;
+    FileSource path; FilterConfig checker encoder; FitConfig base prompt_format target;
     FusionConfig judge_template template; HeldoutEvalConfig texts; InputConfig path;
     MixedUseConfig rewriter; ModelConfig path; PipelineConfig base output;
     PrepareConfig output_dir tokenizer; PromptContaminationConfig benchmarks;

@@ -1,10 +1,12 @@
 """Preparation keeps every part of a conversation, and compares prompts with all of their parts."""
 
 import json
+from unittest.mock import patch
 
 import pytest
 
 from megadistill.config import PrepareConfig, parse
+from megadistill.data.overlap import Overlap
 from megadistill.prepare.pipeline import run_preparation
 from tests.helpers.chat_templates import chat_tokenizer
 from tests.helpers.conversations import assistant, call, rich_rows, tool, trained, user, write_jsonl
@@ -36,8 +38,10 @@ def test_the_prepared_file_trains_the_same_tokens_on_the_same_side_as_its_source
     assert not any("BAD" in (row["answer"] or "") for row in rows)
     heldout = [row for row in rows if row["split"] == "heldout"]
     assert counts["only"]["heldout"] == len(heldout)
-    if turns == "last":
-        assert sum(row["answer"] is not None for row in heldout) == len(expected[1])
+    if turns == "last":  # The column follows each row's own key, before a run joins related rows.
+        with patch("megadistill.data.pools.find_overlap", return_value=Overlap()):
+            _, by_own_key = trained(tmp_path / "in.jsonl", turns)
+        assert sum(row["answer"] is not None for row in heldout) == len(by_own_key)
 
 
 def test_one_example_per_turn_trains_what_all_turns_of_the_source_do(tmp_path):
