@@ -124,6 +124,8 @@ def vllm_arguments(settings: EngineSettings) -> dict[str, Any]:
     if "kv_lora_rank" in text_config(read_settings(settings.model / "config.json")):
         # The CPU kernel ignores the stride between the heads of latent attention's rotated part.
         arguments["compilation_config"] = {"custom_ops": ["-rotary_embedding"]}
+        # On CPUs with AMX, vLLM would choose a backend that rejects fp32 and discards weights.
+        arguments["attention_backend"] = "CPU_MLA"
     if settings.prefix_cache:  # Only full blocks are cached, and most shared prefixes are short.
         arguments["block_size"] = MIN_CPU_BLOCK
     # Reserve no more KV cache than the running sequences can fill.

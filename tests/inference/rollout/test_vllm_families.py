@@ -6,6 +6,8 @@ import sys
 
 import pytest
 
+from megadistill.config.inference import EngineConfig
+from megadistill.inference.backend.vllm_arguments import EngineSettings, vllm_arguments
 from tests.helpers.family_models import write_pair
 
 pytestmark = [pytest.mark.vllm, pytest.mark.slow, pytest.mark.timeout(1200)]
@@ -34,3 +36,14 @@ def test_an_engine_has_the_log_probs_of_the_weights_that_it_got_last(name, error
 
 def test_the_loader_takes_the_experts_that_no_cpu_kernel_runs(errors):
     assert errors["nemotron_h_moe"] == {"not loaded": 0, "up": 0.0, "down": 0.0}
+
+
+@pytest.mark.parametrize(("gpu", "backend"), [(False, "CPU_MLA"), (True, None)])
+def test_latent_attention_has_the_same_backend_on_every_cpu(gpu, backend, tmp_path):
+    """The tests above would notice vLLM's own choice only on a CPU with AMX."""
+    write_pair("deepseek_v3", tmp_path)
+    model = tmp_path / "domain"
+    settings = EngineSettings(
+        model=model, precision="fp32", max_model_len=64, gpu=gpu, limits=EngineConfig()
+    )
+    assert vllm_arguments(settings).get("attention_backend") == backend
