@@ -1,6 +1,6 @@
 """Finds the learning rate for `optimizer.lr: auto`, by how far a trial step moves the outputs.
 
-Adam moves every weight by about the learning rate, and one model's outputs can react twenty times
+Adam moves every weight by about the learning rate, and one model's outputs can react ten times
 as strongly to that as another's. The trial takes Adam's first step on a few factual answers, and
 searches for the rate at which replies on other topics move by `TARGET_KL`. Both texts ship with
 megadistill, so the result depends on the student and its adapters, but not on the run's data.

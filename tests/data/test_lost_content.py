@@ -120,6 +120,8 @@ def test_metadata_passes(fields, folder):
         (chat("Does <video> have a browser in it?") | {"video_id": "v7"}, "<video>"),
         (chat("Transcribe this: <audio>"), "<audio>"),
         (chat("![scan](a.png) What?"), "![scan](a.png)"),
+        (chat("![](figures/missing.png)\nFind the angle."), "![](figures/missing.png)"),
+        (chat("Find the angle. ![](https://a.invalid/b.png)"), "![](https://a.invalid/b.png)"),
         (chat('<img src="a.png"> What?'), '<img src="a.png"'),
         (chat("Where is the buoy?", "At <bbox>."), "<bbox>"),
         (chat("Find the element <ref-object>.") | {"objects": {"ref": ["OK"]}}, "<ref-object>"),
@@ -181,6 +183,11 @@ def test_refinement_stops_instead_of_skipping_the_row(fields, folder):
     with pytest.raises(ValueError, match=r"rows\.jsonl: row 2"):
         read_records(config)
     assert len(read_records(config.as_lenient())[0]) == 2
+
+
+def test_a_numbered_tag_in_code_is_not_an_image_reference(folder):
+    row = chat("Why does `<Image1>` fail?") | {"image": "a.png"}
+    assert questions(write_rows(folder, row)) == [f"{store_image(PNG)}Why does `<Image1>` fail?"]
 
 
 def test_a_mentioned_placeholder_is_no_place_for_an_image(folder):

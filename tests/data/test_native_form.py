@@ -179,6 +179,7 @@ def test_a_template_without_tools_trains_a_row_that_has_them_in_its_text_as_writ
     [
         (row(HERMES.replace("}}", "}")), "data.unusable"),
         (row(f"{HERMES} It is high."), "text follows"),
+        (row(f"{HERMES} [DONE]"), "text follows"),
         (row('Action: tide\nAction Input: {"port": "47"}'), r"Action: tide.*ignore: \[tools\]"),
         (row(assistant(HERMES.replace("47", "48"), tool_calls=[CALL])), "48.*`tool_calls`"),
         (row(prompt="tide(port): Reads the sea level"), r"system turn.*ignore: \[tools\]"),

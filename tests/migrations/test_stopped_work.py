@@ -1,4 +1,4 @@
-"""Work that was stopped with Ctrl-C under 0.7 or 0.8 goes on, and keeps what it had finished."""
+"""Jobs that were interrupted with Ctrl-C in 0.7 or 0.8 resume and keep their finished results."""
 
 import shutil
 import subprocess

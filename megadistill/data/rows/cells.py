@@ -57,7 +57,7 @@ class Cells:
         self.keeps_unfinished = keeps_unfinished
         """Whether an answer that was cut off is used, as it can be in a divergence."""
         self.image_folder: ImageFolders | None = None
-        """Where the paths of images start, or None if images are rejected."""
+        """The base folders of image paths, or None if images are rejected."""
         self.num_image_parts = 0
         """The number of content parts whose image is in a field of its own."""
         self.used: set[str] = set()

@@ -12,15 +12,15 @@ from megadistill.data.images.store import PLACEHOLDER, images_in, store_image
 from megadistill.data.readers.files import BadRowError
 from megadistill.data.readers.literals import parsed
 from megadistill.data.rows.cells import Cells, Values, is_blank
-from megadistill.data.rows.markup import open_tags
+from megadistill.data.rows.markup import CODE, open_tags
 from megadistill.data.rows.media import IMAGE_TYPES, RECORDING_NAME, URL, media_file
 
 _KEYS = ("bytes", "path", "image", "image_url", "url", "source", "base64", "data")
 """The keys that hold an image in a content part, or in the Image feature of `datasets`."""
 _FIELD = re.compile("image|img|picture|photo|^file_?name$")
 _SUFFIX = re.compile(rf"\.({IMAGE_TYPES})\Z", re.IGNORECASE)
-_NUMBERED = re.compile(r"<\|?(image)[ _-]?(\d{1,2})\|?>", re.IGNORECASE)
-"""Matches a reference to one of a row's images, as MMMU and Phi-3 write it."""
+_NUMBERED = re.compile(rf"{CODE.pattern}|<\|?image[ _-]?(\d{{1,2}})\|?>", re.IGNORECASE | re.DOTALL)
+"""Matches a reference to one of a row's images, as MMMU and Phi-3 write it, or code to skip."""
 _ENCODED = ("data:", "iVBORw0KGgo", "/9j/")
 """The starts of a `data:` URL, and of a PNG and a JPEG file in Base64."""
 
@@ -98,7 +98,7 @@ def _resolve(
     instead of replacing them. Without references, the result is None.
     """
     texts = [*((turn, "content") for turn in turns), *((options, key) for key in options)]
-    numbers = {int(n) for holder, key in texts for _, n in _NUMBERED.findall(holder[key])}
+    numbers = {int(n) for holder, key in texts for n in _NUMBERED.findall(holder[key]) if n}
     if not numbers:
         return None
     first = 0 if 0 in numbers else 1
@@ -110,7 +110,9 @@ def _resolve(
         )
         raise BadRowError("bad_image", why)
     for holder, key in texts:
-        holder[key] = _NUMBERED.sub(lambda match: f"image {int(match[2])}", holder[key])
+        holder[key] = _NUMBERED.sub(
+            lambda one: f"image {int(one[1])}" if one[1] else one[0], holder[key]
+        )
     return first
 
 

@@ -33,7 +33,7 @@ _MEDIA = re.compile(
 )
 _REGION = re.compile(r"bbox|boxes|ref-object", re.IGNORECASE)
 _HTML = ("img", "video", "audio")
-_CODE = re.compile(r"```.*?(?:```|\Z)|`[^`\n]+`", re.DOTALL)
+CODE = re.compile(r"```.*?(?:```|\Z)|`[^`\n]+`", re.DOTALL)
 _QUOTES = ('""', "''", "\u201c\u201d", "\u2018\u2019")
 _TERMS = r"(?:tag|element|token|placeholder|marker)s?\b|\u6807\u7b7e|\u5143\u7d20"
 _CALLED = re.compile(rf" ?(?:{_TERMS}|(?:format|mean|stand)s?\b)")
@@ -60,7 +60,7 @@ def open_tags(text: str) -> Iterator[re.Match[str]]:
     """Yield the tags of a text that are not obviously mere mentions."""
     if not _TAG_START.search(text):
         return
-    plain = _CODE.sub(lambda code: "`" * len(code[0]), text)
+    plain = CODE.sub(lambda code: "`" * len(code[0]), text)
     closed = set(re.findall(r"<\|?/([\w-]+)", text))
     for tag in _TAG.finditer(plain):
         start, end = tag.span()
@@ -126,10 +126,17 @@ def reject_unfilled_markup(
         for tag in open_tags(turn["content"]):
             if name := _field_for(tag, unread, turn):
                 raise _unfilled(tag[0], f"its value in {name!r}", cells)
-            if turn["role"] == "user" and media_file(tag["link"], folders):
+            if turn["role"] == "user" and _is_attached_image(tag, folders):
                 raise _unfilled(tag[0], "an image", cells)
     if text := unfilled_tag(turns):
         raise _unfilled(text, "something that the model would not see", cells)
+
+
+def _is_attached_image(tag: re.Match[str], folders: ImageFolders) -> bool:
+    """Return whether a link names an existing image, or an image at either end of its turn."""
+    is_at_end = not (tag.string[: tag.start()].strip() and tag.string[tag.end() :].strip())
+    is_image = tag["link"] and IMAGE_NAME.search(tag["link"])
+    return bool(is_image and is_at_end) or media_file(tag["link"], folders) is not None
 
 
 def _without(turn: Message, kept: Mapping[str, Any]) -> Message:

@@ -242,7 +242,7 @@ class ChatTemplate:
 
     @cached_property
     def direct_opening(self) -> str:
-        """What the model writes before an answer in place of a thought, such as a header."""
+        """The prefix of an answer that has no thought, such as a channel header."""
         prompt = self._try([_USER], add_generation_prompt=True)
         before = self._try([_USER, {"role": "assistant", "content": _MARKER}]).partition(_MARKER)[0]
         is_chosen = before.startswith(prompt) and REASONING not in self.ignored

@@ -31,7 +31,8 @@ _OPENINGS = re.compile(
     re.DOTALL,
 )
 _BEGUN_CALL = re.compile(rf"(?:{TAG})\s*(?:[{{\[]|<(?!/))")
-_ONLY_TAGS = re.compile(rf"(?:\s|{TAG})*+")
+_END_TAGS = re.compile(r"(?:\s|<(?=[^<>\s]*?(?:[|\uff5c/]|end|eo[st]))[^<>\s]+>|\[/[A-Z_]+\])*+")
+"""Matches the closing tags and control tokens that may follow a call without being content."""
 _RESULT_TAG = (
     r"[<\[][^\w\s]{0,2}(?i:tool|function)\W?_?(?i:response|result|output)[^<>\[\]\s]*[>\]]"
 )
@@ -86,7 +87,7 @@ def find_calls(text: str, tools: Sequence[Tool]) -> WrittenCalls | None:
         before = text.removesuffix(written)
         readings = list(_readings(answer, match.start(), tools))
         for calls, rest in readings:
-            if _ONLY_TAGS.fullmatch(rest):
+            if _END_TAGS.fullmatch(rest):
                 before = channels_as_tags(before) if HEADER.match(before) else before
                 return WrittenCalls(before.rstrip(), written, calls)
         if readings or _BEGUN_CALL.match(written):

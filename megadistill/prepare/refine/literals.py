@@ -24,7 +24,7 @@ _LINK = re.compile(
     re.VERBOSE | re.ASCII,
 )
 _BARE_CODE = re.compile(r"[;{}]$|\w\(|^[ \t]+\S|\b[A-Z]{3,}\b(?s:.{1,200})\b[A-Z]{3,}\b", re.M)
-"""What sets code apart from a heading or a list item, neither of which ends like a sentence."""
+"""Matches unfenced code, but not headings or list items, which also lack final punctuation."""
 _OPERATOR = r"(?:[<>=!]=|[-+*/^=<>\u2260\u2264\u2265])"
 _SYMBOL = re.compile(
     rf"(?<![\w.])[\w.]++(?:(?: {_OPERATOR} |{_OPERATOR})[\w.]++)+"

@@ -112,7 +112,7 @@ def host_growth(directory, layout):
 def device_peaks(trainer):
     """Return each loss's peak device bytes for two micro-batches, and for four.
 
-    The emulator's collectives run in Gloo's threads, which sometimes release a tensor only after
+    The emulator's collectives run in Gloo's threads, which may release a tensor only after
     the next operations have run. That can only raise a peak, so each is the lowest of three.
     """
 

@@ -22,7 +22,7 @@ MEASURED = random_spans((35, 28, 40), seed=2)
 
 @pytest.fixture(scope="module")
 def model_dir(tmp_path_factory):
-    """Its predictions are as peaked as a real model's, and a step is far below bf16's spacing."""
+    """A random model with scaled-up logits, so that its top K tokens hold most of the mass."""
     model = make_model("qwen3", vocab_size=VOCAB_SIZE, num_hidden_layers=2, hidden_size=256)
     model.model.norm.weight.data *= 8
     return save_model(model.bfloat16(), tmp_path_factory.mktemp("trial") / "model")

@@ -62,7 +62,7 @@ class WordChecker:
 
 
 def use_word_checker(patch: pytest.MonkeyPatch) -> None:
-    """Have `WordChecker` stand in for any checker, which need not exist."""
+    """Replace the entailment model with `WordChecker`, so that no model is downloaded."""
     patch.setattr(meaning, "fetch_checker", lambda *_, **__: None)
     patch.setattr(meaning, "locate", lambda *_, **__: None)
     patch.setattr(meaning, "EntailmentModel", WordChecker)
